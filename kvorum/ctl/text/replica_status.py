@@ -59,6 +59,11 @@ def format_cluster_status(rows: Sequence[dict[str, Any]], summary: dict[str, Any
     return "\n".join([*lines, total if summary["replicas"] else "The cluster has no replica", ""])
 
 
+def format_pause(pause_s: float | None) -> str:
+    """The end of a cutover's result line. It is empty if another run has frozen the source."""
+    return "" if pause_s is None else f"; writes paused for {pause_s:.3f} s"
+
+
 def cluster_promotion_warning(replicas: Sequence[Description], bump_revision: int) -> str:
     """The consequences of the forced promotion of all these replicas."""
 

@@ -19,8 +19,7 @@ from kvorum.base.backoff import Backoff
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.tools.replication.checks import CheckedPair, check_pair, require_replica
 from kvorum.tools.replication.claim import FOLLOW, Claim, already_running, is_replicator_alive
-from kvorum.tools.replication.pipeline import Pipeline
-from kvorum.tools.replication.session import ReplicationSession
+from kvorum.tools.replication.session import follow_claimed
 from kvorum.tools.replication.spool import WatchSpool
 from kvorum.tools.source.etcd import Source, open_source
 from kvorum.tools.source.interfaces import (
@@ -139,10 +138,8 @@ class Follower:
                     await claim.refresh()
                     pair = await check_pair(source, self._target, self._host)
                 self._host.log(f"Following cluster {pair.source.header.cluster_id:x} from revision {claim.revision}")
-                pipeline = Pipeline(self._spool or source, claim.revision)
-                self._spool = None
-                session = ReplicationSession(source, claim, pipeline, pair, self._host)
-                await session.run(run_with_background(session.maintain(), pipeline.read()))
+                spool, self._spool = self._spool, None
+                await follow_claimed(source, claim, pair, self._host, spool)
             except TransientError as error:
                 pair = None
                 delay_s = BACKOFF.first_s if claim.revision > revision else BACKOFF.after(delay_s)

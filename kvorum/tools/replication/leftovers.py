@@ -11,7 +11,7 @@ runs a kvorum release that would go on serving its v2 keys. This module only rea
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, NamedTuple
 
 from kvorum.pb.operator_pb2 import CatalogEntry, Description, Settings
@@ -155,6 +155,16 @@ class LeftoverChecker:
         if new := [item.text for item in leftovers if item.text not in self.reported]:
             self._log("\n- ".join(["Not replicated, so this stays at the source:", *new]))
             self.reported += new
+
+    async def report_if_possible(self, search: Awaitable[list[Leftover]]) -> None:
+        """Logs the leftovers that `search` finds, or why it has failed, which must not stop a follower.
+
+        A follower reports them early, because its replica may be promoted by force once the source is lost.
+        """
+        try:
+            self.report(await search)
+        except ReplicationError as error:
+            self._log(f"Cannot check for data that is not replicated: {error}")
 
     async def check(self, source: Source, source_state: Description, replica: Description) -> None:
         """Reports what stays behind, and raises unless the cutover may leave it."""

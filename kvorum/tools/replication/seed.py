@@ -22,6 +22,7 @@ from kvorum.tools.replication.follow import Follower
 from kvorum.tools.replication.importing import Importer
 from kvorum.tools.replication.spool import WatchSpool, spooling
 from kvorum.tools.source.batches import SourceCompacted
+from kvorum.tools.source.catalog import CatalogClient
 from kvorum.tools.source.etcd import open_source
 from kvorum.tools.source.interfaces import (
     RETRY_DELAY_S,
@@ -73,6 +74,12 @@ async def wait_until_verified(follower: Follower) -> None:
         await asyncio.sleep(RETRY_DELAY_S / 4)
 
 
+async def _delete_spares(target: CatalogClient, spares: list[CatalogEntry], successor: CatalogEntry) -> None:
+    for entry in spares:
+        assert entry.state == CatalogEntry.REPLICA and entry.id != successor.id, "only a spare replica is deleted"
+        await target.delete(entry)
+
+
 async def follow_named(
     connection: Connection,
     importer: Importer,
@@ -93,9 +100,7 @@ async def follow_named(
 
     async def delete_when_verified(old: list[CatalogEntry], successor: CatalogEntry, follower: Follower) -> None:
         await wait_until_verified(follower)
-        for entry in old:
-            assert entry.state == CatalogEntry.REPLICA and entry is not successor, "only a spare replica is deleted"
-            await target.delete(entry)
+        await _delete_spares(target, old, successor)
         await asyncio.Future()  # A background task that returned would stop the follower.
 
     while True:

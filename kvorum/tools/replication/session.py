@@ -21,7 +21,8 @@ from typing import Any, Final, NoReturn, Protocol, TypeVar
 from kvorum.pb.operator_pb2 import Changes, Description, Progress
 from kvorum.tools.replication.checks import CheckedPair, compare_hashes, require_source
 from kvorum.tools.replication.claim import Claim
-from kvorum.tools.replication.pipeline import Pipeline
+from kvorum.tools.replication.pipeline import Pipeline, SharedBacklog
+from kvorum.tools.replication.spool import WatchSpool
 from kvorum.tools.source.etcd import ETCD_USERS_POLL_S, Source
 from kvorum.tools.source.interfaces import RETRY_DELAY_S, Host, TransientError, run_with_background, with_retries
 from kvorum.tools.source.operator_client import auth_version
@@ -53,6 +54,17 @@ class SharedPolls(Protocol):
 
     def hashing(self) -> AbstractAsyncContextManager[object]:
         """Returns a context to hold during a verification, which limits how many start at once."""
+
+
+class StandbyPolicy(SharedPolls, Protocol):
+    """Everything in which the session of one keyspace among many differs from that of a single replica."""
+
+    @property
+    def backlog(self) -> SharedBacklog:
+        """The limit on buffered events that all sessions of the process share."""
+
+    async def maintain(self, claim: Claim) -> None:
+        """Runs beside the session, and ends it by returning."""
 
 
 class ReplicationSession:
@@ -242,3 +254,22 @@ class ReplicationSession:
         progress.verified_compact_revision = progress.verified_hash = 0  # MergeFrom does not copy zeros.
         progress.MergeFrom(match)
         self._host.log(f"Verified revision {match.verified_revision}: HashKV {match.verified_hash}")
+
+
+async def follow_claimed(
+    source: Source,
+    claim: Claim,
+    pair: CheckedPair,
+    host: Host,
+    spool: WatchSpool | None,
+    standby: StandbyPolicy | None = None,
+) -> None:
+    """Keeps a claimed replica current over one watch, as both kinds of `replica follow` do.
+
+    If the replica has just been seeded, `spool` has the events since its snapshot. The function raises the session's
+    error. It returns only if a standby's policy ends the session.
+    """
+    pipeline = Pipeline(spool or source, claim.revision, None if standby is None else standby.backlog)
+    session = ReplicationSession(source, claim, pipeline, pair, host, standby)
+    ends = [] if standby is None else [standby.maintain(claim)]
+    await session.run(run_with_background(*ends, session.maintain(), pipeline.read()))

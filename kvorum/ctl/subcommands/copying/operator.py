@@ -36,6 +36,7 @@ from kvorum.ctl.tls_hints import tls_hint
 from kvorum.pb.operator_pb2 import Settings
 from kvorum.tools.replication.follow import Follower
 from kvorum.tools.replication.importing import MIN_RATE_BYTES, Importer
+from kvorum.tools.replication.leftovers import LeftoverChecker
 from kvorum.tools.replication.pipeline import SHARED_WINDOW_BYTES
 from kvorum.tools.source.catalog import CatalogClient
 from kvorum.tools.source.interfaces import (
@@ -125,6 +126,9 @@ class OperatorContext:
         if rate_bytes < MIN_RATE_BYTES:
             raise CommandFailed("--import-rate must be at least 1MiB", EXIT_BAD_ARGUMENTS)
         return Importer(target, name, rate_bytes, ProgressBar, self.host)
+
+    def leftover_checker(self, source: Connection, *, consent: bool) -> LeftoverChecker:
+        return LeftoverChecker(CatalogClient(source, self.host), self.keyspaces, log, consent=consent)
 
     def settings(self, base: Settings | None = None) -> Settings:
         """A keyspace's settings: `base` or the defaults, overridden by the flags."""

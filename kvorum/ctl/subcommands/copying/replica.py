@@ -6,7 +6,8 @@ import asyncio
 import os
 import stat
 import sys
-from collections.abc import Awaitable, Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
@@ -14,20 +15,25 @@ from kvorum.ctl.operator_commands import SEED
 from kvorum.ctl.subcommands.copying import replica_all
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, log, operator_command, prompt_yes_no, show_progress
 from kvorum.ctl.subcommands.copying.replica_shell import command_line, run_stop_command, stop_command_problem
-from kvorum.ctl.text.replica_status import forced_promotion_warning, format_status, retirement_warning, status_of
+from kvorum.ctl.text.replica_status import (
+    forced_promotion_warning,
+    format_pause,
+    format_status,
+    retirement_warning,
+    status_of,
+)
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.tools.replication import recovery
+from kvorum.tools.replication.claim import Claim
 from kvorum.tools.replication.cutover import Cutover, CutoverOptions
 from kvorum.tools.replication.follow import Follower
-from kvorum.tools.replication.leftovers import LeftoverChecker, named_entries
+from kvorum.tools.replication.leftovers import Leftover, named_entries
 from kvorum.tools.replication.seed import follow_named
 from kvorum.tools.replication.standby.follow import ClusterFollower
 from kvorum.tools.replication.standby.switch import with_shared_progress
-from kvorum.tools.source.catalog import CatalogClient
 from kvorum.tools.source.etcd import open_source
 from kvorum.tools.source.interfaces import (
     RETRY_DELAY_S,
-    Connection,
     ReplicationError,
     TransientError,
     WrongRole,
@@ -52,44 +58,42 @@ async def follow(context: OperatorContext) -> None:
     follows_all = replica_all.is_selected(context)
     if not name and not follows_all and (unused := [flag.name for flag in SEED if flag.name in context.flags.changed]):
         raise CommandFailed(f"--{unused[0]} requires --keyspace", EXIT_BAD_ARGUMENTS)
-    current: list[Follower | ClusterFollower] = []
+    current: deque[Follower | ClusterFollower] = deque(maxlen=1)  # The metrics show the latest follower.
     if context.flags["listen-metrics"]:
         from kvorum.tools.replication.metrics import serve_metrics
 
-        context.listen_for_metrics(partial(serve_metrics, lambda: next(iter(current), None)))
+        context.listen_for_metrics(partial(serve_metrics, lambda: current[0] if current else None))
+
+    try:
+        await (replica_all.follow if follows_all else _follow_one)(context, current.append)
+    except asyncio.CancelledError:
+        log("Stopped")
+
+
+async def _follow_one(context: OperatorContext, on_start: Callable[[Follower], None]) -> None:
+    """Follows the default keyspace or the one of --keyspace. Each seeding starts a new follower."""
+    source = await context.source()
+    leftovers = context.leftover_checker(source, consent=True)
 
     async def drive(follower: Follower) -> None:
-        current[:] = [follower]
+        on_start(follower)
         await run_with_background(follower.run(), show_progress(follower, context.host), report_leftovers(follower))
 
     async def report_leftovers(follower: Follower) -> None:
-        """A standby may be promoted without a cutover, when its source can no longer be inspected."""
         while (claim := follower.claim) is None:
             await asyncio.sleep(RETRY_DELAY_S)
-        try:
-            source_client = await open_source(source)
-            leftovers.report(
-                await leftovers.find(source_client, await source_client.position(), await claim.target.describe())
-            )
-        except ReplicationError as error:
-            log(f"Cannot check for data that is not replicated: {error}")
-        await asyncio.Future()
+        await leftovers.report_if_possible(find_leftovers(claim))
+        await asyncio.Future()  # A background task that returned would stop the follower.
 
-    try:
-        if follows_all:
-            cluster_follower, source_catalog = replica_all.new_follower(context)
-            current.append(cluster_follower)
-            await replica_all.follow(context, cluster_follower, source_catalog)
-            return
-        source = await context.source()
-        leftovers = _leftover_checker(context, source, consent=True)
-        if name:
-            importer = context.importer(context.keyspaces, name)
-            await follow_named(source, importer, context.settings, drive, reseed=context.flags["reseed"])
-        else:
-            await drive(Follower(source, await context.target(), context.host))
-    except asyncio.CancelledError:
-        log("Stopped")
+    async def find_leftovers(claim: Claim) -> list[Leftover]:
+        client = await open_source(source)
+        return await leftovers.find(client, await client.position(), await claim.target.describe())
+
+    if name := context.session.keyspace:
+        importer = context.importer(context.keyspaces, name)
+        await follow_named(source, importer, context.settings, drive, reseed=context.flags["reseed"])
+    else:
+        await drive(Follower(source, await context.target(), context.host))
 
 
 @operator_command
@@ -101,7 +105,7 @@ async def cutover(context: OperatorContext) -> None:
     can_prompt = sys.stdin.isatty() or not stat.S_ISCHR(os.fstat(sys.stdin.fileno()).st_mode)  # not /dev/null
     stop = partial(run_stop_command, stop_command) if stop_command else _prompt_for_stop if can_prompt else None
     connection = await context.source()
-    leftovers = _leftover_checker(context, connection, consent=context.flags["leave-behind"])
+    leftovers = context.leftover_checker(connection, consent=context.flags["leave-behind"])
     options = CutoverOptions(
         timeout_s,
         stop,
@@ -126,7 +130,7 @@ async def cutover(context: OperatorContext) -> None:
         )
         return
     promoted = await cutover_run.run()
-    pause = "" if cutover_run.pause_s is None else f"; writes paused for {cutover_run.pause_s:.3f} s"
+    pause = format_pause(cutover_run.pause_s)
     context.show(
         f"The replica is active at revision {promoted.header.revision}, epoch {promoted.entry.epoch}{pause}\n",
         {
@@ -135,10 +139,6 @@ async def cutover(context: OperatorContext) -> None:
             "left_behind": leftovers.reported,
         },
     )
-
-
-def _leftover_checker(context: OperatorContext, source: Connection, *, consent: bool) -> LeftoverChecker:
-    return LeftoverChecker(CatalogClient(source, context.host), context.keyspaces, log, consent=consent)
 
 
 async def _prompt_for_stop(endpoints: Sequence[str]) -> None:

@@ -15,11 +15,11 @@ from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.ctl.operator_commands import SETTINGS
 from kvorum.ctl.subcommands.copying.operator import LOG_PROGRESS_S, OperatorContext, log
 from kvorum.ctl.subcommands.copying.replica_shell import command_line
-from kvorum.ctl.text.replica_status import cluster_promotion_warning, format_cluster_status, status_of
+from kvorum.ctl.text.replica_status import cluster_promotion_warning, format_cluster_status, format_pause, status_of
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.tools.replication.cutover import CutoverOptions
 from kvorum.tools.replication.importing import Importer, ProgressMeter
-from kvorum.tools.replication.leftovers import LeftoverChecker, list_names
+from kvorum.tools.replication.leftovers import list_names
 from kvorum.tools.replication.move import Move
 from kvorum.tools.replication.standby import switch
 from kvorum.tools.replication.standby.follow import ClusterFollower
@@ -30,7 +30,6 @@ from kvorum.tools.source.catalog import CatalogClient
 from kvorum.tools.source.interfaces import (
     RETRY_DELAY_S,
     Host,
-    ReplicationError,
     TransientError,
     run_with_background,
 )
@@ -76,22 +75,17 @@ async def status(context: OperatorContext) -> None:
     context.show(format_cluster_status(rows, fields), {**fields, "keyspaces": rows})
 
 
-def new_follower(context: OperatorContext) -> tuple[ClusterFollower, CatalogClient]:
-    """The follower, and its source."""
+async def follow(context: OperatorContext, on_start: Callable[[ClusterFollower], None]) -> None:
     source, target = _source(context), context.keyspaces
     reseed = context.flags["reseed"]
-    return ClusterFollower(source, target, _importers(context, target), context.host, reseed=reseed), source
+    follower = ClusterFollower(source, target, _importers(context, target), context.host, reseed=reseed)
+    on_start(follower)
 
-
-async def follow(context: OperatorContext, follower: ClusterFollower, source: CatalogClient) -> None:
     async def report() -> NoReturn:
         while follower.summary is None:
             await asyncio.sleep(RETRY_DELAY_S)
-        leftovers = LeftoverChecker(source, context.keyspaces, log, consent=True)
-        try:
-            leftovers.report(await leftovers.v2_leftovers(OperatorClient(source.connection)))
-        except ReplicationError as error:
-            log(f"Cannot check for data that is not replicated: {error}")
+        leftovers = context.leftover_checker(source.connection, consent=True)
+        await leftovers.report_if_possible(leftovers.v2_leftovers(OperatorClient(source.connection)))
         while True:
             await asyncio.sleep(LOG_PROGRESS_S)
             summary = follower.summary
@@ -111,7 +105,7 @@ async def _reporting(
     def show(result: Result) -> None:
         text = f"{result.name}: {result.outcome}"
         text += "" if result.revision is None else f" at revision {result.revision}, epoch {result.epoch}"
-        text += "" if result.pause_s is None else f"; writes paused for {result.pause_s:.3f} s"
+        text += format_pause(result.pause_s)
         context.session.write(f"{text}: {result.reason}\n" if result.reason else f"{text}\n")
         context.session.flush()
 
@@ -142,7 +136,7 @@ async def cutover(context: OperatorContext) -> None:
     source, is_dry_run = _source(context), context.flags["dry-run"]
     abort_command = command_line(context, "replica", "abort", "--all-keyspaces")
     options = CutoverOptions(context.freeze_timeout_s, None, abort_command=abort_command)
-    leftovers = LeftoverChecker(source, context.keyspaces, log, consent=context.flags["leave-behind"])
+    leftovers = context.leftover_checker(source.connection, consent=context.flags["leave-behind"])
     hint = "Nothing was changed." if is_dry_run else f"Run the command again, or thaw the source with: {abort_command}"
     async with _reporting(context, hint, "", lambda: {"left_behind": leftovers.reported}) as results:
         await switch.ClusterCutover(source, context.keyspaces, results, options, leftovers).run(dry_run=is_dry_run)

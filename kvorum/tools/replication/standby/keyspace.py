@@ -30,9 +30,9 @@ from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Description, Pro
 from kvorum.tools.replication.checks import CheckedPair, check_pair
 from kvorum.tools.replication.claim import Claim
 from kvorum.tools.replication.importing import Importer
-from kvorum.tools.replication.pipeline import BACKLOG_BYTES, Pipeline, SharedBacklog
+from kvorum.tools.replication.pipeline import BACKLOG_BYTES, SharedBacklog
 from kvorum.tools.replication.seed import import_snapshot
-from kvorum.tools.replication.session import ReplicationSession
+from kvorum.tools.replication.session import follow_claimed
 from kvorum.tools.replication.settings import is_full, remove_quota, with_identities_of, without_quota
 from kvorum.tools.replication.spool import WatchSpool
 from kvorum.tools.replication.standby.plan import Plan, SourceCluster, is_deletable, plan_keyspace
@@ -44,7 +44,6 @@ from kvorum.tools.source.interfaces import (
     Host,
     ReplicationError,
     TransientError,
-    run_with_background,
 )
 from kvorum.tools.source.operator_client import auth_version
 from kvorum.tools.source.view import CatalogView, describe_default, fingerprint
@@ -59,6 +58,8 @@ CHECK_SLOT_S: Final = 1.0
 """At most CHECKS checks and hashes start at a time. A slow one gives up its slot after this long, and continues."""
 RETRY_S: Final = 1.0
 BACKOFF_MAX_S: Final = 10.0
+_BACKOFF: Final = Backoff(2 * RETRY_DELAY_S, 2 * RETRY_DELAY_S + BACKOFF_MAX_S)
+"""A failed follower waits for these delays less the first one."""
 _SETTINGS_BACKOFF: Final = Backoff(RETRY_DELAY_S, BACKOFF_MAX_S)
 
 
@@ -136,8 +137,8 @@ def _position(copy: Description) -> tuple[object, ...]:
 class KeyspaceFollower:
     """Executes the plans for one name. While nothing changes, it only holds a watch on the source.
 
-    Its state is `activity`; see `Activity`. It implements `SharedPolls`, so that its session uses the catalog's polls
-    instead of polling the source itself.
+    Its state is `activity`; see `Activity`. It is the `StandbyPolicy` of its sessions, which therefore use the
+    catalog's polls instead of polling the source themselves.
 
     Invariants:
     - It follows at most one replica at a time, and never deletes that one.
@@ -149,6 +150,7 @@ class KeyspaceFollower:
     def __init__(self, standby: Standby, name: str) -> None:
         self._standby = standby
         self._source, self._target = standby.source, standby.target
+        self.backlog = standby.backlog
         self._name = name
         self._host = prefixed(standby.host, name)
         self._changed = asyncio.Event()
@@ -157,6 +159,7 @@ class KeyspaceFollower:
         """The divergences that this process has found, by replica ID. The next plan takes them into account."""
         self._origin_id = 0
         self._failures = 0
+        self._delay_s = 0.0
         self._problem = ""
         self._rejected = _Rejection(None, 0.0, 0.0)
         self.activity = Activity.WAITING
@@ -195,7 +198,8 @@ class KeyspaceFollower:
         if self._failures > 1:
             self._log_problem(f"Retrying: {error}")
         # The first retry is immediate, and the next ones follow after 0.4 s, 1.2 s, 2.8 s and so on.
-        await asyncio.sleep(min(BACKOFF_MAX_S, RETRY_DELAY_S * (2 ** min(self._failures, 10) - 2)))
+        self._delay_s = _BACKOFF.after(self._delay_s if self._failures > 1 else 0.0)
+        await asyncio.sleep(self._delay_s - _BACKOFF.first_s)
 
     def _log_problem(self, problem: str) -> None:
         """Logs a problem, unless it is the same as the last one. An empty text marks the last one as resolved."""
@@ -333,8 +337,6 @@ class KeyspaceFollower:
         standby, source = self._standby, self._source.cluster.open(pair.source.entry)
         while standby.backlog.size_bytes > BACKLOG_BYTES // 2:
             await asyncio.sleep(RETRY_S)
-        pipeline = Pipeline(spool or source, claim.revision, standby.backlog)
-        session = ReplicationSession(source, claim, pipeline, pair, self._host, self)
         if (previous := standby.reporter.tracked.get(claim.entry.id)) is not None:
             claim.progress.caught_up_ms = max(claim.progress.caught_up_ms, previous.progress.caught_up_ms)
         tracked = standby.reporter.track(claim.entry.id, claim.progress)
@@ -342,14 +344,14 @@ class KeyspaceFollower:
         tracked.origin_id = self._origin_id = pair.source.entry.id
         self.activity = Activity.FOLLOWING
         try:
-            await session.run(run_with_background(self._maintain(claim), session.maintain(), pipeline.read()))
+            await follow_claimed(source, claim, pair, self._host, spool, self)
         except Diverged as error:
             self._errors[claim.entry.id] = str(error)
         finally:
             tracked.claim = None
             self.activity = Activity.WAITING
 
-    async def _maintain(self, claim: Claim) -> None:
+    async def maintain(self, claim: Claim) -> None:
         """Copies the settings and deletes superseded replicas. Returns once the plan is no longer to follow this
         replica."""
         await self._target.refreshed()
