@@ -209,7 +209,7 @@ class Pruner:
                 if sequence == writer.sequence:  # otherwise it was replaced and deleted meanwhile
                     raise
             else:
-                assert committed.manifest.writer == writer.id
+                assert committed.manifest.writer == writer.id, "the state that was read back is another writer's"
                 if committed.manifest.index == writer.manifest.index:
                     return Garbage(committed, self._lowest_uploading_base(), writer.uncommitted_indexes)
 

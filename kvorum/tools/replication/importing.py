@@ -118,9 +118,12 @@ class Importer(NamedTuple):
             if await self.target.copies(self.name, CatalogEntry.IMPORTING) != unfinished:
                 raise ReplicationError(f'another import of keyspace "{self.name}" is running')
             for entry in unfinished:
-                assert entry.state == CatalogEntry.IMPORTING, "an import cleans up only unfinished imports"
-                await self.target.delete(entry)
+                await self._delete_abandoned(entry)
             self.host.log("Deleted an interrupted import")
+
+    async def _delete_abandoned(self, entry: CatalogEntry) -> None:
+        assert entry.state == CatalogEntry.IMPORTING, "an import cleans up only unfinished imports"
+        await self.target.delete(entry)
 
     async def load(
         self, file: SnapshotFile, settings: Settings, lineage: int, *, as_replica: bool, bump_revision: int = 0

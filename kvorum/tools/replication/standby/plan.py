@@ -226,10 +226,10 @@ def plan_actions(source: SourceCluster, origin: Description | None, replicas: Se
 
 def _assert_deletions_are_safe(plan: Plan, source: SourceCluster, reseed_ids: Collection[int]) -> None:
     for entry in plan.deleted:
-        assert is_deletable(entry)
+        assert is_deletable(entry), "the copy is not deletable"
         assert _is_from(source, entry) and source.continues(entry.progress), "the source may have lost the keyspace"
     for entry in plan.superseded:
-        assert is_deletable(entry)
+        assert is_deletable(entry), "the copy is not deletable"
         assert plan.origin is not None, "a superseded replica needs a successor"
         assert plan.replica is None or entry.id != plan.replica.entry.id, "the successor itself must stay"
         follows_origin = entry.progress.source_id == plan.origin.entry.id
