@@ -21,15 +21,15 @@ from kvorum.ctl.revert.plan import (
     TXN_BYTES,
     Batcher,
     Difference,
+    DiskList,
     Past,
-    Spool,
     TxnLimits,
     Write,
     contradicts,
     difference_of,
     other_history_error,
     pair_keys,
-    temporary_spool,
+    temporary_list,
 )
 from kvorum.ctl.revert.report import Report, plural, quoted
 from kvorum.ctl.revert.writer import Skip, Writer, gone_leases, probe_max_ops
@@ -75,7 +75,7 @@ class Revert:
         request = RangeRequest(key=self._key, range_end=self._range_end, count_only=True)
         header = (await call(self._client, api.RANGE, request, outage_s=0)).header
         self._limits.max_ops = await probe_max_ops(self._client, self._key, self._limits.max_ops)
-        with temporary_spool() as batches:
+        with temporary_list() as batches:
             async with self._read_past(header) as past:
                 self._target_flag = past.target_flag
                 await self._plan(past, batches)
@@ -100,7 +100,7 @@ class Revert:
         """Copies it to a file at once, before a compaction can remove it."""
         if revision > header.revision:
             raise CommandFailed(f"revision {revision} is in the future: the current one is {header.revision}")
-        with temporary_spool() as chunks:
+        with temporary_list() as chunks:
             try:
                 with ProgressBar("reading history", 0) as progress:
                     async for chunk in read_range(self._client, self._key, self._range_end, revision):
@@ -113,7 +113,7 @@ class Revert:
 
     # The plan.
 
-    async def _plan(self, past: Past, batches: Spool[list[Write]]) -> None:
+    async def _plan(self, past: Past, batches: DiskList[list[Write]]) -> None:
         batcher = Batcher(self._limits)
         async for group in self._differences(past):
             await self._look_up_leases({difference.write.lease for difference in group})
@@ -173,7 +173,7 @@ class Revert:
             log("The server rejected the single transaction. The revert takes several, so it is not atomic.")
             await self._confirm()
 
-    async def _write(self, batches: Spool[list[Write]]) -> None:
+    async def _write(self, batches: DiskList[list[Write]]) -> None:
         self._is_shown_as_atomic = len(batches) == 1
         with ProgressBar("reverting", self._report.planned.total()) as progress:
 

@@ -105,7 +105,7 @@ def split(writes: Iterable[Write], limits: TxnLimits) -> list[list[Write]]:
     return [*filter(None, map(batcher.add, writes)), batcher.writes]
 
 
-class Spool(Generic[T]):
+class DiskList(Generic[T]):
     """A list in a file, which is written first and then read."""
 
     def __init__(self, file: IO[bytes]) -> None:
@@ -126,9 +126,9 @@ class Spool(Generic[T]):
 
 
 @contextmanager
-def temporary_spool() -> Iterator[Spool[Any]]:
+def temporary_list() -> Iterator[DiskList[Any]]:
     with tempfile.TemporaryFile(prefix="kvorum-revert-") as file:
-        yield Spool(file)
+        yield DiskList(file)
 
 
 async def pair_keys(

@@ -22,6 +22,7 @@ from google.protobuf.message import DecodeError
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.ranges import end_of_prefix
+from kvorum.base.tenancy.limit_errors import names_limit
 from kvorum.base.tenancy.tenant_settings import settings_text
 from kvorum.errors import Code
 from kvorum.pb import election_pb2, lock_pb2, operator_pb2, usage_pb2
@@ -77,7 +78,7 @@ Interval = Callable[[bytes, bytes], tuple[bytes, bytes]]
 
 def is_denial(code: int, text: str) -> bool:
     """Returns whether a call was rejected for its credentials, its permissions or a limit on its caller."""
-    return code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED) or text in _DENIALS or "is over its limit" in text
+    return code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED) or text in _DENIALS or names_limit(text)
 
 
 def result_of(path: str, code: int, text: str) -> str:

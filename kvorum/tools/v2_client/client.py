@@ -212,7 +212,7 @@ class Client:
             raise _AttemptFailed(_tls_error(endpoint, error), was_sent=False, was_rejected=True) from None
         except (OSError, UnicodeError, http.client.InvalidURL) as error:
             text = format_os_error(error) if isinstance(error, OSError) else str(error)
-            step = "connect: " * isinstance(error, ConnectionRefusedError)
+            step = "connect: " if isinstance(error, ConnectionRefusedError) else ""
             network = "dial " if endpoint.address.startswith("unix:") else "dial tcp "
             raise _AttemptFailed(f"{network}{endpoint.address}: {step}{text}", was_sent=False) from None
         is_waiting = is_reusable = False

@@ -6,6 +6,8 @@ const OPERATOR_TOKEN = "kvorum-token";
 const KEYSPACE = "kvorum-keyspace";
 const MOST_TRIES = 6;
 const NEEDS_LOGIN = /user name is empty|invalid auth token|revision (of auth store|in header) is old|operator's valid token|no namespace is served/;
+// All of a tenant's limits have one gRPC code, so only the text from kvorum/base/tenancy/limit_errors.py names this one.
+const OVER_REQUEST_RATE = /over its limit: requests_per_second/;
 
 export class ApiError extends Error {
   constructor(code, text) {
@@ -92,7 +94,7 @@ async function ask(path, options) {
     if (reply.ok) return reply;
     const error = await refused(reply, token);
     // A call over the tenant's rate limit was not executed, so it is safe to retry.
-    if (tries === MOST_TRIES || !/over its limit: requests_per_second/.test(error.message)) throw error;
+    if (tries === MOST_TRIES || !OVER_REQUEST_RATE.test(error.message)) throw error;
     await pause(tries * 500, options.signal);
   }
 }

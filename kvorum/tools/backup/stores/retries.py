@@ -12,10 +12,10 @@ from functools import partial
 from math import inf
 from typing import Final, TypeVar
 
+from kvorum.base.backoff import Backoff
 from kvorum.tools.backup.interfaces import MissingObject, ObjectExists, ObjectStore, StoreFull, StoreUnavailable
 
-RETRY_S: Final = 0.1
-MAX_RETRY_S: Final = 5.0
+BACKOFF: Final = Backoff(0.1, 5.0)
 COMMAND_TIMEOUT_S: Final = 300.0
 """How long a command other than `backup follow` repeats one call."""
 PROGRESS_S: Final = 15.0
@@ -40,7 +40,7 @@ class Retries:
     async def __call__(self, call: Callable[[], Awaitable[T]]) -> T:
         """Returns the call's result. It raises StoreFull at once, since only the caller can free space."""
         now = asyncio.get_running_loop().time
-        deadline, delay_s, has_failed = now() + self._timeout_s, RETRY_S, False
+        deadline, delay_s, has_failed = now() + self._timeout_s, 0.0, False
         try:
             while True:
                 try:
@@ -62,8 +62,8 @@ class Retries:
                 else:
                     self._log_response(has_failed)
                     return result
+                delay_s = BACKOFF.after(delay_s)
                 await asyncio.sleep(delay_s)
-                delay_s = min(MAX_RETRY_S, 2 * delay_s)
         finally:
             if has_failed:
                 self._failing -= 1

@@ -124,7 +124,7 @@ def test_command_retries_temporary_errors_until_its_timeout(backup, tmp_path, mo
         return await get(store, name)
 
     monkeypatch.setattr(DirectoryStore, "get", unreliable_get)
-    monkeypatch.setattr(retries, "RETRY_S", 0)
+    monkeypatch.setattr(retries, "BACKOFF", retries.Backoff(0, 0))
     line = f"{command.format(tmp_path)} {backup}"
     assert offline(f"{line} -w json")["warnings"] == []
     monkeypatch.setattr(retries, "COMMAND_TIMEOUT_S", 0)
