@@ -38,7 +38,7 @@ from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
 from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.listeners import BoundSocket
 from kvorum.proxy.services import Services
-from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
 from kvorum.proxy.tls import certificate_files, reloading_listen_context, reloading_upstream_context
 from kvorum.proxy.worker_context import WorkerContext
 from kvorum.proxy.worker_metrics import WorkerMetrics
@@ -230,7 +230,7 @@ def _render(values: MetricValues, config: ProxyConfig) -> bytes:
 
 
 def max_connections(tenant: Hashable) -> float:
-    has_keyspace = isinstance(tenant, Tenant) and tenant.keyspace
+    has_keyspace = isinstance(tenant, KeyspaceTenant)
     return min(MAX_TENANT_CONNECTIONS, descriptor_limit() // 2) if has_keyspace else inf
 
 

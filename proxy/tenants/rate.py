@@ -17,66 +17,41 @@ _MAX_PAUSE_S: Final = 1.0
 """Bounds on a Pacer's timer. The upper one lets a raised limit take effect."""
 
 
-class TokenBucket:
-    """A token bucket that gains `rate` tokens per second and holds one second's worth, but at least one.
+class PerProxyRate:
+    """A limit in units (bytes, requests or new watches) per second, which holds for all workers of one proxy.
 
-    Rejected requests take no token, so a tenant over its limit still gets its full rate.
+    Each unit that is charged takes `1 / limit` seconds to pay off. The only state is the time at which all units are
+    paid, on the monotonic clock that all workers share. That time may be up to a second ahead, which is the burst.
     """
 
-    __slots__ = ("_refilled_at", "_tokens", "capacity", "rate")
+    __slots__ = ("_keeps_debt", "_now", "_paid_at", "limit", "total_bytes")
 
-    def __init__(self, rate: float, now: float) -> None:
-        self.rate = rate
-        self.capacity = max(rate, 1.0)
-        self._tokens = self.capacity
-        self._refilled_at = now
-
-    def set_rate(self, rate: float) -> None:
-        self.rate = rate
-        self.capacity = max(rate, 1.0)
-        self._tokens = min(self._tokens, self.capacity)
-
-    def take(self, now: float) -> bool:
-        """Takes a token if one is available at monotonic time `now`."""
-        available = self._tokens + (now - self._refilled_at) * self.rate
-        if available > self.capacity:
-            available = self.capacity
-        self._refilled_at = now
-        if available < 1.0:
-            self._tokens = available
-            return False
-        self._tokens = available - 1.0
-        return True
-
-    def spend(self, tokens: float) -> None:
-        """Deducts tokens that other workers used. The debt is capped at one second's worth."""
-        self._tokens = max(self._tokens - tokens, -self.capacity)
-
-
-class ByteRate:
-    """Bytes per second. A call passes unless the tenant is in debt, and is then charged in full: a reply's size is not
-    known in advance, and a value larger than the rate must not be rejected forever.
-
-    The state is the time at which the debt is paid, plus one second, on the monotonic clock that all workers share.
-    """
-
-    __slots__ = ("_now", "_paid_at", "limit", "total_bytes")
-
-    def __init__(self, paid_at: Column, now: Callable[[], float]) -> None:
+    def __init__(self, paid_at: Column, now: Callable[[], float], *, keeps_debt: bool = False) -> None:
         self._paid_at = paid_at
         self._now = now
+        self._keeps_debt = keeps_debt
         self.limit: float | None = None
         self.total_bytes = 0
         """Charged by this worker."""
 
     def set_limit(self, limit: float | None) -> None:
-        """A new limit starts without debt."""
-        if limit != self.limit:
-            self.limit = limit
+        """A new limit starts with a full burst. With `keeps_debt`, a tenant in debt keeps only the units that it had
+        left."""
+        if limit == self.limit:
+            return
+        previous, self.limit = self.limit, limit
+        now_ns = int(self._now() * _SECOND_NS)
+        debt_ns = self._paid_at.own() - now_ns  # each worker converts its own entry, when it gets the new limit
+        if self._keeps_debt and previous is not None and limit is not None and debt_ns > 0:
+            units_left = max(previous, 1) - debt_ns * previous / _SECOND_NS
+            self._paid_at.set(min(now_ns + int((max(limit, 1) - units_left) * _SECOND_NS // limit), _NEVER_NS))
+        else:
             self._paid_at.set(0)
 
     @property
     def is_exceeded(self) -> bool:
+        """Whether the burst is used up. Until then a call passes and is charged in full: a reply's size is not known in
+        advance, and a value larger than the rate must not be rejected forever."""
         return self.limit is not None and self._paid_at.maximum() >= int(self._now() * _SECOND_NS) + _SECOND_NS
 
     def charge(self, size_bytes: int) -> None:
@@ -85,11 +60,29 @@ class ByteRate:
             start = max(self._paid_at.maximum(), int(self._now() * _SECOND_NS))
             self._paid_at.set(min(start + int(size_bytes * _SECOND_NS // self.limit), _NEVER_NS))
 
+    def take(self) -> bool:
+        """Charges one request if all of it fits in the burst, which holds at least one. There must be a limit.
+
+        A rejected request is not charged, so a tenant over its limit still gets its full rate.
+        """
+        assert self.limit is not None
+        now_ns, cost_ns = int(self._now() * _SECOND_NS), int(_SECOND_NS // self.limit)
+        paid_at = self._paid_at.maximum()
+        if paid_at <= now_ns:
+            paid_at = now_ns
+        elif paid_at + cost_ns > now_ns + _SECOND_NS:
+            return False
+        self._paid_at.set(min(paid_at + cost_ns, _NEVER_NS))
+        return True
+
+
+Rate = PerProxyRate | SharedRate
+
 
 class Pacer:
     """A request rate that delays instead of rejecting. Waiting clients get one request each, round-robin."""
 
-    def __init__(self, rate: ByteRate | SharedRate) -> None:
+    def __init__(self, rate: Rate) -> None:
         self._rate = rate
         self.set_limit = self._rate.set_limit
         self._waiting: dict[object, Callable[[], None]] = {}

@@ -91,7 +91,7 @@ class TenantService:
         self._logger = logger
         self._is_first_worker = is_first_worker
         self._lease_checks = LeaseChecks(
-            lambda: (tenant.leases for tenant in tenants.all), tracker.call, tracker.call_later, logger
+            lambda: (tenant.leases for tenant in tenants.with_prefix), tracker.call, tracker.call_later, logger
         )
         self._apply(file)
 
@@ -120,14 +120,14 @@ class TenantService:
         self._logger.info("reloaded the namespaces file", path=self._path, tenants=len(file.tenants))
 
     def stop(self) -> None:
-        for tenant in self._tenants.all:
+        for tenant in self._tenants.with_prefix:
             tenant.fail_waiting(errors.STOPPED)
         self._lease_checks.close()
         self._tracker.close()
 
     def metrics(self) -> dict[str, Any]:
         """Per-tenant metrics. Every worker tracks the same storage usage, so only one reports it."""
-        tenants = list(self._tenants.all)
+        tenants, with_prefix = list(self._tenants.all), self._tenants.with_prefix
         values: dict[str, Any] = {
             "kvorum_grpc_proxy_tenant_requests_total": [[[tenant.name], tenant.requests] for tenant in tenants],
             "kvorum_grpc_proxy_tenant_refused_total": [
@@ -141,11 +141,11 @@ class TenantService:
                 [[item.name], item.read_rate.total_bytes] for item in tenants
             ],
             "kvorum_grpc_proxy_tenant_leases": [
-                [[item.name], len(item.leases)] for item in tenants if item.limits.leases is not None
+                [[item.name], len(item.leases)] for item in with_prefix if item.limits.leases is not None
             ],
         }
         if self._is_first_worker:
-            tracked = [(tenant.name, tenant.usage) for tenant in tenants if tenant.usage is not None]
+            tracked = [(tenant.name, tenant.usage) for tenant in with_prefix if tenant.usage is not None]
             values["kvorum_grpc_proxy_tenant_keys"] = [[[name], usage.keys] for name, usage in tracked]
             values["kvorum_grpc_proxy_tenant_bytes"] = [[[name], usage.bytes] for name, usage in tracked]
         return values
@@ -214,4 +214,4 @@ class TenantService:
         self._tokens.evict_unlisted()
         self._callers.invalidate()
         self._on_file(file)
-        self._tracker.track(self._tenants.all, file.reader)
+        self._tracker.track(self._tenants.with_prefix, file.reader)

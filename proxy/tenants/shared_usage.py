@@ -21,7 +21,7 @@ _TAG_BYTES: Final = 8
 
 
 class Field(IntEnum):
-    REQUESTS = 0
+    REQUESTS_PAID_AT = 0
     WATCHES = 1
     LEASES = 2
     LEASE_REJECTIONS = 3
@@ -46,6 +46,9 @@ class Column:
     def add(self, count: int) -> None:
         self._words[self._own] += count
 
+    def own(self) -> int:
+        return self._words[self._own]
+
     def total(self) -> int:
         return sum([self._words[offset] for offset in self._all_indexes])
 
@@ -59,12 +62,6 @@ class UsageRow(Protocol):
     @property
     def watches(self) -> int:
         """Open watches across all workers."""
-
-    def add_request(self) -> None:
-        """Counts a request that this worker admitted."""
-
-    def take_other_requests(self) -> int:
-        """How many requests other workers admitted since the last call."""
 
     def add_watches(self, count: int) -> None:
         """Adjusts this worker's watch count."""
@@ -80,12 +77,6 @@ class LocalRow:
 
     def __init__(self) -> None:
         self.watches = 0
-
-    def add_request(self) -> None:
-        """There is no other worker to inform."""
-
-    def take_other_requests(self) -> int:
-        return 0
 
     def add_watches(self, count: int) -> None:
         self.watches += count
@@ -146,31 +137,17 @@ class SharedUsage:
 class SharedRow:
     """A `UsageRow` in shared memory, with the workers' fields stored consecutively."""
 
-    __slots__ = ("_all_indexes", "_others", "_own", "_seen", "_watches", "_words")
+    __slots__ = ("_all_indexes", "_own", "_watches", "_words")
 
     def __init__(self, words: memoryview[int], offset: int, index: int, count: int) -> None:
         self._words = words
         self._all_indexes = range(offset, offset + len(Field) * count, len(Field))
         self._own = self._all_indexes[index]
-        self._others = [other for other in self._all_indexes if other != self._own]
         self._watches = self.column(Field.WATCHES)
-        self._seen = self._others_requests()
-
-    def _others_requests(self) -> int:
-        words = self._words
-        return sum([words[offset] for offset in self._others])
 
     @property
     def watches(self) -> int:
         return self._watches.total()
-
-    def add_request(self) -> None:
-        self._words[self._own] += 1
-
-    def take_other_requests(self) -> int:
-        requests = self._others_requests()
-        taken, self._seen = requests - self._seen, requests
-        return taken
 
     def add_watches(self, count: int) -> None:
         self._watches.add(count)

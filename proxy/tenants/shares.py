@@ -24,7 +24,7 @@ DEMAND_DECAY: Final = 0.25
 
 
 class SharedRate:
-    """One rate of one tenant, with the interface of `ByteRate`. A call passes while a token is left."""
+    """One rate of one tenant, with the interface of `PerProxyRate`. A call passes while a token is left."""
 
     def __init__(self, kind: RateReport.Rate, pool: SharePool, keyspace_id: int) -> None:
         self._kind = kind
@@ -71,6 +71,13 @@ class SharedRate:
             self._last_size = size_bytes
             if now >= self._share_until and self._tokens < capacity / 2:
                 self.pool.report_soon(self)
+
+    def take(self) -> bool:
+        """Charges one request, unless the rate is exceeded."""
+        if self.is_exceeded:
+            return False
+        self.charge(1)
+        return True
 
     def _activate(self, now: float) -> None:
         if self not in self.pool.active:

@@ -11,9 +11,11 @@ from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.operator_pb2 import RateReport
 from kvorum.proxy.namespaces_file import Account, Limits, NamespacesFile, TenantEntry
 from kvorum.proxy.tenants.directory import Directory, Listing
-from kvorum.proxy.tenants.shared_usage import SharedUsage
+from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
+from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
+from kvorum.proxy.tenants.shared_usage import SharedUsage, UsageRow
 from kvorum.proxy.tenants.shares import SharedRate, SharePool
-from kvorum.proxy.tenants.tenant import Peer, Tenant
+from kvorum.proxy.tenants.tenant import RATE_KINDS, Peer, Tenant
 
 NO_TENANT: Final = Status(Code.PERMISSION_DENIED, "no namespace is served to this caller")
 REASSIGNED: Final = Status(Code.UNAVAILABLE, "the tenant of this caller has changed")
@@ -23,8 +25,6 @@ REVOKED: Final = Status(Code.PERMISSION_DENIED, "kvorum: the client certificate 
 NOT_LOADED: Final = Status(
     Code.UNAVAILABLE, "kvorum: the caller is unknown, and the proxy has not read the catalog of every cluster"
 )
-
-_RATES: Final = (RateReport.REQUESTS, RateReport.WRITE_BYTES, RateReport.READ_BYTES, RateReport.NEW_WATCHES)
 
 
 def _entry_of(name: str, listing: Listing) -> TenantEntry:
@@ -58,7 +58,7 @@ class Tenants:
         self._by_common_name: dict[str, Tenant] = {}
         self._by_authority: dict[str, Tenant] = {}
         self._default: Tenant | None = None
-        self._from_catalog: dict[str, Tenant] = {}  # those that have had a client
+        self._from_catalog: dict[str, KeyspaceTenant] = {}  # those that have had a client
         self._checked_claims = 0
         self.reader: Account | None = None
 
@@ -69,12 +69,7 @@ class Tenants:
         self._default = None
         self.reader = file.reader
         for entry in file.tenants:
-            tenant = previous.get(entry.name)
-            if tenant is None:
-                tenant = self._new_tenant(entry)
-            else:
-                tenant.update(entry)
-            self._by_name[entry.name] = tenant
+            tenant = self._by_name[entry.name] = self._tenant_for(entry, previous.get(entry.name))
             self._by_user.update(dict.fromkeys(entry.users, tenant))
             self._by_common_name.update(dict.fromkeys(entry.common_names, tenant))
             self._by_authority.update(dict.fromkeys(entry.authorities, tenant))
@@ -84,10 +79,25 @@ class Tenants:
         for name, tenant in previous.items():
             if name not in self._by_name:
                 status = Status(Code.PERMISSION_DENIED, f'tenant "{name}" is no longer served')
-                tenant.fail_waiting(status)
+                if isinstance(tenant, PrefixTenant):
+                    tenant.fail_waiting(status)
                 self._check_streams(tenant, status)
                 tenant.end_streams(status)
         self.on_listings_changed([*self._by_keyspace, *self._from_catalog])
+
+    def _tenant_for(self, entry: TenantEntry, previous: Tenant | None) -> Tenant:
+        """The tenant for an entry of the file. `previous` is the one that has had this name so far."""
+        kind = KeyspaceTenant if entry.keyspace else PrefixTenant
+        if previous is None:
+            return kind(entry, self._now, self._usage_row(entry.name))
+        if isinstance(previous, kind):
+            previous.update(entry)
+            return previous
+        # The tenant changes from a prefix to a keyspace, or back. Its rates and metrics continue.
+        previous.end_streams_after_move()
+        tenant = kind(entry, self._now, previous.usage_row, previous.rates)
+        tenant.requests, tenant.rejections = previous.requests, previous.rejections
+        return tenant
 
     def on_listings_changed(self, names: Iterable[str]) -> None:
         """Applies the directory's entries of these keyspaces, and closes the streams that they no longer admit."""
@@ -96,19 +106,19 @@ class Tenants:
             if (tenant := self._from_catalog.get(name)) is not None:
                 if listing is None or self.is_overridden(name):
                     del self._from_catalog[name]
-                    for rate in tenant.shared_rates.values():
+                    for rate in tenant.shared_rates:
                         rate.set_limit(None)  # so that its pool forgets it
                 elif (pool := self.share_pools.get(listing.route.cluster)) is not None:
                     tenant.update(_entry_of(name, listing))
-                    for rate in tenant.shared_rates.values():
+                    for rate in tenant.shared_rates:
                         rate.pool, rate.keyspace_id = pool, listing.route.id
                 self._check_streams(tenant)
             if name in self._by_keyspace:
                 self._check_streams(self._by_keyspace[name])
         if self.serves_catalog and self._checked_claims != self.directory.claims:
             self._checked_claims = self.directory.claims
-            for tenant in list(self.all):  # a new identity may outrank an authority, a user or the default
-                self._check_streams(tenant)
+            for other in list(self.all):  # a new identity may outrank an authority, a user or the default
+                self._check_streams(other)
 
     def is_overridden(self, keyspace: str) -> bool:
         """Whether the file has a tenant with this keyspace or name."""
@@ -117,6 +127,10 @@ class Tenants:
     @property
     def all(self) -> Iterable[Tenant]:
         return chain(self._by_name.values(), self._from_catalog.values())
+
+    @property
+    def with_prefix(self) -> list[PrefixTenant]:
+        return [tenant for tenant in self._by_name.values() if isinstance(tenant, PrefixTenant)]
 
     @property
     def has_user_tenants(self) -> bool:
@@ -182,13 +196,12 @@ class Tenants:
             pool = self.share_pools.get(listing.route.cluster)
             if pool is None:  # its cluster has just been removed
                 raise ApiError(REASSIGNED)
-            rates = {int(rate): SharedRate(rate, pool, listing.route.id) for rate in _RATES}
-            self._from_catalog[name] = self._new_tenant(_entry_of(name, listing), rates)
+            rates = {int(rate): SharedRate(rate, pool, listing.route.id) for rate in RATE_KINDS}
+            self._from_catalog[name] = KeyspaceTenant(_entry_of(name, listing), self._now, self._usage_row(name), rates)
         return self._from_catalog[name]
 
-    def _new_tenant(self, entry: TenantEntry, rates: Mapping[int, SharedRate] | None = None) -> Tenant:
-        row = None if self._shared_usage is None else self._shared_usage.row(entry.name)
-        return Tenant(entry, self._now, row, rates)
+    def _usage_row(self, name: str) -> UsageRow | None:
+        return None if self._shared_usage is None else self._shared_usage.row(name)
 
     def _check_streams(self, tenant: Tenant, unknown: Status | None = None) -> None:
         """`unknown` is the error for a client that no longer has the tenant's keyspace."""

@@ -14,7 +14,7 @@ from kvorum.proxy.callers import Caller
 from kvorum.proxy.calls import Relays
 from kvorum.proxy.large_reads import LargeReads
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
-from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from tests.fakes import Clock
 from tests.kvorum.base.wire.peer import ServerPeer
 
@@ -24,11 +24,11 @@ PUT_AND_LIST = TxnRequest(success=[PUT, {"request_range": ALL}])
 CALLS = 5
 
 
-def burst(path: str, request: Message) -> tuple[Mock, Tenant]:
+def burst(path: str, request: Message) -> tuple[Mock, PrefixTenant]:
     """Makes CALLS calls; returns the upstream, which has responded to none."""
     clock, upstream = Clock(), Mock()
     entry = TenantEntry(name="a", namespace=b"a/", default=True, limits=Limits(read_bytes_per_second=1000))
-    tenant = Tenant(entry, clock.time)
+    tenant = PrefixTenant(entry, clock.time)
     callers = Mock(resolve_or_wait=lambda *_: Caller("", False, (), tenant.namespace, tenant))
     budget = ReplyBudget(clock.call_later, clock.time)
     peer = ServerPeer(

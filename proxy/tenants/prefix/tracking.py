@@ -40,7 +40,7 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.proxy.namespaces.response_filter import Retry
 from kvorum.proxy.namespaces_file import Account
 from kvorum.proxy.tenants.prefix.usage import Usage
-from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 
 FIRST_PAGE_KEYS: Final = 16
 MAX_PAGE_KEYS: Final = 4096
@@ -65,7 +65,7 @@ class UsageTracker:
         self.now = now
         self.logger = logger
         self._by_watch_id: dict[int, UsageWatch] = {}
-        self._by_tenant: dict[Tenant, UsageWatch] = {}
+        self._by_tenant: dict[PrefixTenant, UsageWatch] = {}
         self._next_id = 1
         self._reader: Account | None = None
         self._token: Fields | None = None
@@ -77,7 +77,7 @@ class UsageTracker:
         """Watches that resume once the cluster's revision is known."""
         self._closed = False
 
-    def track(self, tenants: Iterable[Tenant], reader: Account | None) -> None:
+    def track(self, tenants: Iterable[PrefixTenant], reader: Account | None) -> None:
         """Track exactly those of these tenants that have limits."""
         if reader != self._reader:
             self._reader, self._token = reader, None
@@ -211,7 +211,7 @@ class UsageTracker:
         for usage_watch in usage_watches:
             usage_watch.resume(revision)
 
-    def _on_waiting(self, tenant: Tenant) -> None:
+    def _on_waiting(self, tenant: PrefixTenant) -> None:
         usage_watch = self._by_tenant.get(tenant)
         if usage_watch is not None:
             usage_watch.refresh()
@@ -258,10 +258,9 @@ class UsageTracker:
 class UsageWatch:
     """The list-and-watch loop for one tenant's namespace."""
 
-    def __init__(self, tracker: UsageTracker, tenant: Tenant, usage: Usage, watch_id: int) -> None:
+    def __init__(self, tracker: UsageTracker, tenant: PrefixTenant, usage: Usage, watch_id: int) -> None:
         self._tracker = tracker
         self._tenant = tenant
-        assert tenant.namespace is not None
         self._range = tenant.namespace.interval(FROM_KEY, FROM_KEY)
         self.usage = usage
         self.watch_id = watch_id

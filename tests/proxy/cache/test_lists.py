@@ -13,7 +13,7 @@ from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.proxy.cache import lists
 from kvorum.proxy.cache.lists import IDLE_S, is_shareable
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
-from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.watch.hub import RESTORED
 from tests.proxy.cache.assembly import ListClient, ListWorld
 
@@ -25,13 +25,13 @@ def world() -> ListWorld:
     return world
 
 
-def listed(world: ListWorld, token: str, tenant: Tenant | None = None, **fields: Any) -> ListClient:
+def listed(world: ListWorld, token: str, tenant: PrefixTenant | None = None, **fields: Any) -> ListClient:
     client = world.list(token, tenant, **fields)
     world.run()
     return client
 
 
-def warm_up(world: ListWorld, tenant: Tenant | None = None, **fields: Any) -> None:
+def warm_up(world: ListWorld, tenant: PrefixTenant | None = None, **fields: Any) -> None:
     """Makes the proxy retain a list."""
     listed(world, "one", tenant, **fields)
     listed(world, "two", tenant, **fields)
@@ -189,7 +189,10 @@ def test_all_lists_are_forwarded_to_etcd_before_3_5_8(world: ListWorld) -> None:
 
 
 def test_tenants_share_nothing_and_pay_for_shared_lists(world: ListWorld) -> None:
-    a, b = (Tenant(TenantEntry(name=name, namespace=name.encode(), limits=Limits()), world.clock.time) for name in "ab")
+    a, b = (
+        PrefixTenant(TenantEntry(name=name, namespace=name.encode(), limits=Limits()), world.clock.time)
+        for name in "ab"
+    )
     world.txn((b"ak1", b"v"), (b"bk2", b"v"))
     warm_up(world, a)
     charged_bytes = a.read_rate.total_bytes
@@ -200,7 +203,10 @@ def test_tenants_share_nothing_and_pay_for_shared_lists(world: ListWorld) -> Non
 def test_tenant_cannot_displace_the_lists_of_another(world: ListWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lists, "MAX_LISTS", 12)
     world.pools.lists.max_bytes = 10 * lists.OBSERVER_BYTES
-    a, b = (Tenant(TenantEntry(name=name, namespace=name.encode(), limits=Limits()), world.clock.time) for name in "ab")
+    a, b = (
+        PrefixTenant(TenantEntry(name=name, namespace=name.encode(), limits=Limits()), world.clock.time)
+        for name in "ab"
+    )
     world.txn((b"ak1", b"v"), (b"bk2", b"v"))
     for limit in range(1, 11):
         warm_up(world, a, limit=limit)

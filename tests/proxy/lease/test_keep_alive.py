@@ -35,7 +35,7 @@ from kvorum.proxy.lease.keep_alive import (
 )
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.pools import Pools
-from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from tests.fakes import Clock, Sink, Stream
 
 
@@ -237,7 +237,7 @@ def test_tokens_share_a_stream_but_no_renewal(proxy: Proxy) -> None:
 @pytest.mark.parametrize("metadata", [{}, {"token": "t"}])
 def test_renewal_does_not_wait_behind_those_of_another_tenant(proxy: Proxy, metadata: dict[str, str]) -> None:
     for lease, name in enumerate("ab"):
-        proxy.tenant = Tenant(TenantEntry(name=name, namespace=name.encode(), limits=Limits()), proxy.clock.time)
+        proxy.tenant = PrefixTenant(TenantEntry(name=name, namespace=name.encode(), limits=Limits()), proxy.clock.time)
         handler, stream = proxy.open_client_stream(**metadata)
         send_keep_alive(handler, lease)
     proxy.run_once()

@@ -26,13 +26,13 @@ from kvorum.pb.lock_pb2 import LockRequest, LockResponse
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.leases import POLL_INTERVAL_S, LeaseChecks
+from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.tenants.prefix.usage import UNKNOWN_OUTCOME_S
 from kvorum.proxy.tenants.shared_usage import SharedUsage
-from kvorum.proxy.tenants.tenant import Tenant
 from tests.fakes import Clock
 from tests.node.apply.fakes import LogCapture
 
-Workers = Callable[..., list[Tenant]]
+Workers = Callable[..., list[PrefixTenant]]
 LARGE_PUT = rpc.PutRequest(key=b"k", value=bytes(10_000))
 GRANT = rpc.LeaseGrantRequest(TTL=60)
 
@@ -49,12 +49,12 @@ def clock() -> Clock:
 @pytest.fixture
 def workers(tmp_path: Path, clock: Clock) -> Iterator[Workers]:
     opened = [SharedUsage(str(tmp_path / "tenants"), index, 2) for index in range(2)]
-    yield lambda **limits: [Tenant(entry(**limits), clock.time, shares.row("a")) for shares in opened]
+    yield lambda **limits: [PrefixTenant(entry(**limits), clock.time, shares.row("a")) for shares in opened]
     for shares in opened:
         shares.close()
 
 
-def admits(tenant: Tenant, path: str, request: Message, reply: bytes = b"", code: int = 0) -> bool:
+def admits(tenant: PrefixTenant, path: str, request: Message, reply: bytes = b"", code: int = 0) -> bool:
     try:
         _, response_filter = tenant.admit(path, request.SerializeToString())
     except ApiError as error:
@@ -117,7 +117,7 @@ def test_reads_are_rejected_until_large_reply_is_paid_off(workers: Workers, cloc
 class FakeCluster:
     """Responds to the lease checks: every lease has `ttl_s` left."""
 
-    def __init__(self, tenants: list[Tenant], clock: Clock, ttl_s: int) -> None:
+    def __init__(self, tenants: list[PrefixTenant], clock: Clock, ttl_s: int) -> None:
         self.ttl_s = ttl_s
         self.status = (0, "")
         self.checked_leases: list[int] = []

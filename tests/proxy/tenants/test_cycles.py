@@ -6,14 +6,14 @@ from kvorum.errors import ApiError
 from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
-from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 
 KV = "/etcdserverpb.KV/"
 
 
 def test_admitted_rejected_and_pending_calls_create_no_cyclic_garbage() -> None:
     entry = TenantEntry(name="a", namespace=b"a/", default=True, limits=Limits(1e9, 10, 2, 1000))
-    tenant = Tenant(entry, lambda: 0.0)
+    tenant = PrefixTenant(entry, lambda: 0.0)
     assert tenant.usage is not None
     tenant.usage.begin_listing()
     tenant.usage.end_listing(10)

@@ -8,8 +8,8 @@ import pytest
 from kvorum.base.protocol.methods import RANGE
 from kvorum.errors import ApiError, Code
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
-from kvorum.proxy.tenants.shared_usage import ROWS, SharedUsage
-from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
+from kvorum.proxy.tenants.shared_usage import ROWS, Field, SharedUsage
 
 
 @pytest.fixture
@@ -18,15 +18,6 @@ def workers(tmp_path: Path) -> Iterator[list[SharedUsage]]:
     yield opened
     for shared_usage in opened:
         shared_usage.close()
-
-
-def test_each_worker_counts_other_workers_requests_once(workers: list[SharedUsage]) -> None:
-    first, second, third = [shared_usage.row("alpha") for shared_usage in workers]
-    first.add_request()
-    first.add_request()
-    third.add_request()
-    assert [row.take_other_requests() for row in (first, second, third)] == [1, 3, 2]
-    assert [row.take_other_requests() for row in (first, second, third)] == [0, 0, 0]
 
 
 def test_watch_count_is_summed_over_workers(workers: list[SharedUsage]) -> None:
@@ -48,11 +39,11 @@ def test_restarted_worker_resets_its_watch_count(workers: list[SharedUsage], tmp
     first, second, _ = [shared_usage.row("alpha") for shared_usage in workers]
     first.add_watches(3)
     second.add_watches(4)
-    second.add_request()
+    second.column(Field.REQUESTS_PAID_AT).set(7)
     restarted = SharedUsage(str(tmp_path / "tenants"), 1, 3)
     try:
         assert first.watches == 3
-        assert first.take_other_requests() == 1
+        assert first.column(Field.REQUESTS_PAID_AT).maximum() == 7
         restarted.row("alpha").add_watches(1)
         assert first.watches == 4
     finally:
@@ -62,7 +53,7 @@ def test_restarted_worker_resets_its_watch_count(workers: list[SharedUsage], tmp
 def test_limits_hold_for_all_workers_together(workers: list[SharedUsage]) -> None:
     entry = TenantEntry(name="a", namespace=b"a/", default=True, limits=Limits(requests_per_second=10, watches=4))
     now = 0.0
-    tenants = [Tenant(entry, lambda: now, shared_usage.row("a")) for shared_usage in workers]
+    tenants = [PrefixTenant(entry, lambda: now, shared_usage.row("a")) for shared_usage in workers]
 
     def admitted(calls: int) -> int:
         count = 0

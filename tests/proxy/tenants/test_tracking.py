@@ -21,7 +21,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
 from kvorum.proxy.namespaces_file import Account, Limits, NamespacesFile, TenantEntry
-from kvorum.proxy.tenants import tenant as tenant_module
+from kvorum.proxy.tenants.prefix import tenant as tenant_module
 from kvorum.proxy.tenants.prefix.tracking import (
     FIRST_PAGE_KEYS,
     PROGRESS_S,
@@ -51,8 +51,8 @@ class TrackerHarness:
             (TenantEntry(name="a", namespace=b"a/", default=True, limits=Limits(keys=keys, bytes=max_bytes)),), reader
         )
         self.tenants.apply(self.file)
-        self.tracker.track(self.tenants.all, reader)
-        (self.tenant,) = self.tenants.all
+        self.tracker.track(self.tenants.with_prefix, reader)
+        (self.tenant,) = self.tenants.with_prefix
 
     @property
     def stream(self) -> FakeStream:
@@ -355,7 +355,7 @@ def test_changed_limit_keeps_tracking_and_removed_limit_stops_it() -> None:
     def apply(limits: Limits) -> None:
         entry = TenantEntry(name="a", namespace=b"a/", default=True, limits=limits)
         harness.tenants.apply(NamespacesFile((entry,)))
-        harness.tracker.track(harness.tenants.all, None)
+        harness.tracker.track(harness.tenants.with_prefix, None)
 
     apply(Limits(keys=2))
     assert harness.put(b"l") is not None

@@ -10,7 +10,7 @@ from kvorum import errors
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import CompactionResponse, ResponseHeader
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
-from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.watch import buffer
 from kvorum.proxy.watch.group import CATCH_UP_WAIT_S
 from kvorum.proxy.watch.hub import RETAIN_S
@@ -225,7 +225,7 @@ def test_slow_tenant_leaves_buffer_space_for_others(world: ProxyWorld) -> None:
     sizes = []
     for name in (b"a", b"b"):
         world.prefix = name
-        world.tenant = Tenant(TenantEntry(name=name.decode(), namespace=name, limits=Limits()), world.clock.time)
+        world.tenant = PrefixTenant(TenantEntry(name=name.decode(), namespace=name, limits=Limits()), world.clock.time)
         watch(world, "", mark_bytes=100, key=b"k")
         for _ in range(30):
             world.put(name + b"k", b"v" * 200)

@@ -13,7 +13,7 @@ from kvorum import errors
 from kvorum.errors import ApiError, Code
 from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
-from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.service import WatchService
 from kvorum.proxy.watch.session import WatchSession
@@ -237,7 +237,7 @@ def test_W7_W9_invalid_range_and_revision_are_rejected_in_namespace() -> None:
 def test_tenant_watch_limit_does_not_affect_other_callers() -> None:
     world = ProxyWorld(prefix=b"acme/")
     entry = TenantEntry(name="acme", namespace=b"acme/", limits=Limits(watches=2))
-    tenant = world.tenant = Tenant(entry, world.clock.time)
+    tenant = world.tenant = PrefixTenant(entry, world.clock.time)
     client = world.open()
     world.tenant = None
     other = world.open()

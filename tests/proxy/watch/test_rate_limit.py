@@ -5,7 +5,7 @@ import pytest
 from kvorum.base.protocol.methods import AUTHENTICATE, RANGE
 from kvorum.errors import ApiError, Code
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
-from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from tests.proxy.watch.assembly import ProxyWorld
 
 
@@ -16,7 +16,7 @@ def entry(rate):
 @pytest.fixture
 def world():
     world = ProxyWorld(prefix=b"acme/")
-    world.tenant = Tenant(entry(10), world.clock.time)
+    world.tenant = PrefixTenant(entry(10), world.clock.time)
     return world
 
 

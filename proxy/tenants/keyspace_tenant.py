@@ -1,0 +1,115 @@
+"""Admits the calls of a tenant that has a keyspace. They are forwarded unchanged, and the members enforce its quota."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from kvorum.base.protocol import keyspaces
+from kvorum.base.protocol import methods as paths
+from kvorum.pb.election_pb2 import CampaignRequest, ProclaimRequest
+from kvorum.pb.lock_pb2 import LockRequest
+from kvorum.pb.rpc_pb2 import (
+    DeleteRangeRequest,
+    LeaseTimeToLiveRequest,
+    PutRequest,
+    RangeRequest,
+    SnapshotRequest,
+    TxnRequest,
+)
+from kvorum.pb.usage_pb2 import UsageRequest
+from kvorum.proxy.namespaces import kv
+from kvorum.proxy.namespaces.calls import parse_request
+from kvorum.proxy.namespaces.response_filter import ResponseFilter
+from kvorum.proxy.namespaces_file import TenantEntry
+from kvorum.proxy.tenants.rate import Rate
+from kvorum.proxy.tenants.shared_usage import UsageRow
+from kvorum.proxy.tenants.shares import SharedRate
+from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, UNKNOWN_VALUE_BYTES, Tenant, written_bytes
+
+_METERED: Final[dict[str, tuple[Any, Callable[[Any], bool]]]] = {
+    paths.RANGE: (RangeRequest, lambda request: not request.count_only),
+    paths.RANGE_STREAM: (RangeRequest, lambda _request: True),
+    paths.SNAPSHOT: (SnapshotRequest, lambda _request: True),
+    paths.USAGE: (UsageRequest, lambda _request: True),
+    paths.TIME_TO_LIVE: (LeaseTimeToLiveRequest, lambda request: request.keys),
+    paths.PUT: (PutRequest, lambda request: request.prev_kv),
+    paths.DELETE_RANGE: (DeleteRangeRequest, lambda request: request.prev_kv),
+    paths.TXN: (TxnRequest, kv.may_return_keys),
+    paths.LOCK: (LockRequest, lambda _request: False),
+    paths.CAMPAIGN: (CampaignRequest, lambda _request: False),
+    paths.PROCLAIM: (ProclaimRequest, lambda _request: False),
+}
+"""The calls that count toward a keyspace's byte rates: the request type, and whether the response may contain keys."""
+
+_WRITES: Final = frozenset({paths.PUT, paths.TXN, paths.LOCK, paths.CAMPAIGN, paths.PROCLAIM})
+"""Methods subject to `write_bytes_per_second`."""
+
+
+def _unknown_value_bytes(_key: bytes) -> int:
+    """The proxy does not track the sizes of a keyspace's values."""
+    return UNKNOWN_VALUE_BYTES
+
+
+class KeyspaceTenant(Tenant):
+    """A tenant from the namespaces file or a catalog. The rates of one from a catalog hold across all proxies."""
+
+    allowed_methods = keyspaces.METHODS | PUBLIC_METHODS
+
+    def __init__(
+        self,
+        entry: TenantEntry,
+        now: Callable[[], float],
+        usage_row: UsageRow | None = None,
+        rates: Mapping[int, Rate] | None = None,
+    ) -> None:
+        super().__init__(entry, now, usage_row, rates)
+        self.update(entry)
+
+    @property
+    def shared_rates(self) -> list[SharedRate]:
+        return [rate for rate in self.rates.values() if isinstance(rate, SharedRate)]
+
+    def update(self, entry: TenantEntry) -> None:
+        assert entry.keyspace
+        super().update(entry)
+        if entry.keyspace != self.keyspace:
+            self.keyspace = entry.keyspace
+            self.end_streams_after_move()
+
+    def admit(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
+        self.count_request(path)
+        metering = _METERED.get(path)
+        if metering is None:
+            return message, None
+        request = parse_request(metering[0], message)
+        write_rate = self.write_rate
+        if (
+            path == paths.TXN
+            and self.read_rate.limit is write_rate.limit is None
+            and kv.is_deeply_nested(request, len(message))
+        ):
+            write_rate.charge(len(message))  # without a limit, an estimate will do
+            return message, ReadMeter(self.read_rate)
+        may_return_keys = metering[1](request)
+        if may_return_keys and (error := self.read_rate_error(path)):
+            raise error
+        if path in _WRITES:
+            size_bytes = written_bytes(request, _unknown_value_bytes if write_rate.limit else None)
+            if size_bytes and write_rate.is_exceeded:
+                raise self._limit_error("write_bytes_per_second", write_rate.limit)
+            write_rate.charge(size_bytes)
+        return message, ReadMeter(self.read_rate) if may_return_keys else None
+
+
+class ReadMeter(ResponseFilter):
+    """Charges each response to the read rate."""
+
+    __slots__ = ("_rate",)
+
+    def __init__(self, rate: Rate) -> None:
+        self._rate = rate
+
+    def reply(self, message: bytes) -> bytes:
+        self._rate.charge(len(message))
+        return message

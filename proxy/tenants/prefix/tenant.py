@@ -1,0 +1,284 @@
+"""Admits the calls of a tenant that has a key prefix: adds the prefix, and enforces limits on keys, bytes and leases.
+
+The members know nothing of such a tenant, so the proxy counts its keys and bytes itself (`usage.py`). A write that
+seems to exceed a limit is not rejected at once. It waits for a *refresh* of the counts (`tracking.py`), and is then
+admitted or rejected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final
+
+from google.protobuf.message import DecodeError
+
+from kvorum.base.protocol import methods as paths
+from kvorum.base.protocol.methods import ALARM
+from kvorum.errors import ApiError, Code, Status, unmarshal_error
+from kvorum.pb.election_pb2 import CampaignRequest, CampaignResponse, ProclaimRequest
+from kvorum.pb.lock_pb2 import LockRequest, LockResponse
+from kvorum.pb.rpc_pb2 import (
+    AlarmRequest,
+    CompactionResponse,
+    LeaseGrantRequest,
+    LeaseRevokeRequest,
+)
+from kvorum.proxy.namespaces.calls import StripReply, parse_request
+from kvorum.proxy.namespaces.namespace import Namespace
+from kvorum.proxy.namespaces.response_filter import REWRITES, AdmissionPending, ResponseFilter, Retry
+from kvorum.proxy.namespaces_file import TenantEntry
+from kvorum.proxy.tenants.prefix.leases import TenantLeases
+from kvorum.proxy.tenants.prefix.usage import NOT_APPLIED_CODES, Growth, Usage
+from kvorum.proxy.tenants.rate import Rate
+from kvorum.proxy.tenants.shared_usage import UsageRow
+from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, UNKNOWN_VALUE_BYTES, Tenant, written_bytes
+
+ALLOWED: Final = frozenset(
+    {
+        *REWRITES,
+        *PUBLIC_METHODS,
+        paths.WATCH,
+        paths.LEASE_GRANT,
+        paths.KEEP_ALIVE,
+        paths.LEASE_REVOKE,  # only leases without keys outside the namespace
+        paths.MEMBER_LIST,
+        paths.STATUS,
+        ALARM,  # listing only
+        paths.AUTH_STATUS,
+    }
+) - {paths.ROLE_GET, paths.ROLE_GRANT_PERMISSION, paths.ROLE_REVOKE_PERMISSION}
+"""Methods that prefix tenants may call. The others affect the whole cluster: compaction, membership, users and roles,
+whole-store operations, defragmentation and listing leases."""
+
+MAX_WAITING_BYTES: Final = 16 << 20
+WAITING_OVERHEAD_BYTES: Final = 1024
+"""Bounds a tenant's calls that wait for a usage refresh, each counted as its message plus the overhead. Further calls
+are decided on the current counts."""
+
+_LEASE_OF_REPLY: Final[dict[str, Callable[[bytes], int]]] = {
+    paths.LOCK: lambda reply: int(LockResponse.FromString(reply).key.rpartition(b"/")[2], 16),
+    paths.CAMPAIGN: lambda reply: CampaignResponse.FromString(reply).leader.lease,
+}
+"""The calls that grant a lease if they name none (LE2)."""
+
+
+def _growth_of_lock(usage: Usage, request: LockRequest) -> Growth:
+    return usage.growth_of_key(b"%s/%x" % (request.name, request.lease), 0)
+
+
+def _growth_of_campaign(usage: Usage, request: CampaignRequest) -> Growth:
+    return usage.growth_of_key(b"%s/%x" % (request.name, request.lease), len(request.value))
+
+
+def _growth_of_proclaim(usage: Usage, request: ProclaimRequest) -> Growth:
+    return usage.growth_of_key(request.leader.key, len(request.value))
+
+
+_GROWTH: Final[dict[str, Callable[[Usage, Any], Growth]]] = {
+    paths.PUT: Usage.growth_of_put,
+    paths.TXN: Usage.growth_of_txn,
+    paths.LOCK: _growth_of_lock,
+    paths.CAMPAIGN: _growth_of_campaign,
+    paths.PROCLAIM: _growth_of_proclaim,
+}
+
+
+def _strip_and_charge(rate: Rate, strip: StripReply, namespace: Namespace, reply: bytes) -> bytes:
+    reply = strip(namespace, reply)
+    rate.charge(len(reply))
+    return reply
+
+
+def _strip_and_report_lease(
+    path: str, report: Callable[[int], None], strip: StripReply, namespace: Namespace, reply: bytes
+) -> bytes:
+    report(_LEASE_OF_REPLY[path](reply))
+    return strip(namespace, reply)
+
+
+class PrefixTenant(Tenant):
+    namespace: Namespace
+    allowed_methods = ALLOWED
+
+    def __init__(
+        self,
+        entry: TenantEntry,
+        now: Callable[[], float],
+        usage_row: UsageRow | None = None,
+        rates: Mapping[int, Rate] | None = None,
+    ) -> None:
+        super().__init__(entry, now, usage_row, rates)
+        self.namespace = Namespace(entry.namespace)
+        self.usage: Usage | None = None
+        """Tracked only if keys, bytes or the write rate are limited."""
+        self.leases = TenantLeases(self.usage_row, now)
+        self._waiting: list[Retry] = []
+        self._waiting_bytes = 0
+        self._refreshed: bool | None = None  # the result of the refresh, while its waiting calls are retried
+        self.on_waiting: Callable[[PrefixTenant], None] | None = None
+        """Called when calls start to wait. It must refresh the usage and then call `resume`."""
+        self.update(entry)
+
+    def update(self, entry: TenantEntry) -> None:
+        assert entry.namespace
+        super().update(entry)
+        has_moved = entry.namespace != self.namespace.prefix
+        if has_moved:
+            self.namespace = Namespace(entry.namespace)
+            self.end_streams_after_move()
+        self._limits_storage = entry.limits.keys is not None or entry.limits.bytes is not None
+        if not self._limits_storage and self.write_rate.limit is None:
+            self.usage = None
+        elif self.usage is None or has_moved:
+            self.usage = Usage(len(entry.namespace))
+
+    def admit(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
+        if self._refreshed is None:  # otherwise the call was counted before it waited
+            self.count_request(path)
+        namespace = self.namespace
+        if path == ALARM:
+            _check_alarm(message)
+        rewrite = REWRITES.get(path)
+        if rewrite is None:
+            return self._admit_keyless(namespace, path, message)
+        requests: list[Any] = []
+        upstream_request, strip = rewrite(namespace, message, requests.append)
+        if strip is not None:
+            if error := self.read_rate_error(path):
+                raise error
+            strip = partial(_strip_and_charge, self.read_rate, strip)
+        lease_limit = self.limits.leases if path in _LEASE_OF_REPLY and not requests[0].lease else None
+        if lease_limit is not None and not self.leases.admits(lease_limit):
+            raise self._limit_error("leases", lease_limit)
+        growth = self._admit_write(path, requests[0], len(message)) if path in _GROWTH else None
+        if lease_limit is not None:
+            assert strip is not None
+            strip = partial(_strip_and_report_lease, path, self.leases.grant_implicit(), strip)
+        if growth is not None:
+            assert self.usage is not None
+            return upstream_request, UsageFilter(namespace, strip, self.usage, growth, self._now)
+        return upstream_request, None if strip is None else ResponseFilter(namespace, strip)
+
+    def _admit_write(self, path: str, request: Any, size_bytes: int) -> Growth | None:
+        """Charges a write to the limits, or raises as `admit`. Returns its growth where storage is limited."""
+        usage, growth = self.usage, None
+        charged_bytes = written_bytes(request, None if usage is None else self._stored_bytes)
+        if charged_bytes and self.write_rate.is_exceeded:
+            raise self._limit_error("write_bytes_per_second", self.write_rate.limit)
+        if usage is not None and self._limits_storage:
+            growth = _GROWTH[path](usage, request)
+            self._check_growth(usage, growth, size_bytes)
+            usage.reserve(growth)
+        self.write_rate.charge(charged_bytes)
+        return growth
+
+    def _stored_bytes(self, key: bytes) -> int:
+        usage = self.usage
+        return usage.size_of(key) if usage is not None and usage.is_watched else UNKNOWN_VALUE_BYTES
+
+    def _admit_keyless(self, namespace: Namespace, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
+        limit = self.limits.leases
+        if path == paths.LEASE_GRANT and limit is not None:
+            request = parse_request(LeaseGrantRequest, message)
+            on_end = self.leases.grant(request, limit)
+            if on_end is None:
+                raise self._limit_error("leases", limit)
+            return request.SerializeToString(), LeaseFilter(namespace, on_end)
+        if path == paths.LEASE_REVOKE and self.leases:
+            lease_id = parse_request(LeaseRevokeRequest, message).ID
+            return message, LeaseFilter(namespace, self.leases.revoke(lease_id))
+        return message, None
+
+    # Keys and bytes.
+
+    def _check_growth(self, usage: Usage, growth: Growth, size_bytes: int) -> None:
+        is_final = self._refreshed is not None or self._waiting_bytes + size_bytes > MAX_WAITING_BYTES
+        if usage.revision is None or not (usage.is_watched or self._refreshed):
+            if is_final:
+                text = f'the storage usage of tenant "{self.name}" is temporarily unknown'
+                raise ApiError(Status(Code.UNAVAILABLE, text))
+            raise AdmissionPending(self._enqueue)
+        limit = usage.exceeded_limit(growth, self.limits.keys, self.limits.bytes)
+        if limit is None:
+            return
+        if is_final:
+            raise self._limit_error(limit, getattr(self.limits, limit))
+        # Recent deletes may not be counted yet, so refresh before rejecting.
+        raise AdmissionPending(self._enqueue)
+
+    def _enqueue(self, retry: Retry, size_bytes: int) -> None:
+        self._waiting.append(retry)
+        self._waiting_bytes += size_bytes + WAITING_OVERHEAD_BYTES
+        if self.on_waiting is not None:
+            self.on_waiting(self)
+
+    def take_waiting(self) -> list[Retry]:
+        """Takes the waiting calls, for a refresh that starts now."""
+        waiting, self._waiting = self._waiting, []
+        self._waiting_bytes = 0
+        return waiting
+
+    def resume(self, waiting: list[Retry], *, is_current: bool) -> None:
+        """Retries or fails calls after a refresh. `is_current` means that the usage is current as of the refresh's
+        start."""
+        self._refreshed = is_current
+        try:
+            for retry in waiting:
+                retry(None)
+        finally:
+            self._refreshed = None
+
+    def fail_waiting(self, status: Status) -> None:
+        for retry in self.take_waiting():
+            retry(status)
+
+
+class LeaseFilter(ResponseFilter):
+    __slots__ = ("_on_end",)
+
+    def __init__(self, namespace: Namespace, on_end: Callable[[int], None]) -> None:
+        super().__init__(namespace, None)
+        self._on_end = on_end
+
+    def end(self, code: int) -> None:
+        self._on_end(code)
+
+
+class UsageFilter(ResponseFilter):
+    __slots__ = ("_growth", "_now", "_revision", "_usage")
+
+    def __init__(
+        self, namespace: Namespace, strip: StripReply | None, usage: Usage, growth: Growth, now: Callable[[], float]
+    ) -> None:
+        super().__init__(namespace, strip)
+        self._usage = usage
+        self._growth = growth
+        self._now = now
+        self._revision: int | None = None
+
+    def reply(self, message: bytes) -> bytes:
+        try:
+            # Every response starts with a header, which is this message type's only field.
+            self._revision = CompactionResponse.FromString(message).header.revision
+        except DecodeError:
+            self._revision = None
+        return super().reply(message)
+
+    def end(self, code: int) -> None:
+        if code in NOT_APPLIED_CODES:
+            self._usage.release(self._growth)
+        elif code == 0 and self._revision is not None:
+            self._usage.on_acknowledged(self._growth, self._revision)
+        else:
+            self._usage.on_unknown(self._growth, self._now())
+
+
+def _check_alarm(message: bytes) -> None:
+    """Tenants may list alarms, but not raise or disarm them."""
+    try:
+        request = AlarmRequest.FromString(message)
+    except DecodeError as error:
+        raise ApiError(unmarshal_error(error)) from None
+    if request.action != AlarmRequest.GET:
+        raise ApiError(Status(Code.PERMISSION_DENIED, "a tenant may not raise or disarm alarms"))
