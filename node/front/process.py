@@ -14,7 +14,7 @@ from typing import Any, Final
 from kvorum import API_VERSION, errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.keyspaces import ROUTES
-from kvorum.base.protocol.methods import KEEP_ALIVE, RANGE_STREAM, SNAPSHOT, WATCH
+from kvorum.base.protocol.methods import WATCH
 from kvorum.base.runtime import malloc
 from kvorum.base.runtime.cpu_pressure import CpuPressure
 from kvorum.base.runtime.side_thread import SideThread
@@ -36,7 +36,7 @@ from kvorum.node.front.corruption_checks import CorruptionChecker, MemberHashes,
 from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.front.dispatch.slow_log import SlowCallLog
 from kvorum.node.front.grpc_latency import GrpcLatency, with_slow_log
-from kvorum.node.front.handlers import ByPath, Handlers
+from kvorum.node.front.handlers import Handlers
 from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.front.http.health_checks import HealthChecks
 from kvorum.node.front.http.member_probes import LocalMemberView
@@ -50,12 +50,12 @@ from kvorum.node.front.keyspaces.scope import SharedServices
 from kvorum.node.front.keyspaces.scopes import Scopes
 from kvorum.node.front.leader_history import LeaderHistory
 from kvorum.node.front.listeners import Listeners
-from kvorum.node.front.member import Limits, Member, with_admission
+from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.publish import Publisher
-from kvorum.node.front.services import auth, cluster, health, kv, lease, maintenance, operator
-from kvorum.node.front.services.auth import Authenticator
-from kvorum.node.front.services.locks import LockService, ObserveStream
+from kvorum.node.front.services import cluster, health, lease
+from kvorum.node.front.services.locks import RECIPES, ObserveStream
 from kvorum.node.front.services.snapshots import SnapshotService
+from kvorum.node.front.services.table import KeyspaceServices
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.frames import DEFRAGMENTING, HEADER_BYTES, LEADERSHIP, SERVING, Frame, Kind, Process
@@ -138,25 +138,21 @@ class FrontProcess:
         self._health = health.Health()
         self._is_defragmenting = False
         self.calls.on_rejection_change = self._on_rejection_change
-        authenticator = Authenticator(self.calls, tokens, passwords)
-        locks = LockService(member, self.watches, self._random_lease_id)
+        services = KeyspaceServices(
+            member,
+            tokens,
+            self.watches,
+            self.states,
+            self._snapshots,
+            lambda: passwords,
+            self._random_lease_id,
+            prioritises_revokes=PRIORITY_REQUEST in config.feature_gates,
+        )
         cluster_methods = cluster.unary_handlers(member, max_learners=config.max_learners, unix_s=time.time)
-        unary = {
-            **kv.unary_handlers(member),
-            **lease.unary_handlers(
-                member, self._random_lease_id, prioritises_revokes=PRIORITY_REQUEST in config.feature_gates
-            ),
-            **cluster_methods,
-            **maintenance.unary_handlers(member, self.states),
-            **operator.unary_handlers(member),
-            **auth.unary_handlers(member, passwords),
-            **with_slow_log(
-                self.calls.slow_calls,
-                time.monotonic,
-                {methods.AUTHENTICATE: with_admission(member, authenticator.authenticate), **locks.unary_handlers()},
-            ),
-            **health.unary_handlers(self._health),
-        }
+        unary = {**services.unary_handlers(), **cluster_methods, **health.unary_handlers(self._health)}
+        multi_step = {path: unary[path] for path in (methods.AUTHENTICATE, *RECIPES)}
+        unary.update(with_slow_log(self.calls.slow_calls, time.monotonic, multi_step))
+        streams = {**services.stream_openers(), health.WATCH: health.watch_opener(member, self._health)}
         operator_auth = OperatorAuth(member, loop.call_later)
         audit = OperatorLog(operator_auth, logger)
         unary.update(audit.wrap_creation(unary))
@@ -182,16 +178,6 @@ class FrontProcess:
         )
         self._scopes = Scopes(shared, links.send, loop.call_soon, loop.call_later)
         named = router.KeyspaceRouter(member, self._scopes, operator_auth)
-        streams: ByPath = {
-            WATCH: self.watches.open,
-            methods.OPERATOR_WATCH: self.watches.open_for_operator,
-            RANGE_STREAM: kv.range_stream_opener(member),
-            KEEP_ALIVE: lease.keep_alive_opener(member),
-            methods.OPERATOR_SNAPSHOT: self._snapshots.open,
-            SNAPSHOT: self._snapshots.open,
-            methods.OBSERVE: locks.observe,
-            health.WATCH: health.watch_opener(member, self._health),
-        }
         handlers = Handlers(
             unary,
             streams,

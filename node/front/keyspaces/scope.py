@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvorum.base.protocol import keyspaces, methods
@@ -16,10 +15,9 @@ from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.front.keyspaces.audit import OperatorLog
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
-from kvorum.node.front.member import Member, with_admission
-from kvorum.node.front.services import auth, cluster, kv, lease, maintenance, operator
-from kvorum.node.front.services.locks import LockService
+from kvorum.node.front.member import Member
 from kvorum.node.front.services.snapshots import SnapshotService
+from kvorum.node.front.services.table import KeyspaceServices
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.requests import INTERNAL_USER, REJECTIONS
@@ -81,15 +79,26 @@ class Scope:
         self.is_paused = False
         """Whether the watch process withholds its events, because so many wait for the keyspace's time."""
         self._shared = shared
-        calls = self._calls = KeyspaceCalls(shared.calls, keyspace_id, epoch)
-        self._tokens = shared.new_tokens(calls, f"{keyspace_id:x}.{epoch}")
-        resolver = _OperatorTokens() if self.is_operator else self._tokens
+        calls = KeyspaceCalls(shared.calls, keyspace_id, epoch)
+        tokens = shared.new_tokens(calls, f"{keyspace_id:x}.{epoch}")
+        resolver = _OperatorTokens() if self.is_operator else tokens
         self.member = replace(
             shared.member, calls=calls, tokens=resolver, client_cert_auth=False, streams={}, metadata_cache={}
         )
         self.member.time_share = TimeShare(shared.time_slices)
         self.deliveries = shared.new_deliveries(self.member, send=lambda _to, _kind, payload: send(payload))
         self.watches = WatchService(self.deliveries)
+        self._services = KeyspaceServices(
+            self.member,
+            tokens,
+            self.watches,
+            shared.states,
+            shared.snapshots,
+            shared.passwords.for_keyspace,
+            shared.random_id,
+            keyspace_id=keyspace_id,
+            propose_addressed=calls.propose_addressed,
+        )
 
     def set_access(self, auth_enabled: bool, state: int) -> None:
         self.member.calls.auth_enabled = auth_enabled or self.is_operator
@@ -101,53 +110,15 @@ class Scope:
         scoped.is_changing_leader = member.is_changing_leader
 
     def handler(self, method: str) -> Callable[..., Any]:
-        """The handler of an allowed method. It is built on demand: most keyspaces use few services."""
-        handler, audit = _HANDLER_BUILDERS[method](self, method), self._shared.audit
+        """Builds the handler of a method that the router's allow-lists have admitted."""
+        handler, audit = self._services.handler(method), self._shared.audit
         if audit and self.is_operator:
             handler = audit.wrap(self.member.calls, self.keyspace_id, method, handler)
         if (auditor := self._shared.auditor) is not None:
             handler = auditor.wrap_scoped(self, handler, is_stream=method in (*methods.STREAMING, *OPERATOR_STREAMS))
         return handler
 
-    @cached_property
-    def _passwords(self) -> PasswordQueue:
-        return self._shared.passwords.for_keyspace()
-
-    @cached_property
-    def _locks(self) -> LockService:
-        return LockService(self.member, self.watches, self._shared.random_id)
-
     def close_streams(self, status: Status) -> None:
         self.watches.close_all(status)
         for stream in list(self.member.streams):
             stream.stop(status)
-
-
-_HandlerBuilder = Callable[[Scope, str], Callable[..., Any]]
-
-_SERVICES: Final[dict[str, _HandlerBuilder]] = {
-    **dict.fromkeys(("KV", "Storage"), lambda scope, path: kv.unary_handlers(scope.member)[path]),
-    "Lease": lambda scope, path: lease.unary_handlers(scope.member, scope._shared.random_id)[path],
-    "Auth": lambda scope, path: auth.unary_handlers(scope.member, scope._passwords)[path],
-    "Maintenance": lambda s, path: maintenance.unary_handlers(s.member, s._shared.states, in_keyspace=True)[path],
-    "Operator": lambda scope, path: operator.unary_handlers(scope.member, scope._calls.propose_addressed)[path],
-    **dict.fromkeys(("Lock", "Election"), lambda scope, path: scope._locks.unary_handlers()[path]),
-}
-
-_HANDLER_BUILDERS: Final[dict[str, _HandlerBuilder]] = {
-    **{path: build for service, build in _SERVICES.items() for path in methods.BY_SERVICE[service]},
-    **dict.fromkeys(
-        (methods.SNAPSHOT, methods.OPERATOR_SNAPSHOT),
-        lambda scope, _: partial(scope._shared.snapshots.open, member=scope.member, keyspace_id=scope.keyspace_id),
-    ),
-    methods.WATCH: lambda scope, _: scope.watches.open,
-    methods.OPERATOR_WATCH: lambda scope, _: scope.watches.open_for_operator,
-    methods.RANGE_STREAM: lambda scope, _: kv.range_stream_opener(scope.member),
-    methods.KEEP_ALIVE: lambda scope, _: lease.keep_alive_opener(scope.member),
-    methods.OBSERVE: lambda scope, _: scope._locks.observe,
-    methods.MEMBER_LIST: lambda scope, _: cluster.member_list_handler(scope.member),
-    methods.AUTHENTICATE: lambda scope, _: with_admission(
-        scope.member, auth.Authenticator(scope.member.calls, scope._tokens, scope._passwords).authenticate
-    ),
-}
-"""The router's allow-lists decide which of these a caller can reach."""
