@@ -1,22 +1,24 @@
 """Periodic corruption checks: the leader compares hashes with its peers and raises CORRUPT (MA34 to MA36).
 
 They run in the first front, which can query apply for local hashes, query the peer URLs, and propose the alarm.
-`node/corruption.py` evaluates the results.
+`node/corruption.py` evaluates the results. Each check is a generator that yields its queries, and `CheckDriver` runs
+it. This module checks the default keyspace, with etcd's log lines; `keyspaces/corruption.py` checks the named
+ones.
 """
 
 from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol, TypeVar
 
 from kvorum.base.durations import format_duration
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.timers import CallLater
-from kvorum.errors import Status
+from kvorum.errors import ApiError, Status
 from kvorum.node.corruption import (
     CheckResult,
     PeerHash,
@@ -34,6 +36,41 @@ from kvorum.node.links.state import StateQueries, States
 from kvorum.node.start.peer_hashes import PeerMember, fetch_peer_hash
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType
+
+T = TypeVar("T")
+
+Query = Callable[[Callable[[Any], None]], None]
+"""Starts a query, and calls its argument with the result, or with the Status of a failure."""
+
+Steps = Generator[Query, Any, T]
+"""Part of a check. It yields queries, and each `yield` returns the result or raises ApiError."""
+
+
+class CheckDriver:
+    """Runs a check, at most one pass at a time. An ApiError that the check does not handle ends the pass."""
+
+    def __init__(self, check: Callable[[], Steps[None]], logger: Logger) -> None:
+        self._check = check
+        self._logger = logger
+        self._pass: Steps[None] | None = None
+
+    def start(self) -> None:
+        """Starts a pass, unless one is in progress."""
+        if self._pass is None:
+            self._pass = self._check()
+            self._resume(None)
+
+    def _resume(self, result: object) -> None:
+        assert self._pass is not None, "a query responded twice"
+        try:
+            query = self._pass.throw(ApiError(result)) if isinstance(result, Status) else self._pass.send(result)
+        except ApiError as error:
+            self._pass = None
+            self._logger.warn("failed to check hash KV", error=error.status.message)
+        except StopIteration:
+            self._pass = None
+        else:
+            query(self._resume)
 
 
 class StoreHashes(Protocol):
@@ -67,9 +104,8 @@ class CorruptionChecker:
         self._hashes = hashes
         self._raise_corrupt = raise_corrupt
         self._logger = logger
-        self._is_comparing_current = False
-        self._remaining_hashes: list[StoreHash] | None = None  # compaction hashes still to compare; None between checks
-        self._checked = 0
+        self.compare_current = CheckDriver(self._check_current, logger).start
+        self.compare_compactions = CheckDriver(self._check_compactions, logger).start
         self._agreed_revision = 0  # the newest compaction on which all members agree
 
     def start(self, call_later: CallLater, current_interval_s: float, compaction_interval_s: float | None) -> None:
@@ -86,70 +122,29 @@ class CorruptionChecker:
     def _member_hex(self) -> str:
         return f"{self._member.member_id:x}"
 
-    def compare_current(self) -> None:
-        """Compares the current data (MA35), unless that check is in progress."""
-        if self._is_comparing_current:
-            return
-        self._is_comparing_current = True
+    def _check_current(self) -> Steps[None]:
+        """Compares the current data (MA35)."""
+        before: PeerHash = yield partial(self._hashes.local_hash, linearizable=False)
+        responses: PeerResponses = yield partial(self._hashes.peer_hashes, before.store_hash.revision)
+        after: PeerHash = yield partial(self._hashes.local_hash, linearizable=True)
+        self._apply_result(compare_current_hashes(self._member.member_id, before, responses, after))
 
-        def on_before(before: PeerHash | Status) -> None:
-            if isinstance(before, PeerHash):
-                self._hashes.peer_hashes(
-                    before.store_hash.revision, lambda responses: on_peer_hashes(before, responses)
-                )
-            else:
-                fail(before)
-
-        def on_peer_hashes(before: PeerHash, responses: PeerResponses) -> None:
-            self._hashes.local_hash(lambda after: on_after(before, responses, after), linearizable=True)
-
-        def on_after(before: PeerHash, responses: PeerResponses, after: PeerHash | Status) -> None:
-            if isinstance(after, PeerHash):
-                self._is_comparing_current = False
-                self._apply_result(compare_current_hashes(self._member.member_id, before, responses, after))
-            else:
-                fail(after)
-
-        def fail(status: Status) -> None:
-            self._is_comparing_current = False
-            self._logger.warn("failed to check hash KV", error=status.message)
-
-        self._hashes.local_hash(on_before, linearizable=False)
-
-    def compare_compactions(self) -> None:
+    def _check_compactions(self) -> Steps[None]:
         """Compares compaction hashes, newest first, until one could be checked on all members (MA36)."""
-        if self._remaining_hashes is None:
-            self._remaining_hashes = []
-            self._checked = 0
-            self._logger.info("starting compact hash check", local_member_id=self._member_hex)
-            self._hashes.compaction_hashes(self._on_compactions)
-
-    # Methods instead of closures, which would form reference cycles that are not collected here.
-
-    def _on_compactions(self, hashes: Sequence[StoreHash]) -> None:
-        self._remaining_hashes = sorted(
-            (local for local in hashes if local.revision > self._agreed_revision), key=lambda local: local.revision
-        )
-        self._compare_next()
-
-    def _compare_next(self) -> None:
-        if self._remaining_hashes:
-            local = self._remaining_hashes.pop()
-            self._hashes.peer_hashes(local.revision, partial(self._on_peer_hashes, local))
-        else:
-            self._remaining_hashes = None
-            self._logger.info("finished compaction hash check", number_of_hashes_checked=self._checked)
-
-    def _on_peer_hashes(self, local: StoreHash, responses: PeerResponses) -> None:
-        assert self._remaining_hashes is not None, "nothing is compared"
-        self._checked += 1
-        result = compare_compaction(self._member.member_id, local, responses)
-        self._apply_result(result)
-        if result.all_equal:
-            self._agreed_revision = local.revision
-        if result.all_equal or result.corrupt_members:
-            self._remaining_hashes.clear()
-        self._compare_next()
+        self._logger.info("starting compact hash check", local_member_id=self._member_hex)
+        hashes: Sequence[StoreHash] = yield self._hashes.compaction_hashes
+        unchecked = [local for local in hashes if local.revision > self._agreed_revision]
+        checked = 0
+        for local in sorted(unchecked, key=lambda local: local.revision, reverse=True):
+            responses: PeerResponses = yield partial(self._hashes.peer_hashes, local.revision)
+            checked += 1
+            result = compare_compaction(self._member.member_id, local, responses)
+            self._apply_result(result)
+            if result.all_equal:
+                self._agreed_revision = local.revision
+            if result.all_equal or result.corrupt_members:
+                break
+        self._logger.info("finished compaction hash check", number_of_hashes_checked=checked)
 
     def _apply_result(self, result: CheckResult) -> None:
         for level, msg, fields in result.log_records:

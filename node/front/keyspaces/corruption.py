@@ -5,17 +5,17 @@ Keyspaces are checked one at a time. A pass stops after `MAX_PASS_S`, and the ne
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Final
 
 import orjson
 
 from kvorum import errors
 from kvorum.base.protocol.keyspaces import ANY_EPOCH
 from kvorum.base.telemetry.log import Level, Logger
-from kvorum.errors import ApiError, Status
+from kvorum.errors import ApiError
 from kvorum.node.corruption import (
     CheckResult,
     PeerHash,
@@ -25,16 +25,13 @@ from kvorum.node.corruption import (
     compare_current_hashes,
 )
 from kvorum.node.front.auth.tokens import CallbackSink
+from kvorum.node.front.corruption_checks import CheckDriver, Steps
 from kvorum.node.front.member import Member
 from kvorum.node.links.hashes import decode_hash_reply
 from kvorum.node.links.requests import ADDRESS, INTERNAL_USER, LINEARIZABLE, Op
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ListRequest
 
 MAX_PASS_S: Final = 10.0
-
-T = TypeVar("T")
-Steps = Generator[Callable[[Callable[[Any], None]], None], Any, T]
-"""Yields queries that take a callback, and is resumed with their results."""
 
 Read = Callable[[CallbackSink, int, int, bytes, int, bytes, bytes], None]
 """`PendingCalls.read`."""
@@ -56,37 +53,23 @@ class KeyspaceChecker:
     compactions: bool
 
     def __post_init__(self) -> None:
-        self._pass: Steps[None] | None = None
+        self.check = CheckDriver(self._run_pass, self.logger).start
         self._after_id = 0
         self._verified: dict[int, int] = {}  # by keyspace ID: the newest compaction on which all members agree
         self._listed: set[int] = set()
         self._compared = self._incomplete = 0
 
-    def check(self) -> None:
-        if self._pass is None:
-            self._compared = self._incomplete = 0
-            self._pass = self._check_catalog()
-            self._resume(None)
-
-    def _resume(self, result: object) -> None:
-        assert self._pass is not None
-        try:
-            query = self._pass.send(result)
-        except ApiError as error:
-            self._pass = None
-            self.logger.warn("failed to check hash KV", error=error.status.message)
-        except StopIteration:
-            self._pass = None
-            if self._compared:
-                self.logger.log(
-                    Level.WARN if self._incomplete else Level.INFO,
-                    "finished keyspace corruption check",
-                    check="compaction" if self.compactions else "periodic",
-                    keyspaces=self._compared,
-                    keyspaces_with_skipped_peers=self._incomplete,
-                )
-        else:
-            query(self._resume)
+    def _run_pass(self) -> Steps[None]:
+        self._compared = self._incomplete = 0
+        yield from self._check_catalog()
+        if self._compared:
+            self.logger.log(
+                Level.WARN if self._incomplete else Level.INFO,
+                "finished keyspace corruption check",
+                check="compaction" if self.compactions else "periodic",
+                keyspaces=self._compared,
+                keyspaces_with_skipped_peers=self._incomplete,
+            )
 
     def _check_catalog(self) -> Steps[None]:
         member = self.member
@@ -141,11 +124,9 @@ class KeyspaceChecker:
     def _query(self, keyspace_id: int, op: Op, body: bytes = b"", flags: int = 0) -> Steps[bytes]:
         """Reads from this member. Raises ApiError."""
         address = ADDRESS.pack(keyspace_id, ANY_EPOCH) if keyspace_id else b""
-        reply: bytes | Status = yield lambda on_done: self.read(
+        reply: bytes = yield lambda on_done: self.read(
             CallbackSink(on_done), 0, op, body, flags, INTERNAL_USER, address
         )
-        if isinstance(reply, Status):
-            raise ApiError(reply)
         return reply
 
     def _query_peers(self, keyspace_id: int, revision: int, on_done: Callable[[PeerResponses], None]) -> None:
