@@ -13,6 +13,7 @@ from typing import Final
 from google.protobuf.message import DecodeError, Message
 
 from kvorum import errors
+from kvorum.base.backoff import Backoff
 from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.tenancy.call_window import QueueMemory
@@ -36,6 +37,8 @@ from kvorum.proxy.tenants.shares import URGENT_REPORT_S, SharePool
 POLL_S: Final = 1.0
 URGENT_POLL_S: Final = 0.02
 """The interval for keyspaces whose calls are being rejected."""
+POLL_BACKOFF: Final = Backoff(URGENT_POLL_S, POLL_S)
+"""The least pause between polls, which grows while they fail."""
 TIMEOUT_S: Final = 5.0
 SWITCH_S: Final = 5.0
 """The interval for retrying a rejected operator while the previous one works. Each attempt costs a password hash."""
@@ -135,7 +138,7 @@ class Cluster:
             await self.upstream.close()
 
     async def _poll_forever(self) -> None:
-        due_at, backoff_s = 0.0, URGENT_POLL_S
+        due_at, backoff_s = 0.0, POLL_BACKOFF.first_s
         while True:
             names, self._urgent = self._urgent, set()
             self._wake.clear()
@@ -148,7 +151,7 @@ class Cluster:
             else:
                 self._all_polled_at, self._polled_at = started_at, {}
             self._set_error(error)
-            backoff_s = min(2 * backoff_s, POLL_S) if self.error else URGENT_POLL_S
+            backoff_s = POLL_BACKOFF.after(backoff_s) if self.error else POLL_BACKOFF.first_s
             await asyncio.sleep(backoff_s)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(due_at):

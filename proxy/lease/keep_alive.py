@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
+from kvorum.base.backoff import Backoff
 from kvorum.base.protocol.methods import KEEP_ALIVE, LEASE_REVOKE
 from kvorum.base.protocol.relayed_renewals import MAX_TOKEN_BYTES, PER_RENEWAL_TOKEN
 from kvorum.base.timers import CallLater, CallSoon, Timer
@@ -48,9 +49,8 @@ SEND_LEASES: Final = 1000
 STALL_TIMEOUT_S: Final = 15.0
 """An upstream stream that is unresponsive for this long is replaced. A member's request timeout is 7 s."""
 
-MIN_BACKOFF_S: Final = 0.05
-MAX_BACKOFF_S: Final = 1.0
-"""Bounds of the exponential backoff between upstream streams that yield no response."""
+BACKOFF: Final = Backoff(0.05, 1.0)
+"""The backoff between upstream streams that yield no response."""
 
 HOLD_S: Final = 0.25
 MIN_HOLD_STREAMS: Final = 100
@@ -356,7 +356,7 @@ class _SharedUpstream:
             failed = renewals.on_rejected()
         leaderless = self._requires_leader and (code, text) == errors.NO_LEADER
         stream_numbers = list(self.clients) if leaderless else [stream_number for stream_number, _ in failed]
-        backoff_s, self._backoff_s = self._backoff_s, min(max(MIN_BACKOFF_S, 2 * self._backoff_s), MAX_BACKOFF_S)
+        backoff_s, self._backoff_s = self._backoff_s, BACKOFF.after(self._backoff_s)
         self._backoff_timer = self.service.call_later(backoff_s, self._resume)
         for stream_number in stream_numbers:
             client = self.clients.get(stream_number)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
+from kvorum.base.backoff import Backoff
 from kvorum.base.protocol.methods import RANGE
 from kvorum.base.upstream.endpoints import Endpoint, Endpoints
 from kvorum.base.upstream.health import FAST_PROBE_TIMEOUT_S, PROBE_REQUEST, is_healthy_status
@@ -18,8 +19,7 @@ from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import UnaryClientCall
 from kvorum.errors import NOT_ACTIVE_MESSAGES, Code
 
-FIRST_INTERVAL_S: Final = 0.025
-MAX_INTERVAL_S: Final = 0.2
+PROBE_BACKOFF: Final = Backoff(0.025, 0.2)
 
 MAX_HELD_BYTES: Final = 32 << 20
 CALL_OVERHEAD_BYTES: Final = 1024
@@ -75,7 +75,7 @@ class ActiveClusterSearch:
         if endpoint is not None:
             self._mark_inactive(endpoint)
         if self._timer is None:
-            self._timer = self._loop.call_later(0, self._probe_round, FIRST_INTERVAL_S)
+            self._timer = self._loop.call_later(0, self._probe_round, PROBE_BACKOFF.first_s)
 
     def hold(self, call: HoldableCall, text: str, until: float) -> bool:
         """Retry the call once an endpoint serves, or fail it with `text` by `until`. False if a limit is reached."""
@@ -145,7 +145,7 @@ class ActiveClusterSearch:
             self._upstream.channel(endpoint).call(RANGE, PROBE_REQUEST, on_response, None, FAST_PROBE_TIMEOUT_S)
 
     def _probe_round(self, interval_s: float) -> None:
-        self._timer = self._loop.call_later(interval_s, self._next_round, min(2 * interval_s, MAX_INTERVAL_S))
+        self._timer = self._loop.call_later(interval_s, self._next_round, PROBE_BACKOFF.after(interval_s))
         for endpoint in self._upstream.endpoints.all:
             if endpoint not in self._probing:
                 self._probing.add(endpoint)

@@ -23,6 +23,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from functools import partial
 
 from kvorum import __version__
+from kvorum.base.backoff import Backoff
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import (
     CANCELLED_TEXT,
@@ -372,8 +373,8 @@ class Channel:
 
     def _back_off(self) -> None:
         limits = self.limits
-        delay_s = min(limits.backoff_first_s * 2**self._failures, limits.backoff_max_s)
-        self._failures = min(self._failures + 1, 30)
+        self._failures += 1
+        delay_s = Backoff(limits.backoff_first_s, limits.backoff_max_s).after_failures(self._failures)
         self._reconnect_at = self._loop.time() + delay_s * random.uniform(0.8, 1.2)
 
     # For the protocol.

@@ -17,6 +17,7 @@ from enum import Enum
 from functools import partial
 from typing import Final, Protocol
 
+from kvorum.base.backoff import Backoff
 from kvorum.base.telemetry.log import Level
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.grpc.calls import ClientStream
@@ -48,8 +49,7 @@ MESSAGES_QUEUE_BYTES: Final = 256 * KIB
 FORWARD_QUEUE_BYTES: Final = 4 * MIB
 """Queue limit for forwarded payloads. Further ones are dropped, and their senders retry."""
 
-MIN_BACKOFF_S: Final = 0.05
-MAX_BACKOFF_S: Final = 1.0
+BACKOFF: Final = Backoff(0.05, 1.0)
 """Reconnect backoff after all URLs have failed: doubles each time, with 20% jitter. There is no delay right after a
 disconnect, or when the peer opens a stream to us."""
 
@@ -243,9 +243,9 @@ class Peer:
             if url_offset:
                 backoff_s = 0.0
             elif is_rejected:
-                backoff_s = MAX_BACKOFF_S
+                backoff_s = BACKOFF.max_s
             else:
-                backoff_s = min(MIN_BACKOFF_S * 2 ** min(rounds - 1, 10), MAX_BACKOFF_S)
+                backoff_s = BACKOFF.after_failures(rounds)
         # Never from within a callback of the channel that was lost, also when there is no pause.
         self._timer = context.loop.call_later(backoff_s * random.uniform(0.8, 1.2), self.connect)
         if code == Code.FAILED_PRECONDITION and text == MEMBER_REMOVED:

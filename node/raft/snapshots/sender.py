@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 
 import uvloop
 
+from kvorum.base.backoff import Backoff
 from kvorum.base.runtime.lifeline import tie_to_parent
 from kvorum.base.telemetry.log import Logger, LogSettings
 from kvorum.base.wire.client import Call, Channel, RpcError
@@ -49,8 +50,7 @@ much arrived."""
 STALL_TIMEOUT_S: Final = 60.0
 """Timeout for the receiver to read more data or to confirm the snapshot."""
 
-MIN_BACKOFF_S: Final = 0.05
-MAX_BACKOFF_S: Final = 1.0
+BACKOFF: Final = Backoff(0.05, 1.0)
 """Retry backoff, doubled after each attempt without progress."""
 
 MAX_CHECKSUM_FAILURES: Final = 5
@@ -126,7 +126,7 @@ class SnapshotUpload:
         """Returns once the snapshot is durable at the receiver. Raises SendFailed, OSError."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + NO_PROGRESS_TIMEOUT_S
-        backoff_s = MIN_BACKOFF_S
+        backoff_s = BACKOFF.first_s
         checksum_failures = 0
         for dial in itertools.cycle(self._dial):
             previous = self._furthest
@@ -146,12 +146,12 @@ class SnapshotUpload:
             deadline += self._streamed_s
             if self._furthest > previous:
                 deadline = now + NO_PROGRESS_TIMEOUT_S
-                backoff_s = MIN_BACKOFF_S
+                backoff_s = BACKOFF.first_s
             elif now + backoff_s > deadline:
                 raise SendFailed(f"no progress for {NO_PROGRESS_TIMEOUT_S:g} s: {text}")
             self._logger.warn("snapshot stream failed, trying again", error=text)
             await asyncio.sleep(backoff_s)
-            backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+            backoff_s = BACKOFF.after(backoff_s)
         raise SendFailed("the member has no URL")
 
     async def _attempt(self, dial: Callable[[], Channel]) -> None:

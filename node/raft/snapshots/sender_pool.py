@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from kvorum.base.backoff import Backoff
 from kvorum.base.runtime.spawn import ChildProcess
 from kvorum.base.telemetry.log import Logger, LogSettings
 from kvorum.node.config import PeerTls
@@ -20,14 +21,8 @@ from kvorum.node.raft.snapshots.sender import SendJob, main
 PROCESSES_MAX: Final = 3
 """Limit on concurrent transfers; further ones fail. Each process uses 35 MiB, 20 of them private."""
 
-MIN_BACKOFF_S: Final = 1.0
-MAX_BACKOFF_S: Final = 30.0
+BACKOFF: Final = Backoff(1.0, 30.0)
 """Failures are reported with exponential backoff, because the core retries immediately."""
-
-
-def backoff_after(failures: int) -> float:
-    """The reporting delay in seconds after this many consecutive failures."""
-    return min(MIN_BACKOFF_S * 2.0 ** min(failures - 1, 10), MAX_BACKOFF_S)
 
 
 class _TransferState:
@@ -161,7 +156,7 @@ class SenderPool:
         else:
             member.failures += 1
             member.consecutive_failures += 1
-            backoff_s = backoff_after(member.consecutive_failures)
+            backoff_s = BACKOFF.after_failures(member.consecutive_failures)
         member.timer = self._loop.call_later(backoff_s, self._report, to, ok)
 
     def _report(self, to: int, ok: bool) -> None:

@@ -25,10 +25,9 @@ from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse, Lea
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.lease import keep_alive
 from kvorum.proxy.lease.keep_alive import (
+    BACKOFF,
     HOLD_S,
-    MAX_BACKOFF_S,
     MAX_PENDING,
-    MIN_BACKOFF_S,
     MIN_HOLD_STREAMS,
     STALL_TIMEOUT_S,
     KeepAliveService,
@@ -376,7 +375,7 @@ def test_pending_keep_alives_are_resent_after_upstream_reconnect(proxy: Proxy) -
     assert len(proxy.upstreams) == 2 and proxy.upstream.requested_leases == [2]
     for _ in range(8):
         proxy.upstream.end(Code.UNAVAILABLE, "connection error: refused")
-        proxy.advance(MAX_BACKOFF_S)
+        proxy.advance(BACKOFF.max_s)
     assert len(proxy.upstreams) == 10
     proxy.upstream.respond((2, 6))
     assert stream.responses == [(1, 5), (2, 6)] and stream.end_status is None
@@ -395,8 +394,8 @@ def test_reconnect_backoff_grows(proxy: Proxy) -> None:
         while len(proxy.upstreams) == opened:
             proxy.advance(0.01)
         pauses.append(round(proxy.clock.now - began, 2))
-    assert pauses[0] == 0.01 and pauses[-1] == MAX_BACKOFF_S and pauses == sorted(pauses)
-    assert pauses[1] == pytest.approx(MIN_BACKOFF_S)
+    assert pauses[0] == 0.01 and pauses[-1] == BACKOFF.max_s and pauses == sorted(pauses)
+    assert pauses[1] == pytest.approx(BACKOFF.first_s)
 
 
 def test_stalled_upstream_stream_is_cancelled_and_reopened(proxy: Proxy) -> None:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvorum.base.backoff import Backoff
 from kvorum.node.raft.peers import peer, transport
 from tests.node.raft.peers.members import Endpoint, TestMember, close, heartbeat, listen_tcp, run, start_connected
 from tests.waiting import poll_until
@@ -48,8 +49,7 @@ def test_restarted_peer_is_redialed_even_if_it_does_not_dial_back() -> None:
 
 def test_incoming_connection_from_peer_cancels_dial_back_off(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next attempt, due in an hour, is made at once."""
-    monkeypatch.setattr(peer, "MIN_BACKOFF_S", 3600.0)
-    monkeypatch.setattr(peer, "MAX_BACKOFF_S", 3600.0)
+    monkeypatch.setattr(peer, "BACKOFF", Backoff(3600.0, 3600.0))
 
     async def test() -> None:
         closed = Endpoint.tcp()
@@ -109,8 +109,7 @@ def test_url_change_reconnects_only_if_current_url_was_removed() -> None:
 
 
 def test_url_change_cancels_dial_back_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peer, "MAX_BACKOFF_S", 3600.0)
-    monkeypatch.setattr(peer, "MIN_BACKOFF_S", 3600.0)
+    monkeypatch.setattr(peer, "BACKOFF", Backoff(3600.0, 3600.0))
 
     async def test() -> None:
         m1, m2 = TestMember(1, [Endpoint.tcp()]), TestMember(2, [Endpoint.tcp()])

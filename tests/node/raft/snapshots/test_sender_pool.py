@@ -22,7 +22,7 @@ from kvorum.node.raft.snapshots import sender_pool as sending_module
 from kvorum.node.raft.snapshots import transfer
 from kvorum.node.raft.snapshots.receiver import QUEUE_BYTES
 from kvorum.node.raft.snapshots.sender import SNAPSHOT_CLIENT_LIMITS, SendFailed, SnapshotUpload
-from kvorum.node.raft.snapshots.sender_pool import PROCESSES_MAX, backoff_after
+from kvorum.node.raft.snapshots.sender_pool import BACKOFF, PROCESSES_MAX
 from kvorum.node.raft.snapshots.transfer import CHUNK_BYTES, encode_position
 from tests.node.apply.fakes import LogCapture
 from tests.node.raft.peers.certificates import NO_TLS
@@ -327,7 +327,7 @@ def test_snapshot_is_sent_over_mutual_tls(tmp_path: Path, checkpoint: Path) -> N
 def test_killed_sender_process_reports_failure_and_next_attempt_resumes(
     tmp_path: Path, checkpoint: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sending_module, "MIN_BACKOFF_S", 0.05)
+    monkeypatch.setattr(sending_module, "BACKOFF", BACKOFF._replace(first_s=0.05))
 
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
@@ -354,14 +354,14 @@ def test_killed_sender_process_reports_failure_and_next_attempt_resumes(
 
 
 def test_retry_back_off_doubles_up_to_30_seconds() -> None:
-    assert [backoff_after(failures) for failures in range(1, 8)] == [1, 2, 4, 8, 16, 30, 30]
-    assert backoff_after(1000) == 30
+    assert [BACKOFF.after_failures(failures) for failures in range(1, 8)] == [1, 2, 4, 8, 16, 30, 30]
+    assert BACKOFF.after_failures(1000) == 30
 
 
 def test_each_result_is_reported_and_success_resets_failure_streak(
     tmp_path: Path, checkpoint: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sending_module, "MIN_BACKOFF_S", 0.01)
+    monkeypatch.setattr(sending_module, "BACKOFF", BACKOFF._replace(first_s=0.01))
 
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
@@ -411,7 +411,7 @@ def test_second_snapshot_for_same_member_supersedes_first(tmp_path: Path, checkp
 def test_transfer_over_sender_process_limit_is_delayed(
     tmp_path: Path, checkpoint: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sending_module, "MIN_BACKOFF_S", 0.01)
+    monkeypatch.setattr(sending_module, "BACKOFF", BACKOFF._replace(first_s=0.01))
 
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
