@@ -9,15 +9,15 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import Message
 
-from kvorum import errors
 from kvorum.base.backoff import Backoff
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.upstream.endpoints import Endpoints, parse_endpoint
+from kvorum.base.upstream.login import Login
 from kvorum.base.upstream.replies import parsing_callback
-from kvorum.base.upstream.upstream import DialOptions, Upstream, encode_metadata
+from kvorum.base.upstream.upstream import DialOptions, Upstream
 from kvorum.base.wire import tls as wire
 from kvorum.base.wire.limits import ClientLimits
 from kvorum.errors import Code
@@ -26,8 +26,6 @@ from kvorum.node.start import registry
 from kvorum.node.start.first_start import Members
 from kvorum.node.start.registry import Registration
 from kvorum.pb.rpc_pb2 import (
-    AuthenticateRequest,
-    AuthenticateResponse,
     PutRequest,
     PutResponse,
     RangeRequest,
@@ -78,7 +76,8 @@ class RegistryClient:
         self._log = log
         endpoints = tuple(parse_endpoint(endpoint) for endpoint in discovery.endpoints)
         self._upstream = Upstream(Endpoints(endpoints, random.choice), _dial_options(discovery), log)
-        self._token = ""
+        self._login = Login(self._upstream, discovery.request_timeout_s)
+        self._login.set_user(discovery.user, discovery.password)
 
     async def close(self) -> None:
         await self._upstream.close()
@@ -96,31 +95,14 @@ class RegistryClient:
         await self._call(methods.PUT, PutRequest(key=key.encode(), value=value.encode()), PutResponse)
 
     async def _call(self, path: str, request: Message, response_type: type[M]) -> M:
-        if self._discovery.user and not self._token:
-            await self._log_in()
-        code, text, reply = await self._call_with_retries(path, request, response_type)
-        if code == Code.UNAUTHENTICATED and self._token:  # the token has expired
-            await self._log_in()
-            code, text, reply = await self._call_with_retries(path, request, response_type)
-        if code:
-            raise StartFailed(f"discovery: {text}")
-        return reply
-
-    async def _log_in(self) -> None:
-        self._token = ""
-        request = AuthenticateRequest(name=self._discovery.user, password=self._discovery.password)
-        code, text, reply = await self._call_with_retries(methods.AUTHENTICATE, request, AuthenticateResponse)
-        if code and text != errors.AUTH_NOT_ENABLED.message:
-            raise StartFailed(f"discovery: {text}")
-        self._token = reply.token
-
-    async def _call_with_retries(self, path: str, request: Message, response_type: type[M]) -> tuple[int, str, M]:
-        """(code, text, reply) of a call that succeeded or was rejected."""
+        """Retries the call, and the login before it, until it succeeds. Raises StartFailed for a permanent error."""
         backoff_s = BACKOFF.first_s
         while True:
             code, text, reply = await self._call_once(path, request, response_type)
-            if not code or code in PERMANENT_CODES:
-                return code, text, reply
+            if not code:
+                return reply
+            if code in PERMANENT_CODES:
+                raise StartFailed(f"discovery: {text}")
             self._log.warn("retry connecting to discovery service", reason=text, backoff_s=backoff_s)
             await asyncio.sleep(backoff_s)
             backoff_s = BACKOFF.after(backoff_s)
@@ -128,8 +110,7 @@ class RegistryClient:
     async def _call_once(self, path: str, request: Message, response_type: type[M]) -> tuple[int, str, M]:
         future: asyncio.Future[tuple[int, str, M]] = asyncio.get_running_loop().create_future()
         done = parsing_callback(response_type, lambda *result: future.set_result(result))
-        metadata = encode_metadata({"token": self._token}) if self._token else None
-        self._upstream.call(path, request.SerializeToString(), done, metadata, self._discovery.request_timeout_s)
+        self._login.call(path, request.SerializeToString(), done)
         return await future
 
 

@@ -91,7 +91,7 @@ class TenantService:
         self._logger = logger
         self._is_first_worker = is_first_worker
         self._lease_checks = LeaseChecks(
-            lambda: (tenant.leases for tenant in tenants.with_prefix), tracker.call, tracker.call_later, logger
+            lambda: (tenant.leases for tenant in tenants.with_prefix), tracker.reader.call, tracker.call_later, logger
         )
         self._apply(file)
 

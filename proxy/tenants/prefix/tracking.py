@@ -18,17 +18,14 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.base.protocol.methods import AUTHENTICATE, RANGE, WATCH
+from kvorum.base.protocol.methods import RANGE, WATCH
 from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.timers import CallLater, Timer
 from kvorum.base.upstream.interfaces import BasicTransport, Stream
+from kvorum.base.upstream.login import Login
 from kvorum.base.upstream.replies import parsing_callback
-from kvorum.base.wire.grpc.calls import Fields, UnaryDone
-from kvorum.errors import Status
 from kvorum.pb.rpc_pb2 import (
-    AuthenticateRequest,
-    AuthenticateResponse,
     RangeRequest,
     RangeResponse,
     WatchCancelRequest,
@@ -39,8 +36,8 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.proxy.namespaces.response_filter import Retry
 from kvorum.proxy.namespaces_file import Account
-from kvorum.proxy.tenants.prefix.usage import Usage
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
+from kvorum.proxy.tenants.prefix.usage import Usage
 
 FIRST_PAGE_KEYS: Final = 16
 MAX_PAGE_KEYS: Final = 4096
@@ -67,9 +64,8 @@ class UsageTracker:
         self._by_watch_id: dict[int, UsageWatch] = {}
         self._by_tenant: dict[PrefixTenant, UsageWatch] = {}
         self._next_id = 1
-        self._reader: Account | None = None
-        self._token: Fields | None = None
-        self._awaiting_token: list[Callable[[], None]] = []
+        self.reader = Login(upstream, CALL_TIMEOUT_S, self._on_login_failure)
+        """Makes calls with the reader account of the namespaces file."""
         self._stream: Stream | None = None
         self._timer: Timer | None = None
         self._reopening: Timer | None = None
@@ -79,8 +75,7 @@ class UsageTracker:
 
     def track(self, tenants: Iterable[PrefixTenant], reader: Account | None) -> None:
         """Track exactly those of these tenants that have limits."""
-        if reader != self._reader:
-            self._reader, self._token = reader, None
+        self.reader.set_user(*(("", "") if reader is None else (reader.user, reader.password)))
         limited = {tenant: tenant.usage for tenant in tenants if tenant.usage is not None}
         waiting: list[Retry] = []
         for tenant, usage_watch in list(self._by_tenant.items()):
@@ -101,6 +96,7 @@ class UsageTracker:
 
     def close(self) -> None:
         self._closed = True
+        self.reader.close()
         for usage_watch in self._by_tenant.values():
             for retry in usage_watch.stop():
                 retry(errors.STOPPED)
@@ -123,31 +119,11 @@ class UsageTracker:
 
     # Used by `UsageWatch`.
 
-    def call(self, path: str, message: bytes, done: UnaryDone, *, is_retry: bool = False) -> None:
-        """Make a unary call with the reader account. A rejected token is renewed once."""
-        if self._reader is not None and self._token is None:
-            self._authenticate(lambda: self.call(path, message, done, is_retry=is_retry))
-            return
-
-        def on_done(code: int, text: str, reply: bytes) -> None:
-            if self._closed:
-                return
-            if self._reader is not None and _is_rejected_token(code, text):
-                if self._token is token:
-                    self._token = None
-                if not is_retry:
-                    self.call(path, message, done, is_retry=True)
-                    return
-            done(code, text, reply)
-
-        token = self._token
-        self._upstream.call(path, message, on_done, token or (), CALL_TIMEOUT_S)
-
     def send(self, request: WatchRequest) -> None:
         if self._closed or self._reopening is not None:
             return
         if self._stream is None:
-            self._stream = self._upstream.open(WATCH, _StreamHandler(self), self._token or ())
+            self._stream = self._upstream.open(WATCH, _StreamHandler(self), self.reader.token or ())
         self._stream.send(request.SerializeToString())
 
     def request_progress(self) -> None:
@@ -159,7 +135,7 @@ class UsageTracker:
         if self._stream is not None:
             stream, self._stream = self._stream, None
             stream.cancel()
-        self._token = None
+        self.reader.token = None
         self.on_stream_end()
 
     # Responses.
@@ -226,33 +202,8 @@ class UsageTracker:
         if behind:
             self.request_progress()
 
-    def _authenticate(self, on_done: Callable[[], None]) -> None:
-        """Get a token, then continue even on failure: the next call reports the error."""
-        self._awaiting_token.append(on_done)
-        if len(self._awaiting_token) > 1:
-            return
-        reader = self._reader
-        assert reader is not None
-
-        def done(code: int, text: str, reply: AuthenticateResponse) -> None:
-            if self._closed:
-                return
-            token = ""
-            if code == 0:
-                token = reply.token
-            elif text != errors.AUTH_NOT_ENABLED.message:
-                self.logger.warn(
-                    "the reader account of the namespaces file cannot authenticate", user=reader.user, error=text
-                )
-            if reader == self._reader:
-                self._token = ((b"token", token.encode()),) if token else ()
-            waiting, self._awaiting_token = self._awaiting_token, []
-            for callback in waiting:
-                callback()
-
-        request = AuthenticateRequest(name=reader.user, password=reader.password)
-        read = parsing_callback(AuthenticateResponse, done)
-        self._upstream.call(AUTHENTICATE, request.SerializeToString(), read, (), CALL_TIMEOUT_S)
+    def _on_login_failure(self, user: str, text: str) -> None:
+        self.logger.warn("the reader account of the namespaces file cannot authenticate", user=user, error=text)
 
 
 class UsageWatch:
@@ -294,7 +245,7 @@ class UsageWatch:
                 self._on_page(page, revision, max_keys)
 
         request = RangeRequest(key=key, range_end=self._range[1], limit=max_keys, revision=revision)
-        self._tracker.call(RANGE, request.SerializeToString(), parsing_callback(RangeResponse, done))
+        self._tracker.reader.call(RANGE, request.SerializeToString(), parsing_callback(RangeResponse, done))
 
     def _on_page(self, page: RangeResponse, revision: int, max_keys: int) -> None:
         self.usage.on_page(page.kvs)
@@ -334,7 +285,7 @@ class UsageWatch:
     def query_revision(self, done: Callable[[int, str, RangeResponse], None]) -> None:
         """Query a lower bound of the cluster's revision."""
         request = RangeRequest(key=self._range[0], range_end=self._range[1], count_only=True, limit=1)
-        self._tracker.call(RANGE, request.SerializeToString(), parsing_callback(RangeResponse, done))
+        self._tracker.reader.call(RANGE, request.SerializeToString(), parsing_callback(RangeResponse, done))
 
     def resume(self, revision: int) -> None:
         """Resume after a lost stream, given a recent revision of the cluster."""
@@ -446,8 +397,3 @@ class _StreamHandler:
 
     def on_writable(self) -> None:
         """The requests are too small to need flow control."""
-
-
-def _is_rejected_token(code: int, text: str) -> bool:
-    """Includes a missing token: the login may have failed while no member was reachable."""
-    return Status(code, text) in (errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION, errors.USER_EMPTY)
