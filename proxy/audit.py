@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Any
 
 from kvorum.base.protocol.methods import AUTHENTICATE, WATCH
+from kvorum.base.wire.grpc.head import Head
+from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.errors import ApiError
 from kvorum.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse
 from kvorum.proxy.callers import Callers
@@ -25,11 +26,11 @@ class ProxyAuditor(Auditor):
         self._tokens = tokens
         self._users: OrderedDict[tuple[str, str], str] = OrderedDict()  # by keyspace and token
 
-    def identify(self, call: Call, connection: Any, head: Any) -> None:
+    def identify(self, call: Call, connection: ServerConnection, head: Head) -> None:
         if not self._resolve(call, connection, head):
             call.unresolved = connection, head
 
-    def _resolve(self, call: Call, connection: Any, head: Any) -> bool:
+    def _resolve(self, call: Call, connection: ServerConnection, head: Head) -> bool:
         """False while the token is being checked."""
         try:
             caller = self._callers.resolve_or_wait(connection, head)

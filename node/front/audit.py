@@ -7,6 +7,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.base.protocol import keyspaces
+from kvorum.base.wire.grpc.head import Head
+from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.node.front.keyspaces.operators import OperatorAuth, credential_of
 from kvorum.node.front.member import ANONYMOUS, Member, resolve_user, with_credentials
 from kvorum.node.links.requests import USER, AuthMethod
@@ -31,7 +33,7 @@ class MemberAuditor(Auditor):
         self._operators = operators
         self.name_of: Callable[[int, int], str] = lambda _keyspace_id, _epoch: ""
 
-    def identify(self, call: Call, connection: Any, head: Any) -> None:
+    def identify(self, call: Call, connection: ServerConnection, head: Head) -> None:
         if head.path.startswith(_IN_KEYSPACE):
             call.keyspace = head.path  # until the router admits it
         else:
@@ -60,7 +62,7 @@ class MemberAuditor(Auditor):
         return handle
 
 
-def _find_user(member: Member, call: Call, sink: Any, head: Any) -> None:
+def _find_user(member: Member, call: Call, sink: object, head: Head) -> None:
     """A token that is not cached is looked up once, for this and for the handler, and this gets the result first."""
     if member.calls.auth_enabled:
         cached = member.metadata_cache.get((id(head.metadata), getattr(sink, "peer_common_name", None)))

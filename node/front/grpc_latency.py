@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from kvorum.base.wire.grpc.interceptors import ObservedSink
-from kvorum.node.front.dispatch.calls import Sink
+from kvorum.base.wire.routes import Sink
 from kvorum.node.front.dispatch.slow_log import SlowCallLog
 from kvorum.node.front.http.metrics import method_labels
 from kvorum.node.front.member import CallHeaders, UnaryHandler

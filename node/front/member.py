@@ -10,8 +10,8 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from kvorum import errors
 from kvorum.base.tenancy.time_slices import TimeShare
-from kvorum.base.wire.routes import CancelReason, ReplyStream
-from kvorum.node.front.dispatch.calls import ClientSink, Sink
+from kvorum.base.wire.routes import CancelReason, ReplyStream, Sink
+from kvorum.node.front.dispatch.calls import ClientSink
 from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.links.requests import MAX_NAME_BYTES, AuthMethod, Op, pack_rejected_user, pack_user
 

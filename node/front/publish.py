@@ -9,10 +9,10 @@ from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from typing import Protocol
 
+from kvorum.base.wire.routes import Sink
 from kvorum.errors import Status
 from kvorum.node.capabilities import published_version
 from kvorum.node.front.auth.tokens import CallbackSink
-from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import Member
 from kvorum.node.links.requests import Op
 from kvorum.pb.internal_pb2 import MembershipState, Publish

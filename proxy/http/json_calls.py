@@ -10,9 +10,10 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
 from kvorum.base.wire.exchange import Exchange
-from kvorum.base.wire.routes import StreamHandler, StreamOpen, UnaryHandler
+from kvorum.base.wire.routes import Sink, StreamHandler, StreamOpen, UnaryHandler
 from kvorum.server.json_api.call import JsonHead
 from kvorum.server.json_api.gateway import JsonCall
+from kvorum.server.json_api.stream import BodyStream
 
 STREAM_ID: Final = 0
 """The stream id of a connection's only call."""
@@ -26,7 +27,7 @@ class JsonConnection:
     streams: Collection[int] = (STREAM_ID,)
     """A briefly queued call is executed even if its client has disconnected."""
 
-    def __init__(self, exchange: Exchange, now: float, sink: Any = None) -> None:
+    def __init__(self, exchange: Exchange, now: float, sink: Sink | None = None) -> None:
         self._sink = sink
         self.context: Any = None
         self.now = now
@@ -35,9 +36,11 @@ class JsonConnection:
         self.peer_certificate = exchange.peer_certificate
 
     def reply(self, stream_id: int, message: bytes) -> None:
+        assert self._sink is not None
         self._sink.reply(stream_id, message)
 
     def fail(self, stream_id: int, code: int, text: str) -> None:
+        assert self._sink is not None
         self._sink.fail(stream_id, code, text)
 
     def on_abandon(self, stream_id: int, on_cancel: Callable[[], None]) -> None:
@@ -46,7 +49,7 @@ class JsonConnection:
 
 
 class JsonStream:
-    def __init__(self, stream: Any, now: float) -> None:
+    def __init__(self, stream: BodyStream, now: float) -> None:
         self._stream = stream
         self.connection = JsonConnection(stream.connection, now)
 
@@ -78,7 +81,7 @@ def _unary(handler: UnaryHandler, now: Callable[[], float]) -> UnaryHandler:
 
 
 def _stream(opener: StreamOpen, now: Callable[[], float]) -> StreamOpen:
-    def open_(stream: Any, head: JsonHead) -> StreamHandler | None:
+    def open_(stream: BodyStream, head: JsonHead) -> StreamHandler | None:
         return opener(JsonStream(stream, now()), head)  # type: ignore[arg-type]  # duck-typed stand-in
 
     return open_  # type: ignore[return-value]  # as above

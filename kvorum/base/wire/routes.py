@@ -52,6 +52,14 @@ class StreamHandler(Protocol):
         """`writable` is true again after it was false."""
 
 
+class Sink(Protocol):
+    """The receiver of a call's response. `token` identifies the call within the sink, such as a stream ID."""
+
+    def reply(self, token: int, message: bytes, /) -> object: ...
+
+    def fail(self, token: int, code: int, text: str, /) -> object: ...
+
+
 class ReplyStream(Protocol):
     """The response side of a streaming call: a ServerStream, or an adapter."""
 

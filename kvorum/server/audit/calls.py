@@ -18,7 +18,11 @@ from time import time
 from typing import Any, Final
 
 from kvorum.base.protocol import methods
+from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.interceptors import ObservedHandler, ObservedSink, ObservedStream
+from kvorum.base.wire.grpc.server_calls import ServerStream
+from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.routes import ReplyStream, Sink
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import RangeRequest
 from kvorum.server.audit.log import AuditLog
@@ -44,7 +48,7 @@ class Auditor:
     def __init__(self, log: AuditLog) -> None:
         self.log = log
 
-    def identify(self, call: Call, connection: Any, head: Any) -> None:
+    def identify(self, call: Call, connection: ServerConnection, head: Head) -> None:
         """Sets the caller's fields of a call that has just arrived."""
         raise NotImplementedError
 
@@ -62,7 +66,7 @@ class Auditor:
     def _unary(self, path: str, handler: Handler) -> Handler:
         logs_reads, identify, finish = self.log.logs_reads, self.identify, self.finish
 
-        def handle(sink: Any, token: int, head: Any, message: bytes) -> None:
+        def handle(sink: ServerConnection, token: int, head: Head, message: bytes) -> None:
             connection = getattr(sink, "connection", sink)  # a member's JSON call hides its certificate (A55)
             call = Call(path, message, connection.peer, connection.peer_common_name, logs_reads)
             identify(call, sink, head)
@@ -71,7 +75,7 @@ class Auditor:
         return handle
 
     def _stream(self, path: str, opener: Handler) -> Handler:
-        def open_(stream: Any, head: Any) -> Any:
+        def open_(stream: ServerStream, head: Head) -> Any:
             connection = stream.connection
             call = Call(path, b"", connection.peer, connection.peer_common_name, self.log.logs_reads)
             self.identify(call, connection, head)
@@ -115,7 +119,7 @@ class AuditedSink(ObservedSink):
 
     __slots__ = ("_finish", "audited_call", "peer_common_name")
 
-    def __init__(self, sink: Any, call: Call, finish: Finish) -> None:
+    def __init__(self, sink: Sink, call: Call, finish: Finish) -> None:
         self._sink = sink
         self._finish = finish
         self.audited_call = call
@@ -153,7 +157,7 @@ class AuditedSink(ObservedSink):
 
 
 def _run_step(
-    call: Call, finish: Finish, path: str, handler: Handler, sink: object, token: int, caller: object, message: bytes
+    call: Call, finish: Finish, path: str, handler: Handler, sink: Sink, token: int, caller: object, message: bytes
 ) -> None:
     step = Call(path, message, call.client, call.certificate, logs_reads=False)
     step.keyspace, step.user, step.operator = call.keyspace, call.user, call.operator
@@ -168,13 +172,13 @@ class AuditedStream(ObservedStream):
     A watch stream does not write through this wrapper (see `split_watch_stream`), and calls `on_watch` for each watch.
     """
 
-    def __init__(self, stream: Any, call: Call, finish: Finish) -> None:
+    def __init__(self, stream: ReplyStream, call: Call, finish: Finish) -> None:
         super().__init__(stream, partial(finish, call), partial(_add_reply, call))
         self.audited_call = call
         self._finish = finish
 
     @property
-    def unobserved(self) -> Any:
+    def unobserved(self) -> ReplyStream:
         return self._stream
 
     def on_watch(self, key: bytes, range_end: bytes, code: int, text: str) -> None:

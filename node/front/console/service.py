@@ -9,6 +9,7 @@ from typing import Any
 import orjson
 
 from kvorum.base.timers import CallLater
+from kvorum.base.wire.routes import Sink
 from kvorum.errors import Code, Status
 from kvorum.node.config import Config
 from kvorum.node.front.auth.tokens import CallbackSink
@@ -16,7 +17,6 @@ from kvorum.node.front.console.cluster import REPORT, ClusterView, ReportDone, R
 from kvorum.node.front.console.history import INTERVAL_S
 from kvorum.node.front.console.keyspaces import serve_keyspaces
 from kvorum.node.front.console.routes import Console
-from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.http.interfaces import MemberView
 from kvorum.node.front.member import (
     ANONYMOUS,

@@ -24,7 +24,8 @@ from kvorum.node.links.stats import MetricValues
 from kvorum.pb.operator_pb2 import Catalog, Description, ListRequest
 
 if TYPE_CHECKING:
-    from kvorum.node.front.dispatch.calls import PendingCalls, Sink
+    from kvorum.base.wire.routes import Sink
+    from kvorum.node.front.dispatch.calls import PendingCalls
 
 WINDOW_CALLS: Final = 128
 WINDOW_BYTES: Final = 1 << 20

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 from kvorum import errors
 from kvorum.base.timers import CallLater, CallSoon
 from kvorum.base.wire.grpc.reply_budget import LARGE_REPLY_BYTES, ReplyBudget, is_call_closed
-from kvorum.base.wire.routes import RequestContext
+from kvorum.base.wire.routes import RequestContext, Sink
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.admission import Admission
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_PROPOSALS, MIN_PIPELINED_READS, Batcher
@@ -75,14 +75,6 @@ REJECTION_WAIT_S: Final = 1.0
 timeout for that rejection, and then reports an unknown outcome."""
 
 NO_TIMEOUT_OPS: Final = ops.having(ops.NO_TIMEOUT)
-
-
-class Sink(Protocol):
-    """The receiver of a call's response. `token` identifies the call within the sink, such as a stream ID."""
-
-    def reply(self, token: int, message: bytes, /) -> object: ...
-
-    def fail(self, token: int, code: int, text: str, /) -> object: ...
 
 
 class ClientSink(Sink, Protocol):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
+from kvorum.base.wire.routes import Sink
 from kvorum.errors import Status
-from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.dispatch.slow_log import SlowCallLog
 
 

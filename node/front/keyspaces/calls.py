@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from kvorum import errors
 from kvorum.base.protocol.keyspaces import ANY_EPOCH
+from kvorum.base.wire.routes import Sink
 from kvorum.errors import Status
-from kvorum.node.front.dispatch.calls import PendingCalls, Sink
+from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.links.requests import ADDRESS, INTERNAL_USER
 
 

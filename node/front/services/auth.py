@@ -13,10 +13,11 @@ from typing import Any, Final, Protocol
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
+from kvorum.base.wire.routes import Sink
 from kvorum.errors import Status, unmarshal_error
 from kvorum.node.front.auth.passwords import PasswordQueue, cost_of
 from kvorum.node.front.auth.tokens import Tokens, read_with_retry
-from kvorum.node.front.dispatch.calls import ClientSink, Sink
+from kvorum.node.front.dispatch.calls import ClientSink
 from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.front.member import (
     Caller,

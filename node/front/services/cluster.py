@@ -8,8 +8,8 @@ from typing import Any
 
 from kvorum import errors
 from kvorum.base.net.urls import Url, parse_url
+from kvorum.base.wire.routes import Sink
 from kvorum.errors import ApiError
-from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import (
     Caller,
     Handler,

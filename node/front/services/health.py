@@ -12,9 +12,8 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.base.wire.routes import ReplyStream
+from kvorum.base.wire.routes import ReplyStream, Sink
 from kvorum.errors import Code, unmarshal_error
-from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import CallHeaders, Member, UnaryHandler, register_stream
 from kvorum.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 

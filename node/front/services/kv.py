@@ -13,10 +13,9 @@ from kvorum.base.protocol import methods
 from kvorum.base.protocol.usage import MAX_DEPTH, MAX_SEPARATOR_BYTES
 from kvorum.base.tenancy.call_window import CALL_OVERHEAD_BYTES
 from kvorum.base.tenancy.time_slices import Steps
-from kvorum.base.wire.routes import ReplyStream
+from kvorum.base.wire.routes import ReplyStream, Sink
 from kvorum.errors import ApiError, Status, unmarshal_error
 from kvorum.node import check
-from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import (
     ANONYMOUS,
     Caller,

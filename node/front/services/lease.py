@@ -13,9 +13,8 @@ from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.relayed_renewals import MAX_TOKEN_BYTES, PER_RENEWAL_TOKEN, encode_error, with_number
 from kvorum.base.timers import CallLater
-from kvorum.base.wire.routes import CancelReason, ReplyStream
+from kvorum.base.wire.routes import CancelReason, ReplyStream, Sink
 from kvorum.errors import Code, Status, unmarshal_error
-from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import (
     ANONYMOUS,
     BEARER,

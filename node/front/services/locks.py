@@ -14,11 +14,11 @@ from google.protobuf.message import DecodeError, Message
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.routes import ReplyStream
+from kvorum.base.wire.routes import ReplyStream, Sink
 from kvorum.client.recipes import protocol
 from kvorum.client.recipes.protocol import NextEvent, Notify, Recipe
 from kvorum.errors import ApiError, Code, Status, unmarshal_error
-from kvorum.node.front.dispatch.calls import ClientSink, Sink
+from kvorum.node.front.dispatch.calls import ClientSink
 from kvorum.node.front.member import (
     Caller,
     CallHeaders,

@@ -13,9 +13,9 @@ from google.protobuf import text_format
 
 from kvorum import API_VERSION, errors
 from kvorum.base.protocol.methods import STATUS
+from kvorum.base.wire.routes import Sink
 from kvorum.errors import Code, Status
 from kvorum.node.front.auth.tokens import CallbackSink
-from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import Caller, Handler, Member, UnaryHandler, authorize_unary, with_admission
 from kvorum.node.front.services.kv import parsing, read_handler
 from kvorum.node.links.frames import Process

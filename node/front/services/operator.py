@@ -9,9 +9,9 @@ from typing import Any
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.tenancy.tenant_settings import has_tenant_settings
+from kvorum.base.wire.routes import Sink
 from kvorum.errors import Status
 from kvorum.node.front.auth.tokens import CallbackSink
-from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.front.member import Caller, Member, UnaryHandler, is_too_large, with_admission
 from kvorum.node.front.services.kv import parse_error

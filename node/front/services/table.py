@@ -12,9 +12,9 @@ from functools import cached_property, partial
 from typing import Any, Final
 
 from kvorum.base.protocol import methods
+from kvorum.base.wire.routes import Sink
 from kvorum.node.front.auth.passwords import PasswordQueue
 from kvorum.node.front.auth.tokens import Tokens
-from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.handlers import ByPath
 from kvorum.node.front.member import Member, with_admission
 from kvorum.node.front.services import auth, cluster, kv, lease, maintenance, operator

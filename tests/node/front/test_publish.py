@@ -3,8 +3,8 @@
 import pytest
 
 from kvorum import errors
+from kvorum.base.wire.routes import Sink
 from kvorum.node.capabilities import published_version
-from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.publish import Publisher
 from kvorum.node.links.requests import Op

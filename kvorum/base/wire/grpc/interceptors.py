@@ -6,11 +6,13 @@ They cost each call some microseconds, so they are used only for features such a
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
-from kvorum.base.wire.routes import CancelReason, ReplyStream, StreamHandler
+from kvorum.base.wire.routes import CancelReason, ReplyStream, Sink, StreamHandler
 from kvorum.errors import Code
+
+S = TypeVar("S", bound=ReplyStream)
 
 OnEnd = Callable[[int, str], None]
 """(gRPC code, text); called once."""
@@ -24,8 +26,8 @@ _CODES: Final = {CancelReason.DEADLINE: Code.DEADLINE_EXCEEDED, CancelReason.RET
 class ObservedSink:
     __slots__ = ("_on_end", "_sink")
 
-    def __init__(self, sink: Any, on_end: OnEnd) -> None:
-        self._sink = sink
+    def __init__(self, sink: Sink, on_end: OnEnd) -> None:
+        self._sink: Any = sink  # the wrapper forwards whatever else this kind of sink has
         self._on_end = on_end
 
     def __getattr__(self, name: str) -> Any:
@@ -86,10 +88,10 @@ class ObservedStream:
             on_end(code, text)
 
 
-def split_watch_stream(stream: Any) -> tuple[Any, OnWatch | None]:
+def split_watch_stream(stream: S) -> tuple[S, OnWatch | None]:
     """An observer that only needs to know of new watches steps aside, because fan-out is faster on a bare stream."""
     on_watch = getattr(stream, "on_watch", None)
-    return (stream if on_watch is None else stream.unobserved), on_watch
+    return (stream if on_watch is None else stream.unobserved), on_watch  # type: ignore[attr-defined]  # it has both
 
 
 class ObservedHandler:

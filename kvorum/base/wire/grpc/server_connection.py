@@ -57,6 +57,9 @@ _MAX_TENANT_GZIP_BYTES: Final = 256 << 10
 RETIRE_GRACE_S: Final = 5.0
 """How long the endless streams of a retired connection wait for its other calls."""
 
+OpenStream = UnaryCall | ServerStream | Http2Exchange | DiscardedRequest
+"""The kinds of stream that a server's connection has."""
+
 
 class ServerConnection(KeepaliveConnection):
     __slots__ = (
@@ -280,7 +283,7 @@ class ServerConnection(KeepaliveConnection):
     def reset_http(self, exchange: Http2Exchange, code: ErrorCode) -> None:
         self._reset(exchange, code)
 
-    def stop_request(self, stream: Stream) -> None:
+    def stop_request(self, stream: OpenStream) -> None:
         """Closes a stream whose response is complete. A reset stops a client that is still sending (section 8.1)."""
         if stream.remote_closed:
             self._remove_stream(stream)
@@ -320,9 +323,10 @@ class ServerConnection(KeepaliveConnection):
         if handler is not None:
             handler.on_cancel(CancelReason.OVERFLOW)
 
-    def buffer_input(self, stream: Any, data: memoryview) -> bool:
+    def buffer_input(self, stream: UnaryCall | ServerStream, data: memoryview) -> bool:
         """Buffers part of a message. Over the limit, fails the stream and returns False."""
         self.unfinished_bytes += len(data)
+        assert stream.reader is not None
         stream.reader.feed(data)
         if self.unfinished_bytes <= self.limits.unfinished_bytes:
             return True
@@ -333,7 +337,7 @@ class ServerConnection(KeepaliveConnection):
             self.fail(stream.id, Code.RESOURCE_EXHAUSTED, text)
         return False
 
-    def expire(self, call: Any) -> None:
+    def expire(self, call: UnaryCall | ServerStream) -> None:
         call.slot = 0
         if isinstance(call, ServerStream):
             call.cancel(Code.DEADLINE_EXCEEDED, DEADLINE_TEXT, CancelReason.DEADLINE)
@@ -372,7 +376,7 @@ class ServerConnection(KeepaliveConnection):
         self.write_direct = None
         self._largest_reply = None  # its `on_cancel` may refer to this connection, and servers do not collect cycles
 
-    def _is_premature_reset(self, stream: Any) -> bool:
+    def _is_premature_reset(self, stream: OpenStream) -> bool:
         """A proxy relays its clients' resets: one tenant must not be able to close its connection."""
         return not self.is_trusted and super()._is_premature_reset(stream)
 
@@ -542,15 +546,15 @@ class ServerConnection(KeepaliveConnection):
             stream.remote_closed = True
             stream.on_end_without_data(self)
 
-    def _on_data(self, stream: Any, data: bytes, start: int, end: int, end_stream: bool) -> None:
+    def _on_data(self, stream: OpenStream, data: bytes, start: int, end: int, end_stream: bool) -> None:
         if not self._remaining_content_lengths or self._matches_length(stream.id, end - start, end_stream):
             stream.on_data(self, data, start, end, end_stream)
 
-    def _on_reset(self, stream: Any, code: int) -> None:
+    def _on_reset(self, stream: OpenStream, code: int) -> None:
         self._remaining_content_lengths.pop(stream.id, None)
         stream.on_aborted(self, CancelReason.RESET)
 
-    def _on_lost(self, stream: Any, text: str) -> None:
+    def _on_lost(self, stream: OpenStream, text: str) -> None:
         stream.on_aborted(self, CancelReason.LOST)
 
     def _on_writable(self, stream: Stream) -> None:
@@ -560,7 +564,7 @@ class ServerConnection(KeepaliveConnection):
         elif isinstance(stream, Http2Exchange) and stream.on_writable is not None:
             stream.on_writable()
 
-    def _on_local_close(self, stream: Stream) -> None:
+    def _on_local_close(self, stream: OpenStream) -> None:
         if (
             isinstance(stream, Http2Exchange)
             and not stream.remote_closed
@@ -571,7 +575,7 @@ class ServerConnection(KeepaliveConnection):
         else:
             self.stop_request(stream)
 
-    def _remove_stream(self, stream: Any) -> None:
+    def _remove_stream(self, stream: OpenStream) -> None:
         super()._remove_stream(stream)
         self._on_finished(stream)
         if self._discarded:
@@ -588,7 +592,7 @@ class ServerConnection(KeepaliveConnection):
         self._fast_reply_limit = self.peer_max_frame
         return prefix
 
-    def _on_finished(self, call: Any) -> None:
+    def _on_finished(self, call: OpenStream) -> None:
         """The call's outcome is decided. It may stay open until its response is sent."""
         if self._admission is not None and call.reader is not None:
             self._admission.release(call)

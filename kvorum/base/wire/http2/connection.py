@@ -306,7 +306,7 @@ class Connection(ReceiveWindows):
             cache[block] = head
         return head
 
-    def _cache_timeout_block(self, block: bytes, head: Any) -> None:
+    def _cache_timeout_block(self, block: bytes, head: object) -> None:
         """Caches a block with a grpc-timeout, without evicting blocks that have none."""
         timeout_blocks, cache = self._timeout_blocks, self._block_cache
         if len(timeout_blocks) >= _MAX_TIMEOUT_BLOCKS:

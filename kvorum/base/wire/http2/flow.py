@@ -236,10 +236,11 @@ class Sender:
             self._throttled.pop(stream_id, None)
         stream.remote_closed = stream.local_closed = True
 
-    def _send_round(self, stream: Any) -> None:
+    def _send_round(self, stream: Stream) -> None:
         """One round of a stream's queue: at most four frames of DATA, each as full as possible."""
         append = self.out.append
         queue = stream.queue
+        assert queue is not None
         offset = stream.queue_offset
         for _ in range(_ROUND_FRAMES):
             size = min(stream.queued_bytes, self.credit, stream.send_window, self.peer_max_frame)

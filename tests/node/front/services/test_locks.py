@@ -12,8 +12,8 @@ from google.protobuf.message import Message
 
 from kvorum import errors
 from kvorum.base.protocol import methods
+from kvorum.base.wire.routes import Sink
 from kvorum.errors import Code
-from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.grpc_latency import GrpcLatency
 from kvorum.node.front.services.locks import LockService, ObserveStream
 from kvorum.pb.election_pb2 import LeaderRequest, LeaderResponse
