@@ -7,10 +7,16 @@ BIN := $(VENV)/bin
 # One worker runs the simulations at a low priority: see tests/scheduling.py.
 PARALLEL = --numprocesses=$(or $(JOBS),5) --dist=loadfile --no-loadscope-reorder
 
+# The tiers of tests/tiers.py. Status 5 means that ARGS selects no test of a tier.
+define ALL_TIERS
+$(BIN)/python -m pytest $(PARALLEL) -m 'not timed' --durations=20 $(ARGS) || test $$? = 5
+$(BIN)/python -m pytest -m timed $(ARGS) || test $$? = 5
+endef
+
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: docs reference run cluster tenants moves test test-full test-extra test-fast lint types types-portable compiled-tests proto bench backup neighbours fleet soak loadtest crash damage restarts cutover standby sim upgrade test-lowest clean help
+.PHONY: docs reference run cluster tenants moves test test-full test-extra test-fast test-pauses lint types types-portable compiled-tests proto bench backup neighbours fleet soak loadtest crash damage restarts cutover standby sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -44,16 +50,21 @@ tenants: $(VENV)/installed  ## two clusters and a proxy with two keyspace tenant
 
 test: lint  ## lint, types and all tests except those marked `full`; JOBS=5 files at a time
 	$(MAKE) --no-print-directory --jobs=2 types compiled-tests
-	$(BIN)/python -m pytest $(PARALLEL) --durations=20 $(ARGS)
+	$(ALL_TIERS)
 
 test-full: types-portable  ## `make test` with all random cases, and the tests marked `full`
 	KVORUM_FULL=1 $(MAKE) --no-print-directory test
 
+test-extra: export KVORUM_FULL = 1
+test-extra: export KVORUM_FULL_ONLY = 1
 test-extra: types-portable  ## only what `make test-full` adds to `make test`
-	KVORUM_FULL=1 KVORUM_FULL_ONLY=1 $(BIN)/python -m pytest $(PARALLEL) --durations=20 $(ARGS)
+	$(ALL_TIERS)
 
 test-fast: lint types  ## lint, types and the tests without real processes or long simulations
-	$(BIN)/python -m pytest $(PARALLEL) -m 'not live and not long' $(ARGS)
+	$(BIN)/python -m pytest $(PARALLEL) -m 'not live and not timed and not long' $(ARGS)
+
+test-pauses: $(VENV)/installed-test  ## the live tests, while their processes are paused at random for 2 s
+	KVORUM_PAUSE_S=2 $(BIN)/python -m pytest $(PARALLEL) -m 'live and not timed' $(ARGS)
 
 lint: $(VENV)/installed-test  ## ruff: lint and format check
 	$(BIN)/ruff check .

@@ -1,4 +1,4 @@
-"""What holds for all tests: the live and the long ones are marked, and a failure shows the logs of its servers."""
+"""What holds for all tests: tiers, seeds and default flags, and a failure shows the logs of its servers."""
 
 import gc
 import os
@@ -10,12 +10,14 @@ from collections.abc import Generator
 import pytest
 from hypothesis import HealthCheck, settings
 
+from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import BUILD_CACHE_DIR, Kind
 from tests import fork_server
-from tests.live import has_rounds, is_live, is_long
+from tests.pauses import PAUSE_S, Pauses
 from tests.scheduling import Controller, Worker
 from tests.seeds import FRESH, FULL, FULL_ONLY, seed
-from tests.servers import attach_logs
+from tests.servers import STABLE_LEADER, attach_logs
+from tests.tiers import Tiers, has_rounds, is_long
 
 # Python may be told to keep nothing that it compiles. Then each worker would take half a minute for the tests alone.
 if sys.dont_write_bytecode:
@@ -36,9 +38,18 @@ settings.load_profile("kvorum")
 
 SEED = seed("KVORUM_TEST_SEED")
 
+GC_THRESHOLD = 50_000
+"""Allocations between garbage collections. With Python's 700, simulations spend much of their time collecting."""
+
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(Worker() if hasattr(config, "workerinput") else Controller())
+    config.pluginmanager.register(Tiers())
+    if PAUSE_S:
+        config.pluginmanager.register(Pauses())
+    Cluster.default_flags = STABLE_LEADER
+    # Collection creates a million objects and hardly any garbage.
+    gc.disable()
     fork_server.install()
     config.add_cleanup(fork_server.stop)
 
@@ -79,16 +90,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     config.hook.pytest_deselected(items=[item for item in items if not _is_selected(item)])
     items[:] = filter(_is_selected, items)
     for item in items:
-        if is_live(item.path):
-            item.add_marker(pytest.mark.live)
         if is_long(item.path):
             item.add_marker(pytest.mark.long)
 
 
 def pytest_collection_finish() -> None:
     """Every full garbage collection would otherwise spend 0.2 s on the modules and the collected tests."""
-    gc.collect()
     gc.freeze()
+    gc.set_threshold(GC_THRESHOLD)
+    gc.enable()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

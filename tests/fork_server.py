@@ -48,6 +48,8 @@ PR_SET_CHILD_SUBREAPER = 36
 MAX_REQUEST_BYTES = 100_000
 
 enabled = True
+started_processes = 0
+"""How many processes this process has started, by any method."""
 
 _execute_child = subprocess.Popen._execute_child
 _servers = {}
@@ -56,6 +58,17 @@ _lock = threading.RLock()
 
 def install():
     subprocess.Popen._execute_child = _fork_or_execute
+    os.register_at_fork(before=_count_process)
+
+
+def _count_process():
+    global started_processes
+    started_processes += 1
+
+
+def pids():
+    """The pids of this process's fork servers."""
+    return [process.pid for process, _ in list(_servers.values())]
 
 
 def stop():
@@ -67,6 +80,7 @@ def stop():
 
 
 def _fork_or_execute(popen, *arguments):
+    _count_process()
     args, executable, preexec_fn, _, pass_fds, cwd, env, _, _, shell = arguments[:10]
     pipes = arguments[10:16]
     _, gid, gids, uid, umask, new_session, process_group = arguments[16:]

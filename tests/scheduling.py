@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from xdist.scheduler import LoadFileScheduling
 
-from tests.live import ROOT, is_live, is_long
+from tests.tiers import ROOT, is_long, may_start_processes
 
 NICENESS = 4
 """Four tenths of a normal share. With much less, these tests would finish last, on one core."""
@@ -36,7 +36,8 @@ class Worker:
 
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         # Workers take the next file in this order. The last ones are short, so that none waits for another's.
-        items.sort(key=lambda item: 0 if is_long(item.path) else 1 if is_live(item.path) else 2)
+        live_files = {item.path for item in items if may_start_processes(item)}
+        items.sort(key=lambda item: 0 if is_long(item.path) else 1 if item.path in live_files else 2)
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_pyfunc_call(self, pyfuncitem: pytest.Function) -> object:

@@ -22,7 +22,14 @@ COMMON_FLAGS = {"bcrypt-cost": "4"}
 """A login takes a tenth of a second otherwise, and tests log in all the time."""
 
 STABLE_LEADER = {"election-timeout": "5000"}
-"""For tests that address the leader: a busy machine can stall it for longer than the default of one second."""
+"""The default of all clusters in tests: a busy machine can stall a leader for longer than the usual second.
+
+It raises the minimum TTL of a lease to 8 s, and a failover takes 5 to 10 s. Change the leader with `move_leader` unless
+the test is about its failure.
+"""
+
+FAST_ELECTIONS = {"election-timeout": "1000"}
+"""For tests that tolerate an election at any moment, and for timed tests."""
 
 _startup_errors: list[str] = []
 

@@ -6,7 +6,7 @@ import json
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from kvorum.embed.cluster import ServerGroup
 from loadtest.harness.launcher import READY_TIMEOUT_S, Kind, Port, Server, wait_until
@@ -63,6 +63,9 @@ def status(server: Server, timeout_s: float = REQUEST_TIMEOUT_S) -> MemberStatus
 class Cluster(ServerGroup[Server]):
     """Members m1, m2, … that bootstrap a cluster on first start. `links` is set if peer traffic uses relays."""
 
+    default_flags: ClassVar[Mapping[str, str]] = {}
+    """Flags of every cluster that has several members, unless its own flags override them."""
+
     def __init__(
         self,
         kind: Kind,
@@ -73,6 +76,8 @@ class Cluster(ServerGroup[Server]):
         relayed: bool = False,
     ) -> None:
         self.kind = kind
+        if size > 1:
+            flags = {**self.default_flags, **(flags or {})}
         names = [f"m{index + 1}" for index in range(size)]
         for name in names:
             (directory / name).mkdir(parents=True, exist_ok=True)

@@ -13,6 +13,8 @@ from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest, RangeResponse
 from loadtest.harness.launcher import Server
 from tests.calls import Api
 
+pytestmark = pytest.mark.live
+
 curl = pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
 h2load = pytest.mark.skipif(shutil.which("h2load") is None, reason="h2load is not installed")
 

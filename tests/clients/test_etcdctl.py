@@ -21,6 +21,8 @@ from tests.calls import Api
 from tests.clients.etcdctl import RunningCommand, normalize, run
 from tests.servers import start_etcd, start_kvorum
 
+pytestmark = pytest.mark.live
+
 
 class ServerPair(NamedTuple):
     kvorum: Server

@@ -21,6 +21,8 @@ from tests.clients.etcdctl import CommandResult, normalize, run
 from tests.servers import start_etcd_cluster, start_kvorum_cluster
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 ADDED_PEER_URLS = "http://127.0.0.1:1,http://127.0.0.1:2"
 
 

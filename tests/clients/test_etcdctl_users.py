@@ -7,6 +7,8 @@ import pytest
 from tests.clients.etcdctl import normalize, run
 from tests.servers import start_etcd, start_kvorum
 
+pytestmark = pytest.mark.live
+
 ROOT = "--user root:secret"
 ANN = "--user ann:hers"
 

@@ -21,6 +21,8 @@ from tests.calls import Api
 from tests.servers import SUBJECT
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 
 def test_grpcio_unary_put_and_range(api: Api) -> None:
     revision = api(PutRequest(key=b"unary", value=b"1")).header.revision

@@ -6,12 +6,15 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import etcd_client
+import pytest
 
 from kvorum.pb.lock_pb2 import LockRequest, UnlockRequest
 from kvorum.pb.rpc_pb2 import LeaseGrantRequest
 from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.clients.etcdctl import run
+
+pytestmark = pytest.mark.live
 
 NAME = "together"
 ROUNDS = 4

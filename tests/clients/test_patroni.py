@@ -11,6 +11,8 @@ from tests.clients.patroni import SCOPE, Patroni, postgres_bin_dir
 from tests.servers import COMMON_FLAGS, SUBJECT
 from tests.v2 import FLAGS, V2
 
+pytestmark = pytest.mark.live
+
 DEADLINE_S = 120.0
 LEADER = f"/service/{SCOPE}/leader"
 

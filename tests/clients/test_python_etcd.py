@@ -6,10 +6,10 @@ import etcd
 import pytest
 
 from loadtest.harness.launcher import Kind, wait_until
-from tests.servers import STABLE_LEADER, start, start_kvorum_cluster
+from tests.servers import start, start_kvorum_cluster
 from tests.v2 import FLAGS
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning:etcd")
+pytestmark = [pytest.mark.live, pytest.mark.filterwarnings("ignore::DeprecationWarning:etcd")]
 
 
 @pytest.fixture(scope="module", params=list(Kind), ids=lambda kind: kind.value)
@@ -72,7 +72,7 @@ def test_released_lock_passes_to_the_waiter(v2_server, client):
 
 @pytest.mark.full
 def test_client_discovers_members_and_survives_leader_loss():
-    with start_kvorum_cluster(3, FLAGS | STABLE_LEADER) as cluster:
+    with start_kvorum_cluster(3, FLAGS) as cluster:
         leader = cluster.wait_for_leader()
         wait_until(lambda: len(connect(leader).machines) == 3, "all members to publish")
         client = connect(leader, allow_reconnect=True)

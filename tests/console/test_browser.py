@@ -19,7 +19,7 @@ from tests.console.chromium import TIMEOUT_MS, needs_chromium
 from tests.keyspaces import create_keyspace, wait_for_catalogs
 from tests.servers import start_kvorum, start_proxy
 
-pytestmark = needs_chromium
+pytestmark = [pytest.mark.live, needs_chromium]
 
 TENANTS = """
 tenants:

@@ -11,7 +11,7 @@ from loadtest.harness.launcher import Kind, Server
 from tests.console.chromium import TIMEOUT_MS, needs_chromium
 from tests.kvorum.utl.commands import restore
 
-pytestmark = [needs_chromium, pytest.mark.full]
+pytestmark = [pytest.mark.live, needs_chromium, pytest.mark.full]
 
 FOLDERS = KEYS = 1000
 MAX_RESPONSE_BYTES = 30_000

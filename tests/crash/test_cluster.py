@@ -25,6 +25,8 @@ from tests.crash.verify import verify
 from tests.seeds import rounds, seed
 from tests.servers import SUBJECT
 
+pytestmark = pytest.mark.live
+
 SECONDS = rounds(15, "KVORUM_CLUSTER_SECONDS", in_make_test=5)
 SEED = seed("KVORUM_CRASH_SEED")
 RECOVERY_TIMEOUT_S = 30.0

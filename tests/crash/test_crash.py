@@ -25,6 +25,8 @@ from tests.crash.verify import verify
 from tests.seeds import rounds, seed
 from tests.servers import SUBJECT, start
 
+pytestmark = pytest.mark.live
+
 ROUNDS = rounds(5, "KVORUM_CRASH_ROUNDS")
 SEED = seed("KVORUM_CRASH_SEED")
 RECOVERY_TIMEOUT_S = 30.0

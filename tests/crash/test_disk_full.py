@@ -33,6 +33,8 @@ from tests.calls import OK, Api
 from tests.crash.small_disk import ServerOnSmallDisk, SmallDisk, server_on_small_disk
 from tests.servers import start_kvorum
 
+pytestmark = pytest.mark.live
+
 MIB = 1 << 20
 VALUE = bytes(100_000)
 RECLAIM_TIMEOUT_S = 300.0

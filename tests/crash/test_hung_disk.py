@@ -12,6 +12,8 @@ from loadtest.harness.cluster import Cluster, RejectedError, call_json
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.crash.sync_delay import SyncDelay
 
+pytestmark = pytest.mark.live
+
 
 def accepts_a_put(member: Server) -> bool:
     try:

@@ -10,6 +10,8 @@ import pytest
 from tests.crash.small_disk import SmallDisk
 from tests.sim.seeds import REPOSITORY
 
+pytestmark = pytest.mark.live
+
 MAKE_DISK_SCRIPT = """set -e
 cd "$1"
 truncate -s 64M image

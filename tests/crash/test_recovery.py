@@ -22,6 +22,8 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 
+pytestmark = pytest.mark.live
+
 ALL = RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
 VALUE = bytes(100_000)
 

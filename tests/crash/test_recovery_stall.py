@@ -14,6 +14,8 @@ from loadtest.harness.launcher import Server, wait_until
 from tests.calls import OK, Api
 from tests.servers import start_kvorum
 
+pytestmark = pytest.mark.live
+
 VALUE = bytes(16_000)
 """Larger requests are slowed by flow control instead."""
 PUTS = 6_400

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest
 from loadtest.harness.launcher import Kind, wait_until
 from tests.calls import Api
@@ -9,6 +11,8 @@ from tests.crash.clients import PREFIX, Clients, MemberRuns
 from tests.crash.verify import find_problems
 from tests.linearizability.history import Operation, Session
 from tests.servers import start, start_etcd_cluster
+
+pytestmark = pytest.mark.live
 
 
 def run_clients(*addresses: str) -> tuple[Clients, int]:

@@ -16,6 +16,8 @@ from tests.damage.faults import fingerprint, flip_bit
 from tests.kvorum.utl.commands import fill, hash_kv, restore, save, token, tool, write_with_users
 from tests.servers import start_kvorum_cluster
 
+pytestmark = pytest.mark.live
+
 
 def get(server, path):
     with closing(HTTPConnection(server.address, timeout=30)) as connection:

@@ -34,6 +34,8 @@ from tests.node.apply.fakes import LogCapture
 from tests.seeds import rounds, seed
 from tests.v2 import V2
 
+pytestmark = pytest.mark.live
+
 CASES = rounds(16, "KVORUM_DAMAGES")
 FLAGS = {"front-workers": "1", "enable-v2": "true"}
 V2_KEYS = [f"/d{n % 5}/e{n % 3}/k{n}" for n in range(60)]

@@ -19,6 +19,8 @@ from tests.differential.routes import PROXIED
 from tests.differential.side import Side, delete_op, differs, put_op, range_op, txn_op
 from tests.servers import start, start_proxy_and_gateway
 
+pytestmark = pytest.mark.live
+
 READ, WRITE, READWRITE = Permission.READ, Permission.WRITE, Permission.READWRITE
 _names = itertools.count()
 

@@ -39,6 +39,8 @@ from tests.differential.side import differs
 from tests.servers import SUBJECT, start_etcd_cluster, start_kvorum_cluster
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 UNUSED_URL = "http://127.0.0.1:1"
 
 

@@ -2,6 +2,7 @@
 
 import random
 
+import pytest
 from google_crc32c import value as crc32c
 
 from kvorum import errors
@@ -18,6 +19,8 @@ from kvorum.pb.rpc_pb2 import (
 )
 from loadtest.harness.launcher import wait_until
 from tests.differential.side import Side, delete_op, differs, put_op, wait_canceled, wait_events
+
+pytestmark = pytest.mark.live
 
 EMPTY_HASH = 1_084_519_789
 

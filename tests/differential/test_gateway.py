@@ -16,6 +16,8 @@ from tests.differential.http_requests import http_request
 from tests.differential.side import Side, differs
 from tests.servers import start
 
+pytestmark = pytest.mark.live
+
 CORS = {
     "Access-Control-Allow-Methods": "POST, GET, OPTIONS, PUT, DELETE",
     "Access-Control-Allow-Origin": "*",

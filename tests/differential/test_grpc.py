@@ -23,6 +23,8 @@ from tests.calls import OK
 from tests.differential.routes import EXTERNAL_PROXY
 from tests.differential.side import Side, differs
 
+pytestmark = pytest.mark.live
+
 RANGE = "/etcdserverpb.KV/Range"
 Headers = list[tuple[str, str]]
 

@@ -16,6 +16,8 @@ from tests.differential.http_requests import HttpResponse, http_request
 from tests.differential.side import Side, differs
 from tests.servers import start
 
+pytestmark = pytest.mark.live
+
 HEALTH_TYPE = "text/plain; charset=utf-8"
 
 

@@ -18,6 +18,8 @@ from kvorum.pb.rpc_pb2 import (
 from tests.calls import OK, KeepAliveStream
 from tests.differential.side import Side, put_op, wait_events
 
+pytestmark = pytest.mark.live
+
 UNKNOWN = 4711
 MAX_TTL_S = 9_000_000_000
 

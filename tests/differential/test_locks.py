@@ -20,6 +20,8 @@ from loadtest.harness.launcher import Kind, wait_until
 from tests.calls import OK, PendingCall
 from tests.differential.side import Side
 
+pytestmark = pytest.mark.live
+
 SESSION_EXPIRED = Status(Code.UNKNOWN, "mutex: session is expired")
 NO_LEADER = Status(Code.UNKNOWN, "election: no leader")
 NOT_LEADER = Status(Code.UNKNOWN, "election: not leader")

@@ -35,6 +35,8 @@ from tests.calls import OK
 from tests.differential.side import Side, delete_op, differs, put_op, range_op, txn_op, wait_events
 from tests.servers import start
 
+pytestmark = pytest.mark.live
+
 GET, ACTIVATE, DEACTIVATE = AlarmRequest.GET, AlarmRequest.ACTIVATE, AlarmRequest.DEACTIVATE
 VALIDATE, ENABLE, CANCEL = DowngradeRequest.VALIDATE, DowngradeRequest.ENABLE, DowngradeRequest.CANCEL
 

@@ -25,6 +25,8 @@ from tests.differential.member_changes import request_member_change
 from tests.differential.side import Side, differs
 from tests.servers import start
 
+pytestmark = pytest.mark.live
+
 UNKNOWN = 7
 UNUSED_URL = "http://127.0.0.1:1"
 """Nothing listens there, so a member with this URL never starts."""

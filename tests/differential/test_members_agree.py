@@ -7,12 +7,14 @@ from kvorum.pb.rpc_pb2 import CompactionRequest, HashKVRequest, PutRequest, Rang
 from loadtest.harness.launcher import Kind
 from tests.calls import Api
 from tests.differential.side import put_op, range_op
-from tests.servers import STABLE_LEADER, SUBJECT, start_kvorum_cluster
+from tests.servers import SUBJECT, start_kvorum_cluster
+
+pytestmark = pytest.mark.live
 
 
 @pytest.mark.skipif(SUBJECT is Kind.ETCD, reason="Z5")
 def test_failed_transaction_leaves_all_members_unchanged() -> None:
-    with start_kvorum_cluster(3, STABLE_LEADER) as cluster, Api(cluster.addresses[0]) as first:
+    with start_kvorum_cluster(3) as cluster, Api(cluster.addresses[0]) as first:
         for _ in range(3):
             revision = first(PutRequest(key=b"a")).header.revision
         first(CompactionRequest(revision=revision))

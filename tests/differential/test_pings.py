@@ -4,10 +4,14 @@ import socket
 import ssl
 from contextlib import closing, suppress
 
+import pytest
+
 from loadtest.generators.h2_client import ACK, GOAWAY, PING, PREFACE, SETTINGS, frame
 from loadtest.harness.launcher import Kind, Port
 from tests.servers import start
 from tests.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.live
 
 PINGS = 40
 

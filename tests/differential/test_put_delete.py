@@ -8,6 +8,8 @@ from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest
 from tests.differential.side import Side, wait_events
 
+pytestmark = pytest.mark.live
+
 UNKNOWN_LEASE = 4711
 
 

@@ -14,6 +14,8 @@ from tests.differential.steps import Step, cluster_sequences, example_settings
 from tests.seeds import rounds
 from tests.servers import start_etcd_cluster, start_kvorum_cluster
 
+pytestmark = pytest.mark.live
+
 EXAMPLES = rounds(30, "KVORUM_DIFFERENTIAL_CLUSTER_EXAMPLES")
 
 

@@ -49,6 +49,8 @@ from tests.differential.steps import example_settings
 from tests.seeds import rounds
 from tests.servers import start_etcd, start_kvorum, start_proxy_and_gateway
 
+pytestmark = pytest.mark.live
+
 EXAMPLES = rounds(100, "KVORUM_DIFFERENTIAL_USERS_EXAMPLES")
 
 ANONYMOUS, CALLERS = 0, 4

@@ -9,6 +9,8 @@ from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.rpc_pb2 import CompactionRequest, LeaseRevokeRequest, RangeRequest, RangeResponse
 from tests.differential.side import Side, differs
 
+pytestmark = pytest.mark.live
+
 NONE, ASCEND, DESCEND = RangeRequest.NONE, RangeRequest.ASCEND, RangeRequest.DESCEND
 KEY, VERSION, CREATE, MOD, VALUE = (
     RangeRequest.KEY,

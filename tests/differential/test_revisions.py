@@ -22,6 +22,8 @@ from kvorum.pb.rpc_pb2 import (
 from tests.calls import OK
 from tests.differential.side import Side, delete_op, put_op, range_op, txn_op
 
+pytestmark = pytest.mark.live
+
 
 def test_P3_request_over_the_size_limit_is_rejected_as_too_large(api: Side) -> None:
     # two sizes known to lie on either side: the limit counts the internal request around the body

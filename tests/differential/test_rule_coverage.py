@@ -3,7 +3,11 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.differential.routes import EXCLUSIVE_STORE_TESTS
+
+pytestmark = pytest.mark.live
 
 RULE_COUNTS = {
     "P": 20,

@@ -33,6 +33,8 @@ from tests.node.raft.peers.certificates import Authority, Files
 from tests.servers import COMMON_FLAGS, start
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 GET = RangeRequest(key=b"a")
 OLD_REVISION_MESSAGES = (errors.AUTH_OLD_REVISION.message, "auth: revision in header is old")
 """X39: the second is what 3.5.1 says."""

@@ -21,6 +21,8 @@ from kvorum.pb.rpc_pb2 import (
 from tests.calls import OK
 from tests.differential.side import Side, delete_op, event_batches, put_op, range_op, txn_op, wait_events
 
+pytestmark = pytest.mark.live
+
 EQUAL, GREATER, LESS, NOT_EQUAL = Compare.EQUAL, Compare.GREATER, Compare.LESS, Compare.NOT_EQUAL
 UNKNOWN_LEASE = 4711
 FAILS = Compare(key=b"no such key", version=1)

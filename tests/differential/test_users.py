@@ -34,6 +34,8 @@ from tests.calls import OK, Api, WatchStream
 from tests.differential.realm import Realm, read, read_write
 from tests.differential.side import differs, wait_events
 
+pytestmark = pytest.mark.live
+
 GET = RangeRequest(key=b"a")
 DENIED = errors.PERMISSION_DENIED
 NO_PASSWORD = UserAddOptions(no_password=True)

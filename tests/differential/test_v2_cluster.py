@@ -12,8 +12,10 @@ from kvorum.embed.ports import Port
 from loadtest.harness.launcher import Kind, wait_until
 from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.node.front.metrics_table import families
-from tests.servers import COMMON_FLAGS, STABLE_LEADER, start, start_etcd_cluster, start_kvorum_cluster
+from tests.servers import COMMON_FLAGS, start, start_etcd_cluster, start_kvorum_cluster
 from tests.v2 import FLAGS, V2
+
+pytestmark = pytest.mark.live
 
 LENIENT = FLAGS | {"strict-reconfig-check": "false"}
 JSON = {"Content-Type": "application/json"}
@@ -22,7 +24,7 @@ HEADERS = ("Content-Type", "Allow", "X-Content-Type-Options")
 
 @pytest.fixture(scope="module")
 def clusters():
-    flags = LENIENT | STABLE_LEADER
+    flags = LENIENT
     with start_kvorum_cluster(3, flags | {"front-workers": "2"}) as ours, start_etcd_cluster(3, flags) as etcd:
         yield {Kind.KVORUM: ours, Kind.ETCD: etcd}
 

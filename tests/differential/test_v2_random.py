@@ -15,6 +15,8 @@ from tests.seeds import rounds, seed
 from tests.servers import start_etcd, start_kvorum
 from tests.v2 import FLAGS, V2
 
+pytestmark = pytest.mark.live
+
 SEED = seed("KVORUM_V2_SEED")
 NAMES = ["a", "a", "b", "b", "c", "_h", "x%20y+", "%C3%A9%FF", "p%2Fq"]
 VALUES = [b"", b"1", b"1", b"2", b'<"\\\n\0>&=; +%', "é€😀".encode(), b"\xe2\x82 \xff", b"v" * 3000]

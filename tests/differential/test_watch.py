@@ -14,6 +14,8 @@ from kvorum.pb.rpc_pb2 import (
 from tests.calls import WatchStream
 from tests.differential.side import Side, differs, event_batches, wait_canceled, wait_events
 
+pytestmark = pytest.mark.live
+
 NOPUT, NODELETE = WatchCreateRequest.NOPUT, WatchCreateRequest.NODELETE
 DUPLICATE = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE = "mvcc: watcher range is empty"

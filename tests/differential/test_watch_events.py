@@ -21,6 +21,8 @@ from tests.calls import WatchStream
 from tests.differential.side import Side, delete_op, differs, event_batches, put_op, wait_events
 from tests.servers import start
 
+pytestmark = pytest.mark.live
+
 FRAGMENT_BYTES = 1_572_864 + 524_288
 
 

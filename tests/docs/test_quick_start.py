@@ -13,6 +13,8 @@ from tests.docs.citations import ROOT
 from tests.kvorum.ctl.sessions import Shell, parse_steps, sessions
 from tests.servers import STABLE_LEADER
 
+pytestmark = pytest.mark.live
+
 PAGE = ROOT / "docs" / "quick-start.md"
 PORT = re.compile(r"(?:(?<=127\.0\.0\.1:)|(?<=localhost:))\d+")
 DEADLINE_S = 120

@@ -11,6 +11,8 @@ from kvorum.gateway import command, process
 from kvorum.gateway.config import GatewayConfig
 from loadtest.harness.launcher import etcd_tool
 
+pytestmark = pytest.mark.live
+
 SELF_LOOP_ERROR = (
     "SRV or endpoint (127.0.0.1:23790->127.0.0.1:23790) should not resolve to the gateway listen addr (127.0.0.1:23790)"
 )

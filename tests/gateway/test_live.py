@@ -32,6 +32,8 @@ from tests.gateway.backends import (
 from tests.servers import SUBJECT
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 RESET = struct.pack("ii", 1, 0)
 PAUSED = "paused accepting connections"
 RESUMED = "accepting connections again"

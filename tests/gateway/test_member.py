@@ -3,9 +3,13 @@
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from loadtest.harness.launcher import Kind, Server, etcd_tool
 from tests.gateway.backends import GatewayProcess
 from tests.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.live
 
 
 def test_etcdctl_works_through_the_gateway(tmp_path: Path) -> None:

@@ -17,6 +17,8 @@ from tests.calls import Api
 from tests.gateway.backends import Backend, GatewayProcess
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 READY, INACTIVE, FAILING = Readiness.READY, Readiness.INACTIVE, Readiness.FAILING
 
 

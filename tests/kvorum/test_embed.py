@@ -16,7 +16,7 @@ from kvorum.embed import Cluster, Server, StartError
 from loadtest.harness import processes
 from loadtest.harness.launcher import etcd_tool, wait_until
 
-pytestmark = pytest.mark.real_exec
+pytestmark = [pytest.mark.live, pytest.mark.real_exec]
 
 ROOT = Path(__file__).parents[2]
 

@@ -11,6 +11,8 @@ import pytest
 from kvorum import __main__ as command
 from kvorum.node.flags.help import USAGE
 
+pytestmark = pytest.mark.live
+
 ROOT = Path(__file__).parents[2]
 
 

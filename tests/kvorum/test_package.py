@@ -13,6 +13,8 @@ import pytest
 
 from loadtest.harness.launcher import Kind, Server
 
+pytestmark = pytest.mark.live
+
 ROOT = Path(__file__).parents[2]
 SOURCES = [line[1:] for line in ROOT.joinpath(".dockerignore").read_text().splitlines() if line.startswith("!")]
 """The files that the container is built from. The package must not need any others."""

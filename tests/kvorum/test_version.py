@@ -12,7 +12,7 @@ import pytest
 from kvorum import __version__
 from tests.servers import start_kvorum
 
-pytestmark = pytest.mark.real_exec
+pytestmark = [pytest.mark.live, pytest.mark.real_exec]
 
 
 def test_pyproject_takes_the_version_from_kvorum_version():

@@ -9,6 +9,8 @@ from loadtest.fleet.run import check_events
 from loadtest.generators import go_load
 from loadtest.harness.launcher import Kind
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture
 def two_generators(tmp_path, monkeypatch):

@@ -7,9 +7,10 @@ import pytest
 
 from loadtest.harness.launcher import server_environment
 
+pytestmark = pytest.mark.live
+
 
 @pytest.mark.full
-@pytest.mark.live
 def test_rows_run_without_errors_on_either_side():
     rows = ["control", "abandoned-hashes", "watched-delete", "default-flood"]
     command = [sys.executable, "-m", "loadtest.neighbours", "--keys=10000", "--seconds=1", *rows]

@@ -18,6 +18,8 @@ from loadtest.standalone.soak import ALLOWED_GROWTH, trends
 from loadtest.suite.production_bench import STEPS, ProductionBench
 from loadtest.suite.targets import METRICS
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(autouse=True)
 def default_etcd(monkeypatch):

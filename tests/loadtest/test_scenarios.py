@@ -19,6 +19,8 @@ from loadtest import run_scenario
 from loadtest.harness.launcher import Port, wait_until
 from tests.servers import start_kvorum
 
+pytestmark = pytest.mark.live
+
 TIMEOUT_S = 120.0
 USERS = ("--headless", "--only-summary", "--users", "6", "--spawn-rate", "100", "--run-time", "3s")
 

@@ -11,6 +11,8 @@ from loadtest.harness.launcher import Port
 from tests.node.raft.peers.certificates import Authority, Files
 from tests.servers import start_kvorum
 
+pytestmark = pytest.mark.live
+
 
 def status(port: int, authority: Authority, client: Files) -> int | None:
     """The status of /health for this client; None if it is rejected."""

@@ -13,6 +13,8 @@ from loadtest.harness.cluster import Cluster, RejectedError, call_json, running_
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 REMOVED = "the member has been permanently removed from the cluster"
 
 

@@ -18,6 +18,8 @@ from loadtest.harness.proxies import Gateway, Proxy
 from tests import confined
 from tests.calls import Api
 
+pytestmark = pytest.mark.live
+
 
 def confine(server: Server, command: list[str]) -> list[str]:
     return [sys.executable, confined.__file__, str(server.log_path.parent), *command]

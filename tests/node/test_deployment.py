@@ -14,6 +14,8 @@ from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import Gateway, Proxy
 from tests.node.raft.peers.certificates import Authority
 
+pytestmark = pytest.mark.live
+
 LOOPBACKS = ["127.0.0.1", *(["[::1]"] if Path("/proc/net/if_inet6").exists() else [])]
 
 

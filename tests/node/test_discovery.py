@@ -14,6 +14,8 @@ from loadtest.harness.launcher import READY_TIMEOUT_S, Kind, Server, etcd_tool, 
 from tests.node.discovery_service import SIZE, TOKEN, announce
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 
 @contextlib.contextmanager
 def members(directory: Path, names: str, flags: Mapping[str, str]) -> Iterator[list[Server]]:

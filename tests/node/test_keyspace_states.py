@@ -14,6 +14,8 @@ from loadtest.harness.launcher import Kind, wait_until
 from tests.calls import OK, Api
 from tests.keyspaces import change
 
+pytestmark = pytest.mark.live
+
 CREATE = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"a"))
 CLIENT_CALLS = (
     *(rpc.PutRequest(key=b"a"), rpc.RangeRequest(key=b"a"), rpc.RangeRequest(key=b"a", serializable=True)),

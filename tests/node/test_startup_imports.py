@@ -3,7 +3,11 @@
 import subprocess
 import sys
 
+import pytest
+
 from kvorum.node.processes.supervisor import ENTRY_POINTS
+
+pytestmark = pytest.mark.live
 
 LARGE = ("wsproto", "http.client", "email", "html", "cryptography", "jwt", "bcrypt", "dns")
 """Heavy modules that few members need."""

@@ -15,6 +15,8 @@ from tests.node.members import ROOT
 from tests.node.raft.peers.certificates import Authority, Files
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def ca(tmp_path_factory: pytest.TempPathFactory) -> Authority:

@@ -19,6 +19,8 @@ from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest, WatchCreateRequest, Watc
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 
+pytestmark = pytest.mark.live
+
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 TRACEPARENT = ("traceparent", f"00-{TRACE}-b7ad6b7169203331-01")
 

@@ -11,6 +11,8 @@ from cryptography import x509
 
 from ops.certificates import CertificateError, CertificateSpec, Validity, ensure_certificates, hosts_of
 
+pytestmark = pytest.mark.live
+
 NOW = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
 MEMBER = CertificateSpec("infra0", ("10.0.0.10", "infra0.example.com"))
 

@@ -15,6 +15,8 @@ from loadtest.harness.replicas import tool_path
 from tests.kvorum.utl import commands as utl
 from tests.v2 import FLAGS, V2
 
+pytestmark = pytest.mark.live
+
 DEFAULT_KEYSPACE_DATA = {"keys", "history", "leases", "users"}
 NAMED_KEYSPACE_DATA = {f"alpha {kind}" for kind in (*DEFAULT_KEYSPACE_DATA, "settings")}
 V2_DATA = {"v2 keys", "v2 users"}

@@ -20,6 +20,8 @@ from loadtest.harness.launcher import Port, wait_until
 from ops.kubernetes.start_member import Pods, choose_initial_cluster, login_of, promote_when_ready
 from tests.node.raft.peers.certificates import Authority
 
+pytestmark = pytest.mark.live
+
 ROOT = Path(__file__).parents[2]
 START = ROOT / "ops" / "kubernetes" / "start_member.py"
 TIMEOUT_S = 90.0

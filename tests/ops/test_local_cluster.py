@@ -19,6 +19,8 @@ from loadtest.harness.launcher import Kind, Port, etcd_tool, wait_until
 from ops.local_cluster import ClusterError, prepare_folder
 from tests.servers import SUBJECT
 
+pytestmark = pytest.mark.live
+
 PUT = {"key": "aw==", "value": "dg=="}
 GET = {"key": "aw=="}
 PROGRAMS = {Kind.KVORUM: [], Kind.ETCD: ["--program", str(etcd_tool("etcd"))]}

@@ -10,6 +10,8 @@ import pytest
 
 from kvorum.embed.ports import Port
 
+pytestmark = pytest.mark.live
+
 ROOT = Path(__file__).resolve().parents[2]
 
 

@@ -13,7 +13,10 @@ FOLDER = Path(__file__).parents[2] / "ops" / "monitoring"
 RULES = {rule["alert"]: rule for rule in yaml.safe_load((FOLDER / "alerts.yml").read_text())["groups"][0]["rules"]}
 PROMTOOL = shutil.which("promtool")
 
-pytestmark = pytest.mark.skipif(PROMTOOL is None, reason="needs promtool on PATH (Debian's package: prometheus)")
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.skipif(PROMTOOL is None, reason="needs promtool on PATH (Debian's package: prometheus)"),
+]
 
 ROUND_TRIP = 'etcd_network_peer_round_trip_time_seconds_bucket{job="etcd",cluster="c",instance="a"'
 REJECTED = 'kvorum_grpc_proxy_tenant_refused_total{job="kvorum-proxy",cluster="c",tenant="t",limit="keys"'

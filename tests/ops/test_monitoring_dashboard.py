@@ -21,6 +21,8 @@ from loadtest.harness.launcher import Kind, Port, wait_until
 from loadtest.harness.proxies import running_gateway, running_proxy
 from tests.calls import Api
 
+pytestmark = pytest.mark.live
+
 FOLDER = Path(__file__).parents[2] / "ops" / "monitoring"
 PROMETHEUS = shutil.which("prometheus")
 

@@ -22,6 +22,8 @@ from loadtest.harness.secure_cluster import PASSWORD
 from tests.kvorum.ctl.revert.backups import has_revision, wait_for_backup
 from tests.servers import COMMON_FLAGS
 
+pytestmark = pytest.mark.live
+
 PAGE = Path(__file__).parents[2] / "docs" / "operations" / "security.md"
 SECTION = PAGE.read_text().partition("## Rotate root's password")[2].partition("\n## ")[0]
 ADD_USER, GRANT_ROLE, CHANGE_PASSWORD = re.findall(r"^ +kvorumctl --user root (.*)$", SECTION, re.MULTILINE)

@@ -21,6 +21,8 @@ from loadtest.harness.launcher import Port, wait_until
 from ops.container import check_health
 from tests.node.raft.peers.certificates import Authority
 
+pytestmark = pytest.mark.live
+
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 90.0
 CTL = ("-c", "from kvorum.ctl.command import main; main()")

@@ -14,6 +14,8 @@ from kvorum.base.runtime.exit import TEMPORARY_CODE_VARIABLE
 from kvorum.base.telemetry.log import Level
 from kvorum.node.flags import Start, parse
 
+pytestmark = pytest.mark.live
+
 UNITS = Path(__file__).parents[2] / "ops" / "systemd"
 
 

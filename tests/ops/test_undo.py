@@ -18,7 +18,9 @@ from tests.keyspaces import wait_for_catalogs
 from tests.kvorum.ctl.revert.backups import has_revision, wait_for_backup
 from tests.kvorum.ctl.sessions import Shell, parse_steps, sessions
 from tests.kvorum.ctl.side_by_side import KVORUMCTL
-from tests.servers import COMMON_FLAGS, STABLE_LEADER
+from tests.servers import COMMON_FLAGS
+
+pytestmark = pytest.mark.live
 
 PAGE = Path(__file__).parents[2] / "docs" / "operations" / "undo.md"
 LEASE = 0x694D7A1C3E5B0F21
@@ -36,7 +38,7 @@ def audited_site(directory, backup):
     """Yields the deployment and its proxy, with the tenants shop and blog, while `backup follow` runs."""
     with ExitStack() as stack:
         (directory / "cluster").mkdir()
-        cluster = stack.enter_context(closing(SecureCluster(directory / "cluster", COMMON_FLAGS | STABLE_LEADER)))
+        cluster = stack.enter_context(closing(SecureCluster(directory / "cluster", COMMON_FLAGS)))
         for member in cluster.members:
             member.flags["audit-log-path"] = f"{directory}/logs/{member.name}.log"
         cluster.start()

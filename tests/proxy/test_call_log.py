@@ -1,12 +1,15 @@
 """--experimental-enable-grpc-logging: a line for each call that has ended."""
 
 import orjson
+import pytest
 
 from kvorum.errors import EMPTY_KEY, Code
 from kvorum.pb.rpc_pb2 import LeaseTimeToLiveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest
 from loadtest.harness.launcher import wait_until
 from tests.calls import Api
 from tests.servers import start_kvorum, start_proxy
+
+pytestmark = pytest.mark.live
 
 
 def test_unary_and_streaming_calls_are_logged_on_completion() -> None:

@@ -12,6 +12,8 @@ from loadtest.harness.proxies import running_proxy
 from tests.kvorum.base.wire.peer import InterleavingClient
 from tests.servers import kvorum_server
 
+pytestmark = pytest.mark.live
+
 __all__ = ["kvorum_server"]
 
 

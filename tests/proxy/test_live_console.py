@@ -13,6 +13,8 @@ from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.servers import start_proxy
 
+pytestmark = pytest.mark.live
+
 FILE = """
 tenants:
   - {name: alpha, namespace: console-alpha/, authorities: [alpha.test], limits: {watches: 10}}

@@ -16,6 +16,8 @@ from loadtest.harness import processes
 from tests.kvorum.base.wire.serving import Serving
 from tests.servers import start_proxy
 
+pytestmark = pytest.mark.live
+
 GARBAGE: Final = (b"\xff\xff", b"\x0a\x7f", b"\x0a\x01\xff")
 """A truncated message, a truncated header, and an unparsable header."""
 

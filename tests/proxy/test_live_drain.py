@@ -27,6 +27,8 @@ from tests.calls import Api
 from tests.clients.etcdctl import RunningCommand
 from tests.servers import SUBJECT, start_proxy
 
+pytestmark = pytest.mark.live
+
 DRAINING = '{"health":"false","reason":"the proxy is draining"}'
 PAUSED = "paused accepting connections"
 

@@ -28,6 +28,8 @@ from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.servers import start_proxy
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def proxy(etcd_server: Server) -> Iterator[Server]:

@@ -20,6 +20,8 @@ from tests.calls import Api
 from tests.servers import start_kvorum_cluster, start_proxy
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:

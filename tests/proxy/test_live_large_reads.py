@@ -19,6 +19,8 @@ from tests.calls import Api
 from tests.kvorum.base.wire.peer import ServerPeer
 from tests.servers import start_kvorum, start_proxy
 
+pytestmark = pytest.mark.live
+
 KEYS = [b"k%03d" % number for number in range(80)]
 VALUE = bytes(range(256)) * 2048
 LIST = RangeRequest(key=b"k", range_end=b"l")

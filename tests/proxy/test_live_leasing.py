@@ -20,6 +20,8 @@ from tests.calls import Api
 from tests.metrics import proxy_metrics
 from tests.servers import start_proxy
 
+pytestmark = pytest.mark.live
+
 PREFIX = "leasing/"
 FLAGS = {"experimental-leasing-prefix": PREFIX}
 

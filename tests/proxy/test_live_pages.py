@@ -14,6 +14,8 @@ from tests.calls import Api
 from tests.metrics import parse_metrics
 from tests.servers import SUBJECT, start_kvorum, start_proxy
 
+pytestmark = pytest.mark.live
+
 
 def get(address: str, path: str, method: str = "GET") -> tuple[int, bytes]:
     connection = http.client.HTTPConnection(address, timeout=30.0)

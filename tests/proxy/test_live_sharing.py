@@ -35,6 +35,8 @@ from tests.metrics import proxy_metrics
 from tests.proxy.watch.messages import create, events_of
 from tests.servers import start_kvorum, start_kvorum_cluster, start_proxy
 
+pytestmark = pytest.mark.live
+
 LIST = RangeRequest(key=b"k", range_end=b"l")
 
 

@@ -17,6 +17,8 @@ from loadtest.harness.replicas import replica_command, running_replica
 from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 FLAGS = {"bcrypt-cost": "4"}
 
 

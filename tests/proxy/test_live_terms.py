@@ -2,11 +2,15 @@
 
 import contextlib
 
+import pytest
+
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import Kind, wait_until
 from loadtest.harness.proxies import running_proxy
 from tests.calls import Api
-from tests.servers import STABLE_LEADER, start_kvorum_cluster
+from tests.servers import start_kvorum_cluster
+
+pytestmark = pytest.mark.live
 
 REQUESTS = (
     rpc.StatusRequest(),
@@ -39,7 +43,7 @@ def create_watch(stream):
 
 def test_every_response_after_an_election_has_the_new_term():
     with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(start_kvorum_cluster(3, STABLE_LEADER))
+        cluster = stack.enter_context(start_kvorum_cluster(3))
         proxy = stack.enter_context(running_proxy(Kind.KVORUM, cluster.addresses, {}))
         apis = [stack.enter_context(Api(address)) for address in (*cluster.addresses, proxy.address)]
         apis[0](rpc.LeaseGrantRequest(ID=7, TTL=600))

@@ -15,6 +15,8 @@ from tests.node.raft.peers.certificates import Authority, Files
 from tests.servers import SUBJECT
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:

@@ -3,6 +3,8 @@
 import os
 import resource
 
+import pytest
+
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import (
     DeleteRangeRequest,
@@ -15,6 +17,8 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.servers import start_proxy
+
+pytestmark = pytest.mark.live
 
 
 def test_put_range_and_delete_are_forwarded_to_member(api: Api, direct: Api) -> None:

@@ -31,6 +31,8 @@ from tests.proxy.fakes import FakeUpstream
 from tests.servers import start_proxy
 from tests.waiting import wait_for
 
+pytestmark = pytest.mark.live
+
 LOGGER = Logger((lambda _level, _line: None,), Level.INFO, LogFormat.JSON)
 
 

@@ -9,6 +9,8 @@ from tests.sim.faults import Theme
 from tests.sim.run import run
 from tests.sim.seeds import digest_with_hash_seed, run_seeds
 
+pytestmark = pytest.mark.live
+
 SEEDS = rounds(40, "KVORUM_SIM_SEEDS", in_make_test=4)
 
 

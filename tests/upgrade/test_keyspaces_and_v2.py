@@ -21,6 +21,8 @@ from tests.upgrade.releases import WITH_V2, export_source_tree, release_of, use_
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 TENANT = {"keyspace": "alpha", "keyspace_user": "root", "keyspace_password": "tenant"}
 
 

@@ -5,12 +5,16 @@ import time
 from contextlib import closing
 from random import Random
 
+import pytest
+
 from kvorum.pb.rpc_pb2 import RangeRequest, TxnRequest
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.kvorum.utl.commands import hash_kv
 from tests.seeds import seed
 from tests.upgrade.releases import PREVIOUS, export_source_tree, use_source_tree
+
+pytestmark = pytest.mark.live
 
 ROUNDS = int(os.environ.get("KVORUM_CRASH_ROUNDS", "3"))
 BATCHES = 10 * ROUNDS

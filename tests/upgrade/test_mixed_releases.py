@@ -20,6 +20,8 @@ from tests.node.flags.parsing import config
 from tests.upgrade.releases import PREVIOUS, WITHOUT_AUTH, export_source_tree, use_source_tree
 from tests.v2 import FLAGS, V2
 
+pytestmark = pytest.mark.live
+
 
 @pytest.mark.full
 def test_users_are_rejected_until_every_member_supports_them(tmp_path):

@@ -19,6 +19,8 @@ from loadtest.harness.replicas import tool_path
 from tests.upgrade.harness import REPEATS, secure_cluster, writing
 from tests.upgrade.releases import WITH_PARKING, WITH_V2, export_source_tree, release_of, use_source_tree
 
+pytestmark = pytest.mark.live
+
 TIMEOUT_S = 120
 """Long requests pause on a busy machine."""
 

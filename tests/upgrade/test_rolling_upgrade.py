@@ -15,6 +15,8 @@ from tests.upgrade.harness import REPEATS, secure_cluster, writing
 from tests.upgrade.releases import PREVIOUS, export_source_tree, release_of, use_source_tree
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture
 def cluster(tmp_path, tls):

@@ -11,6 +11,8 @@ import pytest
 import kvorum
 from ops import blocking_calls
 
+pytestmark = pytest.mark.live
+
 ROOT = Path(__file__).parents[3]
 
 PAIRS = [

@@ -11,6 +11,8 @@ from kvorum.embed import Cluster, Server
 from kvorum.pb.rpc_pb2 import Member, MemberListResponse
 from loadtest.harness.launcher import Port, wait_until
 
+pytestmark = pytest.mark.live
+
 
 def test_auto_sync_lets_calls_and_watches_survive_loss_of_only_configured_endpoint():
     with Cluster(3) as cluster:

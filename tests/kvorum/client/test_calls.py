@@ -25,6 +25,8 @@ from kvorum.client import api
 from kvorum.pb.rpc_pb2 import RangeRequest, SnapshotRequest, StatusRequest
 from tests.waiting import wait_for
 
+pytestmark = pytest.mark.live
+
 
 def test_get_returns_value_and_revisions_of_the_put(db):
     assert db.get("a") is None

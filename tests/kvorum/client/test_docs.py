@@ -1,10 +1,14 @@
 """Runs every example of docs/client.md unchanged, except for the server's address."""
 
+import pytest
+
 from loadtest.harness.launcher import running
 from tests.kvorum.client.doc_examples import PAGE, examples
 from tests.kvorum.client.secure import secure_server
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import SUBJECT
+
+pytestmark = pytest.mark.live
 
 
 def run(codes, address):

@@ -16,6 +16,8 @@ from tests.node.raft.peers.certificates import Authority
 from tests.servers import start_kvorum
 from tests.waiting import wait_for
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture
 def etcd(db, server):

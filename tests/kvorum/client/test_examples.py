@@ -7,8 +7,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 
+import pytest
+
 from kvorum import Client
 from loadtest.harness.launcher import wait_until
+
+pytestmark = pytest.mark.live
 
 EXAMPLES = Path(__file__).parents[3] / "docs" / "examples"
 

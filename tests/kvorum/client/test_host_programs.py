@@ -8,6 +8,8 @@ import pytest
 
 from tests.servers import start_kvorum
 
+pytestmark = pytest.mark.live
+
 GEVENT = "from gevent import monkey; monkey.patch_all()\n"
 TIMER = """
 import atexit, signal

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.live
+
 IMPORTED_PACKAGES = {"google", "kvorum"}
 """Imported packages outside the standard library. protobuf is the only third-party one."""
 

@@ -12,6 +12,8 @@ from loadtest.harness.launcher import Kind
 from tests.clients.etcdctl import run
 from tests.servers import start_gateway, start_proxy
 
+pytestmark = pytest.mark.live
+
 
 @pytest.mark.parametrize("start", [start_proxy, start_gateway])
 @pytest.mark.parametrize("kind", list(Kind), ids=lambda kind: kind.value)

@@ -11,6 +11,8 @@ from kvorum.pb.rpc_pb2 import RangeRequest
 from loadtest.harness.launcher import Kind, Server
 from tests.servers import start_kvorum
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def endpoints(tmp_path_factory):

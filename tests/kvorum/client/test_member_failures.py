@@ -15,6 +15,8 @@ from tests.kvorum.base.wire.serving import Serving
 from tests.servers import SUBJECT, start_etcd_cluster, start_kvorum_cluster
 from tests.waiting import wait_for
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module", params=list(Kind), ids=lambda kind: kind.value)
 def cluster(request):

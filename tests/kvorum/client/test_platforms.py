@@ -13,7 +13,7 @@ from kvorum import Client
 from tests.kvorum.client import other_platform
 from tests.kvorum.client.doc_examples import examples
 
-pytestmark = pytest.mark.parametrize("platform", ["darwin", "win32"])
+pytestmark = [pytest.mark.live, pytest.mark.parametrize("platform", ["darwin", "win32"])]
 
 IMPORT_ALL = """
 import importlib, pkgutil

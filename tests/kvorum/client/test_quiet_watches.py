@@ -9,6 +9,8 @@ from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import wait_until
 from tests.servers import start_gateway
 
+pytestmark = pytest.mark.live
+
 
 @pytest.mark.parametrize("max_dedicated_connections", [16, 0])
 def test_idle_watch_resumes_after_compaction_thanks_to_progress_requests(

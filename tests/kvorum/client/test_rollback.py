@@ -8,6 +8,8 @@ from kvorum import AsyncClient, Client, Compacted, LockLost, Timeout
 from loadtest.harness.launcher import Kind
 from tests.servers import start, start_proxy
 
+pytestmark = pytest.mark.live
+
 
 def roll_back(server):
     server.kill()

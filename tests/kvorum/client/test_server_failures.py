@@ -18,6 +18,8 @@ from tests.kvorum.client.secure import secure_server
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import start, start_etcd, start_proxy
 
+pytestmark = pytest.mark.live
+
 
 def test_nospace_error_is_marked_maybe_applied():
     with start_etcd({"quota-backend-bytes": "1"}) as server, Client(server.address, timeout=30) as db:

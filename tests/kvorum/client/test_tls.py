@@ -7,6 +7,8 @@ from tests.kvorum.client.secure import secure_server
 from tests.node.raft.peers.certificates import Authority, Files
 from tests.servers import SUBJECT
 
+pytestmark = pytest.mark.live
+
 
 def test_new_connections_use_renewed_certificate_files(tmp_path):
     """The member's CA changes too, so the old files no longer work."""

@@ -9,6 +9,8 @@ import pytest
 
 from tests.kvorum.client.doc_examples import examples
 
+pytestmark = pytest.mark.live
+
 ROOT = Path(__file__).parents[3]
 
 

@@ -7,6 +7,8 @@ import pytest
 from kvorum import Compacted, Delete, Put
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
 
+pytestmark = pytest.mark.live
+
 
 def summarize(change):
     return change.revision, [(event.kind, event.name, event.text) for event in change]

@@ -10,6 +10,8 @@ from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import start_etcd
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def files(tmp_path_factory):

@@ -20,6 +20,8 @@ from tests.clients.etcdctl import RunningCommand
 from tests.kvorum.ctl.side_by_side import KVORUMCTL
 from tests.servers import COMMON_FLAGS, start_kvorum
 
+pytestmark = pytest.mark.live
+
 PREFIX = "/kvorumctl-benchmark/"
 SMALL = ["--total=30", "--keys=10", "--clients=4"]
 

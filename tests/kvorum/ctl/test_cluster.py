@@ -5,6 +5,8 @@ import pytest
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
 from tests.servers import start_etcd_cluster
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def cluster():

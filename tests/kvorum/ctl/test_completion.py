@@ -15,6 +15,8 @@ from tests.clients.etcdctl import environment
 from tests.kvorum.ctl.side_by_side import KVORUMCTL
 from tests.kvorum.ctl.terminals import read
 
+pytestmark = pytest.mark.live
+
 PROMPT = "type> "
 RC_LINES = {
     "bash": "source <(kvorumctl completion bash)",

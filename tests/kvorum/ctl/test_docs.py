@@ -17,6 +17,8 @@ from tests.kvorum.ctl.sessions import BACKGROUND, Shell, sessions
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import SUBJECT, start_kvorum
 
+pytestmark = pytest.mark.live
+
 REPOSITORY = Path(__file__).parents[3]
 PAGE = REPOSITORY / "docs" / "tools.md"
 PAGES = (REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").rglob("*.md")))

@@ -1,8 +1,12 @@
 """`kvorumctl downgrade`. etcdctl has it only since 3.6, so there is no comparison with etcd."""
 
+import pytest
+
 from loadtest.harness.launcher import wait_until
 from tests.kvorum.ctl.side_by_side import KVORUMCTL, run
 from tests.servers import start_kvorum
+
+pytestmark = pytest.mark.live
 
 
 def test_downgrade_is_validated_enabled_and_canceled():

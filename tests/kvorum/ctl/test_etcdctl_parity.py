@@ -15,6 +15,8 @@ from loadtest.harness.launcher import Server
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, OTHER_UNUSED_ADDRESS, UNUSED_ADDRESS, comparable, run
 from tests.servers import start_etcd
 
+pytestmark = pytest.mark.live
+
 Line = str | tuple[str, str]
 
 SESSION: dict[str, list[Line]] = {

@@ -3,8 +3,12 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.kvorum.ctl.sessions import Shell, sessions
 from tests.servers import start_kvorum
+
+pytestmark = pytest.mark.live
 
 README = Path(__file__).parents[3] / "README.md"
 

@@ -20,6 +20,8 @@ from tests.clients.etcdctl import CommandResult
 from tests.kvorum.ctl.side_by_side import ETCDCTL, OTHER_UNUSED_ADDRESS, UNUSED_ADDRESS, comparable, run
 from tests.servers import start_etcd
 
+pytestmark = pytest.mark.live
+
 LINES = (
     "put k-FORMAT 1",
     "put k-FORMAT 2 --prev-kv",

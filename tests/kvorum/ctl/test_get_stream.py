@@ -6,6 +6,8 @@ from kvorum import Client
 from tests.kvorum.ctl.side_by_side import KVORUMCTL, run
 from tests.servers import start_etcd, start_kvorum
 
+pytestmark = pytest.mark.live
+
 
 @pytest.mark.full
 def test_get_stream_prints_the_same_as_plain_get():

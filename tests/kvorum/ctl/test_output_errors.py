@@ -9,6 +9,8 @@ import pytest
 from tests.clients.etcdctl import environment
 from tests.kvorum.ctl.side_by_side import KVORUMCTL
 
+pytestmark = pytest.mark.live
+
 
 @pytest.mark.parametrize(
     ("line", "status", "error"),

@@ -13,6 +13,8 @@ from tests.kvorum.ctl.side_by_side import KVORUMCTL, run
 from tests.kvorum.ctl.terminals import read
 from tests.servers import start_etcd
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def server():

@@ -9,6 +9,8 @@ from loadtest.harness.replicas import tool_path
 from tests.keyspaces import create_keyspace
 from tests.servers import start_kvorum
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def names():

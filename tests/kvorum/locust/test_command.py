@@ -15,6 +15,8 @@ from kvorum.ctl.subcommands.load import loadtest
 from kvorum.locust import catalog
 from tests.kvorum.locust.runs import EXAMPLE
 
+pytestmark = pytest.mark.live
+
 MANUAL = (EXAMPLE.parents[1] / "load-testing.md").read_text()
 
 

@@ -21,7 +21,7 @@ from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
 from tests.kvorum.locust.runs import EXAMPLE, TIMEOUT_S, command, running
 from tests.servers import start_gateway, start_kvorum
 
-pytestmark = pytest.mark.real_exec
+pytestmark = [pytest.mark.live, pytest.mark.real_exec]
 
 OWN_KEYS = [b"loadtest/mine", b"other"]
 

@@ -20,6 +20,8 @@ from loadtest.harness.launcher import Kind
 from tests.crash.small_disk import SmallDisk
 from tests.kvorum.utl.commands import TOOLS
 
+pytestmark = pytest.mark.live
+
 
 def commands(group: Command = ROOT) -> list[Command]:
     found = [leaf for command in group.commands for leaf in commands(command)]

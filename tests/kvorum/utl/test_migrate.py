@@ -35,6 +35,8 @@ from tests.calls import Api
 from tests.kvorum.base.etcd_files.log_files import LogFiles, entry, snapshot, state
 from tests.kvorum.utl.commands import LEASE, fill, hash_kv, new_member_flags, save, token, tool, write_with_users
 
+pytestmark = pytest.mark.live
+
 KVORUM, ETCD = Kind.KVORUM, Kind.ETCD
 WAL_ONLY_FLAGS = {"backend-batch-interval": "1h", "backend-batch-limit": "1000000"}
 """With these flags etcd commits its database only at a clean shutdown or when a request forces it."""

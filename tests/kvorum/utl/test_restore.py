@@ -24,6 +24,8 @@ from loadtest.harness.launcher import Kind, Server, running, wait_until
 from tests.calls import Api
 from tests.kvorum.utl.commands import LEASE, fill, hash_kv, restore, save, token, tool, write_with_users
 
+pytestmark = pytest.mark.live
+
 KVORUM, ETCD = Kind.KVORUM, Kind.ETCD
 
 

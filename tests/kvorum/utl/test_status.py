@@ -10,6 +10,8 @@ from kvorum.base.cli.tables import format_size
 from loadtest.harness.launcher import Kind, running
 from tests.kvorum.utl.commands import fill, hash_kv, save, tool
 
+pytestmark = pytest.mark.live
+
 KVORUM, ETCD = Kind.KVORUM, Kind.ETCD
 
 

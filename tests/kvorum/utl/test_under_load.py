@@ -3,12 +3,16 @@
 import threading
 from pathlib import Path
 
+import pytest
+
 from kvorum.base.etcd_files.hashing import hash_kv
 from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, HashKVRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from loadtest.harness.launcher import Kind, running, wait_until
 from tests.calls import Api
 from tests.kvorum.utl.commands import save
+
+pytestmark = pytest.mark.live
 
 WRITERS = 4
 

@@ -18,6 +18,8 @@ from loadtest.messages import put_request, range_request
 from loadtest.suite.loads import LOADS, fill, measure_fan_out, run_builtin_load
 from tests.calls import Api
 
+pytestmark = pytest.mark.live
+
 PUT, RANGE = b"/etcdserverpb.KV/Put", b"/etcdserverpb.KV/Range"
 
 

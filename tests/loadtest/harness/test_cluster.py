@@ -8,6 +8,8 @@ from loadtest.harness import processes
 from loadtest.harness.cluster import Cluster, RejectedError, call_json, running_cluster, status
 from loadtest.harness.launcher import Kind, Server, wait_until
 
+pytestmark = pytest.mark.live
+
 PUT = {"key": "aw==", "value": "dg=="}
 
 

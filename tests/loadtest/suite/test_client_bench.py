@@ -11,6 +11,8 @@ from loadtest.suite.client_bench import COMPARISONS, ClientBench, other_clients_
 from loadtest.suite.loads import QUICK
 from loadtest.suite.targets import METRICS, Result
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def canned_server():

@@ -16,6 +16,8 @@ from loadtest.suite.targets import CASES, METRICS
 from tests.calls import Api
 from tests.servers import start_etcd_cluster
 
+pytestmark = pytest.mark.live
+
 SIZES = QUICK._replace(share=0.01, idle_s=0.1)
 
 

@@ -6,6 +6,8 @@ from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import running_gateway
 from loadtest.suite.gateway_bench import measure_byte_stream, running_sink
 
+pytestmark = pytest.mark.live
+
 
 @pytest.mark.parametrize("kind", Kind)
 def test_byte_stream_reports_throughput_and_gateway_cpu(kind: Kind) -> None:

@@ -2,10 +2,14 @@
 
 import math
 
+import pytest
+
 from loadtest.harness.launcher import Kind
 from loadtest.suite.import_bench import CASES, ImportBench
 from loadtest.suite.loads import QUICK
 from loadtest.suite.targets import METRICS
+
+pytestmark = pytest.mark.live
 
 
 def test_only_kvorum_import_is_measured_without_other_libraries():

@@ -8,6 +8,8 @@ from loadtest.suite.loads import QUICK
 from loadtest.suite.targets import METRICS
 from loadtest.suite.tool_bench import CASES, ToolBench
 
+pytestmark = pytest.mark.live
+
 
 def test_kvorumctl_and_etcdctl_are_both_measured(kvorum_server):
     bench = ToolBench(QUICK, kvorum_server)

@@ -57,6 +57,8 @@ from tests.node.apply.fakes import (
 from tests.node.apply.harness import ApplyUnderTest
 from tests.node.apply.mvcc.store import StoreUnderTest
 
+pytestmark = pytest.mark.live
+
 FULL = "IO error: No space left on device: While appending to file: 000009.sst"
 
 

@@ -8,6 +8,8 @@ import pytest
 from kvorum.node.flags import Exit, parse
 from tests.node.flags.etcd_binary import ERROR_MESSAGES, run_etcd
 
+pytestmark = pytest.mark.live
+
 
 def run_kvorum(arguments: tuple[str, ...], environ: Mapping[str, str]) -> tuple[int, str]:
     """kvorum's exit code and error, as in `run_etcd`."""

@@ -25,7 +25,9 @@ from tests.kvorum.utl.commands import save
 from tests.node.corruption import alarms
 from tests.node.flags.parsing import config
 from tests.node.front.corruption_checker import CheckerUnderTest
-from tests.servers import COMMON_FLAGS, STABLE_LEADER
+from tests.servers import COMMON_FLAGS
+
+pytestmark = pytest.mark.live
 
 PERIODIC = {"corrupt-check-time": "50ms"}
 COMPACTION = {"feature-gates": "CompactHashCheck=true", "compact-hash-check-time": "50ms"}
@@ -34,7 +36,7 @@ COMPACTION = {"feature-gates": "CompactHashCheck=true", "compact-hash-check-time
 @pytest.mark.full
 @pytest.mark.parametrize("flags", [PERIODIC, COMPACTION], ids=["periodic", "compaction"])
 def test_corrupt_alarm_is_raised_only_for_member_with_diverged_keyspace(flags, tmp_path):
-    with running_cluster(Kind.KVORUM, 3, flags | COMMON_FLAGS | STABLE_LEADER) as cluster:
+    with running_cluster(Kind.KVORUM, 3, flags | COMMON_FLAGS) as cluster:
         leader = cluster.wait_for_leader()
         follower = next(candidate for candidate in cluster.members if candidate is not leader)
 

@@ -2,12 +2,16 @@
 
 from types import SimpleNamespace
 
+import pytest
+
 from kvorum.base.protocol import keyspaces, methods
 from kvorum.node.front.auth.passwords import HEAD, MAX_WAITING, WORKER_EXITED, PasswordQueue
 from kvorum.pb.operator_pb2 import CreateRequest
 from kvorum.pb.rpc_pb2 import RangeRequest
 from tests.calls import OK, Api
 from tests.servers import start_kvorum_cluster
+
+pytestmark = pytest.mark.live
 
 
 def test_password_queue_is_fair_across_keyspaces():

@@ -41,6 +41,8 @@ from tests.node.front.metrics_table import PUBLISHED, families, labels_of
 from tests.servers import start_kvorum_cluster
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 ELECTION_S = 0.5
 FLAGS = {
     "heartbeat-interval": "50",

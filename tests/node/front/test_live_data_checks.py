@@ -2,9 +2,13 @@
 
 import contextlib
 
+import pytest
+
 from loadtest.harness.cluster import Cluster, RejectedError, call_json, running_cluster, status
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.node.corruption import alarms, corrupt_a_value, log_count
+
+pytestmark = pytest.mark.live
 
 CORRUPT = (15, "etcdserver: corrupt cluster")
 PUT = {"key": "aw==", "value": "dmFsdWU="}

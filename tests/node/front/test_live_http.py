@@ -25,6 +25,8 @@ from loadtest.harness.launcher import Kind, Port, Server
 from tests.servers import start_etcd, start_kvorum
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Server]:

@@ -12,6 +12,8 @@ from kvorum.pb.lock_pb2 import LockRequest, LockResponse
 from loadtest.harness.launcher import wait_until
 from tests.servers import start_kvorum
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module", params=["jwt", "simple"])
 def root(request, tmp_path_factory):

@@ -14,6 +14,8 @@ from loadtest.harness.launcher import Server, wait_until
 from tests.calls import Api
 from tests.servers import start_kvorum
 
+pytestmark = pytest.mark.live
+
 HELD = RangeRequest(key=b"lock/", range_end=b"lock0", count_only=True)
 
 

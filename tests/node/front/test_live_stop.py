@@ -19,6 +19,8 @@ from tests.calls import Api
 from tests.kvorum.base.wire.peer import Frame, Peer, data, message, request_fields, split
 from tests.servers import COMMON_FLAGS, start_kvorum, start_kvorum_cluster, start_proxy
 
+pytestmark = pytest.mark.live
+
 
 def received(file: IO[bytes]) -> Iterator[Frame]:
     while head := file.read(frames.HEADER_SIZE):

@@ -12,14 +12,16 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
 from loadtest.harness.cluster import Cluster
 from tests.calls import OK, Api
-from tests.servers import STABLE_LEADER, start_kvorum_cluster
+from tests.servers import start_kvorum_cluster
+
+pytestmark = pytest.mark.live
 
 ROLE = "role"
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with start_kvorum_cluster(flags={"front-workers": "2", **STABLE_LEADER}) as running:
+    with start_kvorum_cluster(flags={"front-workers": "2"}) as running:
         with Api(running.members[0].address) as api:
             for request in (
                 rpc.AuthUserAddRequest(name="root", password="root"),

@@ -26,6 +26,8 @@ from loadtest.harness.processes import is_alive
 from tests.node.members import READY, ROLES, Member
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 MakeMember = Callable[..., Member]
 
 

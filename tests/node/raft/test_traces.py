@@ -10,6 +10,8 @@ import pytest
 from tests.node.raft.traces.format import BadTrace, parse, parse_line
 from tests.node.raft.traces.runner import first_difference, trace_files
 
+pytestmark = pytest.mark.live
+
 OWN = Path(__file__).parent / "data"
 OTHERS = [Path(folder) for folder in os.environ.get("KVORUM_RAFT_TRACES", "").split(os.pathsep) if folder]
 

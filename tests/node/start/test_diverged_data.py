@@ -1,10 +1,13 @@
 """With `InitialCorruptCheck`, a member whose data differs from the cluster's does not serve (MA34)."""
 
 import orjson
+import pytest
 
 from loadtest.harness.cluster import call_json, running_cluster, status
 from loadtest.harness.launcher import Kind, wait_until
 from tests.node.corruption import alarms, corrupt_a_value, log_count
+
+pytestmark = pytest.mark.live
 
 PASSED = "initial corruption checking passed; no corruption"
 GATE = {"feature-gates": "InitialCorruptCheck=true", "corrupt-check-time": "500ms"}

@@ -27,6 +27,8 @@ from tests.keyspaces import create_keyspace
 from tests.kvorum.utl.commands import hash_kv, restore
 from tests.v2 import FLAGS, V2
 
+pytestmark = pytest.mark.live
+
 FORMAT_1 = Path(__file__).with_name("format_1.tar.xz")
 """Written by release cc170d0, which was stopped once, wrote more and was killed: its last writes are only in the WAL.
 The hash, revision and compacted revision are those that it reported."""

@@ -27,6 +27,8 @@ from tests.calls import Api
 from tests.node.flags.etcd_binary import run_etcd
 from tests.node.flags.parsing import config as parsed
 
+pytestmark = pytest.mark.live
+
 QUIET = Logger((), Level.INFO, LogFormat.JSON)
 
 

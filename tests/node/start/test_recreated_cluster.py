@@ -1,8 +1,12 @@
 """A cluster is re-created on the same URLs, one member at a time."""
 
+import pytest
+
 from loadtest.harness.cluster import call_json
 from loadtest.harness.launcher import wait_until
 from tests.servers import start_kvorum_cluster
+
+pytestmark = pytest.mark.live
 
 
 def test_wiping_members_one_by_one_with_new_token_forms_new_cluster():

@@ -19,6 +19,8 @@ from tests.node.raft.peers.certificates import Authority
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def services():

@@ -17,6 +17,8 @@ from tests.node.raft.peers.certificates import Authority
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 
 def call(server, method, path, tls=None, auth=None, **more):
     return V2(server.address, tls, auth).call(method, path, headers={"Connection": "close"}, **more)

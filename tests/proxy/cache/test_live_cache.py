@@ -24,6 +24,8 @@ from loadtest.harness.launcher import Server, wait_until
 from tests.calls import Api
 from tests.servers import start_proxy
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture
 def cache_counters(proxy: Server) -> "CacheCounters":

@@ -15,7 +15,7 @@ from tests.servers import COMMON_FLAGS, start_kvorum, start_proxy
 
 HOSTS = ("127.0.0.1", "localhost")
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.live, pytest.mark.full]
 
 
 @pytest.fixture(params=["member", "secure cluster"])

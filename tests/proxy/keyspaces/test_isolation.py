@@ -19,6 +19,8 @@ from kvorum.server.json_api.routes import METHODS
 from tests.calls import Api, status_of
 from tests.servers import start_kvorum, start_proxy
 
+pytestmark = pytest.mark.live
+
 FILE = """
 operator: {user: root, password: p}
 tenants:

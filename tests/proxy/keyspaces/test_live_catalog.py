@@ -30,7 +30,8 @@ from loadtest.harness.launcher import server_environment, wait_until
 from loadtest.harness.secure_cluster import PASSWORD
 from tests.calls import Stream, status_of
 from tests.seeds import FULL
-from tests.servers import STABLE_LEADER
+
+pytestmark = pytest.mark.live
 
 SERVE = {"serve-keyspaces": "true"}
 
@@ -256,7 +257,7 @@ def test_identities_move_with_the_keyspace_and_a_conflict_is_reported(deployment
 @pytest.mark.full
 def test_rate_limit_holds_across_proxies_at_different_members():
     limit, seconds = 20, 10
-    with running_deployment(1, size=3, flags={"bcrypt-cost": "4"} | STABLE_LEADER) as deployment, ExitStack() as stack:
+    with running_deployment(1, size=3, flags={"bcrypt-cost": "4"}) as deployment, ExitStack() as stack:
         (cluster,) = deployment.clusters
         deployment.run(0, "create", "busy", "--common-name=busy", f"--requests-per-second={limit}")
         flags = SERVE | {"operator-user": f"root:{PASSWORD}"}

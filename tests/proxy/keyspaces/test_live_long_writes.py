@@ -17,9 +17,8 @@ from loadtest.harness.deployment import running_deployment
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.secure_cluster import PASSWORD
 from tests.calls import Stream
-from tests.servers import STABLE_LEADER
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.live, pytest.mark.full]
 
 SERVE = {"serve-keyspaces": "true"}
 KEYS = 20_000
@@ -30,7 +29,7 @@ ENDLESS = rpc.TxnRequest(success=[{"request_put": {"key": b"x"}}, *[{"request_tx
 
 @pytest.fixture(scope="module")
 def deployment():
-    with running_deployment(1, size=3, flags={"bcrypt-cost": "4", **STABLE_LEADER}) as deployment:
+    with running_deployment(1, size=3, flags={"bcrypt-cost": "4"}) as deployment:
         deployment.write_file([])
         yield deployment
 

@@ -28,6 +28,8 @@ from loadtest.harness.replicas import connection_flags, root_client, tool_path
 from loadtest.harness.secure_cluster import PASSWORD
 from tests.servers import start_proxy
 
+pytestmark = pytest.mark.live
+
 TENANTS = [
     *map(tenant, ("moving", "east", "west", "late", "slow", "twice", "small", "old", "frozen0", "frozen1")),
     tenant("guarded"),

@@ -18,6 +18,8 @@ from loadtest.harness.launcher import Server
 from tests.calls import OK, Api, KeepAliveStream
 from tests.servers import start_kvorum, start_proxy
 
+pytestmark = pytest.mark.live
+
 
 def renew(stream: KeepAliveStream, lease: int) -> int:
     """Returns the TTL in the response."""

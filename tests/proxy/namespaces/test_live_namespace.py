@@ -25,6 +25,8 @@ from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.servers import start_proxy
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def namespaced(kvorum_server: Server) -> Iterator[Api]:

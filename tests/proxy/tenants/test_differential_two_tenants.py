@@ -21,7 +21,7 @@ tenants:
   - {name: other, namespace: other/, authorities: [localhost]}
 """
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.live, pytest.mark.full]
 
 
 @pytest.fixture

@@ -15,6 +15,8 @@ from tests.node.raft.peers.certificates import Authority
 from tests.servers import SUBJECT
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 FILE = """
 tenants:
   - {name: alpha, namespace: cn-alpha/, common_names: [alpha-client]}

@@ -11,6 +11,8 @@ from loadtest.harness.launcher import Port, wait_until
 from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.servers import COMMON_FLAGS
 
+pytestmark = pytest.mark.live
+
 FILE = f"""reader: {{user: counter, password: {PASSWORD}}}
 tenants:
   - name: a

@@ -23,6 +23,8 @@ from loadtest.harness.launcher import Server
 from tests.calls import Api, WatchStream
 from tests.servers import start_proxy
 
+pytestmark = pytest.mark.live
+
 FILE = """
 tenants:
   - {name: alpha, namespace: shared/alpha/, authorities: [alpha.test]}

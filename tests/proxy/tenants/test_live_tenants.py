@@ -44,6 +44,8 @@ from tests.calls import Api
 from tests.servers import start_proxy
 from tests.waiting import DEADLINE_S, wait_for
 
+pytestmark = pytest.mark.live
+
 FILE = """
 tenants:
   - {name: alpha, namespace: alpha/, authorities: [alpha.test]}

@@ -3,11 +3,15 @@
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from tests.calls import Api
 from tests.servers import start_kvorum, start_proxy
 from tests.waiting import wait_for
+
+pytestmark = pytest.mark.live
 
 FILE = """
 tenants:

@@ -27,6 +27,8 @@ from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
 from tests.servers import start, start_proxy
 
+pytestmark = pytest.mark.live
+
 FILE = """
 reader: {user: counter, password: secret}
 tenants:

@@ -27,6 +27,8 @@ from tests.metrics import read_metrics
 from tests.proxy.watch.messages import create, events_of
 from tests.servers import start_kvorum, start_kvorum_cluster, start_proxy
 
+pytestmark = pytest.mark.live
+
 PREFIX, END = b"live-watch/", b"live-watch0"
 
 

@@ -1,9 +1,13 @@
 """Watches through a proxy whose member restarts."""
 
+import pytest
+
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import PutRequest, WatchRequest
 from tests.calls import Api
 from tests.servers import start_kvorum, start_proxy
+
+pytestmark = pytest.mark.live
 
 CREATE = WatchRequest(create_request={"key": b"k"})
 

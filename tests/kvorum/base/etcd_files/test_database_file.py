@@ -14,6 +14,8 @@ from kvorum.base.etcd_files.writer import write_database
 from loadtest.harness.launcher import etcd_tool
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.live
+
 
 def write_file(tmp_path_factory, buckets):
     path = tmp_path_factory.mktemp("database") / "db"

@@ -3,6 +3,10 @@
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.live
+
 SCRIPT = """
 import os
 from kvorum.base.runtime.children import Children

@@ -20,6 +20,8 @@ from loadtest.harness.launcher import server_environment, wait_until
 from loadtest.harness.peer_links import holds_socket
 from tests.servers import start_kvorum, start_proxy
 
+pytestmark = pytest.mark.live
+
 WEBSOCKET = {"Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Version": "0"}
 
 

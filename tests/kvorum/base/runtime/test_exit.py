@@ -14,6 +14,8 @@ from kvorum.base.net import srv
 from kvorum.base.net.resolver import ResolveFailed
 from kvorum.base.runtime.exit import exit_by_signal, is_permanent
 
+pytestmark = pytest.mark.live
+
 
 def test_missing_resolver_configuration_is_temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(srv, "Resolver", partial(Resolver, filename=str(tmp_path / "resolv.conf")))

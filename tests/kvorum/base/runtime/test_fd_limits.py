@@ -18,6 +18,8 @@ from loadtest.harness import processes
 from loadtest.harness.launcher import Kind, Server, wait_until
 from loadtest.harness.proxies import Proxy
 
+pytestmark = pytest.mark.live
+
 WARNING = "80% of file descriptors are used"
 UNUSED_ENDPOINTS = ["127.0.0.1:1"]
 

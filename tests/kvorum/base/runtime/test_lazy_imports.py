@@ -3,6 +3,10 @@
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.live
+
 PROGRAM = """
 import sys
 from kvorum.base.runtime.lazy_imports import defer_unused_imports

@@ -3,8 +3,12 @@
 import subprocess
 import sys
 
+import pytest
+
 from loadtest.harness import processes
 from loadtest.harness.launcher import wait_until
+
+pytestmark = pytest.mark.live
 
 BURST = """
 from kvorum.base.runtime import malloc

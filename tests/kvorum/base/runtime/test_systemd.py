@@ -17,6 +17,8 @@ from loadtest.harness.launcher import Kind, Server
 from loadtest.harness.proxies import Gateway, Proxy
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 UNUSED_ENDPOINTS = ["127.0.0.1:1"]
 
 

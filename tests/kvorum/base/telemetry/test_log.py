@@ -15,6 +15,8 @@ import pytest
 from kvorum.base.telemetry import log as log_module
 from kvorum.base.telemetry.log import JOURNAL, Level, LogFormat, Logger, LogSettings
 
+pytestmark = pytest.mark.live
+
 NOW_NS = 1_700_000_000_123_456_789
 
 

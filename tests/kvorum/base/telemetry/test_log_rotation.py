@@ -24,6 +24,8 @@ from kvorum.base.telemetry.log_rotation import (
     plan_cleanup,
 )
 
+pytestmark = pytest.mark.live
+
 NOW_S = 1_700_000_000.123
 """2023-11-14T22:13:20.123Z"""
 

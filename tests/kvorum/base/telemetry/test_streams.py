@@ -12,6 +12,8 @@ from kvorum.base.telemetry.log_rotation import RotatingFile, Rotation
 from kvorum.base.telemetry.streams import standard_stream, with_priority
 from kvorum.server.audit.settings import AuditSettings
 
+pytestmark = pytest.mark.live
+
 
 @pytest.mark.parametrize("path", ["-", "stdout", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1", "link"])
 def test_names_of_standard_output_create_no_file(

@@ -11,6 +11,8 @@ from kvorum.base.wire.client import Channel, RpcError
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
 
+pytestmark = pytest.mark.live
+
 
 @pytest.mark.parametrize(
     ("status", "is_healthy"),

@@ -23,6 +23,8 @@ from tests.kvorum.base.wire.http1_site import (
 from tests.kvorum.base.wire.serving import LOOPS, Serving
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 __all__ = ["serving", "site"]  # fixtures
 
 

@@ -32,6 +32,8 @@ from tests.kvorum.base.wire.peer import ServerPeer, request_fields
 from tests.kvorum.base.wire.serving import LOOPS, Echo, Serving, echo, run
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 
 @dataclass(frozen=True)
 class Files:

@@ -13,6 +13,8 @@ from kvorum.client.blocking import connection
 from loadtest.harness.launcher import Port
 from tests.servers import start_etcd
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def address():

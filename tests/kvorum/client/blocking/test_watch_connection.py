@@ -11,6 +11,8 @@ from kvorum import Client, Closed, Timeout
 from kvorum.client.blocking import watch_connection
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
 
+pytestmark = pytest.mark.live
+
 
 class Interrupted(Exception):
     """Raised by a signal handler."""

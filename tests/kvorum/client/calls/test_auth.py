@@ -11,6 +11,8 @@ from loadtest.harness.launcher import Kind
 from tests.servers import start
 from tests.waiting import wait_for
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module", params=list(Kind), ids=lambda kind: kind.value)
 def auth_server(request):

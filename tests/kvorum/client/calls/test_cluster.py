@@ -12,6 +12,8 @@ from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import Kind, Server
 from tests.waiting import wait_for
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(params=list(Kind), ids=lambda kind: kind.value)
 def members(request, tmp_path):

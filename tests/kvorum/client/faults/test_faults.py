@@ -23,6 +23,8 @@ from tests.seeds import seed
 from tests.servers import start_etcd_cluster, start_kvorum_cluster
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 SECONDS = float(os.environ.get("KVORUM_CLIENT_SECONDS", "0"))
 """The required faults are injected even if this is 0."""
 

@@ -11,6 +11,8 @@ from kvorum import AsyncClient, Client, Closed, LockError, LockLost, LockTimeout
 from tests.clients.etcdctl import RunningCommand
 from tests.waiting import wait_for
 
+pytestmark = pytest.mark.live
+
 
 def test_lock_is_mutually_exclusive_with_increasing_fencing_tokens(db):
     inside = []

@@ -22,6 +22,8 @@ from tests.kvorum.ctl.revert.backups import has_revision, wait_for_backup
 from tests.kvorum.ctl.side_by_side import KVORUMCTL
 from tests.servers import start, start_proxy
 
+pytestmark = pytest.mark.live
+
 KEYS = {b"team/a": b"1", b"team/\xff": b"2", b"z": b"3"}
 
 

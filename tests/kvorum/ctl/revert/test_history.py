@@ -19,6 +19,8 @@ from tests.kvorum.ctl.in_process import ctl
 from tests.seeds import rounds
 from tests.servers import start, start_proxy
 
+pytestmark = pytest.mark.live
+
 MAX_OPS = 10
 MAX_BYTES = 20_000
 

@@ -17,6 +17,8 @@ from tests.clients.etcdctl import RunningCommand
 from tests.kvorum.ctl.side_by_side import KVORUMCTL, run
 from tests.servers import start_kvorum
 
+pytestmark = pytest.mark.live
+
 TWO_PROCESSES = Workload(writes_per_s=3000, clients=20, keys=50)
 LOAD = Workload(writes_per_s=10, clients=2, keys=50)
 

@@ -14,6 +14,8 @@ from tests.keyspaces import create_keyspace
 from tests.kvorum.ctl.in_process import ctl
 from tests.servers import start, start_proxy
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module", params=Kind)
 def server(request):

@@ -23,6 +23,8 @@ from tests.keyspaces import create_keyspace
 from tests.kvorum.utl.commands import save, tool
 from tests.servers import start_etcd, start_kvorum
 
+pytestmark = pytest.mark.live
+
 ROOT = {"user": "root", "password": "operator"}
 
 

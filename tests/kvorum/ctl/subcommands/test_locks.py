@@ -11,6 +11,8 @@ from tests.clients.etcdctl import RunningCommand
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
 from tests.servers import start_etcd
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def server():

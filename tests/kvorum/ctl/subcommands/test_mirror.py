@@ -15,6 +15,8 @@ from tests.fakes import Terminal
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
 from tests.servers import start_etcd, start_kvorum
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def servers():

@@ -9,6 +9,8 @@ from kvorum.ctl.commands import ROOT
 from kvorum.ctl.session import Session
 from kvorum.ctl.subcommands.copying.replica_shell import command_line, stop_command_problem
 
+pytestmark = pytest.mark.live
+
 
 @pytest.mark.parametrize(
     ("command", "problem"),

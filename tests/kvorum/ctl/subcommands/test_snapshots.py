@@ -10,6 +10,8 @@ from loadtest.harness.launcher import etcd_tool
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, UNUSED_ADDRESS, run
 from tests.servers import start_etcd, start_kvorum
 
+pytestmark = pytest.mark.live
+
 
 @pytest.mark.parametrize("start", [start_etcd, start_kvorum])
 def test_saved_snapshot_is_private_and_readable_by_etcdutl(start, tmp_path):

@@ -3,6 +3,8 @@
 import socket
 from typing import ClassVar
 
+import pytest
+
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.ctl.subcommands.cluster.top import HEADINGS, MemberSample, _MemberSampler, member_row
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER
@@ -10,6 +12,8 @@ from kvorum.pb.rpc_pb2 import ResponseHeader, StatusRequest, StatusResponse
 from kvorum.tools.scrape import parse
 from tests.kvorum.ctl.side_by_side import KVORUMCTL, run
 from tests.servers import start_etcd, start_kvorum
+
+pytestmark = pytest.mark.live
 
 STATUS = StatusResponse(header=ResponseHeader(member_id=7, revision=30), leader=7, dbSize=25000, dbSizeInUse=20000)
 

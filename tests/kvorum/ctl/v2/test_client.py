@@ -21,6 +21,8 @@ from tests.kvorum.ctl.v2.tools import Running, http_response, run_etcdctl, run_k
 from tests.servers import start_kvorum
 from tests.v2 import FLAGS, V2
 
+pytestmark = pytest.mark.live
+
 CLOSED = f"http://{UNUSED_ADDRESS}"
 EVENT = http_response(200, b'{"action":"set","node":{"key":"/k","value":"v","modifiedIndex":50}}')
 OPENED = b"HTTP/1.1 200 OK\r\nX-Etcd-Index: 41\r\nTransfer-Encoding: chunked\r\n\r\n"

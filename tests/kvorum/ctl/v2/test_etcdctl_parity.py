@@ -9,8 +9,10 @@ from loadtest.harness.launcher import Kind
 from tests.clients.etcdctl import TIMEOUT_S
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, OTHER_UNUSED_ADDRESS, UNUSED_ADDRESS
 from tests.kvorum.ctl.v2.tools import Running, run_etcdctl, run_kvorumctl, secure_cluster
-from tests.servers import STABLE_LEADER, start
+from tests.servers import start
 from tests.v2 import FLAGS, V2
+
+pytestmark = pytest.mark.live
 
 KINDS = list(Kind)
 
@@ -268,7 +270,7 @@ def test_v2_watch_forever_and_exec_watch_match_etcdctl(servers, tmp_path, line):
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.value)
 @pytest.mark.full
 def test_v2_commands_match_etcdctl_on_three_members_with_mtls_and_auth(kind, tmp_path):
-    with secure_cluster(kind, tmp_path / "cluster", 3, STABLE_LEADER) as (cluster, urls, ca, client):
+    with secure_cluster(kind, tmp_path / "cluster", 3) as (cluster, urls, ca, client):
         files = {"CA_FILE": ca, "CERT_FILE": client.certificate, "KEY_FILE": client.key, "USERNAME": "root:pw"}
         variables = {f"ETCDCTL_{name}": str(value) for name, value in files.items()}
         endpoints = ",".join(urls)

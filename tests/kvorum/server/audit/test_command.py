@@ -15,6 +15,8 @@ from kvorum.base.cli.main import run
 from kvorum.ctl.commands import ROOT
 from kvorum.server.audit import query
 
+pytestmark = pytest.mark.live
+
 START_S = 1_772_373_600  # 2026-03-01T14:00:00Z
 
 

@@ -33,6 +33,8 @@ from tests.seeds import FULL
 from tests.servers import start_kvorum, start_kvorum_cluster, start_proxy
 from tests.v2 import V2
 
+pytestmark = pytest.mark.live
+
 VALUE = "confidential"
 
 

@@ -23,6 +23,8 @@ from tests.http_fake import FakeExchange, run_inline
 from tests.servers import start_etcd
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def etcd() -> Iterator[Server]:

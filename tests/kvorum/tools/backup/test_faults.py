@@ -27,6 +27,8 @@ from tests.kvorum.tools.backup.snapshots import SourceRecord
 from tests.seeds import rounds, seed
 from tests.servers import start
 
+pytestmark = pytest.mark.live
+
 ALL = rpc.RangeRequest(key=b"\0", range_end=b"\0")
 LEASES = 5
 

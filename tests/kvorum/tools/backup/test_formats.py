@@ -25,6 +25,8 @@ from tests.kvorum.tools.replication.harness import simulated
 from tests.servers import start_kvorum
 from tests.upgrade.releases import export_source_tree
 
+pytestmark = pytest.mark.live
+
 FORMAT_1_COMMIT = "b92d90c"
 AT_REVISION_31 = "2026-12-27T00:39:03.278Z"
 

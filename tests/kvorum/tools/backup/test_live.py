@@ -40,7 +40,7 @@ from tests.kvorum.tools.backup.snapshots import live_keys, opened
 from tests.servers import start_kvorum_cluster
 from tests.v2 import FLAGS, V2
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.live, pytest.mark.full]
 
 CLOSE = {"Connection": "close"}
 

@@ -23,6 +23,8 @@ from tests.kvorum.tools.backup.snapshots import opened
 from tests.servers import start_kvorum
 from tests.v2 import FLAGS, V2
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory):

@@ -16,6 +16,8 @@ from loadtest.harness.launcher import wait_until
 from tests.auth import enable_auth
 from tests.servers import start_etcd, start_kvorum
 
+pytestmark = pytest.mark.live
+
 
 def report(address, age_ms, timeout=30.0, user=None, password=None):
     async def run():

@@ -26,7 +26,7 @@ from tests.kvorum.tools.backup.seaweed import needs_seaweed, running_seaweed, us
 from tests.kvorum.tools.backup.stores.contract import check_contract, names
 from tests.servers import start_kvorum
 
-pytestmark = [needs_seaweed, pytest.mark.full]
+pytestmark = [pytest.mark.live, needs_seaweed, pytest.mark.full]
 
 URL = "s3://locked/main"
 TIMEOUT_S = 120

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import aclosing
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,8 @@ from kvorum.tools.source.etcd import EtcdSource
 from kvorum.tools.source.network import ClusterConnection
 from kvorum.tools.source.splitting import WHOLE_BYTES, WatchSplitter
 from tests.servers import start_etcd
+
+pytestmark = pytest.mark.live
 
 value_sizes = st.lists(st.integers(0, 300), min_size=1, max_size=4)
 

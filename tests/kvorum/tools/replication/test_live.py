@@ -23,6 +23,8 @@ from loadtest.harness.replicas import replica_command, root_client, running_repl
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
 from tests.servers import start_kvorum_cluster
 
+pytestmark = pytest.mark.live
+
 
 def ctl(replica, *arguments, source=None, code=0, stdin="", **options):
     command = replica_command(replica, source=source) + list(arguments[1:])

@@ -14,6 +14,8 @@ from loadtest.harness.replicas import replica_command, root_client, running_repl
 from tests.keyspaces import wait_for_catalogs
 from tests.servers import start_etcd
 
+pytestmark = pytest.mark.live
+
 TIMEOUTS = ("--dial-timeout=30s", "--command-timeout=30s")
 
 

@@ -4,6 +4,8 @@ import random
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from kvorum.errors import ApiError
 from kvorum.pb.rpc_pb2 import (
     CompactionRequest,
@@ -24,6 +26,8 @@ from kvorum.pb.rpc_pb2 import (
 from tests.calls import Api
 from tests.node.apply.mvcc.store import StoreUnderTest
 from tests.servers import start_etcd
+
+pytestmark = pytest.mark.live
 
 STEPS = 500
 KEYS = [b"a", b"a\0", b"ab", b"b", b"c", b"d", b"\xff"]

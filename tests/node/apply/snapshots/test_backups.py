@@ -22,6 +22,8 @@ from tests.node.apply.entries import MachineUnderTest, normal_entry
 from tests.node.apply.fakes import LogCapture
 from tests.node.apply.snapshots.harness import puts, run_in_thread
 
+pytestmark = pytest.mark.live
+
 
 class BlockedExport:
     """An export job that blocks until the test resumes or kills it."""

@@ -22,6 +22,8 @@ from tests.node.apply.mvcc.store import finish
 from tests.node.apply.snapshots.harness import puts, run_in_thread
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.live
+
 
 def hash_kv(machine: MachineUnderTest) -> tuple[int, int]:
     reading = machine.store.begin_hash_kv(HashKVRequest().SerializeToString())

@@ -43,6 +43,8 @@ from tests.fakes import Sink
 from tests.node.front.calls import make_calls
 from tests.servers import start_kvorum
 
+pytestmark = pytest.mark.live
+
 HEADER = ResponseHeader(cluster_id=1 << 63, member_id=7, revision=300, raft_term=2)
 
 

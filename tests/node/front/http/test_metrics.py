@@ -25,6 +25,8 @@ from kvorum.node.links.stats import SERIES, histogram
 from kvorum.server.json_api.routes import METHODS
 from tests.node.front.metrics_table import ABSENT, ETCD_SERIES, KVORUM_SERIES, PUBLISHED, families, labels_of
 
+pytestmark = pytest.mark.live
+
 
 def sample_metrics() -> MetricValues:
     """A value for each series that a process reports."""

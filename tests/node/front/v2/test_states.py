@@ -14,6 +14,8 @@ from tests.kvorum.utl.commands import save
 from tests.servers import start_kvorum
 from tests.v2 import FLAGS, V2
 
+pytestmark = pytest.mark.live
+
 
 @pytest.fixture(scope="module")
 def server():

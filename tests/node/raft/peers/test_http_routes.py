@@ -13,6 +13,8 @@ from kvorum.pb.rpc_pb2 import Member
 from loadtest.harness.launcher import Port, etcd_tool
 from tests.node.raft.peers.members import Endpoint, TestMember, close, run
 
+pytestmark = pytest.mark.live
+
 MEMBERS = [
     Member(
         ID=0x8E9E05C52164694D,

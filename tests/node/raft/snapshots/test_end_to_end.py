@@ -4,6 +4,8 @@ keeps writing."""
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from kvorum.node.apply.host.checkpoint_info import read_in_subprocess
 from kvorum.node.apply.host.host import ProcessHost
 from kvorum.node.apply.machine.lessor import Lessor
@@ -23,6 +25,8 @@ from tests.node.raft.peers.members import run
 from tests.node.raft.snapshots.harness import Follower, SenderPoolUnderTest
 from tests.node.raft.snapshots.snapshots import FOLLOWER, LEADER, TERM
 from tests.waiting import poll_until
+
+pytestmark = pytest.mark.live
 
 MIB = 1 << 20
 

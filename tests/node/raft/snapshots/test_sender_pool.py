@@ -41,6 +41,8 @@ from tests.node.raft.snapshots.snapshots import (
 )
 from tests.waiting import poll_until
 
+pytestmark = pytest.mark.live
+
 MIB = 1 << 20
 MARK = b"this mark is somewhere in the middle of the largest of the files"
 

@@ -31,6 +31,8 @@ from tests.kvorum.ctl.v2.tools import http_response, in_process, scripted_server
 from tests.servers import start_etcd, start_etcd_cluster, start_kvorum
 from tests.v2 import FLAGS, V2
 
+pytestmark = pytest.mark.live
+
 LIMIT = 20_000
 
 
