@@ -6,8 +6,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, cast
 
-import uvloop
-
 from kvorum import errors
 from kvorum.base.protocol.methods import LOCK, OBSERVE, PUT, RANGE, RANGE_STREAM, WATCH
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
@@ -20,7 +18,7 @@ from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.limits import ClientLimits
 from kvorum.base.wire.routes import CancelReason
 from kvorum.base.wire.server import GrpcProtocol, Server
-from tests.waiting import DEADLINE_S
+from tests import virtual_time
 
 LIMITS = ClientLimits(connect_timeout_s=5.0, backoff_first_s=0.01, backoff_max_s=0.05, max_stream_window_bytes=0)
 """Windows do not grow with the first round trip, which takes any time on a busy machine."""
@@ -137,31 +135,25 @@ async def call_upstream(
 
 
 def with_members(count: int) -> Callable[[Callable[..., Awaitable[None]]], Callable[[], None]]:
-    """Runs a test with that many members and an upstream whose first choice is the first of them."""
+    """Runs a test on virtual time, with that many members and an upstream whose first choice is the first."""
 
     def decorate(test: Callable[..., Awaitable[None]]) -> Callable[[], None]:
+        async def start_and_test() -> None:
+            members = [FakeMember() for _ in range(count)]
+            for member in members:
+                await member.start()
+            endpoints = Endpoints([member.endpoint for member in members], lambda found: found[0])
+            upstream = Upstream(endpoints, DialOptions(LIMITS), Logger((), Level.ERROR, LogFormat.JSON))
+            try:
+                await test(upstream, *members)
+            finally:
+                await upstream.close()
+                for member in members:
+                    await member.stop()
+                    member.close()
+
         def run() -> None:
-            unhandled: list[dict[str, Any]] = []
-
-            async def guarded() -> None:
-                asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
-                async with asyncio.timeout(DEADLINE_S):
-                    members = [FakeMember() for _ in range(count)]
-                    for member in members:
-                        await member.start()
-                    endpoints = Endpoints([member.endpoint for member in members], lambda found: found[0])
-                    upstream = Upstream(endpoints, DialOptions(LIMITS), Logger((), Level.ERROR, LogFormat.JSON))
-                    try:
-                        await test(upstream, *members)
-                    finally:
-                        await upstream.close()
-                        for member in members:
-                            await member.stop()
-                            member.close()
-
-            with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-                runner.run(guarded())
-            assert not unhandled
+            virtual_time.run(start_and_test, "uvloop")
 
         run.__name__ = test.__name__
         return run

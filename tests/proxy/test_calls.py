@@ -13,6 +13,7 @@ from kvorum.base.wire.client import RpcError
 from kvorum.errors import Code
 from tests.proxy.fake_member import FakeMember, StreamResult, with_members
 from tests.proxy.harness import ProxyFront, running_front
+from tests.virtual_time import Uvloop
 from tests.waiting import poll_until
 
 CHUNK = b"x" * 64 * 1024
@@ -43,7 +44,6 @@ async def test_known_metadata_and_deadline_are_forwarded_to_member(upstream: Ups
 @pytest.mark.parametrize("lag_s", [-5.0, 5.0])
 def test_forwarded_deadline_does_not_depend_on_the_event_loop_clock(monkeypatch, lag_s) -> None:
     """uvloop's clock lags by up to an iteration. The first call also waits for the connection to the member."""
-    monotonic = time.monotonic
 
     @with_members(1)
     async def forward(upstream: Upstream, member: FakeMember) -> None:
@@ -52,7 +52,7 @@ def test_forwarded_deadline_does_not_depend_on_the_event_loop_clock(monkeypatch,
             await front.channel.unary(PUT, b"q", None, 20.0)
             assert 20.0 - (time.monotonic() - started_at) <= member.heads[-1].timeout_s <= 20.0
 
-    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + lag_s)
+    monkeypatch.setattr(Uvloop, "time", lambda _: time.monotonic() - lag_s)
     forward()
 
 

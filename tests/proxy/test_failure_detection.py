@@ -1,7 +1,5 @@
 """Failover when no endpoint passes a linearizable read of the default keyspace."""
 
-import asyncio
-
 import pytest
 
 from kvorum import errors
@@ -58,8 +56,7 @@ def test_failed_member_is_left_although_the_default_keyspace_is_inactive(start, 
         if is_hung:
             first.on_call = first.hold
         probes = start(upstream)
-        async with asyncio.timeout(10):
-            await poll_until(lambda: upstream.endpoints.current == second.endpoint)
+        await poll_until(lambda: upstream.endpoints.current == second.endpoint)
         probes.close()
 
     check()
@@ -87,8 +84,7 @@ def test_member_without_quorum_is_preferred_to_a_standby(start):
         script_member(standby, rejection=errors.IS_REPLICA)
         script_member(third, quorum=False)
         probes = start(upstream)
-        async with asyncio.timeout(10):
-            await poll_until(lambda: upstream.endpoints.current == third.endpoint)
+        await poll_until(lambda: upstream.endpoints.current == third.endpoint)
         probes.close()
 
     check()

@@ -12,6 +12,7 @@ from kvorum.base.upstream.health import HealthProber, is_healthy_status
 from kvorum.base.upstream.upstream import Upstream, encode_metadata
 from kvorum.errors import Code
 from tests.proxy.fake_member import FakeMember, StreamResult, UnaryResult, abort_connection, call_upstream, with_members
+from tests.virtual_time import clock
 from tests.waiting import poll_until
 
 
@@ -145,9 +146,7 @@ async def test_stream_fails_with_its_member_and_next_stream_uses_another(
     await poll_until(lambda: bool(second.streams))
 
 
-def test_removed_endpoint_finishes_unary_calls_and_closes_streams(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upstream_module, "RETIRE_GRACE_S", 2.0)
-
+def test_removed_endpoint_finishes_unary_calls_and_closes_streams() -> None:
     @with_members(2)
     async def check(upstream: Upstream, first: FakeMember, second: FakeMember) -> None:
         first.on_call = first.hold
@@ -160,6 +159,7 @@ def test_removed_endpoint_finishes_unary_calls_and_closes_streams(monkeypatch: p
         connection, stream_id = first.held_calls[0]
         connection.reply(stream_id, b"done")
         assert await result.future == (0, "", b"done"), "calls in flight may finish"
+        clock.advance(upstream_module.RETIRE_GRACE_S)
         assert (await stream_result.end)[0] == Code.UNAVAILABLE, "streams begin again elsewhere"
 
     check()

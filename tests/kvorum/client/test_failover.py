@@ -14,6 +14,7 @@ from kvorum.client import api
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.peer_links import close_listener
+from tests.virtual_time import run
 from tests.waiting import poll_until
 
 
@@ -131,8 +132,7 @@ async def members(count):
     for member in started:
         await member.start()
     try:
-        async with asyncio.timeout(30):
-            yield started
+        yield started
     finally:
         for member in started:
             await member.stop()
@@ -157,7 +157,7 @@ def test_lease_keep_alive_moves_away_from_member_that_lost_its_leader():
             assert len(current.renewals) == 1
             assert lease.alive
 
-    asyncio.run(scenario())
+    run(scenario)
 
 
 @pytest.mark.parametrize("failure", [{"has_leader": False}, {"is_hung": True}])
@@ -169,7 +169,7 @@ def test_single_lease_renewal_fails_over_from_leaderless_or_hung_member(failure)
             assert await db.renew_lease(7) == 60
             assert (len(current.renewals), len(other.renewals)) == (1, 1)
 
-    asyncio.run(scenario())
+    run(scenario)
 
 
 def test_lease_keep_alive_backs_off_while_no_member_has_a_leader():
@@ -182,7 +182,7 @@ def test_lease_keep_alive_backs_off_while_no_member_has_a_leader():
                 await poll_until(lambda: sum(len(member.renewals) for member in started) >= 6)
             assert time.monotonic() - began_at > 0.25  # 0.02 s, doubled each time, and at least half of that
 
-    asyncio.run(scenario())
+    run(scenario)
 
 
 async def open_watch(db):
@@ -223,7 +223,7 @@ def test_call_times_out_while_another_callers_login_is_pending(call):
             await long_call
             assert member.login_count == 1
 
-    asyncio.run(scenario())
+    run(scenario)
 
 
 def test_blocking_call_times_out_while_another_threads_login_is_pending():
@@ -239,7 +239,7 @@ def test_blocking_call_times_out_while_another_threads_login_is_pending():
                     respond()
                 await long_call
 
-    asyncio.run(scenario())
+    run(scenario)
 
 
 def test_call_without_deadline_retries_a_timed_out_login(monkeypatch):
@@ -253,7 +253,7 @@ def test_call_without_deadline_retries_a_timed_out_login(monkeypatch):
                 await asyncio.wait([long_call], timeout=0.005)
             await long_call
 
-    asyncio.run(scenario())
+    run(scenario)
 
 
 def test_shared_login_survives_timeout_of_the_call_that_started_it():
@@ -268,7 +268,7 @@ def test_shared_login_survives_timeout_of_the_call_that_started_it():
             await long_call
             assert member.login_count == 1
 
-    asyncio.run(scenario())
+    run(scenario)
 
 
 def test_close_fails_calls_waiting_for_a_login():
@@ -281,7 +281,7 @@ def test_close_fails_calls_waiting_for_a_login():
             with pytest.raises(Closed):
                 await waiting
 
-    asyncio.run(scenario())
+    run(scenario)
 
 
 async def blobs(db):
@@ -300,7 +300,7 @@ def test_snapshot_stream_fails_over_before_its_first_response():
             with pytest.raises(Unavailable):
                 await blobs(db)
 
-    asyncio.run(scenario())
+    run(scenario)
 
 
 def test_snapshot_stream_is_not_retried_after_its_first_response():
@@ -312,4 +312,4 @@ def test_snapshot_stream_is_not_retried_after_its_first_response():
                 await blobs(db)
             assert (current.snapshots, other.snapshots) == (1, 0)
 
-    asyncio.run(scenario())
+    run(scenario)

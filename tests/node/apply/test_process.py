@@ -56,6 +56,7 @@ from tests.node.apply.fakes import (
 )
 from tests.node.apply.harness import ApplyUnderTest
 from tests.node.apply.mvcc.store import StoreUnderTest
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -103,7 +104,7 @@ def test_checkpoint_request_from_raft_returns_path_index_and_members(
         apply.run_once()
         return (Process.RAFT, Kind.CHECKPOINT) in apply.links.sent
 
-    wait_until(answered, "the checkpoint", 20.0)
+    wait_until(answered, "the checkpoint", DEADLINE_S)
     (data,) = apply.links.take(Process.RAFT, Kind.CHECKPOINT)
     number, index, term, length = CHECKPOINT.unpack_from(data, HEADER_BYTES)
     assert (number, index, term) == (3, 2, 2)

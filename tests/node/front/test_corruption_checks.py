@@ -18,6 +18,7 @@ from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType, HashKVResponse, ResponseH
 from kvorum.pb.rpc_pb2 import Member as Peer
 from tests.node.front.calls import make_calls
 from tests.node.front.corruption_checker import DATA, ME, OTHER, THIRD, CheckerUnderTest
+from tests.waiting import DEADLINE_S
 
 CHANGED = DATA._replace(hash=8)
 
@@ -120,7 +121,7 @@ def test_hashes_are_fetched_from_peer_urls_and_from_local_apply() -> None:
     hashes.on_members(MembershipState(members=members))
     hashes.peer_hashes(5, results.append)
     for _ in range(2):
-        callback, *arguments = callbacks.get(timeout=15.0)
+        callback, *arguments = callbacks.get(timeout=DEADLINE_S)
         callback(*arguments)
     assert results[1:] == [{OTHER: PeerHash(DATA._replace(revision=5), 12), THIRD: ""}]
     for is_current, flags in ((False, 0), (True, LINEARIZABLE)):

@@ -19,6 +19,7 @@ from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, ResponseHeader, WatchRequ
 from kvorum.server.json_api.gateway import JsonGateway
 from tests.http_fake import FakeStreams, FakeUnary, run_inline
 from tests.node.front.http.fakes import FakeMember
+from tests.virtual_time import run
 from tests.waiting import DEADLINE_S
 
 PUT, WATCH = "/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch"
@@ -61,7 +62,7 @@ class Client:
 
 
 def serve(scenario: Scenario) -> None:
-    async def run() -> None:
+    async def test() -> None:
         loop = asyncio.get_running_loop()
         put, watch = FakeUnary(PutRequest), FakeStreams(WatchRequest)
         put.response = PutResponse(header=ResponseHeader(revision=2))
@@ -82,7 +83,7 @@ def serve(scenario: Scenario) -> None:
             listener.close()
             await server.shutdown(0)
 
-    asyncio.run(run())
+    run(test)
 
 
 def test_j13_json_put_response_has_exact_headers_and_body() -> None:

@@ -14,6 +14,7 @@ from kvorum.node.flags import Start, parse
 from kvorum.node.processes import listeners
 from kvorum.node.processes.child import Listener, ListenerKind
 from loadtest.harness.launcher import Port
+from tests.waiting import DEADLINE_S
 
 
 def bind(*texts: str, reuse_port: bool = False) -> list[Listener]:
@@ -39,7 +40,7 @@ def test_tcp_listener_is_bound_non_blocking_and_accepts_connections(host: str, n
     try:
         assert bound_name(bound[0].fd) == (name, port)
         assert not os.get_blocking(bound[0].fd)
-        with socket.create_connection(("127.0.0.1", port), timeout=5):
+        with socket.create_connection(("127.0.0.1", port), timeout=DEADLINE_S):
             pass
     finally:
         listeners.close(bound)
@@ -51,7 +52,7 @@ def test_wildcard_addresses_accept_ipv4_and_ipv6(hosts: list[str], port: int) ->
     bound = bind(*(f"http://{host}:{port}" for host in hosts))
     try:
         for host in ("127.0.0.1", "::1"):
-            with socket.create_connection((host, port), timeout=5):
+            with socket.create_connection((host, port), timeout=DEADLINE_S):
                 pass
     finally:
         listeners.close(bound)
@@ -96,11 +97,11 @@ def test_connections_are_refused_between_bind_and_listen(
     bound += listeners.bind([(parse_url("unix://k"), ListenerKind.ALL)], False)
     try:
         with pytest.raises(ConnectionRefusedError):
-            socket.create_connection(("127.0.0.1", port), timeout=5)
+            socket.create_connection(("127.0.0.1", port), timeout=DEADLINE_S)
         with socket.socket(socket.AF_UNIX) as client, pytest.raises(ConnectionRefusedError):
             client.connect("k")
         listeners.listen(bound)
-        socket.create_connection(("127.0.0.1", port), timeout=5).close()
+        socket.create_connection(("127.0.0.1", port), timeout=DEADLINE_S).close()
     finally:
         listeners.close(bound)
 
@@ -110,7 +111,7 @@ def test_supervisor_leaves_listening_on_peer_port_to_raft(port: int) -> None:
     try:
         listeners.listen(bound)
         with pytest.raises(ConnectionRefusedError):
-            socket.create_connection(("127.0.0.1", port), timeout=5)
+            socket.create_connection(("127.0.0.1", port), timeout=DEADLINE_S)
     finally:
         listeners.close(bound)
 

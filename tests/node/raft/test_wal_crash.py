@@ -17,6 +17,7 @@ from kvorum.node.raft.wal.replay import NO_HARD_STATE, NO_SNAPSHOT
 from tests.node.raft.simulated_disk import SimulatedDisk
 from tests.node.raft.wal_logs import METADATA, all_entries, content, create, entry, reopen, segment_names
 from tests.seeds import rounds
+from tests.waiting import DEADLINE_S
 
 State = tuple[int, tuple[Entry, ...], HardState, SnapshotRecord]
 
@@ -291,7 +292,7 @@ class TestSyncInAThread:
         def hold(operation: str, name: str) -> None:
             if operation == "sync" and name != "." and threading.current_thread() is not thread:
                 self.reached.set()
-                assert self.resume.wait(30)
+                assert self.resume.wait(DEADLINE_S)
 
         self.disk.before = hold
 
@@ -308,13 +309,13 @@ class TestSyncInAThread:
 
     def start(self) -> threading.Thread:
         helper = self.run(self.log.sync)
-        assert self.reached.wait(30)
+        assert self.reached.wait(DEADLINE_S)
         return helper
 
     def finish(self, *helpers: threading.Thread) -> None:
         self.resume.set()
         for helper in helpers:
-            helper.join(30)
+            helper.join(DEADLINE_S)
             assert not helper.is_alive()
         assert self.failed == []
 
@@ -383,7 +384,7 @@ class TestSyncInAThread:
 
     def test_segment_cut_waits_for_preallocation_in_progress(self) -> None:
         helper = self.run(self.log.prepare_segment)
-        assert self.reached.wait(30)
+        assert self.reached.wait(DEADLINE_S)
         names: list[str] = []
         before = self.disk.before
 

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import orjson
 import pytest
-import uvloop
 
 from kvorum.base.net.urls import Url
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
@@ -21,6 +20,7 @@ from kvorum.node.v2proxy.metrics import Metrics
 from kvorum.node.v2proxy.routes import Routes
 from kvorum.node.v2proxy.upstream import Pool
 from tests.node.flags.parsing import config
+from tests.virtual_time import run
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 STREAM = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -92,13 +92,13 @@ async def next_request(member):
 
 
 def in_loop(test):
-    async def run():
-        async with asyncio.timeout(30), contextlib.AsyncExitStack() as stack:
+    async def test_with_rig():
+        async with contextlib.AsyncExitStack() as stack:
             rig = Rig(stack)
             await test(rig)
             assert [line for line in rig.lines if line["level"] == "error"] == []
 
-    return lambda: uvloop.run(run())
+    return lambda: run(test_with_rig, "uvloop")
 
 
 @in_loop

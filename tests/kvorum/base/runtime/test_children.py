@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+from tests.waiting import DEADLINE_S
+
 pytestmark = pytest.mark.live
 
 SCRIPT = """
@@ -28,4 +30,4 @@ with children.supervising(()):
 
 
 def test_first_process_reaps_an_inherited_child_and_keeps_the_status_of_its_own() -> None:
-    subprocess.run([sys.executable, "-c", SCRIPT], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", SCRIPT], check=True, timeout=DEADLINE_S)

@@ -19,6 +19,7 @@ from loadtest.harness import processes
 from loadtest.harness.launcher import server_environment, wait_until
 from loadtest.harness.peer_links import holds_socket
 from tests.servers import start_kvorum, start_proxy
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -46,7 +47,7 @@ def get(connection, path, headers=None):
 
 def check_requests(server, pids, requests):
     """Each request is the first of its kind, on a connection that is already open."""
-    with contextlib.closing(http.client.HTTPConnection(server.address, timeout=30)) as connection:
+    with contextlib.closing(http.client.HTTPConnection(server.address, timeout=DEADLINE_S)) as connection:
         get(connection, "/health")
         for path, headers, exhausted, recovered in requests:
             with without_descriptors(pids):
@@ -82,7 +83,7 @@ def front_pids(member):
 
 def test_fd_exhaustion_fails_password_hashing_without_crashing_the_member(member):
     pids = front_pids(member)
-    with Client([member.address], timeout=30) as db:
+    with Client([member.address], timeout=DEADLINE_S) as db:
         db.put("k", "v")
         with without_descriptors(pids):
             with pytest.raises(EtcdError, match="cannot start the password hashing process: too many open files"):
@@ -128,16 +129,16 @@ def test_member_serves_and_stops_while_its_log_is_not_read(tmp_path):
         member = subprocess.Popen(command, stderr=write_fd, env=server_environment())
 
         def dropped():
-            connection = http.client.HTTPConnection(address, timeout=5)
+            connection = http.client.HTTPConnection(address, timeout=DEADLINE_S)
             with contextlib.suppress(OSError), contextlib.closing(connection):
                 return int(get(connection, "/metrics")[1].partition(b"\nkvorum_log_dropped_lines_total ")[2].split()[0])
 
         try:
-            wait_until(dropped, "dropped lines in the metrics", 30)
-            with Client([address], timeout=30) as db:
+            wait_until(dropped, "dropped lines in the metrics", DEADLINE_S)
+            with Client([address], timeout=DEADLINE_S) as db:
                 db.put("k", "v")
             member.terminate()
-            assert member.wait(30) == -signal.SIGTERM
+            assert member.wait(DEADLINE_S) == -signal.SIGTERM
         finally:
             member.kill()
             member.wait()

@@ -13,6 +13,7 @@ from dns.resolver import Resolver
 from kvorum.base.net import srv
 from kvorum.base.net.resolver import ResolveFailed
 from kvorum.base.runtime.exit import exit_by_signal, is_permanent
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -26,7 +27,7 @@ def test_missing_resolver_configuration_is_temporary(tmp_path: Path, monkeypatch
 
 def test_die_by_terminates_the_process_with_the_signal() -> None:
     program = "import signal, kvorum.base.runtime.exit as exit; signal.signal(15, print); exit.exit_by_signal(15)"
-    assert subprocess.run([sys.executable, "-c", program], timeout=30).returncode == -signal.SIGTERM
+    assert subprocess.run([sys.executable, "-c", program], timeout=DEADLINE_S).returncode == -signal.SIGTERM
 
 
 def test_S49_die_by_returns_when_running_as_pid_1(monkeypatch: pytest.MonkeyPatch) -> None:

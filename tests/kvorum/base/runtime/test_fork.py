@@ -6,7 +6,11 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from kvorum.base.runtime.fork import ForkedProcess
+
+pytestmark = pytest.mark.live
 
 LOADED = {"by": "the parent"}
 

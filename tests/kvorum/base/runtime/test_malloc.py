@@ -7,6 +7,7 @@ import pytest
 
 from loadtest.harness import processes
 from loadtest.harness.launcher import wait_until
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -24,6 +25,6 @@ input()
 def test_freed_heap_below_a_live_allocation_is_returned_to_the_kernel() -> None:
     with subprocess.Popen([sys.executable, "-c", BURST], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None and process.stdout.readline()
-        wait_until(lambda: processes.pss_bytes(process.pid) < 50 << 20, "the memory to be returned", 10)
+        wait_until(lambda: processes.pss_bytes(process.pid) < 50 << 20, "the memory to be returned", DEADLINE_S)
         process.communicate(b"\n")
     assert process.returncode == 0

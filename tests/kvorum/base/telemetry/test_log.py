@@ -14,6 +14,7 @@ import pytest
 
 from kvorum.base.telemetry import log as log_module
 from kvorum.base.telemetry.log import JOURNAL, Level, LogFormat, Logger, LogSettings
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -135,7 +136,7 @@ def test_log_file_is_appended_to_by_several_processes(tmp_path: Path) -> None:
     Logger.open(settings).info("first")
     script = "from kvorum.base.telemetry.log import Logger, LogSettings; "
     script += f"Logger.open(LogSettings(outputs=({str(path)!r},))).info('x')"
-    subprocess.run([sys.executable, "-c", script], check=True, timeout=20)
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=DEADLINE_S)
     Logger.open(settings).info("third")
     lines = path.read_text().splitlines()
     assert lines[0] == "before"
@@ -146,7 +147,7 @@ def test_log_file_is_appended_to_by_several_processes(tmp_path: Path) -> None:
 def test_default_stderr_and_stdout_outputs_write_to_the_right_stream(output: str, stream: int) -> None:
     script = "from kvorum.base.telemetry.log import Logger, LogSettings; "
     script += f"Logger.open(LogSettings(outputs=({output!r},))).info('x')"
-    result = subprocess.run([sys.executable, "-c", script], check=True, timeout=20, capture_output=True)
+    result = subprocess.run([sys.executable, "-c", script], check=True, timeout=DEADLINE_S, capture_output=True)
     assert orjson.loads((result.stdout, result.stderr)[stream - 1])["msg"] == "x"
     assert (result.stdout, result.stderr)[2 - stream] == b""
 

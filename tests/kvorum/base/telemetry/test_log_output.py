@@ -11,6 +11,7 @@ import pytest
 
 from kvorum.base.telemetry import log
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
+from tests.waiting import DEADLINE_S
 
 LINES = 2000
 
@@ -31,17 +32,17 @@ def test_blocked_log_output_drops_lines_and_reports_their_count(kind, size_bytes
     )
     try:
         writer.start()
-        writer.join(10)
+        writer.join(DEADLINE_S)
         assert not writer.is_alive()
         assert os.get_blocking(write_fd), "other programs share this flag"
         received, accounted = b"", 0
         while accounted < LINES:
-            assert select.select([read_fd], [], [], 30)[0]
+            assert select.select([read_fd], [], [], DEADLINE_S)[0]
             *lines, received = (received + os.read(read_fd, 1 << 20)).split(b"\n")
             for line in (orjson.loads(one) for one in lines if one.strip().endswith(b"}")):
                 accounted += line["count"] if line["msg"] == "dropped log lines" else 1
         assert accounted == LINES
     finally:
         os.close(read_fd)
-        writer.join(10)
+        writer.join(DEADLINE_S)
         os.close(write_fd)

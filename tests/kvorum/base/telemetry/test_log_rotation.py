@@ -23,6 +23,7 @@ from kvorum.base.telemetry.log_rotation import (
     find_backups,
     plan_cleanup,
 )
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -280,7 +281,7 @@ def test_concurrent_processes_rotate_one_log_file_without_losing_lines(tmp_path:
         writer.stdin.write("go\n")
         writer.stdin.flush()
     for writer in writers:
-        writer.communicate(timeout=60)
+        writer.communicate(timeout=DEADLINE_S)
         assert writer.returncode == 0
     parts = {file_path.name: _content(file_path) for file_path in sorted(tmp_path.iterdir())}
     assert len(parts) > 10

@@ -11,6 +11,7 @@ from kvorum.base.telemetry.log import Logger, LogSettings
 from kvorum.base.telemetry.log_rotation import RotatingFile, Rotation
 from kvorum.base.telemetry.streams import standard_stream, with_priority
 from kvorum.server.audit.settings import AuditSettings
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -58,6 +59,8 @@ lines = (letter * 100 + b"\\n") * 500 + letter * 100_000 + b"\\n"
 for _ in range(20):
     assert AuditStream(1).append(lines) == len(lines)
 """
-    lines = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=60, check=True).stdout.split()
+    lines = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, timeout=DEADLINE_S, check=True
+    ).stdout.split()
     assert len(lines) == 2 * 20 * 501
     assert set(lines) == {letter * size for letter in (b"a", b"b") for size in (100, 100_000)}

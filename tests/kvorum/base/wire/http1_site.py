@@ -11,7 +11,8 @@ import pytest
 
 from kvorum.base.wire.http1.connection import Http1Exchange
 from kvorum.base.wire.limits import ServerLimits
-from tests.kvorum.base.wire.serving import LOOPS, Serving, echo
+from tests.kvorum.base.wire.serving import Serving, echo
+from tests.virtual_time import LOOPS
 from tests.waiting import DEADLINE_S
 
 TEXT = [(b"content-type", b"text/plain")]

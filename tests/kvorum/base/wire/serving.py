@@ -1,16 +1,14 @@
-"""A wire server on its own event loop in a thread, so that tests can use blocking clients."""
+"""A wire server on its own event loop in a thread and on virtual time, so that tests can use blocking clients."""
 
 import asyncio
 import socket
 import ssl
 import threading
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from types import TracebackType
 from typing import Any, Self, TypeVar
-
-import uvloop
 
 from kvorum.base.net.listeners import bind_tcp, bind_unix
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
@@ -22,14 +20,10 @@ from kvorum.base.wire.routes import CancelReason, StreamOpen, UnaryHandler
 from kvorum.base.wire.server import Server
 from kvorum.base.wire.tls import Reloadable
 from kvorum.base.wire.transport.acceptor import Acceptor, ProtocolFactory, RejectionLog, Tls
+from tests.virtual_time import virtual_runner
 from tests.waiting import DEADLINE_S
 
 Result = TypeVar("Result")
-
-LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
-    "asyncio": asyncio.new_event_loop,
-    "uvloop": uvloop.new_event_loop,
-}
 
 
 class Echo:
@@ -87,7 +81,7 @@ class Serving:
         self._grace_s = grace_s
         self.port = port
         self._started: Future[None] = Future()
-        self._thread = threading.Thread(target=self._run, args=(LOOPS[loop],))
+        self._thread = threading.Thread(target=self._run, args=(loop,))
         self.errors: list[dict[str, Any]] = []
         """The contexts passed to the loop's exception handler. Any of them fails the test."""
 
@@ -130,8 +124,8 @@ class Serving:
         """Starts a graceful shutdown of the server."""
         return asyncio.run_coroutine_threadsafe(self.server.shutdown(grace_s), self.loop)
 
-    def _run(self, factory: Callable[[], asyncio.AbstractEventLoop]) -> None:
-        with asyncio.Runner(loop_factory=factory) as runner:
+    def _run(self, loop: str) -> None:
+        with virtual_runner(loop) as runner:
             runner.run(self._serve())
 
     async def _serve(self) -> None:
@@ -151,17 +145,3 @@ class Serving:
         await self._stop.wait()
         listener.close()
         await self.server.shutdown(self._grace_s)
-
-
-def run(loop: str, test: Callable[[], Awaitable[None]]) -> None:
-    """Runs a coroutine on the loop. Any call of the loop's exception handler fails the test."""
-    errors: list[dict[str, Any]] = []
-
-    async def guarded() -> None:
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
-        async with asyncio.timeout(DEADLINE_S):
-            await test()
-
-    with asyncio.Runner(loop_factory=LOOPS[loop]) as runner:
-        runner.run(guarded())
-    assert not errors

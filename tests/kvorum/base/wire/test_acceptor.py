@@ -9,6 +9,7 @@ import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -21,8 +22,9 @@ from kvorum.base.wire.tls.files import read_revoked_serials
 from kvorum.base.wire.tls.guard import PeerPolicy
 from kvorum.base.wire.transport import acceptor as module
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls
-from tests.kvorum.base.wire.serving import LOOPS
+from tests import virtual_time
 from tests.node.raft.peers.certificates import Authority, Files
+from tests.virtual_time import LOOPS
 from tests.waiting import DEADLINE_S
 
 REJECTED = "rejected connection"
@@ -41,21 +43,8 @@ def server_files(ca: Authority) -> Files:
 
 @pytest.fixture(params=LOOPS)
 def run(request: pytest.FixtureRequest) -> Callable[[Callable[[], Awaitable[None]]], None]:
-    """Runs a test on each kind of loop. Any call of the loop's exception handler fails the test."""
-
-    def run_test(test: Callable[[], Awaitable[None]]) -> None:
-        errors: list[dict[str, Any]] = []
-
-        async def guarded() -> None:
-            asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
-            async with asyncio.timeout(DEADLINE_S):
-                await test()
-
-        with asyncio.Runner(loop_factory=LOOPS[request.param]) as runner:
-            runner.run(guarded())
-        assert not errors, errors
-
-    return run_test
+    """Runs a test on each kind of loop."""
+    return partial(virtual_time.run, loop=request.param)
 
 
 class Echo(asyncio.Protocol):

@@ -18,7 +18,8 @@ from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import ClientLimits, ServerLimits
 from kvorum.base.wire.routes import CancelReason
-from tests.kvorum.base.wire.serving import LOOPS, Echo, Serving, echo, run
+from tests.kvorum.base.wire.serving import Echo, Serving, echo
+from tests.virtual_time import LOOPS, run
 from tests.waiting import DEADLINE_S
 
 
@@ -107,7 +108,7 @@ def test_client_unary_call_echoes_messages_of_every_size(address: str, loop: str
         assert await channel.unary("/t.S/Echo", message, timeout_s=DEADLINE_S) == message
         await channel.close()
 
-    run(loop, test)
+    run(test, loop)
 
 
 @pytest.mark.parametrize("loop", LOOPS)
@@ -118,7 +119,7 @@ def test_client_multiplexes_300_concurrent_calls(address: str, loop: str) -> Non
         assert await asyncio.gather(*calls) == [b"%d" % number for number in range(300)]
         await channel.close()
 
-    run(loop, test)
+    run(test, loop)
 
 
 def test_client_sends_text_and_binary_metadata_and_rejects_invalid_names(address: str) -> None:
@@ -136,7 +137,7 @@ def test_client_sends_text_and_binary_metadata_and_rejects_invalid_names(address
             await channel.unary("/t.S/Headed", b"", metadata={"x": "a\r\nb"})
         await channel.close()
 
-    run("asyncio", test)
+    run(test)
 
 
 def test_metadata_larger_than_one_frame_is_sent() -> None:
@@ -148,7 +149,7 @@ def test_metadata_larger_than_one_frame_is_sent() -> None:
 
     peer = KvorumServer()
     with peer.serving:
-        run("asyncio", test)
+        run(test)
 
 
 def test_client_raises_rpc_error_with_server_code_and_message(address: str) -> None:
@@ -162,7 +163,7 @@ def test_client_raises_rpc_error_with_server_code_and_message(address: str) -> N
         assert caught.value.code == 12
         await channel.close()
 
-    run("asyncio", test)
+    run(test)
 
 
 @pytest.mark.parametrize("loop", LOOPS)
@@ -182,7 +183,7 @@ def test_client_bidirectional_stream_echoes_messages_in_order(address: str, loop
         await sending
         await channel.close()
 
-    run(loop, test)
+    run(test, loop)
 
 
 def test_client_deadline_and_cancel_fail_the_call_and_reset_the_stream() -> None:
@@ -212,7 +213,7 @@ def test_client_deadline_and_cancel_fail_the_call_and_reset_the_stream() -> None
 
     peer = KvorumServer()
     with peer.serving:
-        run("asyncio", test)
+        run(test)
 
 
 def test_call_to_closed_port_fails_with_unavailable() -> None:
@@ -229,7 +230,7 @@ def test_call_to_closed_port_fails_with_unavailable() -> None:
             assert caught.value.text.startswith("connection error: ")
         await channel.close()
 
-    run("asyncio", test)
+    run(test)
 
 
 @pytest.mark.parametrize("loop", LOOPS)
@@ -245,7 +246,7 @@ def test_call_to_malformed_address_fails_with_unavailable(address: str, loop: st
         assert caught.value.code == 14
         await channel.close()
 
-    run(loop, test)
+    run(test, loop)
 
 
 @pytest.mark.parametrize("loop", LOOPS)
@@ -264,7 +265,7 @@ def test_closing_channel_during_dns_lookup_leaks_nothing(loop: str) -> None:
             del channel, call
             gc.collect()
 
-    run(loop, test)
+    run(test, loop)
 
 
 @pytest.mark.parametrize("loop", LOOPS)
@@ -288,7 +289,7 @@ def test_closing_channel_at_the_moment_it_connects_closes_the_socket(loop: str) 
                 while await asyncio.to_thread(accepted.recv, 1000):
                     pass
 
-    run(loop, test)
+    run(test, loop)
 
 
 def test_connect_times_out_if_server_never_sends_settings() -> None:
@@ -301,7 +302,7 @@ def test_connect_times_out_if_server_never_sends_settings() -> None:
             assert (caught.value.code, caught.value.text) == (14, "connection error: timed out")
             await channel.close()
 
-    run("asyncio", test)
+    run(test)
 
 
 def test_client_reconnects_after_the_server_restarts() -> None:
@@ -326,7 +327,7 @@ def test_client_reconnects_after_the_server_restarts() -> None:
         await channel.close()
         await asyncio.to_thread(second.__exit__, None, None, None)
 
-    run("asyncio", test)
+    run(test)
 
 
 @pytest.mark.parametrize("loop", LOOPS)
@@ -338,14 +339,14 @@ def test_client_binds_to_the_configured_local_address(loop: str, local_host: str
 
         async def test() -> None:
             channel = Channel(f"127.0.0.1:{listener.getsockname()[1]}", local_host=local_host)
-            call = asyncio.ensure_future(channel.unary("/s/m", b"", timeout_s=5.0))
+            call = asyncio.ensure_future(channel.unary("/s/m", b"", timeout_s=DEADLINE_S))
             connection, (host, _) = await asyncio.get_running_loop().run_in_executor(None, listener.accept)
             assert host == expected_host
             connection.close()
             await asyncio.gather(call, return_exceptions=True)
             await channel.close()
 
-        run(loop, test)
+        run(test, loop)
 
 
 def test_goaway_moves_new_calls_to_a_new_connection() -> None:
@@ -365,7 +366,7 @@ def test_goaway_moves_new_calls_to_a_new_connection() -> None:
 
     peer = KvorumServer()
     with peer.serving:
-        run("asyncio", test)
+        run(test)
 
 
 def use_up_stream_ids(channel: Channel, calls: int) -> None:
@@ -401,7 +402,7 @@ def test_calls_move_to_a_new_connection_before_stream_ids_run_out(monkeypatch: p
 
     peer = KvorumServer()
     with peer.serving:
-        run("asyncio", test)
+        run(test)
 
 
 def test_calls_use_the_last_stream_ids_if_no_new_connection_can_be_opened(
@@ -433,7 +434,7 @@ def test_calls_use_the_last_stream_ids_if_no_new_connection_can_be_opened(
 
     peer = KvorumServer()
     with peer.serving:
-        run("asyncio", test)
+        run(test)
 
 
 def test_calls_beyond_max_concurrent_streams_are_queued() -> None:
@@ -446,7 +447,7 @@ def test_calls_beyond_max_concurrent_streams_are_queued() -> None:
             assert await asyncio.gather(*calls) == [b"%d" % number for number in range(50)]
             await channel.close()
 
-        run("asyncio", test)
+        run(test)
         assert serving.server.routes["/t.S/Echo"].ok == 50
 
 
@@ -460,7 +461,7 @@ def test_calls_beyond_the_waiting_limit_fail_with_resource_exhausted() -> None:
             assert [result.code for result in results if isinstance(result, RpcError)] == [14, 14, 8]
             await channel.close()
 
-    run("asyncio", test)
+    run(test)
 
 
 def test_closing_the_channel_cancels_open_and_later_calls() -> None:
@@ -478,7 +479,7 @@ def test_closing_the_channel_cancels_open_and_later_calls() -> None:
 
     peer = KvorumServer()
     with peer.serving:
-        run("asyncio", test)
+        run(test)
 
 
 def test_slow_stream_reader_applies_backpressure_without_blocking_other_calls() -> None:
@@ -517,4 +518,4 @@ def test_slow_stream_reader_applies_backpressure_without_blocking_other_calls() 
             assert len([message async for message in call]) == 19_999
             await channel.close()
 
-        run("asyncio", test)
+        run(test)

@@ -13,7 +13,8 @@ from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import ServerLimits
 from tests.kvorum.base.wire.peer import ServerPeer, data, message, request_fields
-from tests.kvorum.base.wire.serving import LOOPS, Echo, Serving
+from tests.kvorum.base.wire.serving import Echo, Serving
+from tests.virtual_time import LOOPS
 from tests.waiting import DEADLINE_S
 
 PATH = "/t.S/Told"

@@ -13,7 +13,8 @@ from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.routes import CancelReason
-from tests.kvorum.base.wire.serving import LOOPS, Echo, Serving, echo
+from tests.kvorum.base.wire.serving import Echo, Serving, echo
+from tests.virtual_time import LOOPS
 from tests.waiting import DEADLINE_S
 
 
@@ -179,6 +180,7 @@ def test_grpcio_text_and_binary_metadata_reach_the_handler(channel: grpc.Channel
     assert DEADLINE_S - 5 < head.timeout_s <= DEADLINE_S + 1
 
 
+@pytest.mark.timed  # grpcio has its own clock, and must send the request before the deadline
 def test_grpcio_deadline_closes_the_call_and_late_response_is_dropped(
     channel: grpc.Channel, service: Service, serving: Serving
 ) -> None:

@@ -20,7 +20,8 @@ from tests.kvorum.base.wire.http1_site import (
     serving,
     site,
 )
-from tests.kvorum.base.wire.serving import LOOPS, Serving
+from tests.kvorum.base.wire.serving import Serving
+from tests.virtual_time import LOOPS
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live

@@ -29,7 +29,8 @@ from kvorum.pb import rpc_pb2
 from ops.certificates import CertificateSpec, Validity, ensure_certificates
 from tests.kvorum.base.wire.http1_site import Site, read_all, read_until_closed
 from tests.kvorum.base.wire.peer import ServerPeer, request_fields
-from tests.kvorum.base.wire.serving import LOOPS, Echo, Serving, echo, run
+from tests.kvorum.base.wire.serving import Echo, Serving, echo
+from tests.virtual_time import LOOPS, run
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
@@ -95,7 +96,7 @@ def test_mtls_client_is_served_and_handler_sees_its_common_name(files: Files, lo
             assert await call.read() == b"hello"
             await channel.close()
 
-        run(loop, test)
+        run(test, loop)
 
 
 def test_client_without_required_certificate_gets_unavailable(files: Files) -> None:
@@ -109,7 +110,7 @@ def test_client_without_required_certificate_gets_unavailable(files: Files) -> N
             assert caught.value.code == 14
             await channel.close()
 
-        run("asyncio", test)
+        run(test)
 
 
 def test_client_rejects_server_with_unknown_ca_unless_verification_is_off(files: Files) -> None:
@@ -127,7 +128,7 @@ def test_client_rejects_server_with_unknown_ca_unless_verification_is_off(files:
             await channel.close()
             await unverified_channel.close()
 
-        run("asyncio", test)
+        run(test)
 
 
 @pytest.mark.parametrize("loop", LOOPS)
@@ -171,7 +172,7 @@ def test_unix_socket_serves_grpc_and_http1(tmp_path: Path, loop: str) -> None:
             assert await our_channel.unary("/t.S/Echo", b"hello", timeout_s=DEADLINE_S) == b"hello"
             await our_channel.close()
 
-        run(loop, test)
+        run(test, loop)
         with socket.socket(socket.AF_UNIX) as connection:
             connection.connect(path)
             connection.sendall(b"GET /hello HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
@@ -324,10 +325,10 @@ def test_wire_client_works_against_etcd(etcd: str) -> None:
                 assert error.code == 14, error
         request = rpc_pb2.RangeRequest(key=b"key").SerializeToString()
         for _ in range(20):
-            reply = await channel.unary("/etcdserverpb.KV/Range", request, {"hasleader": "true"}, timeout_s=5)
+            reply = await channel.unary("/etcdserverpb.KV/Range", request, {"hasleader": "true"}, timeout_s=DEADLINE_S)
             assert rpc_pb2.RangeResponse.FromString(reply).kvs[0].value == put.value
         with pytest.raises(RpcError) as caught:
-            await channel.unary("/etcdserverpb.KV/Put", b"", timeout_s=5)
+            await channel.unary("/etcdserverpb.KV/Put", b"", timeout_s=DEADLINE_S)
         assert (caught.value.code, caught.value.text) == (3, "etcdserver: key is not provided")
         watch = channel.stream("/etcdserverpb.Watch/Watch")
         create = rpc_pb2.WatchRequest()
@@ -343,7 +344,7 @@ def test_wire_client_works_against_etcd(etcd: str) -> None:
         watch.cancel()
         await channel.close()
 
-    run("asyncio", test)
+    run(test)
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
@@ -392,8 +393,7 @@ def test_client_and_server_sockets_enable_tcp_keepalive(loop: str, secure: bool,
             assert serving.call(lambda: keepalive_options(accepted._transport)) == KEEPALIVE_OPTIONS
             await channel.close()
 
-        with asyncio.Runner(loop_factory=LOOPS[loop]) as runner:
-            runner.run(call())
+        run(call, loop)
 
 
 @pytest.mark.parametrize("loop", LOOPS)

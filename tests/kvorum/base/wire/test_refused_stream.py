@@ -1,7 +1,5 @@
 """A call whose stream the server refuses is retried."""
 
-import asyncio
-
 import pytest
 
 from kvorum.base.wire.client import Channel, RpcError
@@ -9,10 +7,11 @@ from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.errors import Code
 from tests.kvorum.base.wire.serving import Serving, echo
+from tests.virtual_time import run
 
 
 def call(timeout_s: float) -> bytes:
-    async def run(port: int) -> bytes:
+    async def echo_once(port: int) -> bytes:
         channel = Channel(f"127.0.0.1:{port}")
         try:
             return await channel.unary("/t.S/Echo", b"hello", timeout_s=timeout_s)
@@ -20,7 +19,7 @@ def call(timeout_s: float) -> bytes:
             await channel.close()
 
     with Serving(unary={"/t.S/Echo": echo}, limits=ServerLimits(streams_hard_limit=0)) as serving:
-        return asyncio.run(run(serving.port))
+        return run(lambda: echo_once(serving.port))
 
 
 def test_refused_stream_is_retried_until_the_server_has_capacity(monkeypatch: pytest.MonkeyPatch) -> None:

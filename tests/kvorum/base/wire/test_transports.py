@@ -16,8 +16,9 @@ import pytest
 from kvorum.base.wire.tls import client_context, server_context
 from kvorum.base.wire.transport import tls_transport
 from kvorum.base.wire.transport.socket_transport import CHUNK_BYTES, SocketTransport
-from tests.kvorum.base.wire.serving import accept, run
+from tests.kvorum.base.wire.serving import accept
 from tests.node.raft.peers.certificates import Authority
+from tests.virtual_time import run
 from tests.waiting import DEADLINE_S, poll_until
 
 Contexts = tuple[ssl.SSLContext, ssl.SSLContext]
@@ -152,7 +153,7 @@ def test_slow_readers_share_a_body_and_get_all_output_before_the_close(contexts:
                 client.sock.close()
             await poll_until(lambda: all(server.events[-1] == "closed" for _, server in pairs))
 
-    run("uvloop", test)
+    run(test, "uvloop")
 
 
 @both
@@ -171,7 +172,7 @@ def test_remainder_of_a_partial_direct_write_is_sent_before_later_output(context
             client.sock.close()
             await poll_until(lambda: server.events[-1:] == ["closed"])
 
-    run("uvloop", test)
+    run(test, "uvloop")
 
 
 @both
@@ -185,7 +186,7 @@ def test_paused_protocol_gets_no_data_not_even_from_the_handshake_segment(contex
             paused.transport.resume_reading()
             await poll_until(lambda: paused.received == b"early")
 
-    run("uvloop", test)
+    run(test, "uvloop")
 
 
 @both
@@ -208,7 +209,7 @@ def test_reset_after_unread_data_is_reported_and_leaves_no_cycle(contexts: Conte
     gc.disable()  # as in servers; new objects then stay in the first generation
     try:
         before = transports()
-        run("uvloop", test)
+        run(test, "uvloop")
     finally:
         gc.enable()
 
@@ -232,7 +233,7 @@ def test_closed_tls_connection_lingers_while_the_kernel_holds_its_output(
             client.sock.sendall(client.encode(b"a closed socket would respond with a reset"))
             assert await asyncio.to_thread(client.read_to_end) == sent
 
-    run("uvloop", test)
+    run(test, "uvloop")
 
 
 def test_interleaved_partial_and_corrupt_records_never_reach_another_session(contexts: Contexts) -> None:
@@ -267,7 +268,7 @@ def test_interleaved_partial_and_corrupt_records_never_reach_another_session(con
                 server.transport.close()
                 assert client.read_to_end() == text[:100]
 
-    run("uvloop", test)
+    run(test, "uvloop")
 
 
 @pytest.mark.parametrize("version", ["TLS1.2", "TLS1.3"])
@@ -285,4 +286,4 @@ def test_server_sends_the_intermediate_certificate(tmp_path: Path, version: str,
             _, protocol = await port.connect(b"hello")
             await poll_until(lambda: protocol.received == b"hello")
 
-    run("uvloop", test)
+    run(test, "uvloop")

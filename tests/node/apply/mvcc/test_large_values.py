@@ -21,6 +21,7 @@ from kvorum.node.apply.mvcc.rows import CURRENT, HISTORY, VERSIONS
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from tests.damage.faults import flip_bit
 from tests.node.apply.mvcc.store import DiskFullError, StoreUnderTest, finish
+from tests.waiting import DEADLINE_S
 
 SIZE = 3000
 ALL = (b"\0", b"\0")
@@ -240,7 +241,7 @@ def test_close_during_a_defragmentation_loses_nothing(migrated):
 
     with ThreadPoolExecutor(1) as pool:
         rewriting = pool.submit(rewrite)
-        assert started.wait(30)
+        assert started.wait(DEADLINE_S)
         migrated.reopen()
         with pytest.raises(Exception, match=r"Shutdown in progress|already closed"):
             rewriting.result()

@@ -53,6 +53,7 @@ from tests.node.apply.entries import bootstrap_entry, normal_entry
 from tests.node.apply.fakes import FRONT, FakeLinks, get, reads_frame
 from tests.node.apply.mvcc.store import put_op, range_op
 from tests.node.apply.reads.harness import TIMEOUT_S, ReadsUnderTest
+from tests.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -378,7 +379,7 @@ def test_defragment_requests_during_a_run_share_the_next_run(
 
     def defragment() -> None:
         runs.append(threading.Event())
-        assert runs[-1].wait(10)
+        assert runs[-1].wait(DEADLINE_S)
         if failing[0]:
             raise Exception("IO error: No space left on device")
 

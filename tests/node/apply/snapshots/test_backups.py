@@ -21,6 +21,7 @@ from loadtest.harness.launcher import wait_until
 from tests.node.apply.entries import MachineUnderTest, normal_entry
 from tests.node.apply.fakes import LogCapture
 from tests.node.apply.snapshots.harness import puts, run_in_thread
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -34,7 +35,7 @@ class BlockedExport:
         self.killed = False
 
     def result(self) -> bytes:
-        assert self.resume.wait(20)
+        assert self.resume.wait(DEADLINE_S)
         if self.killed:
             raise CheckpointError("killed")
         return write_backup(*self._paths)
@@ -69,7 +70,7 @@ class BackupsUnderTest:
             found.extend(self.backups.poll())
             return bool(found)
 
-        wait_until(polled, "the file", 20.0)
+        wait_until(polled, "the file", DEADLINE_S)
         return [(front, *BACKUP.unpack_from(data), data[BACKUP.size :].decode()) for front, data in found]
 
 

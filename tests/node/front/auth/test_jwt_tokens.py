@@ -87,10 +87,11 @@ class Front:
 def test_a14_issued_jwt_verifies_with_every_sign_method(keys: dict[str, tuple[str, str]], method: str) -> None:
     private, public = keys[method]
     front = Front(settings(method, private, public))
+    before = int(time.time())
     text = front.issue("alice", 7)
     claims = jwt.decode(text, options={"verify_signature": False})
     assert (claims["username"], claims["revision"]) == ("alice", 7)
-    assert 295 < claims["exp"] - time.time() <= 300
+    assert before <= claims["exp"] - 300 <= time.time()
     identity = pack_user("alice", 7, AuthMethod.CLAIM)
     assert front.verify(text) == identity
     assert front.tokens.cached_user(text) == identity

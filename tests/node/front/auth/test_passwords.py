@@ -15,6 +15,7 @@ from kvorum import errors
 from kvorum.node.front.auth import passwords
 from kvorum.node.front.auth.passwords import HEAD, TOO_LONG, WORKER_EXITED, PasswordProcess, PasswordQueue
 from tests.node.front.auth.fakes import COST, Worker
+from tests.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -168,7 +169,7 @@ class PasswordProcessUnderTest:
         async def wait_for_result() -> Any:
             future = self.loop.create_future()
             begin(future.set_result)
-            return await asyncio.wait_for(future, 30)
+            return await asyncio.wait_for(future, DEADLINE_S)
 
         return self.loop.run_until_complete(wait_for_result())
 

@@ -9,6 +9,7 @@ from kvorum.node.front.console.member_clients import MemberClients
 from kvorum.node.tls import server_context
 from tests.kvorum.base.wire.serving import Serving
 from tests.node.raft.peers.certificates import Authority, settings
+from tests.virtual_time import run
 from tests.waiting import DEADLINE_S
 
 
@@ -47,4 +48,4 @@ def test_console_connections_to_members_use_rotated_certificates(tmp_path):
             assert await report_of(other.port) == {"term": 3}
             others.close_except([])
 
-    asyncio.run(test())
+    run(test)

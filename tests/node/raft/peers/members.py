@@ -1,13 +1,11 @@
 """Members' transports on loopback in one event loop, and a recorder of their callbacks."""
 
-import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import orjson
-import uvloop
 
 from kvorum.base.net.urls import parse_url
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
@@ -18,27 +16,23 @@ from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.peers.identity import PeerIdentity
 from kvorum.node.raft.peers.transport import PeerTransport
 from kvorum.pb.rpc_pb2 import Member
-from tests.waiting import DEADLINE_S, poll_until
+from tests import virtual_time
+from tests.waiting import poll_until
 
 CLUSTER = 0xC1
 
 
 def run(test: Callable[[], Awaitable[None]]) -> None:
-    """Runs a test on uvloop, as raft does. An exception that reaches the loop's handler fails the test."""
-    errors: list[dict[str, Any]] = []
+    """Runs a test on uvloop, as raft does, and on virtual time."""
 
-    async def guarded() -> None:
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+    async def test_and_close() -> None:
         try:
-            async with asyncio.timeout(DEADLINE_S):
-                await test()
+            await test()
         finally:
             # What a failed test leaves open would keep the loop from its end.
             await close(*_open)
 
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(guarded())
-    assert not errors, errors
+    virtual_time.run(test_and_close, "uvloop")
 
 
 def listen_tcp(port: int = 0) -> socket.socket:

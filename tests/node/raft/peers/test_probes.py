@@ -21,6 +21,13 @@ def round_trips(member: TestMember) -> int:
     return sum(snapshot["count"] for _, snapshot in metrics)
 
 
+@pytest.fixture(autouse=True)
+def virtual_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Probes compare wall clocks, so a pause would look like drift if only the monotonic clock were virtual."""
+    monkeypatch.setattr(time, "time", lambda: time.monotonic())
+    monkeypatch.setattr(time, "time_ns", lambda: int(time.monotonic() * 1e9))
+
+
 def test_peer_round_trip_times_are_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "PROBE_INTERVAL_S", 0.01)
 

@@ -15,7 +15,7 @@ from kvorum.node.raft.peers.tls import address_mismatch
 from kvorum.node.tls import client_context, server_context
 from tests.node.raft.peers.certificates import Authority, Files, settings
 from tests.node.raft.peers.members import Endpoint, TestMember, append, close, run, start_connected
-from tests.waiting import poll_until
+from tests.waiting import DEADLINE_S, poll_until
 
 REJECTED = "rejected connection on peer endpoint"
 NOT_CONNECTED = "cannot connect to a peer"
@@ -213,7 +213,7 @@ def test_http_pages_on_peer_port_require_client_certificate(member: Files, trust
     tls = settings(member, trusted_ca)
 
     def get(port: int, context: ssl.SSLContext) -> int:
-        connection = http.client.HTTPSConnection("127.0.0.1", port, context=context, timeout=10)
+        connection = http.client.HTTPSConnection("127.0.0.1", port, context=context, timeout=DEADLINE_S)
         try:
             connection.request("GET", "/version")
             return connection.getresponse().status
