@@ -6,6 +6,7 @@ from collections import defaultdict
 from contextlib import nullcontext, suppress
 from functools import partial
 from math import inf
+from unittest.mock import patch
 
 from kvorum.errors import ApiError
 from kvorum.node.links.requests import ADDRESS
@@ -41,6 +42,13 @@ def fail_snapshots(monkeypatch):
         raise TransientError("no space for a snapshot")
 
     monkeypatch.setattr(Wire, "snapshot", snapshot)
+
+
+def write_unsynced(path, moments, is_cluster):
+    """Exports without waiting for the disk, which the sync and the replacement of an existing file both do."""
+    path.unlink(missing_ok=True)
+    with patch("os.fsync", lambda _: None):
+        write_snapshot(path, moments, is_cluster, lambda: None)
 
 
 def _blocks_bytes(data):
@@ -206,14 +214,14 @@ class BackupWorld(StandbyWorld):
     async def export(self, name, target, directory):
         """Returns the moment, whose file is `directory`/export.db."""
         async with (await self.backup()).replay([name], target, directory) as moments:
-            write_snapshot(directory / "export.db", moments, False, lambda: None)
+            write_unsynced(directory / "export.db", moments, is_cluster=False)
         return moments[0]
 
     async def export_cluster(self, target, directory):
         """Returns the named keyspaces in `directory`/all.db, and the warnings."""
         warnings = []
         async with replay_cluster(await self.backup(), target, directory, warnings.append) as moments:
-            write_snapshot(directory / "all.db", moments, True, lambda: None)
+            write_unsynced(directory / "all.db", moments, is_cluster=True)
         with opened(directory / "all.db") as file:
             return file.keyspaces, warnings
 

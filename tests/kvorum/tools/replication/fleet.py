@@ -25,6 +25,11 @@ from tests.node.apply.keyspace_member import Member
 
 NAME = "tenant"
 
+WATCH_DELAY_S = 0.02
+"""An idle watch delivers a write up to this late, so that polls and other calls can overtake it."""
+IDLE_WATCH_S = 0.2
+"""Without a write, a watch looks this often for an outage or an expired lease. More polls would dominate the CPU."""
+
 READS = {
     operator.DescribeRequest: Op.DESCRIBE,
     operator.ListRequest: Op.KEYSPACE_LIST,
@@ -51,6 +56,7 @@ class Cluster(Member):
         super().__init__(path)
         self.id = cluster_id
         self._start_time = self.time
+        self._idle_watches = set()
 
     def reset(self):
         self._start_time = self.time
@@ -69,6 +75,29 @@ class Cluster(Member):
         self.shell.run_once()
         for data in self.shell.links.take(frames.Process.RAFT, frames.Kind.PROPOSALS):
             self.shell.run_once(self.shell.entries(normal_entry(data[frames.HEADER_BYTES :], term=self.term)))
+
+    def _response(self, frame):
+        if frame.kind != frames.Kind.READS:
+            for wake in self._idle_watches:
+                wake()
+        return super()._response(frame)
+
+    async def wait_for_write(self):
+        """Returns whether a request has entered the log within IDLE_WATCH_S."""
+        loop = asyncio.get_running_loop()
+        woken = loop.create_future()
+
+        def wake(is_written=True):
+            if not woken.done():
+                woken.set_result(is_written)
+
+        timer = loop.call_later(IDLE_WATCH_S, wake, False)
+        self._idle_watches.add(wake)
+        try:
+            return await woken
+        finally:
+            timer.cancel()
+            self._idle_watches.remove(wake)
 
     def call(self, address, request):
         self.time = self._start_time + now()
@@ -122,8 +151,8 @@ class KeyspaceWire(SimulatedConnection):
             if response.events or response.canceled:
                 start = response.header.revision + 1
                 yield response.SerializeToString()
-            else:
-                await asyncio.sleep(0.02)
+            elif await scope.cluster.wait_for_write():
+                await asyncio.sleep(self._world.random.uniform(0, WATCH_DELAY_S))
 
     @asynccontextmanager
     async def snapshot(self):
