@@ -3,11 +3,12 @@
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, CreateRequest, DescribeRequest
 from kvorum.tools.source.catalog import CREATE
 from loadtest.harness.launcher import Server, wait_until
+from tests.waiting import DEADLINE_S
 
 
 def create_keyspace(member: Server, name: str, **fields: object) -> CatalogEntry:
     with member.client() as db:
-        return db.call(CREATE, CreateRequest(name=name, nonce=1, lineage=1, **fields), timeout=30).entry
+        return db.call(CREATE, CreateRequest(name=name, nonce=1, lineage=1, **fields), timeout=DEADLINE_S).entry
 
 
 def change(api, action, **fields):
@@ -18,4 +19,6 @@ def change(api, action, **fields):
 def wait_for_catalogs(proxy: Server, clusters: int) -> None:
     """A proxy starts to serve after 2 s, even if it does not know its tenants yet."""
     message = '"msg":"read the catalog of a cluster"'
-    wait_until(lambda: len({line["cluster"] for line in proxy.log_records(message)}) >= clusters, "the catalogs", 60)
+    wait_until(
+        lambda: len({line["cluster"] for line in proxy.log_records(message)}) >= clusters, "the catalogs", DEADLINE_S
+    )

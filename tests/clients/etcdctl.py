@@ -11,8 +11,7 @@ from types import TracebackType
 from typing import NamedTuple, Self
 
 from loadtest.harness.launcher import Server, etcd_tool, server_environment, wait_until
-
-TIMEOUT_S = 30.0
+from tests.waiting import DEADLINE_S
 
 
 class CommandResult(NamedTuple):
@@ -34,7 +33,7 @@ def command(server: Server, arguments: Sequence[str], program: Sequence[str] = (
 
 
 def run(
-    server: Server, *arguments: str, stdin: str = "", directory: Path | None = None, timeout_s: float = TIMEOUT_S
+    server: Server, *arguments: str, stdin: str = "", directory: Path | None = None, timeout_s: float = DEADLINE_S
 ) -> CommandResult:
     result = subprocess.run(
         command(server, arguments),
@@ -121,7 +120,7 @@ class RunningCommand:
     def wait_lines(self, count: int) -> str:
         """The output once it has that many lines."""
         description = f"{count} lines, so far: {self.out!r} {self._errors.decode()!r}"
-        wait_until(lambda: self.out.count("\n") >= count, description, TIMEOUT_S)
+        wait_until(lambda: self.out.count("\n") >= count, description, DEADLINE_S)
         return self.out
 
     def interrupt(self) -> int:
@@ -130,7 +129,7 @@ class RunningCommand:
         return self.wait_exited()
 
     def wait_exited(self) -> int:
-        return self._process.wait(TIMEOUT_S)
+        return self._process.wait(DEADLINE_S)
 
     def __enter__(self) -> Self:
         return self

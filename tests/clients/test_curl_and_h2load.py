@@ -12,6 +12,7 @@ import pytest
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest, RangeResponse
 from loadtest.harness.launcher import Server
 from tests.calls import Api
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -20,7 +21,7 @@ h2load = pytest.mark.skipif(shutil.which("h2load") is None, reason="h2load is no
 
 
 def run(*command: str | Path) -> bytes:
-    return subprocess.run(command, capture_output=True, check=True, timeout=60).stdout
+    return subprocess.run(command, capture_output=True, check=True, timeout=DEADLINE_S).stdout
 
 
 def grpc_frame(body: bytes) -> bytes:

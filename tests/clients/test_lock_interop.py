@@ -13,6 +13,7 @@ from kvorum.pb.rpc_pb2 import LeaseGrantRequest
 from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.clients.etcdctl import run
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -55,7 +56,7 @@ def test_etcdctl_rust_client_and_lock_service_exclude_each_other(server: Server,
 
     with ThreadPoolExecutor() as pool:
         for holder in [pool.submit(work) for work in (lock_with_etcdctl, lock_with_service, lock_with_rust_client)]:
-            holder.result(60)
+            holder.result(DEADLINE_S)
     lines = log.read_text().split()
     assert len(lines) == 3 * 2 * ROUNDS
     assert lines[::2] == lines[1::2]

@@ -8,6 +8,7 @@ import pytest
 from loadtest.harness.launcher import Kind, wait_until
 from tests.servers import start, start_kvorum_cluster
 from tests.v2 import FLAGS
+from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.live, pytest.mark.filterwarnings("ignore::DeprecationWarning:etcd")]
 
@@ -19,7 +20,7 @@ def v2_server(request):
 
 
 def connect(server, **options):
-    return etcd.Client("127.0.0.1", int(server.address.rpartition(":")[2]), read_timeout=30, **options)
+    return etcd.Client("127.0.0.1", int(server.address.rpartition(":")[2]), read_timeout=DEADLINE_S, **options)
 
 
 @pytest.fixture
@@ -63,7 +64,7 @@ def test_released_lock_passes_to_the_waiter(v2_server, client):
     holder, waiter = etcd.Lock(client, "lock"), etcd.Lock(connect(v2_server), "lock")
     assert holder.acquire(lock_ttl=600)
     with ThreadPoolExecutor() as threads:
-        acquired = threads.submit(waiter.acquire, lock_ttl=600, timeout=30)
+        acquired = threads.submit(waiter.acquire, lock_ttl=600, timeout=DEADLINE_S)
         wait_until(lambda: client.store_stats["watchers"] == 1, "the waiter's watch")
         assert not acquired.done()
         holder.release()

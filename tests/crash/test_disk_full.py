@@ -32,6 +32,7 @@ from loadtest.harness.launcher import READY_TIMEOUT_S, Kind, Server, wait_until
 from tests.calls import OK, Api
 from tests.crash.small_disk import ServerOnSmallDisk, SmallDisk, server_on_small_disk
 from tests.servers import start_kvorum
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -190,7 +191,7 @@ def test_database_resumes_after_failed_flush_once_space_is_freed(without_spare_s
         was_acknowledged = deleted.done()
         assert len(keys(api, b"a")) in ((19,) if was_acknowledged else (19, 20))
         disk.remove_filler()
-        assert deleted.result(30).deleted == 1
+        assert deleted.result(DEADLINE_S).deleted == 1
         assert len(keys(api, b"a")) == 19
         wait_until(lambda: disarm(api) and not put_is_rejected(api), "writes to be accepted again")
         no_restart.check()

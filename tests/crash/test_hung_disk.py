@@ -11,6 +11,7 @@ from loadtest.harness import processes
 from loadtest.harness.cluster import Cluster, RejectedError, call_json
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.crash.sync_delay import SyncDelay
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -25,7 +26,7 @@ def accepts_a_put(member: Server) -> bool:
 
 def readyz(member: Server) -> int:
     """The status; a failure must name the WAL."""
-    with closing(http.client.HTTPConnection(member.address, timeout=30)) as connection:
+    with closing(http.client.HTTPConnection(member.address, timeout=DEADLINE_S)) as connection:
         connection.request("GET", "/readyz")
         response = connection.getresponse()
         assert response.status == 200 or b"WAL" in response.read()

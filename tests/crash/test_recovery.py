@@ -21,6 +21,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -56,7 +57,7 @@ def wal_segments(server: Server) -> list[Path]:
 def startup_error(server: Server, *, is_damage: bool = True) -> str:
     """The last error of a member that does not start, with exit status 1. Damage is not retried."""
     server.launch()
-    assert server.wait_exited(30) == 1
+    assert server.wait_exited(DEADLINE_S) == 1
     lines = server.log_path.read_text().splitlines()
     retries = 0 if is_damage else 2
     assert sum('"a member process failed; restarting all processes"' in line for line in lines) == retries

@@ -15,12 +15,13 @@ from tests.calls import OK, Api
 from tests.damage.faults import fingerprint, flip_bit
 from tests.kvorum.utl.commands import fill, hash_kv, restore, save, token, tool, write_with_users
 from tests.servers import start_kvorum_cluster
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
 
 def get(server, path):
-    with closing(HTTPConnection(server.address, timeout=30)) as connection:
+    with closing(HTTPConnection(server.address, timeout=DEADLINE_S)) as connection:
         try:
             connection.request("GET", path)
             response = connection.getresponse()

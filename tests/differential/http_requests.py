@@ -5,6 +5,7 @@ import json
 from typing import Any
 
 from tests.differential.side import Side
+from tests.waiting import DEADLINE_S
 
 
 class HttpResponse:
@@ -27,7 +28,7 @@ def http_request(
     api: Side, path: str, body: Any = None, *, method: str = "POST", headers: dict[str, str] | None = None
 ) -> HttpResponse:
     """Sends one request. A string `body` is sent unchanged, anything else as JSON."""
-    connection = http.client.HTTPConnection(api.address, timeout=20)
+    connection = http.client.HTTPConnection(api.address, timeout=DEADLINE_S)
     try:
         data = body if isinstance(body, str | None) else json.dumps(body)
         connection.request(method, path, data, headers or {})

@@ -20,6 +20,7 @@ from kvorum.pb.operator_pb2 import CreateRequest
 from kvorum.tools.source.catalog import CREATE
 from loadtest.harness.launcher import Server
 from tests.servers import start_proxy
+from tests.waiting import DEADLINE_S
 
 PROXIED, KEYSPACE, TENANT = "proxied_server", "keyspace_server", "tenant_server"
 
@@ -130,7 +131,7 @@ def start_keyspace_proxy(member: Server) -> Iterator[Server]:
     """A proxy that leads to a new keyspace."""
     number = next(_keyspace_numbers)
     name = f"keyspace{number}"
-    with Client(member.address, timeout=30) as operator:
+    with Client(member.address, timeout=DEADLINE_S) as operator:
         operator.call(CREATE, CreateRequest(name=name, nonce=number, lineage=number, settings={"quota_bytes": 2 << 30}))
     with start_tenant_proxy(member, keyspace=name) as proxy:
         yield proxy

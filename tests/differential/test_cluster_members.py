@@ -337,7 +337,7 @@ def test_M9_MA2_member_without_leader_serves_only_status_and_local_member_list(
     status = members.status(first)
     assert list(status.errors) == [errors.NO_LEADER.message]
     assert list(members.api(first)(MemberListRequest()).members) == before
-    linearizable = members.api(first).status(MemberListRequest(linearizable=True), timeout_s=12.0)
+    linearizable = members.api(first).status(MemberListRequest(linearizable=True), timeout_s=DEADLINE_S)
     assert linearizable.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
     assert members.api(first).status(MemberAddRequest(peerURLs=[UNUSED_URL])) == errors.UNHEALTHY
     assert members.api(first).status(MoveLeaderRequest(targetID=before[0].ID)) == errors.NOT_LEADER

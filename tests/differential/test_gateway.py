@@ -15,6 +15,7 @@ from loadtest.harness.launcher import Kind
 from tests.differential.http_requests import http_request
 from tests.differential.side import Side, differs
 from tests.servers import start
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -235,7 +236,7 @@ def stream_json_lines(connection: http.client.HTTPConnection, path: str, body: s
 
 
 def test_J23_J25_watch_streams_events_of_several_watchers_as_json_lines(api: Side) -> None:
-    connection = http.client.HTTPConnection(api.address, timeout=20)
+    connection = http.client.HTTPConnection(api.address, timeout=DEADLINE_S)
     create = {"key": b64(api.prefix), "range_end": b64(api.prefix_end)}
     body = "".join(json.dumps({"create_request": create | {"watch_id": watch_id}}) for watch_id in ("0", "7"))
     try:
@@ -258,7 +259,7 @@ def test_J23_J25_watch_streams_events_of_several_watchers_as_json_lines(api: Sid
 
 def test_J26_lease_keep_alive_streams_one_line_per_request(api: Side) -> None:
     lease = api.grant(600)
-    connection = http.client.HTTPConnection(api.address, timeout=20)
+    connection = http.client.HTTPConnection(api.address, timeout=DEADLINE_S)
     try:
         found = list(
             stream_json_lines(connection, "/v3/lease/keepalive", json.dumps({"ID": lease}) + json.dumps({"ID": 4711}))
@@ -302,7 +303,7 @@ def test_J24_stream_error_before_first_line_sets_the_http_status(api: Side) -> N
 
 
 def test_MA23_snapshot_streams_over_http_and_ends_with_checksum(api: Side) -> None:
-    connection = http.client.HTTPConnection(api.address, timeout=60)
+    connection = http.client.HTTPConnection(api.address, timeout=DEADLINE_S)
     try:
         results = [line["result"] for line in stream_json_lines(connection, "/v3/maintenance/snapshot", "{}")]
     finally:
@@ -335,7 +336,10 @@ def test_J27_watch_works_over_websocket(api: Side) -> None:
         "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
     )
     create = json.dumps({"create_request": {"key": b64(api.key("a"))}})
-    with socket.create_connection((host, int(port)), timeout=20) as connection, connection.makefile("rb") as file:
+    with (
+        socket.create_connection((host, int(port)), timeout=DEADLINE_S) as connection,
+        connection.makefile("rb") as file,
+    ):
         connection.sendall(upgrade.encode())
         assert file.readline().startswith(b"HTTP/1.1 101 ")
         header_lines = (line.rstrip(b"\r\n").partition(b": ") for line in iter(file.readline, b"\r\n"))

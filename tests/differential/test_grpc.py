@@ -22,6 +22,7 @@ from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest, RangeResponse, StatusReq
 from tests.calls import OK
 from tests.differential.routes import EXTERNAL_PROXY
 from tests.differential.side import Side, differs
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -34,7 +35,7 @@ class H2Client:
 
     def __init__(self, address: str) -> None:
         host, port = address.rsplit(":", 1)
-        self._socket = socket.create_connection((host, int(port)), timeout=15)
+        self._socket = socket.create_connection((host, int(port)), timeout=DEADLINE_S)
         self.connection = h2.connection.H2Connection(
             h2.config.H2Configuration(header_encoding="utf-8", validate_outbound_headers=False)
         )

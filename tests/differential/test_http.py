@@ -15,6 +15,7 @@ from tests.calls import Api
 from tests.differential.http_requests import HttpResponse, http_request
 from tests.differential.side import Side, differs
 from tests.servers import start
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -26,7 +27,7 @@ def get(api: Side, path: str, method: str = "GET", headers: dict[str, str] | Non
 
 
 def get_at(address: str, path: str) -> HttpResponse:
-    connection = http.client.HTTPConnection(address, timeout=20)
+    connection = http.client.HTTPConnection(address, timeout=DEADLINE_S)
     try:
         connection.request("GET", path)
         return HttpResponse(connection.getresponse())
@@ -151,7 +152,7 @@ def test_HT18_HT19_HT20_unknown_and_disabled_paths_return_404(api: Side, path: s
 
 
 def test_HT21_keep_alive_connection_serves_several_requests(api: Side) -> None:
-    connection = http.client.HTTPConnection(api.address, timeout=20)
+    connection = http.client.HTTPConnection(api.address, timeout=DEADLINE_S)
     try:
         for path, status in (("/health", 200), ("/nowhere", 404), ("/health", 200)):
             connection.request("GET", path)

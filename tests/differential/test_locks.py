@@ -19,6 +19,7 @@ from kvorum.pb.rpc_pb2 import LeaseRevokeRequest, LeaseTimeToLiveRequest, RangeR
 from loadtest.harness.launcher import Kind, wait_until
 from tests.calls import OK, PendingCall
 from tests.differential.side import Side
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -57,7 +58,7 @@ def has_key(api: Side, name: bytes, lease: int) -> bool:
 def start_waiting(api: Side, request: LockRequest | CampaignRequest, timeout_s: float = 30) -> PendingCall:
     """Starts the call and waits until its key exists."""
     pending = api.start_call(request, timeout_s=timeout_s)
-    wait_until(lambda: has_key(api, request.name, request.lease), "the caller's key", 15)
+    wait_until(lambda: has_key(api, request.name, request.lease), "the caller's key", DEADLINE_S)
     return pending
 
 
@@ -140,7 +141,7 @@ def test_LE7_LE15_canceled_or_timed_out_waiter_is_removed_from_the_queue(
     name = api.key("lock")
     one, two, three = api.grant(), api.grant(), api.grant()
     api(make_request(name, one))
-    leaving = start_waiting(api, make_request(name, two), timeout_s=1 if cause == "deadline" else 30)
+    leaving = start_waiting(api, make_request(name, two), timeout_s=1 if cause == "deadline" else 600)
     staying = start_waiting(api, make_request(name, three))
     if cause == "cancel":
         leaving.cancel()
@@ -149,7 +150,7 @@ def test_LE7_LE15_canceled_or_timed_out_waiter_is_removed_from_the_queue(
         if api.kind is Kind.ETCD:  # etcd's own recipe may see the deadline first
             codes.add(Code.UNKNOWN)
         assert leaving.outcome().code in codes
-    wait_until(lambda: not has_key(api, name, two), "its key to be deleted", 15)
+    wait_until(lambda: not has_key(api, name, two), "its key to be deleted", DEADLINE_S)
     assert has_key(api, name, one) and has_key(api, name, three) and not staying.done
     api(UnlockRequest(key=key_of(name, one)))
     assert not isinstance(staying.outcome(), Status)

@@ -33,6 +33,7 @@ from loadtest.harness.launcher import wait_until
 from tests.calls import OK, Api, WatchStream
 from tests.differential.realm import Realm, read, read_write
 from tests.differential.side import differs, wait_events
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -99,7 +100,7 @@ def test_J21_json_gateway_reads_token_from_authorization_header(realm: Realm) ->
         url = f"http://{realm.address}/v3/kv/range"
         request = urllib.request.Request(url, b'{"key": "YQ=="}', headers, method="POST")
         try:
-            with urllib.request.urlopen(request, timeout=20) as response:
+            with urllib.request.urlopen(request, timeout=DEADLINE_S) as response:
                 return int(response.status)
         except urllib.error.HTTPError as error:
             with error:
@@ -114,9 +115,9 @@ def test_A18_invalid_token_is_ignored_while_auth_is_disabled(realm_off: Realm) -
 
 
 def test_A36_A58_health_and_version_endpoints_need_no_token(realm: Realm) -> None:
-    with urllib.request.urlopen(f"http://{realm.address}/health", timeout=20) as response:
+    with urllib.request.urlopen(f"http://{realm.address}/health", timeout=DEADLINE_S) as response:
         assert json.load(response)["health"] == "true"
-    with urllib.request.urlopen(f"http://{realm.address}/version", timeout=20) as response:
+    with urllib.request.urlopen(f"http://{realm.address}/version", timeout=DEADLINE_S) as response:
         assert response.status == 200
 
 

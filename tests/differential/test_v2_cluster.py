@@ -14,6 +14,7 @@ from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.node.front.metrics_table import families
 from tests.servers import COMMON_FLAGS, start, start_etcd_cluster, start_kvorum_cluster
 from tests.v2 import FLAGS, V2
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -67,7 +68,7 @@ def members(server):
 
 
 def metrics(server):
-    with contextlib.closing(HTTPConnection(server.address, timeout=30)) as connection:
+    with contextlib.closing(HTTPConnection(server.address, timeout=DEADLINE_S)) as connection:
         connection.request("GET", "/metrics")
         found = families(connection.getresponse().read().decode())
     return {

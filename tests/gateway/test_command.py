@@ -10,6 +10,7 @@ from kvorum.base.runtime.exit import StartFailed
 from kvorum.gateway import command, process
 from kvorum.gateway.config import GatewayConfig
 from loadtest.harness.launcher import etcd_tool
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -165,7 +166,7 @@ def test_startup_errors_match_etcd_gateway(capfd: pytest.CaptureFixture[str], fl
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=30,
+        timeout=DEADLINE_S,
         check=False,
     )
     lines = [line for line in etcd.stdout.splitlines() if not line.startswith("{")]

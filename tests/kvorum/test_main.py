@@ -10,6 +10,7 @@ import pytest
 
 from kvorum import __main__ as command
 from kvorum.node.flags.help import USAGE
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -23,7 +24,7 @@ def kvorum(*arguments: str) -> subprocess.CompletedProcess[str]:
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=False,
     )
 

@@ -11,6 +11,7 @@ import pytest
 
 from kvorum import __version__
 from tests.servers import start_kvorum
+from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.live, pytest.mark.real_exec]
 
@@ -23,12 +24,14 @@ def test_pyproject_takes_the_version_from_kvorum_version():
 
 @pytest.mark.parametrize("command", ["kvorum", "kvorumctl", "kvorumutl"])
 def test_version_flag_prints_the_release_in_every_command(command):
-    output = subprocess.check_output([Path(sys.executable).with_name(command), "--version"], text=True, timeout=60)
+    output = subprocess.check_output(
+        [Path(sys.executable).with_name(command), "--version"], text=True, timeout=DEADLINE_S
+    )
     assert f"{command} version: {__version__}\n" in output.lower()
 
 
 def test_member_metrics_report_release_version_and_itself_as_known_peer():
-    with start_kvorum() as member, urlopen(f"http://{member.address}/metrics", timeout=30) as response:
+    with start_kvorum() as member, urlopen(f"http://{member.address}/metrics", timeout=DEADLINE_S) as response:
         metrics = response.read().decode()
     assert f'kvorum_version{{version="{__version__}"}} 1\n' in metrics
     assert re.search(r'etcd_network_known_peers\{Local="(\w+)",Remote="\1"\} 1\n', metrics)

@@ -10,6 +10,7 @@ import pytest
 from loadtest.harness.launcher import Port
 from tests.node.raft.peers.certificates import Authority, Files
 from tests.servers import start_kvorum
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -18,7 +19,7 @@ def status(port: int, authority: Authority, client: Files) -> int | None:
     """The status of /health for this client; None if it is rejected."""
     context = ssl.create_default_context(cafile=str(authority.file))
     context.load_cert_chain(client.certificate, client.key)
-    connection = http.client.HTTPSConnection("127.0.0.1", port, context=context, timeout=10)
+    connection = http.client.HTTPSConnection("127.0.0.1", port, context=context, timeout=DEADLINE_S)
     try:
         connection.request("GET", "/health")
         return connection.getresponse().status

@@ -13,6 +13,7 @@ from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import Gateway, Proxy
 from tests.node.raft.peers.certificates import Authority
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -50,7 +51,7 @@ def test_member_proxy_and_gateway_work_with_intermediate_ca_over_ipv4_and_ipv6(t
         for server in (member, proxy, gateway):
             for host in LOOPBACKS:
                 address = server.address.replace("127.0.0.1", host)
-                with Client(address, tls=TLS(ca.file, own.certificate, own.key), timeout=30) as db:
+                with Client(address, tls=TLS(ca.file, own.certificate, own.key), timeout=DEADLINE_S) as db:
                     db.put("k", address)
                     assert db.get("k").text == address
 

@@ -13,6 +13,7 @@ from loadtest.harness.cluster import running_cluster
 from loadtest.harness.launcher import Kind, wait_until
 from tests.calls import OK, Api
 from tests.keyspaces import change
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -34,7 +35,7 @@ def test_frozen_or_retired_cluster_rejects_clients_until_promoted():
                 api(rpc.LeaseGrantRequest(ID=lease, TTL=600))
             api(LockRequest(name=b"lock", lease=1))
             waiter = api.start_call(LockRequest(name=b"lock", lease=2))
-            wait_until(lambda: api(DescribeRequest()).keys == 2, "the second contender", 30)
+            wait_until(lambda: api(DescribeRequest()).keys == 2, "the second contender", DEADLINE_S)
             watch.send(CREATE)
             watch.wait(len)
 
@@ -49,9 +50,9 @@ def test_frozen_or_retired_cluster_rejects_clients_until_promoted():
                 with stream:
                     stream.send(request)
                     assert stream.wait_closed() == errors.IS_FROZEN
-            urlopen(f"{follower.endpoint}/livez", timeout=30).close()
+            urlopen(f"{follower.endpoint}/livez", timeout=DEADLINE_S).close()
             with pytest.raises(HTTPError, match="503") as raised:
-                urlopen(f"{follower.endpoint}/readyz", timeout=30)
+                urlopen(f"{follower.endpoint}/readyz", timeout=DEADLINE_S)
             raised.value.close()
             assert watch.status is None
 

@@ -10,6 +10,7 @@ import pytest
 from cryptography import x509
 
 from ops.certificates import CertificateError, CertificateSpec, Validity, ensure_certificates, hosts_of
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -35,7 +36,7 @@ def openssl_accepts(folder: Path, name: str, purpose: str, days_later: int = 1) 
     result = subprocess.run(
         [*command, "-CAfile", str(folder / "ca.pem"), str(folder / f"{name}.pem")],
         capture_output=True,
-        timeout=20,
+        timeout=DEADLINE_S,
         check=False,
     )
     return result.returncode == 0
@@ -107,7 +108,11 @@ def test_foreign_pem_files_in_the_folder_are_ignored(tmp_path: Path) -> None:
 
 def run_command(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "ops.certificates", *arguments], capture_output=True, text=True, timeout=30, check=False
+        [sys.executable, "-m", "ops.certificates", *arguments],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
     )
 
 

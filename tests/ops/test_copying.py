@@ -12,8 +12,10 @@ from kvorum.client import api
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import Kind, Server, running, wait_until
 from loadtest.harness.replicas import tool_path
+from tests.commands import kvorumctl_command, run
 from tests.kvorum.utl import commands as utl
 from tests.v2 import FLAGS, V2
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -24,9 +26,7 @@ QUOTA = 50_000_000
 
 
 def ctl(server, line, code=0):
-    command = [tool_path("kvorumctl"), f"--endpoints={server.address}", "--command-timeout=30s", *line.split()]
-    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120)
-    assert result.returncode == code and "Traceback" not in result.stderr, result.stderr
+    result = run(kvorumctl_command(server, line), code)
     return result.stderr + result.stdout
 
 
@@ -57,7 +57,7 @@ def data_kinds(db):
 
 
 def keyspace_data_kinds(server, name):
-    with Client([server.address], keyspace=name, timeout=30) as db:
+    with Client([server.address], keyspace=name, timeout=DEADLINE_S) as db:
         kinds = data_kinds(db)
     has_quota = json.loads(ctl(server, f"keyspace status {name} -w json"))["quota_bytes"] == QUOTA
     return {f"alpha {kind}" for kind in kinds | ({"settings"} if has_quota else set())}
@@ -65,7 +65,7 @@ def keyspace_data_kinds(server, name):
 
 def server_data_kinds(server):
     """The kinds of data that a server has. Its named keyspaces must be active."""
-    with Client([server.address], timeout=30) as db, V2(server.address) as v2:
+    with Client([server.address], timeout=DEADLINE_S) as db, V2(server.address) as v2:
         kinds = data_kinds(db)
         paths = {"v2 keys": "keys/lock", "v2 users": "auth/roles/app"}
         kinds |= {kind for kind, path in paths.items() if v2.call("GET", path).status == 200}
@@ -79,7 +79,7 @@ def source(tmp_path_factory):
     with running(Kind.KVORUM, FLAGS) as server:
         ctl(server, f"keyspace create alpha --quota={QUOTA}")
         for keyspace in (None, "alpha"):
-            with Client([server.address], keyspace=keyspace, timeout=30) as db:
+            with Client([server.address], keyspace=keyspace, timeout=DEADLINE_S) as db:
                 fill(db)
         fill_v2(server)
         assert server_data_kinds(server) == DEFAULT_KEYSPACE_DATA | NAMED_KEYSPACE_DATA | V2_DATA
@@ -198,7 +198,7 @@ def test_make_mirror_copies_keys_and_reports_uncopied_data(source):
 
 def test_migrations_from_etcd_copy_v3_data_and_warn_about_v2_data(tmp_path):
     with running(Kind.ETCD, FLAGS) as etcd:
-        with Client([etcd.address], timeout=30) as db:
+        with Client([etcd.address], timeout=DEADLINE_S) as db:
             fill(db)
         fill_v2(etcd)
         file = utl.save(etcd.address, tmp_path / "etcd.db")

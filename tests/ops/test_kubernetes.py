@@ -19,6 +19,7 @@ from loadtest.harness import processes
 from loadtest.harness.launcher import Port, wait_until
 from ops.kubernetes.start_member import Pods, choose_initial_cluster, login_of, promote_when_ready
 from tests.node.raft.peers.certificates import Authority
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -99,7 +100,7 @@ def test_pods_bootstrap_join_late_and_rejoin_after_data_loss(pods: list[Pod]) ->
         wait_until(pod.is_serving, "two of three pods", TIMEOUT_S)
     late.start(may_bootstrap=True)  # the others serve already
     wait_until(late.is_serving, "the late pod", TIMEOUT_S)
-    with Client([first.address, second.address], timeout=30.0) as client:
+    with Client([first.address, second.address], timeout=DEADLINE_S) as client:
         client.put("k", "v")
         before = {member.name: member.id for member in client.members()}
         assert sorted(before) == ["kvorum-0", "kvorum-1", "kvorum-2"]
@@ -110,7 +111,7 @@ def test_pods_bootstrap_join_late_and_rejoin_after_data_loss(pods: list[Pod]) ->
         after = {member.name: member.id for member in client.members()}
     assert sorted(after) == sorted(before)
     assert after["kvorum-2"] != before["kvorum-2"]
-    with Client(late.address, timeout=30.0) as client:
+    with Client(late.address, timeout=DEADLINE_S) as client:
         item = client.get("k", serializable=True)
         assert item is not None
         assert item.text == "v"
@@ -133,7 +134,7 @@ def test_cluster_grows_from_one_member(was_added_as_voter: bool, tmp_path: Path)
             stack.callback(pod.kill)
         first.start(may_bootstrap=True)
         wait_until(first.is_serving, "the first pod", TIMEOUT_S)
-        client = stack.enter_context(Client(first.address, timeout=30.0))
+        client = stack.enter_context(Client(first.address, timeout=DEADLINE_S))
         if was_added_as_voter:  # by an earlier release's script, which then waited for a quorum
             client.add_member(f"http://127.0.0.11:{peer_port.number}")
         for pod in others:
@@ -146,7 +147,7 @@ def test_cluster_grows_from_one_member(was_added_as_voter: bool, tmp_path: Path)
         shutil.rmtree(first.data)
         first.start(may_bootstrap=False)  # although its --size is 1, it must not begin a second cluster
         wait_until(first.is_serving, "the first pod without its data", TIMEOUT_S)
-        with Client(first.address, timeout=30.0) as new_client:
+        with Client(first.address, timeout=DEADLINE_S) as new_client:
             assert new_client.get("k") is not None
 
 

@@ -18,6 +18,7 @@ from loadtest.harness.cluster import call_json
 from loadtest.harness.launcher import Kind, Port, etcd_tool, wait_until
 from ops.local_cluster import ClusterError, prepare_folder
 from tests.servers import SUBJECT
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -57,7 +58,7 @@ class LocalClusterProcess:
     def interrupt(self) -> int:
         """Ctrl-C; the exit status."""
         self.process.send_signal(signal.SIGINT)
-        out, _ = self.process.communicate(timeout=60)
+        out, _ = self.process.communicate(timeout=DEADLINE_S)
         self.lines += out.splitlines()
         return self.process.returncode
 
@@ -134,7 +135,7 @@ def test_member_death_is_reported_and_other_members_keep_serving(kind: Kind, tmp
         for root in cluster.pids()[:2]:
             for pid in processes.tree(root):
                 processes.send_signal(pid, signal.SIGKILL)
-        _, error = cluster.process.communicate(timeout=60)
+        _, error = cluster.process.communicate(timeout=DEADLINE_S)
         assert "no member is left" in error
         assert cluster.process.returncode == 1
 
@@ -155,7 +156,7 @@ def test_member_startup_failure_exits_1_with_its_error(server_kind: Kind, tmp_pa
             SUBJECT if server_kind is Kind.KVORUM else server_kind, tmp_path / "c.kvorum", f"--ports={ports[0]}"
         ) as cluster,
     ):
-        out, error = cluster.process.communicate(timeout=60)
+        out, error = cluster.process.communicate(timeout=DEADLINE_S)
         assert cluster.process.returncode == 1
         assert "infra0 exited with status 1 before it was ready" in error
         assert "address already in use" in error
@@ -168,18 +169,20 @@ def test_tls_cluster_requires_client_certificate(kind: Kind, tmp_path: Path, por
     with running_local_cluster(kind, tmp_path / "c.kvorum", ports_flag(ports), "--tls") as cluster:
         line = cluster.wait_for_line("endpoint status")
         command = shlex.split(line)
-        status = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+        status = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
         assert status.returncode == 0, status.stderr
         assert all(str(port) in status.stdout for port in ports)
         etcdctl = [str(etcd_tool("etcdctl")), *command[1 : command.index("endpoint")]]
-        put = subprocess.run([*etcdctl, "put", "k", "v"], capture_output=True, text=True, timeout=30, check=False)
+        put = subprocess.run(
+            [*etcdctl, "put", "k", "v"], capture_output=True, text=True, timeout=DEADLINE_S, check=False
+        )
         assert (put.returncode, put.stdout) == (0, "OK\n"), put.stderr
         without_certificate = [argument for argument in etcdctl if not argument.startswith(("--cert=", "--key="))]
         rejected = subprocess.run(
             [*without_certificate, "--command-timeout=2s", "get", "k"],
             capture_output=True,
             text=True,
-            timeout=30,
+            timeout=DEADLINE_S,
             check=False,
         )
         assert (rejected.returncode, rejected.stdout) == (1, "")
@@ -229,7 +232,7 @@ def test_size_must_match_number_of_ports(tmp_path: Path) -> None:
 @pytest.mark.parametrize("flag", ["--size=0", "--size=6", "--size=x", "--ports=1,2", "--ports=0", "--ports=65535"])
 def test_invalid_size_or_ports_exit_2(flag: str, tmp_path: Path) -> None:
     with running_local_cluster(SUBJECT, tmp_path / "c", flag) as cluster:
-        _, error = cluster.process.communicate(timeout=60)
+        _, error = cluster.process.communicate(timeout=DEADLINE_S)
         assert cluster.process.returncode == 2
         assert f"argument {flag.partition('=')[0]}" in error
         assert not (tmp_path / "c").exists()

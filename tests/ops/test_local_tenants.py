@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.embed.ports import Port
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -23,9 +24,11 @@ def test_printed_example_commands_work():
             try:
                 guide = list(itertools.takewhile(lambda line: "Ctrl-C" not in line, demo.stdout))
                 commands = [[*shlex.split(line), "--dial-timeout=30s"] for line in guide if line.startswith("    ")]
-                outputs = [subprocess.check_output(printed, cwd=ROOT, text=True, timeout=60) for printed in commands]
+                outputs = [
+                    subprocess.check_output(printed, cwd=ROOT, text=True, timeout=DEADLINE_S) for printed in commands
+                ]
             finally:
                 demo.terminate()
-                demo.wait(60)
+                demo.wait(DEADLINE_S)
     assert '"Count" : 0' in outputs[1] and "alpha" in outputs[3] and outputs[4] == "greeting\nhello\n"
     assert demo.returncode == 0

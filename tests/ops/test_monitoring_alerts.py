@@ -398,9 +398,9 @@ def test_every_alert_has_a_test_case() -> None:
     assert list(dict.fromkeys(case.alert for case in CASES)) == list(RULES)
 
 
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.alert)
-def test_alert_fires_at_expected_minute_and_not_earlier(case: Case, tmp_path: Path) -> None:
-    test = {
+def rule_test(case: Case) -> dict[str, Any]:
+    return {
+        "name": case.alert,
         "interval": "1m",
         "input_series": [{"series": name, "values": values} for name, values in case.series.items()],
         "alert_rule_test": [
@@ -408,8 +408,13 @@ def test_alert_fires_at_expected_minute_and_not_earlier(case: Case, tmp_path: Pa
             {"eval_time": f"{case.firing_minute}m", "alertname": case.alert, "exp_alerts": [expected_alert(case)]},
         ],
     }
+
+
+def test_each_alert_fires_at_expected_minute_and_not_earlier(tmp_path: Path) -> None:
+    """promtool evaluates each case on its own series, and names those that fail."""
     path = tmp_path / "test.yml"
+    tests = [rule_test(case) for case in CASES]
     path.write_text(
-        json.dumps({"rule_files": [str(FOLDER / "alerts.yml")], "evaluation_interval": "1m", "tests": [test]})
+        json.dumps({"rule_files": [str(FOLDER / "alerts.yml")], "evaluation_interval": "1m", "tests": tests})
     )
     assert promtool("test", "rules", str(path)) == ""

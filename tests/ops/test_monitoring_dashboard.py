@@ -20,6 +20,7 @@ from loadtest.harness.cluster import Cluster, running_cluster
 from loadtest.harness.launcher import Kind, Port, wait_until
 from loadtest.harness.proxies import running_gateway, running_proxy
 from tests.calls import Api
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -111,7 +112,7 @@ class MonitoredCluster:
 
     def query_api(self, path: str, **parameters: str) -> Any:
         url = f"http://{self._prometheus}/api/v1/{path}?{urllib.parse.urlencode(parameters)}"
-        with urllib.request.urlopen(url, timeout=30) as response:
+        with urllib.request.urlopen(url, timeout=DEADLINE_S) as response:
             return json.load(response)["data"]
 
     def has_data(self, expression: str) -> bool:
@@ -180,7 +181,7 @@ def test_every_dashboard_panel_has_data(monitored: MonitoredCluster) -> None:
         return not without_data
 
     with contextlib.suppress(TimeoutError):
-        wait_until(all_have_data, "all panels", 60.0)
+        wait_until(all_have_data, "all panels", DEADLINE_S)
     assert without_data == set()
 
 
@@ -199,7 +200,7 @@ def test_alarm_alert_fires_and_all_rules_evaluate(monitored: MonitoredCluster) -
 @pytest.fixture(scope="module")
 def member_samples(monitored: MonitoredCluster) -> list[Any]:
     monitored.generate_traffic()
-    with urllib.request.urlopen(f"http://{monitored.cluster.addresses[0]}/metrics", timeout=30) as response:
+    with urllib.request.urlopen(f"http://{monitored.cluster.addresses[0]}/metrics", timeout=DEADLINE_S) as response:
         text = response.read().decode()
     return [sample for family in text_string_to_metric_families(text) for sample in family.samples]
 

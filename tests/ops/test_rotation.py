@@ -19,8 +19,10 @@ from loadtest.harness.deployment import running_deployment
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.replicas import connection_flags, replica_command, running_replica, tool_path
 from loadtest.harness.secure_cluster import PASSWORD
+from tests.commands import TIMEOUTS, run
 from tests.kvorum.ctl.revert.backups import has_revision, wait_for_backup
 from tests.servers import COMMON_FLAGS
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -32,8 +34,8 @@ NEW_USER, NEW_PASSWORD = ADD_USER.split()[-1], "rotated"
 
 def as_root(cluster, line):
     prompt = [] if "grant-role" in line else ["--interactive=false"]
-    command = [tool_path("kvorumctl"), *connection_flags(cluster, "endpoints", ""), "--command-timeout=30s"]
-    subprocess.run([*command, *line.split(), *prompt], input=NEW_PASSWORD, text=True, check=True, capture_output=True)
+    command = [tool_path("kvorumctl"), *connection_flags(cluster, "endpoints", ""), *TIMEOUTS]
+    run([*command, *line.split(), *prompt], stdin=NEW_PASSWORD)
 
 
 class Site:
@@ -47,7 +49,7 @@ class Site:
 
     def await_rejected(self, count):
         def is_reported():
-            with urlopen(self._metrics_url, timeout=30) as response:
+            with urlopen(self._metrics_url, timeout=DEADLINE_S) as response:
                 return f'kvorum_grpc_proxy_operator_login_rejected{{cluster="c0"}} {count}' in response.read().decode()
 
         wait_until(is_reported, f"{count} rejected logins")
@@ -117,7 +119,7 @@ def test_documented_rotation_interrupts_no_tenant_backup_or_replicator(tokens, t
                 services.callback(process.terminate)
 
         def await_copies(user, password):
-            with Client(cluster.addresses, tls=cluster.tls, user=user, password=password, timeout=30) as db:
+            with Client(cluster.addresses, tls=cluster.tls, user=user, password=password, timeout=DEADLINE_S) as db:
                 revision = db.put("k", "v").revision
             wait_for_backup(tmp_path / "backup", "-", has_revision(revision))
             status = [

@@ -13,6 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from kvorum.base.runtime.exit import TEMPORARY_CODE_VARIABLE
 from kvorum.base.telemetry.log import Level
 from kvorum.node.flags import Start, parse
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -34,7 +35,7 @@ def test_units_pass_systemd_analyze_verify(tmp_path: Path) -> None:
                 lines[number] = f"ExecStart={program} {line.partition(' ')[2]}"
         (tmp_path / unit.name).write_text("".join(lines))
     command = ["systemd-analyze", "verify", "--man=no", *(str(tmp_path / unit.name) for unit in units)]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     kvorum_lines = [line for line in result.stderr.splitlines() if "kvorum" in line]
     assert (result.returncode, kvorum_lines) == (0, [])
 
@@ -65,7 +66,7 @@ class SnapshotScript:
         result = subprocess.run(
             [str(UNITS / "kvorum-snapshot"), str(self.folder), str(count)],
             env={**os.environ, "KVORUM_TOOLS": str(self._tools), "ETCDCTL_ENDPOINTS": endpoints, **environ},
-            timeout=30,
+            timeout=DEADLINE_S,
             check=False,
         )
         return result.returncode

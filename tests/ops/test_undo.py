@@ -19,12 +19,12 @@ from tests.kvorum.ctl.revert.backups import has_revision, wait_for_backup
 from tests.kvorum.ctl.sessions import Shell, parse_steps, sessions
 from tests.kvorum.ctl.side_by_side import KVORUMCTL
 from tests.servers import COMMON_FLAGS
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
 PAGE = Path(__file__).parents[2] / "docs" / "operations" / "undo.md"
 LEASE = 0x694D7A1C3E5B0F21
-TIMEOUT_S = 60
 
 
 def comparable(output):
@@ -81,7 +81,9 @@ def busy_neighbour(blog):
         writer.result()
         written.append(blog.put("counter", "last").revision)
         assert written == list(range(first + 1, first + 1 + len(written)))
-        assert [[event.key for event in watch.next(TIMEOUT_S).events] for _ in written] == [[b"counter"]] * len(written)
+        assert [[event.key for event in watch.next(DEADLINE_S).events] for _ in written] == [[b"counter"]] * len(
+            written
+        )
     item = blog.get("cart/17")
     assert (item.mod_revision, item.lease) == (first, lease) and blog.get("cart/17", revision=first) == item
 
@@ -89,7 +91,7 @@ def busy_neighbour(blog):
 def apply_events(watch, view, revision):
     """Updates a watcher's copy of the keys up to a revision."""
     while watch.revision < revision:
-        for event in watch.next(TIMEOUT_S).events:
+        for event in watch.next(DEADLINE_S).events:
             if event.kind == "put":
                 view[event.key] = event.item.value
             else:
@@ -104,7 +106,7 @@ def test_tenants_deletion_is_traced_and_reverted_from_the_backup_while_its_neigh
 
         def connect(tenant, user=None):
             return stack.enter_context(
-                deployment.client(proxy, tenant, user=user, password=user and PASSWORD, timeout=TIMEOUT_S)
+                deployment.client(proxy, tenant, user=user, password=user and PASSWORD, timeout=DEADLINE_S)
             )
 
         setup = connect("shop")
@@ -142,8 +144,8 @@ def test_tenants_deletion_is_traced_and_reverted_from_the_backup_while_its_neigh
             return comparable(shell.run(exports + command, stdin))
 
         logs = list((tmp_path / "logs").iterdir())
-        wait_until(lambda: sum('"DeleteRange"' in log.read_text() for log in logs) == 2, "both lines", TIMEOUT_S)
-        wait_until(lambda: sum(log.read_text().count("cart/17") for log in logs) == 4, "the puts' lines", TIMEOUT_S)
+        wait_until(lambda: sum('"DeleteRange"' in log.read_text() for log in logs) == 2, "both lines", DEADLINE_S)
+        wait_until(lambda: sum(log.read_text().count("cart/17") for log in logs) == 4, "the puts' lines", DEADLINE_S)
         assert run(search.command) == comparable(search.output)
         assert run(f"! {from_history.command}") == comparable(from_history.output)
         assert run(from_backup.command, "yes\n") == comparable(from_backup.output)

@@ -12,6 +12,7 @@ from kvorum.pb.rpc_pb2 import PutRequest
 from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.servers import start_proxy
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -32,7 +33,7 @@ class Browser:
 
     @contextmanager
     def open(self, path: str, request: object = None) -> Iterator[http.client.HTTPResponse]:
-        with closing(http.client.HTTPConnection(self.proxy.address, timeout=30.0)) as connection:
+        with closing(http.client.HTTPConnection(self.proxy.address, timeout=DEADLINE_S)) as connection:
             body = None if request is None else json.dumps(request)
             connection.request("GET" if request is None else "POST", path, body, {"Host": self.host})
             with connection.getresponse() as reply:

@@ -26,6 +26,7 @@ from loadtest.harness.proxies import Proxy
 from tests.calls import Api
 from tests.clients.etcdctl import RunningCommand
 from tests.servers import SUBJECT, start_proxy
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -34,7 +35,7 @@ PAUSED = "paused accepting connections"
 
 
 def get(address: str, path: str) -> tuple[int, str]:
-    with contextlib.closing(http.client.HTTPConnection(address, timeout=30.0)) as connection:
+    with contextlib.closing(http.client.HTTPConnection(address, timeout=DEADLINE_S)) as connection:
         connection.request("GET", path)
         response = connection.getresponse()
         return response.status, response.read().decode()

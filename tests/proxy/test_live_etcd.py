@@ -27,6 +27,7 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.servers import start_proxy
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -54,7 +55,7 @@ def test_lock_passes_to_next_waiter_skipping_timed_out_one(proxy: Server, api: A
         assert not acquired
         api(UnlockRequest(key=held.key))
     finally:
-        waiting.join(30.0)
+        waiting.join(DEADLINE_S)
     assert acquired == [b"lock/%x" % third], "the waiter that timed out does not block the lock"
     for lease in (first, second, third):
         api(LeaseRevokeRequest(ID=lease))

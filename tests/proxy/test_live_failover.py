@@ -49,7 +49,7 @@ def put_with_retries(api: Api, key: bytes, value: bytes) -> None:
     deadline = time.monotonic() + DEADLINE_S
     while True:
         try:
-            api(PutRequest(key=key, value=value), timeout_s=10.0)
+            api(PutRequest(key=key, value=value), timeout_s=DEADLINE_S)
             return
         except ApiError as error:
             assert error.status.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED), error.status

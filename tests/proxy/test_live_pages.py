@@ -13,12 +13,13 @@ from loadtest.harness.proxies import Proxy
 from tests.calls import Api
 from tests.metrics import parse_metrics
 from tests.servers import SUBJECT, start_kvorum, start_proxy
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
 
 def get(address: str, path: str, method: str = "GET") -> tuple[int, bytes]:
-    connection = http.client.HTTPConnection(address, timeout=30.0)
+    connection = http.client.HTTPConnection(address, timeout=DEADLINE_S)
     try:
         connection.request(method, path)
         response = connection.getresponse()

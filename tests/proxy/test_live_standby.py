@@ -40,7 +40,7 @@ def test_writes_watches_and_locks_continue_at_the_new_cluster():
         gateway = enter(running_gateway(Kind.KVORUM, source.addresses, flags))
         writers = {
             "direct": enter(source.client(both)),
-            "synced": enter(Client(both, tls=tls, user="root", password=PASSWORD, timeout=30, auto_sync=0.2)),
+            "synced": enter(Client(both, tls=tls, user="root", password=PASSWORD, timeout=DEADLINE_S, auto_sync=0.2)),
             "proxy": enter(source.client([proxy.address])),
         }
         # A client that only watches has no other call that would lead its login to the new cluster.

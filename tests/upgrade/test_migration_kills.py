@@ -13,6 +13,7 @@ from tests.calls import Api
 from tests.kvorum.utl.commands import hash_kv
 from tests.seeds import seed
 from tests.upgrade.releases import PREVIOUS, export_source_tree, use_source_tree
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -48,7 +49,7 @@ def test_random_kills_during_store_migration_lose_no_data(tmp_path):
         before = hash_kv(member.address)
         member.kill()
         member.start()
-        wait_until(lambda: member.log_records("migrated the store"), "the migration", 60)
+        wait_until(lambda: member.log_records("migrated the store"), "the migration", DEADLINE_S)
         assert hash_kv(member.address) == before
         with Api(member.address) as api:
             for batch, values in expected.items():

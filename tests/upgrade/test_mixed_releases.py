@@ -19,6 +19,7 @@ from tests.keyspaces import create_keyspace
 from tests.node.flags.parsing import config
 from tests.upgrade.releases import PREVIOUS, WITHOUT_AUTH, export_source_tree, use_source_tree
 from tests.v2 import FLAGS, V2
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -59,7 +60,7 @@ def test_users_are_rejected_until_every_member_supports_them(tmp_path):
         with Api(current.address) as api:
             assert 'capability "replication"' in api.status(ChangeRequest(action="LINK", new_id=1, lineage=1)).message
         assert not any(member.log_records("process failed") for member in cluster.members)
-        with urlopen(f"http://{current.peer_address}/members", timeout=30) as response:
+        with urlopen(f"http://{current.peer_address}/members", timeout=DEADLINE_S) as response:
             assert response.headers["X-Kvorum-Requires"] == "auth"
 
 

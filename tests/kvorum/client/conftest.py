@@ -5,6 +5,7 @@ import pytest
 from kvorum import Client
 from loadtest.harness.launcher import Kind
 from tests.servers import etcd_server, kvorum_server
+from tests.waiting import DEADLINE_S
 
 __all__ = ["etcd_server", "kvorum_server"]
 
@@ -16,6 +17,6 @@ def server(request):
 
 @pytest.fixture
 def db(server):
-    with Client(server.address, timeout=15) as client:
+    with Client(server.address, timeout=DEADLINE_S) as client:
         client.delete(prefix="")
         yield client

@@ -10,6 +10,7 @@ from kvorum.client.auto_sync import sync_endpoints_forever
 from kvorum.embed import Cluster, Server
 from kvorum.pb.rpc_pb2 import Member, MemberListResponse
 from loadtest.harness.launcher import Port, wait_until
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.live
 def test_auto_sync_lets_calls_and_watches_survive_loss_of_only_configured_endpoint():
     with Cluster(3) as cluster:
         first = cluster.members[0]
-        fixed, writer, watcher = (first.client(timeout=20, auto_sync=interval) for interval in (None, 0.2, 0.2))
+        fixed, writer, watcher = (first.client(timeout=DEADLINE_S, auto_sync=interval) for interval in (None, 0.2, 0.2))
         fixed.get("a")
         writer.get("a")
         with watcher.watch("a") as changes:

@@ -23,7 +23,7 @@ from kvorum import (
 )
 from kvorum.client import api
 from kvorum.pb.rpc_pb2 import RangeRequest, SnapshotRequest, StatusRequest
-from tests.waiting import wait_for
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
 
@@ -202,7 +202,7 @@ def test_close_is_idempotent_and_later_calls_raise_closed(db, server):
 
 def test_async_client_supports_put_scan_watch_lease_and_close(server):
     async def scenario():
-        async with AsyncClient(f"http://{server.address}", timeout=15) as db:
+        async with AsyncClient(f"http://{server.address}", timeout=DEADLINE_S) as db:
             await db.delete(prefix="")
             await asyncio.gather(*(db.put(f"k{number}", str(number)) for number in range(100)))
             assert [item.text async for item in db.scan(prefix="k")] == [str(n) for n in sorted(range(100), key=str)]

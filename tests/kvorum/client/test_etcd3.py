@@ -14,7 +14,7 @@ from loadtest.harness.launcher import Kind
 from tests.kvorum.client.secure import secure_server
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import start_kvorum
-from tests.waiting import wait_for
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.live
 @pytest.fixture
 def etcd(db, server):
     host, _, port = server.address.partition(":")
-    with etcd3.client(host=host, port=int(port), timeout=15) as client:
+    with etcd3.client(host=host, port=int(port), timeout=DEADLINE_S) as client:
         yield client
 
 
@@ -90,7 +90,7 @@ def test_etcd3_watch_iterators_callbacks_and_watch_once_get_events(etcd):
     with pytest.raises(exceptions.WatchTimedOut):
         etcd.watch_once("w", timeout=0.1)
     with ThreadPoolExecutor(1) as pool:
-        event = pool.submit(etcd.watch_once, "w", timeout=15)
+        event = pool.submit(etcd.watch_once, "w", timeout=DEADLINE_S)
         wait_for(lambda: etcd.put("w", "3") and event.done())  # the watch's start is invisible
     assert event.result().value == b"3"
 
@@ -130,7 +130,7 @@ def test_etcd3_lock_keeps_python_etcd3_key_format_and_is_exclusive(etcd, monkeyp
         acquirer = threading.Thread(target=other.acquire, args=(20,))
         acquirer.start()
         wait_for(lambda: set(etcd.db.leases()) - leases)  # it has started to acquire the lock
-    acquirer.join(20)
+    acquirer.join(DEADLINE_S)
     assert other.is_acquired()
     assert other.release() is True
     assert other.release() is False
@@ -186,12 +186,12 @@ def test_etcd3_clients_connect_with_tls_credentials_and_name_override(tmp_path):
 
 
 def test_etcd3_wrong_password_fails_the_constructor():
-    with start_kvorum() as server, etcd3.client(*server.address.split(":"), timeout=15) as client:
+    with start_kvorum() as server, etcd3.client(*server.address.split(":"), timeout=DEADLINE_S) as client:
         client.db.add_user("root", "right")
         client.db.grant_role("root", "root")
         client.db.enable_auth()
         with pytest.raises(LoginFailed):
-            etcd3.client(*server.address.split(":"), timeout=15, user="root", password="wrong")
+            etcd3.client(*server.address.split(":"), timeout=DEADLINE_S, user="root", password="wrong")
 
 
 @pytest.mark.parametrize("expires", [False, True])

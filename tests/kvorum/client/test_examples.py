@@ -11,6 +11,7 @@ import pytest
 
 from kvorum import Client
 from loadtest.harness.launcher import wait_until
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -25,7 +26,7 @@ def example(server, name, *arguments):
         try:
             yield lambda text: wait_until(lambda: text in Path(output.name).read_text(), text)
             process.send_signal(signal.SIGINT)
-            assert process.wait(30) == 0
+            assert process.wait(DEADLINE_S) == 0
         finally:
             process.kill()
 

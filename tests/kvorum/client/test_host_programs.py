@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from tests.servers import start_kvorum
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -65,7 +66,7 @@ Client(sys.argv[1], timeout=30).lock("open at exit").acquire()
 
 def output(program, server):
     command = [sys.executable, "-c", program, server.address]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert (result.returncode, result.stderr) == (0, "")
     return result.stdout.splitlines()
 

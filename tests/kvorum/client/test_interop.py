@@ -11,6 +11,7 @@ from kvorum import AsyncClient, Client, Put
 from loadtest.harness.launcher import Kind
 from tests.clients.etcdctl import run
 from tests.servers import start_gateway, start_proxy
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.live
 @pytest.mark.parametrize("start", [start_proxy, start_gateway])
 @pytest.mark.parametrize("kind", list(Kind), ids=lambda kind: kind.value)
 def test_client_works_through_proxy_and_gateway(db, server, start, kind):
-    with start([server.address], kind=kind) as intermediary, Client(intermediary.address, timeout=15) as client:
+    with start([server.address], kind=kind) as intermediary, Client(intermediary.address, timeout=DEADLINE_S) as client:
         with client.watch(prefix="p/") as changes, client.lease(30) as lease:
             at = client.put("p/a", "x", lease=lease).revision
             assert next(changes).revision == at
@@ -41,7 +42,7 @@ def test_responses_above_the_grpc_default_of_4_mb_are_received(db):
 def test_async_client_works_under_uvloop(server):
     async def scenario():
         async with (
-            AsyncClient(server.address, timeout=15) as db,
+            AsyncClient(server.address, timeout=DEADLINE_S) as db,
             db.lock("uv", ttl=30),
             db.watch("a") as changes,
         ):

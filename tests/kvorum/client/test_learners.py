@@ -10,6 +10,7 @@ from kvorum.client import api
 from kvorum.pb.rpc_pb2 import RangeRequest
 from loadtest.harness.launcher import Kind, Server
 from tests.servers import start_kvorum
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.live
 @pytest.fixture(scope="module")
 def endpoints(tmp_path_factory):
     with start_kvorum() as voter, closing(Server(Kind.KVORUM, tmp_path_factory.mktemp("m2"), name="m2")) as learner:
-        with Client(voter.address, timeout=30) as db:
+        with Client(voter.address, timeout=DEADLINE_S) as db:
             db.add_member(f"http://{learner.peer_address}", learner=True)
         learner.flags |= {
             "initial-cluster": f"m1=http://{voter.peer_address},m2=http://{learner.peer_address}",
@@ -35,18 +36,18 @@ def learner_first(monkeypatch):
 
 @pytest.fixture
 def voter(endpoints):
-    with Client(endpoints[1], timeout=30) as client:
+    with Client(endpoints[1], timeout=DEADLINE_S) as client:
         yield client
 
 
 @pytest.fixture
 def db(endpoints):
-    with Client(endpoints, timeout=30) as client:
+    with Client(endpoints, timeout=DEADLINE_S) as client:
         yield client
 
 
 def test_login_fails_over_from_learner_to_voter(endpoints, voter):
-    with Client(endpoints, user="u", password="p", timeout=30) as db:
+    with Client(endpoints, user="u", password="p", timeout=DEADLINE_S) as db:
         assert db.put("k", "v").revision == voter.get("k").mod_revision
 
 
@@ -75,7 +76,7 @@ def test_leasing_client_fails_over_from_learner_to_voter(db, voter):
 
 def test_background_lease_renewal_continues_after_failover_to_a_learner(endpoints):
     async def main():
-        async with AsyncClient(endpoints, timeout=30) as db, db.lease(4) as lease:
+        async with AsyncClient(endpoints, timeout=DEADLINE_S) as db, db.lease(4) as lease:
             db._core.avoid(endpoints[1])
             granted_until = lease.ends_at
             while lease.alive and lease.ends_at == granted_until:
@@ -86,5 +87,5 @@ def test_background_lease_renewal_continues_after_failover_to_a_learner(endpoint
 
 
 def test_watch_raises_if_the_only_endpoint_is_a_learner(endpoints):
-    with Client(endpoints[0], timeout=30) as db, pytest.raises(Refused, match="learner"):
+    with Client(endpoints[0], timeout=DEADLINE_S) as db, pytest.raises(Refused, match="learner"):
         db.watch("k", after=1).next(30)

@@ -13,7 +13,7 @@ from kvorum.pb.rpc_pb2 import PutResponse, ResponseHeader
 from loadtest.harness.launcher import Kind, running
 from tests.kvorum.base.wire.serving import Serving
 from tests.servers import SUBJECT, start_etcd_cluster, start_kvorum_cluster
-from tests.waiting import wait_for
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
 
@@ -66,7 +66,7 @@ def put_exactly_once(db, key, value):
 
 
 def test_reads_and_writes_fail_over_when_the_current_member_dies(full_cluster):
-    with Client(full_cluster.addresses, timeout=30) as db:
+    with Client(full_cluster.addresses, timeout=DEADLINE_S) as db:
         for number in range(2):
             db.put("a", str(number))
             member = next(one for one in full_cluster.members if one.address == current_endpoint(db))
@@ -80,7 +80,7 @@ def test_reads_and_writes_fail_over_when_the_current_member_dies(full_cluster):
 
 @KVORUM_ONLY
 def test_client_switches_away_from_a_hung_member_before_the_deadline(full_cluster):
-    with Client(full_cluster.addresses, timeout=30) as db:
+    with Client(full_cluster.addresses, timeout=DEADLINE_S) as db:
         db.put("a", "x")
         member = next(one for one in full_cluster.members if one.address == current_endpoint(db))
         member.suspend()
@@ -126,7 +126,7 @@ def test_no_leader_error_is_reported_rather_than_errors_of_stopped_members(full_
 @KVORUM_ONLY
 def test_call_to_explicit_endpoint_waits_while_that_member_is_paused(full_cluster):
     member = full_cluster.members[0]
-    with Client(full_cluster.addresses, timeout=30) as db:
+    with Client(full_cluster.addresses, timeout=DEADLINE_S) as db:
         db.status(member.address)
         member.suspend()
         resuming = threading.Timer(4, member.resume)  # longer than it takes to detect a hung member
@@ -137,7 +137,7 @@ def test_call_to_explicit_endpoint_waits_while_that_member_is_paused(full_cluste
 
 @KVORUM_ONLY
 def test_lease_survives_crash_of_the_member_that_renews_it(full_cluster):
-    with Client(full_cluster.addresses, timeout=30) as db, db.lease(5) as lease:
+    with Client(full_cluster.addresses, timeout=DEADLINE_S) as db, db.lease(5) as lease:
         db.put("a", "x", lease=lease)
         next(one for one in full_cluster.members if one.address == current_endpoint(db)).kill()
         assert not lease.lost.wait(6)
@@ -146,7 +146,7 @@ def test_lease_survives_crash_of_the_member_that_renews_it(full_cluster):
 
 def test_client_and_watch_switch_away_from_a_partitioned_member():
     """It keeps its client connections and responds, but has no leader."""
-    with start_kvorum_cluster(relayed=True) as cluster, Client(cluster.addresses, timeout=30) as db:
+    with start_kvorum_cluster(relayed=True) as cluster, Client(cluster.addresses, timeout=DEADLINE_S) as db:
         cluster.wait_for_leader()
         with db.watch("a") as changes:
             isolated = next(one for one in cluster.members if one.address == current_endpoint(db))
@@ -160,7 +160,7 @@ def test_client_and_watch_switch_away_from_a_partitioned_member():
 def test_calls_and_watches_resume_after_a_server_restart(kind):
     with (
         running(SUBJECT if kind is Kind.KVORUM else kind) as server,
-        Client(server.address, timeout=30) as db,
+        Client(server.address, timeout=DEADLINE_S) as db,
         db.watch("a") as changes,
         db.live("a") as live,
     ):
@@ -216,7 +216,7 @@ def test_close_fails_all_in_flight_calls_lock_waits_and_watches():
         wait_for(lambda: db._pool._lock.locked())
         db.close()
         for worker in workers:
-            worker.join(20)
+            worker.join(DEADLINE_S / 3)  # long before the calls would time out by themselves
             assert not worker.is_alive()
         assert len(failures) == len(workers)
         assert not held.locked
@@ -257,7 +257,7 @@ if not pid:
 os.waitpid(pid, 0)
 print(db.get("b").text)
 """
-    out, errors = run_script(code, address).communicate(timeout=60)
+    out, errors = run_script(code, address).communicate(timeout=DEADLINE_S)
     assert (out, errors) == ("parent child\nchild\n", "")
 
 
@@ -276,7 +276,7 @@ if not pid:
 os.waitpid(pid, 0)
 print(*(next(watch).events[0].text for _ in range(2)))
 """
-    out, errors = run_script(code, address).communicate(timeout=60)
+    out, errors = run_script(code, address).communicate(timeout=DEADLINE_S)
     assert (out, errors) == ("1\n2\n3\n2 3\n", "")
 
 
@@ -287,7 +287,7 @@ watch = db.watch("a").__enter__()
 threading.Thread(target=lambda: list(watch), daemon=True).start()
 """
     process = run_script(code, address)
-    out, errors = process.communicate(timeout=60)
+    out, errors = process.communicate(timeout=DEADLINE_S)
     assert (process.returncode, out, errors) == (0, "", "")
 
 
@@ -304,7 +304,7 @@ except KeyboardInterrupt:
     process = run_script(code, address)
     assert process.stdout.readline() == "ready\n"
     process.send_signal(signal.SIGINT)
-    out, errors = process.communicate(timeout=60)
+    out, errors = process.communicate(timeout=DEADLINE_S)
     assert (process.returncode, out, errors) == (0, "parent\n", "")
 
 
@@ -338,12 +338,12 @@ def test_system_exit_in_one_task_does_not_drop_responses_of_other_tasks():
         done = []
 
         async def main():
-            async with AsyncClient(f"127.0.0.1:{serving.port}", timeout=15) as db:
+            async with AsyncClient(f"127.0.0.1:{serving.port}", timeout=DEADLINE_S) as db:
                 await asyncio.gather(put(db, done), put(db, done), return_exceptions=True)
 
         main_task = loop.create_task(main())
         with pytest.raises(SystemExit):
             loop.run_until_complete(main_task)
-        loop.run_until_complete(asyncio.wait([main_task], timeout=20))
+        loop.run_until_complete(asyncio.wait([main_task], timeout=DEADLINE_S))
     loop.close()
     assert done == [7, 7]

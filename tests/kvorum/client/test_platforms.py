@@ -12,6 +12,7 @@ from packaging.requirements import Requirement
 from kvorum import Client
 from tests.kvorum.client import other_platform
 from tests.kvorum.client.doc_examples import examples
+from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.live, pytest.mark.parametrize("platform", ["darwin", "win32"])]
 
@@ -30,7 +31,9 @@ def command(platform, *arguments):
 
 
 def run(platform, *arguments, status=0, **options):
-    result = subprocess.run(command(platform, *arguments), capture_output=True, text=True, timeout=60, **options)
+    result = subprocess.run(
+        command(platform, *arguments), capture_output=True, text=True, timeout=DEADLINE_S, **options
+    )
     assert result.returncode == status and "Traceback" not in result.stderr, result.stderr
     return result.stdout + result.stderr
 
@@ -50,7 +53,7 @@ def test_kvorumctl_lock_elect_and_benchmark_work_on_macos_and_windows(platform, 
     with subprocess.Popen(command(*ctl, "elect", "name", "me"), stdout=subprocess.PIPE) as leader:
         assert leader.stdout.readline().startswith(b"name/")
         leader.send_signal(signal.SIGINT)
-        assert leader.wait(30) == 0
+        assert leader.wait(DEADLINE_S) == 0
     if platform == "win32":
         assert "not supported" in run(*ctl[:2], "--endpoints=unix:socket", "get", "a", status=128)
 

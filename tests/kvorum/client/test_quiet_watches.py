@@ -8,6 +8,7 @@ from kvorum import AsyncClient, Client, Timeout
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import wait_until
 from tests.servers import start_gateway
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -20,7 +21,7 @@ def test_idle_watch_resumes_after_compaction_thanks_to_progress_requests(
     monkeypatch.setattr("kvorum.client.blocking.watch_connection.MAX_CONNECTIONS", max_dedicated_connections)
     with (
         start_gateway([server.address]) as balancer,
-        Client(balancer.address, timeout=30) as client,
+        Client(balancer.address, timeout=DEADLINE_S) as client,
         client.watch_replies(rpc.WatchCreateRequest(key=b"quiet"), progress=True) as watch,
     ):
         revision = max(db.put("other", "").revision for _ in range(3))
@@ -51,7 +52,11 @@ def test_idle_async_watch_requests_progress_during_one_long_wait(server, monkeyp
     monkeypatch.setattr("kvorum.client.watch.IDLE_PROBE_S", 0.05)
 
     async def main():
-        async with AsyncClient(server.address, timeout=30) as db, db.watch("quiet") as watch, asyncio.timeout(30):
+        async with (
+            AsyncClient(server.address, timeout=DEADLINE_S) as db,
+            db.watch("quiet") as watch,
+            asyncio.timeout(DEADLINE_S),
+        ):
             waiting = asyncio.ensure_future(anext(watch))
             revision = (await db.put("other", "")).revision
             while watch.revision < revision:

@@ -8,7 +8,7 @@ import pytest
 
 from kvorum import AsyncClient, Client, Closed, Compacted, Conflict, Put, Refused
 from kvorum.client.recipes.naming import Address
-from tests.waiting import wait_for
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
 
@@ -72,7 +72,7 @@ def test_barrier_blocks_waiters_until_released(db):
     waiter.join(0.2)
     assert waiter.is_alive()
     barrier.release()
-    waiter.join(15)
+    waiter.join(DEADLINE_S)
     assert not waiter.is_alive()
 
 
@@ -80,7 +80,7 @@ def test_double_barrier_participants_enter_and_leave_together(db):
     entered = []
 
     def work(number):
-        barrier = db.double_barrier("all", 3, ttl=30)
+        barrier = db.double_barrier("all", 3, ttl=600)
         barrier.enter()
         entered.append(number)
         wait_for(lambda: len(entered) == 3)
@@ -107,7 +107,7 @@ def test_queue_delivers_each_item_once_and_take_blocks_when_empty(db):
     taker = threading.Thread(target=lambda: taken.append(queue.take()))
     taker.start()
     queue.put("late")
-    taker.join(15)
+    taker.join(DEADLINE_S)
     assert taken == [b"late"]
 
 
@@ -164,7 +164,7 @@ def test_namespace_client_prefixes_keys_and_hides_those_outside(db):
     assert [item.name for item in namespaced.range(start="b")] == ["b"]
     assert [item.name for item in namespaced.scan(end="b")] == ["a"]
     assert db.get("app/a").text == "1"
-    with namespaced.lock("n", ttl=30) as lock:
+    with namespaced.lock("n", ttl=600) as lock:
         assert db.get(b"app/" + lock.key) is not None
     assert namespaced.delete(prefix="", previous=True).previous[0].name == "a"
     assert db.get("zz") is not None
@@ -213,7 +213,11 @@ def test_ordered_client_serializable_read_sees_its_own_write(db):
 
 def test_leasing_client_reads_from_cache_until_another_leasing_client_writes(db, server):
     db.put("a", "1")
-    with Client(server.address, timeout=15) as other_db, db.leasing("l/") as one, other_db.leasing("l/") as other:
+    with (
+        Client(server.address, timeout=DEADLINE_S) as other_db,
+        db.leasing("l/") as one,
+        other_db.leasing("l/") as other,
+    ):
         wait_for(lambda: one.get("a").text == "1" and db.get("l/a") is not None)
         db.put("a", "past it")  # a write that bypasses the leasing protocol is not seen
         assert one.get("a").text == "1"

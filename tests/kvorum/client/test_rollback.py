@@ -7,6 +7,7 @@ import pytest
 from kvorum import AsyncClient, Client, Compacted, LockLost, Timeout
 from loadtest.harness.launcher import Kind
 from tests.servers import start, start_proxy
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -25,7 +26,7 @@ def advance(db):
 @pytest.mark.parametrize("kind", list(Kind))
 def test_recipes_reload_and_watches_raise_after_server_revision_rollback(kind):
     async def main(server):
-        async with AsyncClient(server.address, timeout=30) as db, asyncio.timeout(30):
+        async with AsyncClient(server.address, timeout=DEADLINE_S) as db, asyncio.timeout(DEADLINE_S):
             await db.put("cfg/old", "1")
             await db.put("election/1", "old")
             await db.service("web").add("old", "a:1")
@@ -64,7 +65,7 @@ def test_recipes_reload_and_watches_raise_after_server_revision_rollback(kind):
                 await entering
 
     with start(kind, {"election-timeout": "100", "heartbeat-interval": "10"}) as server:
-        with Client(server.address, timeout=30) as db:
+        with Client(server.address, timeout=DEADLINE_S) as db:
             advance(db)
         asyncio.run(main(server))
 
@@ -72,7 +73,11 @@ def test_recipes_reload_and_watches_raise_after_server_revision_rollback(kind):
 def test_watch_detects_revision_rollback_behind_proxy_that_keeps_stream_open(monkeypatch):
     monkeypatch.setattr("kvorum.client.watch.IDLE_PROBE_S", 0.2)
     monkeypatch.setattr("kvorum.client.blocking.watch_connection.TICK_S", 0.05)
-    with start(Kind.KVORUM) as server, start_proxy([server.address]) as proxy, Client(proxy.address, timeout=30) as db:
+    with (
+        start(Kind.KVORUM) as server,
+        start_proxy([server.address]) as proxy,
+        Client(proxy.address, timeout=DEADLINE_S) as db,
+    ):
         advance(db)
         with db.watch("k") as watch, db.watch("k"):  # the second keeps the proxy's upstream watch alive
             roll_back(server)

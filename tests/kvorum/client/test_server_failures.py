@@ -17,12 +17,13 @@ from loadtest.harness.launcher import Kind
 from tests.kvorum.client.secure import secure_server
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import start, start_etcd, start_proxy
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
 
 def test_nospace_error_is_marked_maybe_applied():
-    with start_etcd({"quota-backend-bytes": "1"}) as server, Client(server.address, timeout=30) as db:
+    with start_etcd({"quota-backend-bytes": "1"}) as server, Client(server.address, timeout=DEADLINE_S) as db:
         for write in (lambda: db.put("k", "v"), lambda: db.namespace("n/").put("k", "v"), lambda: db.grant_lease(60)):
             with pytest.raises(NoSpace) as raised:
                 write()
@@ -47,7 +48,7 @@ def test_rejection_before_the_proposal_is_not_marked_maybe_applied(status):
 
 @pytest.mark.parametrize("kind", Kind)
 def test_nospace_error_through_a_proxy_is_maybe_applied_only_with_etcd(kind):
-    with start(kind) as server, start_proxy([server.address]) as proxy, Client(proxy.address, timeout=30) as db:
+    with start(kind) as server, start_proxy([server.address]) as proxy, Client(proxy.address, timeout=DEADLINE_S) as db:
         server.client().call(api.ALARM, AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm="NOSPACE"))
         with pytest.raises(NoSpace) as raised:
             db.put("k", "v")
@@ -59,7 +60,7 @@ def test_tls_client_closes_promptly_when_the_server_hangs(tmp_path):
     files = ca.certificate("both")
 
     async def main(server):
-        db = AsyncClient(server.address, tls=TLS(ca.file, files.certificate, files.key), timeout=30)
+        db = AsyncClient(server.address, tls=TLS(ca.file, files.certificate, files.key), timeout=DEADLINE_S)
         await db.put("k", "v")
         server.suspend()
         with pytest.raises(Timeout):

@@ -6,6 +6,7 @@ from kvorum import TLS, Client, Unavailable
 from tests.kvorum.client.secure import secure_server
 from tests.node.raft.peers.certificates import Authority, Files
 from tests.servers import SUBJECT
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -41,7 +42,7 @@ def test_new_connections_use_renewed_certificate_files(tmp_path):
     renew(file_sets[0])
     with secure_server(SUBJECT, tmp_path, member, ca) as server:
         server.start()
-        with Client(server.address, tls=TLS(ca, client_files.certificate, client_files.key), timeout=30) as db:
+        with Client(server.address, tls=TLS(ca, client_files.certificate, client_files.key), timeout=DEADLINE_S) as db:
             db.put("a", "x")
             assert_works(db)
             write(file_sets[1][2].certificate, client_files.certificate)  # without its key it is of no use yet

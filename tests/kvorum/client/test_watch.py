@@ -6,6 +6,7 @@ import pytest
 
 from kvorum import Compacted, Delete, Put
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -64,7 +65,7 @@ def test_closing_a_watch_ends_iteration_in_another_thread(db):
         db.put("a", "x")
         while not seen:
             reader.join(0.01)
-    reader.join(10)
+    reader.join(DEADLINE_S)
     assert not reader.is_alive()
     assert len(seen) == 1
 

@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from loadtest.harness.launcher import Server, wait_until
-from tests.clients.etcdctl import TIMEOUT_S, environment
+from tests.clients.etcdctl import environment
 from tests.kvorum.ctl.side_by_side import KVORUMCTL
+from tests.waiting import DEADLINE_S
 
 _STEP = re.compile(r"^\$ ((?:.*\\\n)*.*?(?:<<'END'\n(?:.*\n)*?END)?)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 BACKGROUND = re.compile(r"\s+&(\s+#.*)?$")
@@ -63,12 +64,12 @@ class Shell:
             command = command.replace(original, replacement)
         return {"args": ["bash", "-ec", command], "env": self._variables, "cwd": self._folder}
 
-    def attempt(self, command: str, stdin: str = "", timeout_s: float = TIMEOUT_S) -> subprocess.CompletedProcess[str]:
+    def attempt(self, command: str, stdin: str = "", timeout_s: float = DEADLINE_S) -> subprocess.CompletedProcess[str]:
         """Runs a command that may fail."""
         output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True, "timeout": timeout_s}
         return subprocess.run(**self._popen_args(command), **output, input=stdin, check=False)
 
-    def run(self, command: str, stdin: str = "", timeout_s: float = TIMEOUT_S) -> str:
+    def run(self, command: str, stdin: str = "", timeout_s: float = DEADLINE_S) -> str:
         """Runs a command, asserts that it succeeds, and returns its output."""
         result = self.attempt(command, stdin, timeout_s)
         assert result.returncode == 0, (command, result.stdout)
@@ -100,7 +101,9 @@ class Shell:
             return
         assert running, (step.command, actual)
         # The rest comes from the background command. A watch's start is invisible, so repeat until it is seen.
-        wait_until(lambda: running[-1].has_output(remaining) or not self.run(step.command), f"{remaining!r}", TIMEOUT_S)
+        wait_until(
+            lambda: running[-1].has_output(remaining) or not self.run(step.command), f"{remaining!r}", DEADLINE_S
+        )
 
 
 class Background:
@@ -122,12 +125,12 @@ class Background:
         return masked(self._out.decode()).startswith(masked(text))
 
     def wait_for(self, text: str) -> None:
-        wait_until(lambda: self.has_output(text), f"{text!r}", TIMEOUT_S)
+        wait_until(lambda: self.has_output(text), f"{text!r}", DEADLINE_S)
 
     def interrupt(self) -> None:
         """Stops the command as Ctrl-C does."""
         os.killpg(self._process.pid, signal.SIGINT)
-        self._process.wait(TIMEOUT_S)
+        self._process.wait(DEADLINE_S)
         self._reader.join()
         assert self._process.stdout is not None
         self._process.stdout.close()

@@ -8,7 +8,8 @@ from pathlib import Path
 
 from loadtest.harness.launcher import Port, Server, etcd_tool
 from tests.clients import etcdctl
-from tests.clients.etcdctl import TIMEOUT_S, CommandResult, environment
+from tests.clients.etcdctl import CommandResult, environment
+from tests.waiting import DEADLINE_S
 
 KVORUMCTL = [sys.executable, "-m", "kvorum.ctl.command"]
 ETCDCTL = [str(etcd_tool("etcdctl"))]
@@ -27,7 +28,7 @@ def run(
         [*program, *endpoints, *shlex.split(line)],
         input=stdin.encode("utf-8", "surrogateescape"),
         capture_output=True,
-        timeout=TIMEOUT_S,
+        timeout=DEADLINE_S,
         env={**environment(), **(variables or {})},
         cwd=Path(__file__).parents[3],
         check=False,

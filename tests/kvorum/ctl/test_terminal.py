@@ -12,6 +12,7 @@ from tests.clients.etcdctl import environment
 from tests.kvorum.ctl.side_by_side import KVORUMCTL, run
 from tests.kvorum.ctl.terminals import read
 from tests.servers import start_etcd
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -40,7 +41,9 @@ def terminal_output(server, *arguments, **variables):
         variables = {name: value for name, value in variables.items() if value is not None}
         command = [*KVORUMCTL, f"--endpoints={server.address}", *arguments]
         with os.fdopen(side):
-            subprocess.run(command, stdin=side, stdout=side, stderr=side, env=variables, check=False, timeout=30)
+            subprocess.run(
+                command, stdin=side, stdout=side, stderr=side, env=variables, check=False, timeout=DEADLINE_S
+            )
         return read_to_end(main).decode().replace("\r\n", "\n")
     finally:
         os.close(main)
@@ -55,7 +58,7 @@ def type_on_terminal(server, *arguments, lines):
     for line in lines:
         os.write(main, line)
     out = read_to_end(main)
-    assert process.wait(30) == 0
+    assert process.wait(DEADLINE_S) == 0
     os.close(main)
     return out.decode().replace("\r", "").split("\n")
 
@@ -102,7 +105,7 @@ def test_typed_password_is_not_echoed(server):
         while not out.endswith(prompt):
             out += read(main)
         os.write(main, b"secret\n")
-    assert process.wait(30) == 0
+    assert process.wait(DEADLINE_S) == 0
     os.close(side)
     out += read_to_end(main)
     os.close(main)

@@ -8,6 +8,7 @@ from loadtest.harness.deployment import running_deployment
 from loadtest.harness.replicas import tool_path
 from tests.keyspaces import create_keyspace
 from tests.servers import start_kvorum
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -36,6 +37,6 @@ def names():
 )
 def test_connection_error_names_the_missing_tls_flag(names, line, flag):
     result = subprocess.run(
-        [tool_path("kvorumctl"), *line.format(**names).split()], capture_output=True, text=True, timeout=60
+        [tool_path("kvorumctl"), *line.format(**names).split()], capture_output=True, text=True, timeout=DEADLINE_S
     )
     assert result.returncode and flag in result.stderr

@@ -20,6 +20,7 @@ from loadtest.harness.replicas import tool_path
 from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
 from tests.kvorum.locust.runs import EXAMPLE, TIMEOUT_S, command, running
 from tests.servers import start_gateway, start_kvorum
+from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.live, pytest.mark.real_exec]
 
@@ -41,7 +42,7 @@ def unchanged(db):
 
 @pytest.fixture
 def endpoints(kvorum_server):
-    with Client(kvorum_server.address, timeout=30) as db, unchanged(db):
+    with Client(kvorum_server.address, timeout=DEADLINE_S) as db, unchanged(db):
         yield f"--endpoints={kvorum_server.address}"
 
 
@@ -53,7 +54,7 @@ def test_prefix_without_the_run_id_is_not_deleted(endpoints, tmp_path):
 
 
 def test_example_reports_calls_and_event_delays_and_writes_only_under_the_prefix(endpoints, kvorum_server, tmp_path):
-    with Client(kvorum_server.address, timeout=30) as db:
+    with Client(kvorum_server.address, timeout=DEADLINE_S) as db:
         start = db.range(prefix="").revision
         with running(tmp_path, EXAMPLE, endpoints, "--max-p99=1h", until={"Watch event": 10, "Range": 3}) as test:
             test.expect_status(0)
@@ -190,7 +191,7 @@ def test_remote_worker_uses_the_keyspace_of_the_master(endpoints, kvorum_server,
     create = [tool_path("kvorumctl"), endpoints, "--command-timeout=30s", "keyspace", "create", "remote"]
     subprocess.run(create, check=True, capture_output=True)
     with contextlib.ExitStack() as stack:
-        db = stack.enter_context(Client(kvorum_server.address, keyspace="remote", timeout=30))
+        db = stack.enter_context(Client(kvorum_server.address, keyspace="remote", timeout=DEADLINE_S))
         stack.enter_context(unchanged(db))
         port = Port()
         stack.callback(port.release)
@@ -264,7 +265,7 @@ def test_users_are_spread_evenly_over_the_endpoints(kvorum_server, tmp_path):
 def test_fleet_passes_against_etcd(etcd_server, tmp_path):
     options = (f"--endpoints={etcd_server.address}", "--storm-interval=0.5", "--user-rate=20")
     with (
-        Client(etcd_server.address, timeout=30) as db,
+        Client(etcd_server.address, timeout=DEADLINE_S) as db,
         unchanged(db),
         running(tmp_path, "fleet", *options, until={"Rejoin": 3, "Watch event": 20}) as test,
     ):
@@ -429,7 +430,9 @@ def test_failed_calls_in_a_keyspace_are_reported_once_and_the_user_continues(sec
     (tmp_path / "failing.py").write_text(FAILING_USER)
     options = ("--keyspace=app", "--users=1", "--duration=0", "--figures=results.json")
     with (
-        Client(cluster.addresses, tls=cluster.tls, user="root", password=PASSWORD, keyspace="app", timeout=30) as db,
+        Client(
+            cluster.addresses, tls=cluster.tls, user="root", password=PASSWORD, keyspace="app", timeout=DEADLINE_S
+        ) as db,
         unchanged(db),
         command(tmp_path, "failing.py", *root, *options) as test,
     ):

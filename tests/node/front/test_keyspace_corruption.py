@@ -26,6 +26,7 @@ from tests.node.corruption import alarms
 from tests.node.flags.parsing import config
 from tests.node.front.corruption_checker import CheckerUnderTest
 from tests.servers import COMMON_FLAGS
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -42,7 +43,7 @@ def test_corrupt_alarm_is_raised_only_for_member_with_diverged_keyspace(flags, t
 
         def ctl(*arguments):
             command = [Path(sys.executable).with_name("kvorumctl"), f"--endpoints={leader.address}", *arguments]
-            subprocess.run(command, input=b"yes\n", check=True, timeout=60)
+            subprocess.run(command, input=b"yes\n", check=True, timeout=DEADLINE_S)
 
         importing = create_keyspace(leader, "importing", importing=True)
         prefix = prefix_of(create_keyspace(leader, "alpha").id)

@@ -7,6 +7,7 @@ import pytest
 from loadtest.harness.cluster import Cluster, RejectedError, call_json, running_cluster, status
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.node.corruption import alarms, corrupt_a_value, log_count
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -16,13 +17,13 @@ PUT = {"key": "aw==", "value": "dmFsdWU="}
 
 def compact(cluster: Cluster, revision: int) -> None:
     leader = cluster.wait_for_leader()
-    call_json(leader.address, "/v3/kv/compaction", {"revision": str(revision), "physical": True}, timeout_s=15.0)
+    call_json(leader.address, "/v3/kv/compaction", {"revision": str(revision), "physical": True}, timeout_s=DEADLINE_S)
 
 
 def outcome(server: Server, path: str, request: dict[str, str]) -> object:
     """The reply, or the code and message of the error."""
     try:
-        return call_json(server.address, path, request, timeout_s=15.0)
+        return call_json(server.address, path, request, timeout_s=DEADLINE_S)
     except RejectedError as error:
         return error.code, str(error)
 
@@ -38,7 +39,7 @@ def test_compact_hash_check_detects_corrupted_follower_and_blocks_writes() -> No
     with running_cluster(Kind.KVORUM, 3, flags) as cluster:
         leader = cluster.wait_for_leader()
         for key in ("aw==", "bA==", "bQ==", "bA=="):
-            call_json(leader.address, "/v3/kv/put", PUT | {"key": key}, timeout_s=15.0)
+            call_json(leader.address, "/v3/kv/put", PUT | {"key": key}, timeout_s=DEADLINE_S)
         compact(cluster, 3)
         agreed = "successfully checked hash on whole cluster"
         wait_until(lambda: any(log_count(member, agreed) for member in cluster.members), "them to agree")
@@ -59,9 +60,9 @@ def test_compact_hash_check_detects_corrupted_follower_and_blocks_writes() -> No
             ("/v3/kv/compaction", {"revision": "5"}),
         ):
             assert [outcome(member, path, request) for member in cluster.members] == [CORRUPT] * 3
-        assert call_json(changed.address, "/v3/kv/range", {"key": "bA=="}, timeout_s=15.0)["count"] == "1"
+        assert call_json(changed.address, "/v3/kv/range", {"key": "bA=="}, timeout_s=DEADLINE_S)["count"] == "1"
         # The operator replaces the member first, and only then disarms the alarm.
         cluster.replace(changed)
         disarm = {"action": "DEACTIVATE", "memberID": member_id, "alarm": "CORRUPT"}
-        call_json(leader.address, "/v3/maintenance/alarm", disarm, timeout_s=15.0)
+        call_json(leader.address, "/v3/maintenance/alarm", disarm, timeout_s=DEADLINE_S)
         wait_until(lambda: accepts_writes(leader), "writes to go on")

@@ -179,7 +179,7 @@ def test_ht16_concurrent_scrapes_all_succeed(server: Server) -> None:
 
 @pytest.mark.real_exec
 def test_ht17_debug_vars_reports_cmdline_raft_status_and_memory() -> None:
-    with start_kvorum() as server, closing(http.client.HTTPConnection(server.address, timeout=30)) as client:
+    with start_kvorum() as server, closing(http.client.HTTPConnection(server.address, timeout=DEADLINE_S)) as client:
         page = get(client, "/debug/vars").json
     assert page["cmdline"] == server.command()
     assert page["raft.status"]["raftState"] == "StateLeader"

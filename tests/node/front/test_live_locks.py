@@ -13,6 +13,7 @@ from kvorum.pb.rpc_pb2 import LeaseGrantRequest, RangeRequest
 from loadtest.harness.launcher import Server, wait_until
 from tests.calls import Api
 from tests.servers import start_kvorum
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -33,7 +34,7 @@ def test_LE7_lost_connection_removes_waiter_from_lock_queue(server: Server) -> N
     with Api(server.address) as api:
 
         def queued(count: int) -> None:
-            wait_until(lambda: api(HELD).count == count, f"{count} in the queue", 15)
+            wait_until(lambda: api(HELD).count == count, f"{count} in the queue", DEADLINE_S)
 
         api(lock(api))
         with Api(server.address) as other:
@@ -41,7 +42,7 @@ def test_LE7_lost_connection_removes_waiter_from_lock_queue(server: Server) -> N
             queued(2)
             assert not waiting.done
         queued(1)
-        connection = http.client.HTTPConnection(server.address, timeout=20)
+        connection = http.client.HTTPConnection(server.address, timeout=DEADLINE_S)
         connection.request("POST", "/v3/lock/lock", json.dumps({"name": b64encode(b"lock").decode()}))
         queued(2)
         connection.close()
@@ -52,7 +53,7 @@ def test_shutdown_fails_lock_waiters_and_removes_their_keys(server: Server) -> N
     with Api(server.address) as api:
         api(lock(api))
         waiting = api.start_call(lock(api))
-        wait_until(lambda: api(HELD).count == 2, "both in the queue", 15)
+        wait_until(lambda: api(HELD).count == 2, "both in the queue", DEADLINE_S)
         server.stop()
         assert waiting.outcome() == errors.STOPPED
     server.start()

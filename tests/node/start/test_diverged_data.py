@@ -6,6 +6,7 @@ import pytest
 from loadtest.harness.cluster import call_json, running_cluster, status
 from loadtest.harness.launcher import Kind, wait_until
 from tests.node.corruption import alarms, corrupt_a_value, log_count
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -17,7 +18,7 @@ def test_initial_corrupt_check_stops_member_with_diverged_data() -> None:
     with running_cluster(Kind.KVORUM, 2, GATE) as cluster:
         first, second = cluster.members
         assert log_count(first, PASSED) == log_count(second, PASSED) == 0  # there was nothing to compare
-        call_json(first.address, "/v3/kv/put", {"key": "aw==", "value": "dmFsdWU="}, timeout_s=15.0)
+        call_json(first.address, "/v3/kv/put", {"key": "aw==", "value": "dmFsdWU="}, timeout_s=DEADLINE_S)
         wait_until(lambda: status(second).revision == 2, "the other member to have it")
         first.stop()
         second.stop()

@@ -26,6 +26,7 @@ from tests.calls import Api
 from tests.keyspaces import create_keyspace
 from tests.kvorum.utl.commands import hash_kv, restore
 from tests.v2 import FLAGS, V2
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -58,7 +59,7 @@ def test_format_2_and_3_data_opens_and_large_values_end_up_in_blob_files(tmp_pat
                 assert list(api(LeaseTimeToLiveRequest(ID=0x1234, keys=True)).keys) == [b"k7"]
                 assert list(api(AuthRoleListRequest()).roles) == ["reader"]
             if number < 3:
-                wait_until(lambda: member.log_records("migrated the store"), "the migration", 30)
+                wait_until(lambda: member.log_records("migrated the store"), "the migration", DEADLINE_S)
             member.stop()
         assert list(member.data_dir.glob("member/db/*.blob"))
 

@@ -23,6 +23,7 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness.launcher import Server, wait_until
 from tests.calls import Api
 from tests.servers import start_proxy
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -40,7 +41,7 @@ class CacheCounters:
         self._seen = self._read()
 
     def _read(self) -> tuple[int, int]:
-        with urlopen(f"http://{self._proxy.address}/proxy/metrics", timeout=30) as page:
+        with urlopen(f"http://{self._proxy.address}/proxy/metrics", timeout=DEADLINE_S) as page:
             lines = [line.split() for line in page.read().decode().splitlines() if not line.startswith("#")]
         found = {line[0]: float(line[1]) for line in lines if len(line) == 2}
         assert found["kvorum_grpc_proxy_cache_bytes"] >= found["etcd_grpc_proxy_cache_keys_total"]

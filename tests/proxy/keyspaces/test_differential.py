@@ -12,6 +12,7 @@ from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.differential.routes import MODULES
 from tests.proxy.differential_runs import expect_success, start_pytest
 from tests.servers import COMMON_FLAGS, start_kvorum, start_proxy
+from tests.waiting import DEADLINE_S
 
 HOSTS = ("127.0.0.1", "localhost")
 
@@ -22,7 +23,7 @@ pytestmark = [pytest.mark.live, pytest.mark.full]
 def upstream(request):
     """An operator's client, the endpoints, and the proxy's flags for them."""
     if request.param == "member":
-        with start_kvorum() as member, Client(member.address, timeout=30) as operator:
+        with start_kvorum() as member, Client(member.address, timeout=DEADLINE_S) as operator:
             yield operator, [member.address], {}
     else:
         with running_secure_cluster(COMMON_FLAGS) as cluster, cluster.client(cluster.addresses) as operator:

@@ -18,6 +18,7 @@ from kvorum.pb.usage_pb2 import UsageRequest
 from kvorum.server.json_api.routes import METHODS
 from tests.calls import Api, status_of
 from tests.servers import start_kvorum, start_proxy
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -118,7 +119,7 @@ def call(address, path, body, metadata):
 
 def http(address, path, body=None, token=""):
     try:
-        response = urlopen(Request(f"http://{address}{path}", body, {"Authorization": token}), timeout=20)
+        response = urlopen(Request(f"http://{address}{path}", body, {"Authorization": token}), timeout=DEADLINE_S)
     except HTTPError as error:
         response = error
     with response:

@@ -30,6 +30,7 @@ from loadtest.harness.launcher import server_environment, wait_until
 from loadtest.harness.secure_cluster import PASSWORD
 from tests.calls import Stream, status_of
 from tests.seeds import FULL
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -70,7 +71,9 @@ def channel(address, tls):
 def call(channel, path, request=None, metadata=()):
     """The response's bytes, or the status."""
     try:
-        return channel.unary_unary(path)(request.SerializeToString() if request else b"", metadata=metadata, timeout=30)
+        return channel.unary_unary(path)(
+            request.SerializeToString() if request else b"", metadata=metadata, timeout=DEADLINE_S
+        )
     except grpc.RpcError as error:
         return status_of(error)
 
@@ -84,7 +87,7 @@ def http(url, tls, body=None, headers=None):
     context = ssl.create_default_context(cafile=tls.ca)
     context.load_cert_chain(tls.certificate, tls.key)
     try:
-        response = urlopen(Request(url, body, headers or {}), timeout=30, context=context)
+        response = urlopen(Request(url, body, headers or {}), timeout=DEADLINE_S, context=context)
     except HTTPError as error:
         response = error
     with response:
@@ -340,7 +343,7 @@ def test_no_operator_rpc_serves_a_tenant_or_a_user_without_the_root_role(deploym
             for metadata in logins:
                 if path == methods.OPERATOR_WATCH:  # it rejects each create, and stays open
                     replies = direct.stream_stream(path)(
-                        iter([request.SerializeToString()]), metadata=metadata, timeout=30
+                        iter([request.SerializeToString()]), metadata=metadata, timeout=DEADLINE_S
                     )
                     assert rpc.WatchResponse.FromString(next(replies)).canceled
                     replies.cancel()

@@ -27,6 +27,7 @@ from loadtest.harness.launcher import etcd_tool, wait_until
 from loadtest.harness.replicas import connection_flags, root_client, tool_path
 from loadtest.harness.secure_cluster import PASSWORD
 from tests.servers import start_proxy
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -94,8 +95,8 @@ def test_writes_watch_and_queued_lock_survive_two_keyspace_moves(deployment, pro
                         deployment.run(source, "move", "moving", "--freeze-timeout=30s", to=1 - source)
                 finally:
                     stop.set()
-            assert waiting.result(30)
-            count = writing.result(30)
+            assert waiting.result(DEADLINE_S)
+            count = writing.result(DEADLINE_S)
             assert [int(next(changes).events[0].value) for _ in range(count)] == list(range(count))
         assert db.get("k").version == count > 0
 
@@ -125,7 +126,7 @@ def test_slow_catalog_poll_does_not_hide_a_new_keyspace(deployment, proxy):
         with pytest.raises(TimeoutError):
             put.result(2 * CONFIRM_S)
         member.resume()
-        assert put.result(30).revision == 2
+        assert put.result(DEADLINE_S).revision == 2
 
 
 def test_unrelated_keyspaces_with_same_name_are_rejected(deployment, proxy):
@@ -158,7 +159,7 @@ def test_quota_alarm_and_snapshot_are_per_tenant(deployment, proxy, tmp_path):
         f"--cert={tls.certificate}",
         f"--key={tls.key}",
     ]
-    subprocess.run([etcd_tool("etcdctl"), *flags, "snapshot", "save", file], check=True, timeout=60)
+    subprocess.run([etcd_tool("etcdctl"), *flags, "snapshot", "save", file], check=True, timeout=DEADLINE_S)
     assert b"own-key" in file.read_bytes() and b"foreign-key" not in file.read_bytes()
 
 
@@ -236,7 +237,7 @@ def test_watches_are_coalesced_within_a_keyspace(deployment):
         assert tuple(next(watch).events[0].value.decode() for watch in watches) == names
 
         def metrics():
-            with urlopen(f"http://127.0.0.1:{port.number}/proxy/metrics", timeout=30) as response:
+            with urlopen(f"http://127.0.0.1:{port.number}/proxy/metrics", timeout=DEADLINE_S) as response:
                 return response.read().decode()
 
         wait_until(lambda: "\netcd_grpc_proxy_watchers_coalescing_total 3" in metrics(), "coalescing")
@@ -247,7 +248,9 @@ def test_force_promoted_copy_is_routed_to_despite_missed_epochs(deployment, prox
     def replica(index, *arguments):
         flags = connection_flags(deployment.clusters[index], "endpoints", "")
         subprocess.run(
-            [tool_path("kvorumctl"), "--keyspace=old", "replica", *arguments, "--yes", *flags], check=True, timeout=60
+            [tool_path("kvorumctl"), "--keyspace=old", "replica", *arguments, "--yes", *flags],
+            check=True,
+            timeout=DEADLINE_S,
         )
 
     deployment.run(0, "create", "old")
@@ -285,7 +288,7 @@ def test_frozen_keyspaces_do_not_delay_the_large_reads_of_others(deployment, pro
         assert not any(call.done() for call in held)
         for change, request in changes:
             root.call(change, request)
-        assert all(call.result(30).succeeded for call in held)
+        assert all(call.result(DEADLINE_S).succeeded for call in held)
 
 
 def test_new_endpoints_do_not_send_a_tenant_to_an_unrelated_keyspace(deployment):
@@ -343,7 +346,9 @@ def test_endpoints_of_two_clusters_serve_the_keyspaces_of_both(deployment):
 def test_client_finds_its_keyspace_among_the_endpoints_of_two_clusters(deployment, monkeypatch, name):
     monkeypatch.setattr("random.choice", lambda endpoints: endpoints[0])
     both = [address for cluster in deployment.clusters for address in cluster.addresses]
-    with Client(both, tls=deployment.clusters[0].tls, user="root", password=PASSWORD, keyspace=name, timeout=30) as db:
+    with Client(
+        both, tls=deployment.clusters[0].tls, user="root", password=PASSWORD, keyspace=name, timeout=DEADLINE_S
+    ) as db:
         if name == "absent":
             assert fails_with(lambda: db.put("k", "v"), '"absent" does not exist')
         else:
@@ -357,7 +362,7 @@ def test_reload_warns_of_a_keyspace_that_does_not_exist(deployment, proxy):
     deployment.write_file([*TENANTS, tenant("typo")])
     try:
         reload(proxy)
-        wait_until(lambda: "typo" in warnings(), "the warning", 15)
+        wait_until(lambda: "typo" in warnings(), "the warning", DEADLINE_S)
         assert "east" not in warnings() and "west" not in warnings()
     finally:
         deployment.write_file(TENANTS)
@@ -370,7 +375,7 @@ def test_tenant_fails_over_with_default_keyspace_retired_or_quorum_lost():
         deployment.run(0, "create", "alpha")
         deployment.write_file([tenant("alpha")])
         flags = connection_flags(cluster, "endpoints", "")
-        subprocess.run([tool_path("kvorumctl"), "replica", "retire", "--yes", *flags], check=True, timeout=60)
+        subprocess.run([tool_path("kvorumctl"), "replica", "retire", "--yes", *flags], check=True, timeout=DEADLINE_S)
         db = stack.enter_context(deployment.client(stack.enter_context(deployment.proxy()), "alpha", timeout=2))
         by_id = {}
         for member, address in zip(cluster.members, cluster.addresses, strict=True):
@@ -381,7 +386,9 @@ def test_tenant_fails_over_with_default_keyspace_retired_or_quorum_lost():
             stack.callback(member.resume)
             member.suspend()
             wait_until(
-                lambda request=request: not fails_with(lambda: db.call(api.RANGE, request), ""), "the failover", 60
+                lambda request=request: not fails_with(lambda: db.call(api.RANGE, request), ""),
+                "the failover",
+                DEADLINE_S,
             )
 
 
@@ -390,7 +397,7 @@ def test_catalog_is_read_from_kvorum_when_the_endpoints_include_etcd(kvorum_serv
     file.write_text("tenants: [{name: a, keyspace: absent, default: true}]")
     with (
         start_proxy([etcd_server.address, kvorum_server.address], {"namespaces-file": str(file)}) as proxy,
-        Client([proxy.address], timeout=30) as db,
+        Client([proxy.address], timeout=DEADLINE_S) as db,
     ):
         wait_until(lambda: fails_with(lambda: db.get("k"), '"absent" does not exist'), "the error of kvorum's catalog")
         assert any(line["cluster"].startswith("default/") for line in proxy.log_records("read the catalog"))

@@ -17,6 +17,7 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness.launcher import Server
 from tests.calls import OK, Api, KeepAliveStream
 from tests.servers import start_kvorum, start_proxy
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -31,7 +32,7 @@ def renew(stream: KeepAliveStream, lease: int) -> int:
 
 
 def renewal_count(member: Server) -> int:
-    with urlopen(f"http://{member.address}/metrics", timeout=30) as page:
+    with urlopen(f"http://{member.address}/metrics", timeout=DEADLINE_S) as page:
         for line in page.read().decode().splitlines():
             name, _, value = line.rpartition(" ")
             if name == "etcd_debugging_lease_renewed_total":

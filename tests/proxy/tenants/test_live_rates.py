@@ -10,6 +10,7 @@ from kvorum.pb.rpc_pb2 import LeaseGrantRequest
 from loadtest.harness.launcher import Port, wait_until
 from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.servers import COMMON_FLAGS
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -28,7 +29,7 @@ def test_byte_rate_and_lease_limits_are_enforced_and_exported_as_metrics() -> No
         file.write_text(FILE)
 
         def metric(name: str) -> float:
-            with urllib.request.urlopen(f"{url}/proxy/metrics", timeout=20) as page:
+            with urllib.request.urlopen(f"{url}/proxy/metrics", timeout=DEADLINE_S) as page:
                 return float(page.read().decode().partition(f'proxy_tenant_{name}{{tenant="a"}}')[2].split()[0])
 
         flags = {"namespaces-file": str(file), "metrics-addr": url}

@@ -26,6 +26,7 @@ from tests.calls import OK, Api, WatchStream
 from tests.metrics import read_metrics
 from tests.proxy.watch.messages import create, events_of
 from tests.servers import start_kvorum, start_kvorum_cluster, start_proxy
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -120,7 +121,7 @@ class Writer:
             while not self._stopping.is_set():
                 number += 1
                 try:
-                    api(PutRequest(key=PREFIX + b"%06d" % number, value=b"v"), timeout_s=10.0)
+                    api(PutRequest(key=PREFIX + b"%06d" % number, value=b"v"), timeout_s=DEADLINE_S)
                 except ApiError:
                     continue  # applied or not: the store's final state decides
                 self.written += 1
@@ -194,13 +195,13 @@ def test_WP11_WP12_leader_loss_closes_only_require_leader_streams(cluster: Clust
             stream.wait(lambda replies: replies)
         for member in cluster.members[:2]:
             member.kill()
-        assert require_leader.wait_closed(60.0) == errors.NO_LEADER
+        assert require_leader.wait_closed(DEADLINE_S) == errors.NO_LEADER
         assert default_stream.status is None
         for member in cluster.members[:2]:
             member.launch()
         for member in cluster.members[:2]:
             wait_until(member.is_ready, "a member to be back")
-        wait_until(lambda: api.status(PutRequest(key=key), timeout_s=10.0) == OK, "a write to be made")
+        wait_until(lambda: api.status(PutRequest(key=key), timeout_s=DEADLINE_S) == OK, "a write to be made")
         default_stream.wait(lambda replies: events_of(replies), 60.0)
         revisions = [event.kv.mod_revision for event in events_of(default_stream.replies)]
         assert revisions == sorted(set(revisions))

@@ -12,6 +12,7 @@ from kvorum import Client, LoginFailed, Unavailable
 from kvorum.client.blocking import connection
 from loadtest.harness.launcher import Port
 from tests.servers import start_etcd
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -48,7 +49,7 @@ def test_wrong_password_raises_login_failed_without_starting_a_thread(address):
 
 
 def test_unreachable_explicit_endpoint_fails_fast(address):
-    with Port() as port, Client(address, user="root", password="r", timeout=60) as client:
+    with Port() as port, Client(address, user="root", password="r", timeout=DEADLINE_S) as client:
         with pytest.raises(Unavailable):
             client.status(f"127.0.0.1:{port.number}")
         assert client.status(address).version

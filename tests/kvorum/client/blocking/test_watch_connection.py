@@ -10,6 +10,7 @@ import pytest
 from kvorum import Client, Closed, Timeout
 from kvorum.client.blocking import watch_connection
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -127,7 +128,7 @@ def test_closing_the_client_ends_its_watches(server):
         reader = threading.Thread(target=lambda: seen.extend(watch))
         reader.start()
         client.close()
-        reader.join(15)
+        reader.join(DEADLINE_S)
         assert not reader.is_alive()
     with pytest.raises(Closed):
         client.watch("a").next()

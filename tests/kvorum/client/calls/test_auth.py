@@ -9,7 +9,7 @@ from kvorum import AsyncClient, Client, LoginFailed, PermissionDenied, Refused
 from kvorum.client.values import Permission
 from loadtest.harness.launcher import Kind
 from tests.servers import start
-from tests.waiting import wait_for
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.live
 def auth_server(request):
     """A server with authentication enabled, whose tokens expire two seconds after their last use."""
     with start(request.param, {"auth-token-ttl": "2"}) as server:
-        with Client(server.address, timeout=15) as db:
+        with Client(server.address, timeout=DEADLINE_S) as db:
             assert not db.auth_enabled()
             with pytest.raises(Refused):
                 db.enable_auth()
@@ -35,7 +35,7 @@ def auth_server(request):
 
 @pytest.fixture
 def root(auth_server):
-    with Client(auth_server.address, user="root", password="top", timeout=15) as db:
+    with Client(auth_server.address, user="root", password="top", timeout=DEADLINE_S) as db:
         yield db
 
 
@@ -58,7 +58,7 @@ def test_client_adds_lists_and_removes_users_roles_and_permissions(root):
 
 
 def test_missing_permission_and_wrong_password_raise_typed_errors(auth_server):
-    with Client(auth_server.address, user="app", password="secret", timeout=15) as db:
+    with Client(auth_server.address, user="app", password="secret", timeout=DEADLINE_S) as db:
         db.put("app/a", "x")
         with pytest.raises(PermissionDenied):
             db.put("other", "x")
@@ -69,7 +69,7 @@ def test_missing_permission_and_wrong_password_raise_typed_errors(auth_server):
 
 
 def test_client_logs_in_again_when_its_token_is_invalidated(auth_server, root):
-    with Client(auth_server.address, user="app", password="secret", timeout=15) as db:
+    with Client(auth_server.address, user="app", password="secret", timeout=DEADLINE_S) as db:
         with db.watch("app/a") as changes, db.lease(3) as lease:
             db.put("app/a", "1")
             assert next(changes).events[0].text == "1"
@@ -90,7 +90,7 @@ def test_client_logs_in_again_when_its_token_is_invalidated(auth_server, root):
 
 def test_concurrent_calls_share_one_login(auth_server):
     async def scenario():
-        async with AsyncClient(auth_server.address, user="app", password="secret", timeout=15) as db:
+        async with AsyncClient(auth_server.address, user="app", password="secret", timeout=DEADLINE_S) as db:
             await asyncio.gather(*(db.get("app/a") for _ in range(50)))
             token = db._core.token
             await db.get("app/a")

@@ -10,7 +10,7 @@ from kvorum.client.values import Alarm
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import Kind, Server
-from tests.waiting import wait_for
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
 
@@ -53,7 +53,7 @@ def retry_until_accepted(change):
 def test_client_adds_promotes_updates_and_removes_members_and_moves_leader(members):
     first, second = members
     url = f"http://{second.peer_address}"
-    with Client([first.address, second.address], timeout=15) as db:
+    with Client([first.address, second.address], timeout=DEADLINE_S) as db:
         (first_member,) = db.members()
         learner = db.add_member(url, learner=True)
         assert (learner.name, learner.peer_urls, learner.learner) == ("", (url,), True)
@@ -80,7 +80,7 @@ def test_client_adds_promotes_updates_and_removes_members_and_moves_leader(membe
         db.remove_member(third.id)
         with pytest.raises(EtcdError, match="member not found"):
             db.remove_member(third.id)
-    with Client(first.address, timeout=15) as db:  # the removed member may exit before it responds
+    with Client(first.address, timeout=DEADLINE_S) as db:  # the removed member may exit before it responds
         retry_until_accepted(lambda: db.remove_member(learner.id))
         assert [member.id for member in db.members()] == [first_member.id]
 
@@ -108,7 +108,7 @@ def test_hash_keys_and_defragment_work_on_a_given_member(db, server):
     assert db.hash_keys().hash != before.hash
     assert db.hash_keys(revision=at).hash == before.hash
     db.defragment()
-    db.defragment(server.address, timeout=60)
+    db.defragment(server.address, timeout=DEADLINE_S)
     assert db.get("a").text == "y"
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from kvorum import AsyncClient, Client, Closed, LockError, LockLost, LockTimeout, NotLeader, Put
 from tests.clients.etcdctl import RunningCommand
-from tests.waiting import wait_for
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
 
@@ -20,7 +20,7 @@ def test_lock_is_mutually_exclusive_with_increasing_fencing_tokens(db):
 
     def work(number):
         for _ in range(5):
-            with db.lock("n", ttl=30) as lock:
+            with db.lock("n", ttl=600) as lock:
                 inside.append(number)
                 assert lock.locked
                 assert len(inside) == 1
@@ -35,7 +35,7 @@ def test_lock_is_mutually_exclusive_with_increasing_fencing_tokens(db):
 
 
 def test_lock_and_election_interoperate_with_etcdctl(db, server):
-    with db.lock("n", ttl=30) as lock:
+    with db.lock("n", ttl=600) as lock:
         assert lock.key == b"n/%x" % lock.lease_id
         found = db.get(lock.key)
         assert (found.value, found.lease, found.create_revision) == (b"", lock.lease_id, lock.fence)
@@ -48,14 +48,14 @@ def test_lock_and_election_interoperate_with_etcdctl(db, server):
                 lock.acquire(wait=0)
             etcdctl.interrupt()
         lock.acquire()
-    with db.campaign("e", "host-1", ttl=30), RunningCommand(server, "elect", "-l", "e") as observer:
+    with db.campaign("e", "host-1", ttl=600), RunningCommand(server, "elect", "-l", "e") as observer:
         assert observer.wait_lines(2).endswith("\nhost-1\n")
 
 
 def test_lock_timeout_skips_the_body_and_removes_the_waiter_key(db):
-    with db.lock("n", ttl=30):
+    with db.lock("n", ttl=600):
         for wait in (0, 0.2):
-            with pytest.raises(LockTimeout), db.lock("n", ttl=30, wait=wait):
+            with pytest.raises(LockTimeout), db.lock("n", ttl=600, wait=wait):
                 raise AssertionError
         wait_for(lambda: db.count(prefix="n/") == 1)
     with db.lock("n", wait=0):
@@ -66,7 +66,7 @@ def test_revoking_the_lease_raises_lock_lost(db):
     lock = db.lock("n", ttl=6)
     with pytest.raises(LockLost), lock:
         db.revoke_lease(lock.lease_id)
-        assert lock.lost.wait(25)
+        assert lock.lost.wait(DEADLINE_S)
         assert not lock.locked
         with pytest.raises(LockLost):
             lock.check()
@@ -75,7 +75,7 @@ def test_revoking_the_lease_raises_lock_lost(db):
 
 
 def test_txn_guarded_by_lock_fails_after_release(db):
-    with db.lock("n", ttl=30) as lock:
+    with db.lock("n", ttl=600) as lock:
         held = lock.held
         assert db.txn([held], [Put("a", "x")])
     assert not db.txn([held], [Put("a", "y")])
@@ -83,7 +83,7 @@ def test_txn_guarded_by_lock_fails_after_release(db):
 
 def test_async_lock_loss_cancels_the_body_and_cancelled_waiter_is_removed(server):
     async def scenario():
-        async with AsyncClient(server.address, timeout=15) as db:
+        async with AsyncClient(server.address, timeout=DEADLINE_S) as db:
             lock = db.lock("async", ttl=3)
             reached = []
             with pytest.raises(LockLost):
@@ -93,7 +93,7 @@ def test_async_lock_loss_cancels_the_body_and_cancelled_waiter_is_removed(server
                     reached.append(1)
             assert not reached
             async with lock:
-                waiting = asyncio.create_task(db.lock("async", ttl=30).acquire())
+                waiting = asyncio.create_task(db.lock("async", ttl=600).acquire())
                 while await db.count(prefix="async/") < 2:
                     await asyncio.sleep(0.01)
                 waiting.cancel()
@@ -106,23 +106,23 @@ def test_async_lock_loss_cancels_the_body_and_cancelled_waiter_is_removed(server
 
 
 def test_read_locks_are_shared_and_write_locks_are_exclusive(db):
-    with db.read_lock("n", ttl=30), db.read_lock("n", ttl=30):
+    with db.read_lock("n", ttl=600), db.read_lock("n", ttl=600):
         with pytest.raises(LockTimeout):
-            db.write_lock("n", ttl=30).acquire(wait=0.1)
+            db.write_lock("n", ttl=600).acquire(wait=0.1)
         wait_for(lambda: db.count(prefix="n/") == 2)
-    with db.write_lock("n", ttl=30):
+    with db.write_lock("n", ttl=600):
         with pytest.raises(LockTimeout):
-            db.read_lock("n", ttl=30).acquire(wait=0.1)
+            db.read_lock("n", ttl=600).acquire(wait=0.1)
         with pytest.raises(LockTimeout):
-            db.write_lock("n", ttl=30).acquire(wait=0.1)
-    with db.read_lock("n", ttl=30, wait=5):
+            db.write_lock("n", ttl=600).acquire(wait=0.1)
+    with db.read_lock("n", ttl=600, wait=5):
         pass
 
 
 def test_election_observer_sees_each_leader_and_announced_value(db, server):
     seen = []
     assert db.leader("e") is None
-    with Client(server.address, timeout=15) as other:
+    with Client(server.address, timeout=DEADLINE_S) as other:
 
         def observe():
             with suppress(Closed):
@@ -130,19 +130,19 @@ def test_election_observer_sees_each_leader_and_announced_value(db, server):
 
         observer = threading.Thread(target=observe)
         observer.start()
-        with db.campaign("e", "one", ttl=30) as term:
+        with db.campaign("e", "one", ttl=600) as term:
             wait_for(lambda: seen == ["one"])
             term.announce("one, busy")
             wait_for(lambda: seen == ["one", "one, busy"])
             assert db.leader("e").text == "one, busy"
-            successor = db.campaign("e", "two", ttl=30)
+            successor = db.campaign("e", "two", ttl=600)
             waiting = threading.Thread(target=successor.acquire)
             waiting.start()
             wait_for(lambda: db.count(prefix="e/") == 2)
-        waiting.join(15)
+        waiting.join(DEADLINE_S)
         wait_for(lambda: seen[-1] == "two")
         db.revoke_lease(successor.lease_id)
         with pytest.raises(NotLeader):
             successor.announce("late")
-    observer.join(15)
+    observer.join(DEADLINE_S)
     assert not observer.is_alive()

@@ -21,6 +21,7 @@ from tests.kvorum.ctl.in_process import ctl
 from tests.kvorum.ctl.revert.backups import has_revision, wait_for_backup
 from tests.kvorum.ctl.side_by_side import KVORUMCTL
 from tests.servers import start, start_proxy
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -37,10 +38,10 @@ def backed_up(kind, directory):
     url, key_file = directory / "backup", directory / "key"
     key_file.write_text(os.urandom(32).hex())
     key_flag = f"--encryption-key-file={key_file}"
-    with start(kind) as server, server.client(timeout=60) as db:
+    with start(kind) as server, server.client(timeout=DEADLINE_S) as db:
         if kind is Kind.KVORUM:
             create_keyspace(server, "alpha")
-            with server.client(keyspace="alpha", timeout=60) as alpha:
+            with server.client(keyspace="alpha", timeout=DEADLINE_S) as alpha:
                 for value in "abc":
                     alpha.put("tenant", value)
         for key, value in KEYS.items():
@@ -99,7 +100,7 @@ def test_each_tenant_of_a_proxy_gets_only_its_own_keys(site, tmp_path):
     )
     with (
         start_proxy([site.server.address], {"namespaces-file": str(tmp_path / "tenants")}) as proxy,
-        site.server.client(keyspace="alpha", timeout=60) as alpha,
+        site.server.client(keyspace="alpha", timeout=DEADLINE_S) as alpha,
     ):
         wait_for_catalogs(proxy, 1)
         for server, flags in ((proxy, ""), (site.server, "--keyspace=alpha")):
@@ -152,7 +153,7 @@ def test_new_cluster_with_the_same_id_is_recognized_by_its_history(tmp_path):
         site.server.wipe()
         site.server.start()
         assert "has not reached revision 4" in ctl(site.server, site.command).errors
-        with site.server.client(timeout=60) as db:
+        with site.server.client(timeout=DEADLINE_S) as db:
             for key in "abcd":
                 db.put(key, "other")
             assert '"a" has another history' in ctl(site.server, site.command).errors

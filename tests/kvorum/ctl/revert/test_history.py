@@ -18,6 +18,7 @@ from tests.keyspaces import create_keyspace
 from tests.kvorum.ctl.in_process import ctl
 from tests.seeds import rounds
 from tests.servers import start, start_proxy
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -33,7 +34,7 @@ def server(request):
 
 @pytest.fixture
 def db(server):
-    with server.client(timeout=60) as db:
+    with server.client(timeout=DEADLINE_S) as db:
         db.delete(prefix="")
         yield db
 
@@ -248,7 +249,7 @@ def test_namespace_of_a_proxy_bounds_the_revert(server, db):
 @pytest.mark.full
 @pytest.mark.parametrize("kind", Kind)
 def test_transaction_above_the_grpc_message_limit_is_split(kind):
-    with start(kind, {"max-request-bytes": str(MAX_BYTES)}) as server, server.client(timeout=60) as db:
+    with start(kind, {"max-request-bytes": str(MAX_BYTES)}) as server, server.client(timeout=DEADLINE_S) as db:
         revision = fill(db, 100, "v" * 8000)
         with start_proxy([server.address]) as proxy:
             for endpoint in (server, proxy):
@@ -277,7 +278,7 @@ def test_user_needs_permissions_only_on_the_range(server, db):
         if server.kind is Kind.KVORUM:  # not every release of etcd checks the lease in a transaction
             assert 'skip "k/shared": this user may not' in result.out
     finally:
-        with server.client(user="root", password="p", timeout=60) as root:
+        with server.client(user="root", password="p", timeout=DEADLINE_S) as root:
             root.disable_auth()
     assert db.count(prefix="k/0") == 3
 
@@ -285,7 +286,7 @@ def test_user_needs_permissions_only_on_the_range(server, db):
 @pytest.mark.parametrize("server", [Kind.KVORUM], indirect=True, scope="module")
 def test_named_keyspace_is_reverted_from_its_own_history(server, db):
     create_keyspace(server, "alpha")
-    with server.client(keyspace="alpha", timeout=60) as alpha:
+    with server.client(keyspace="alpha", timeout=DEADLINE_S) as alpha:
         revision = fill(alpha, 25)
         alpha.delete(prefix="")
         assert ctl(server, f"--keyspace=alpha revert '' --prefix --to-revision={revision} --yes").status == 0

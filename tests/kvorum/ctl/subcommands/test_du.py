@@ -13,6 +13,7 @@ from tests.auth import enable_auth
 from tests.keyspaces import create_keyspace
 from tests.kvorum.ctl.in_process import ctl
 from tests.servers import start, start_proxy
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -20,7 +21,7 @@ pytestmark = pytest.mark.live
 @pytest.fixture(scope="module", params=Kind)
 def server(request):
     """Each live key's KeyValue has 100 bytes more than the key."""
-    with start(request.param) as server, server.client(timeout=60) as db:
+    with start(request.param) as server, server.client(timeout=DEADLINE_S) as db:
         for key in ("a/x/1", "a/x/1", "a/x/2", "a/y/1", "a/z", "b/1", "c", b"\xff/1"):
             db.put(key, "v" * 90)
         db.delete("b/1")
@@ -67,7 +68,7 @@ def test_proxy_counts_only_its_namespace(server):
 
 
 def test_user_gets_only_the_ranges_that_it_may_read(server):
-    with server.client(timeout=60) as db:
+    with server.client(timeout=DEADLINE_S) as db:
         db.add_role("some")
         db.add_user("some", "p")
         db.grant_role("some", "some")
@@ -84,14 +85,14 @@ def test_user_gets_only_the_ranges_that_it_may_read(server):
         assert not any(rows(server, "b/ --user=some:p")["b/"])
         assert "user name is empty" in ctl(server, "du").errors
     finally:
-        with server.client(user="root", password="p", timeout=60) as root:
+        with server.client(user="root", password="p", timeout=DEADLINE_S) as root:
             root.disable_auth()
 
 
 @pytest.mark.parametrize("server", [Kind.KVORUM], indirect=True, scope="module")
 def test_keyspace_is_counted_separately_over_several_pages(server):
     create_keyspace(server, "alpha")
-    with server.client(keyspace="alpha", timeout=60) as alpha:
+    with server.client(keyspace="alpha", timeout=DEADLINE_S) as alpha:
         for number in range(3):
             alpha.put(f"{number}" * 200_000 + "/", "")
         assert [row[0] for row in rows(server, "--keyspace=alpha").values()] == [3, 1, 1, 1]

@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import Event
@@ -19,9 +18,11 @@ from kvorum.tools.source.catalog import CREATE
 from kvorum.tools.source.operator_client import CHANGE, DESCRIBE
 from loadtest.harness.launcher import Kind, wait_until
 from tests.auth import enable_auth
+from tests.commands import kvorumctl_command, output
 from tests.keyspaces import create_keyspace
 from tests.kvorum.utl.commands import save, tool
 from tests.servers import start_etcd, start_kvorum
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -37,20 +38,11 @@ def clusters():
 
 
 def command(server, line):
-    return [
-        Path(sys.executable).with_name("kvorumctl"),
-        f"--endpoints={server.address}",
-        "--user=root:operator",
-        "--dial-timeout=30s",
-        "--command-timeout=30s",
-        *line.split(),
-    ]
+    return kvorumctl_command(server, f"--user=root:operator {line}")
 
 
 def ctl(server, line, code=0, stdin=""):
-    result = subprocess.run(command(server, line), input=stdin, capture_output=True, text=True, timeout=60)
-    assert result.returncode == code and "Traceback" not in result.stderr, result.stderr
-    return result.stderr if code else result.stdout
+    return output(command(server, line), code, stdin)
 
 
 def list_keyspaces(server, name):
@@ -125,7 +117,7 @@ def test_keyspace_move_under_writes_and_compactions_keeps_keys_leases_and_auth(c
 
     def write():
         while not stop.wait(0.01):
-            revisions.append(old.put("k", str(len(revisions)), timeout=30).revision)
+            revisions.append(old.put("k", str(len(revisions)), timeout=DEADLINE_S).revision)
             if len(revisions) % 30 == 0:
                 old.compact(revisions[-20])
 
@@ -222,7 +214,7 @@ def test_etcd_snapshot_is_imported_and_live_etcd_is_followed_into_a_keyspace(clu
         follow_until_verified(east, line)  # seeds again
         expected = old.hash_keys().hash
         cutover = command(east, f"--keyspace=live replica cutover --source={etcd.address}")
-        subprocess.run([*cutover, f"--stop-source=kill -9 {etcd.pid}"], check=True, timeout=60)
+        subprocess.run([*cutover, f"--stop-source=kill -9 {etcd.pid}"], check=True, timeout=DEADLINE_S)
         etcd.kill()
     assert east.client(keyspace="live", **ROOT).hash_keys().hash == expected
 
@@ -311,7 +303,9 @@ def test_keyspace_import_bumps_the_revision_or_warns_about_missed_events(cluster
     with east.client(keyspace="bumped", **ROOT) as db, pytest.raises(Compacted), db.watch("a", after=50) as changes:
         changes.next(30)
     assert list_keyspaces(east, "bumped")[0]["quota_bytes"] == 10**9
-    result = subprocess.run(command(east, f"keyspace import plain {line}"), capture_output=True, text=True, timeout=60)
+    result = subprocess.run(
+        command(east, f"keyspace import plain {line}"), capture_output=True, text=True, timeout=DEADLINE_S
+    )
     assert "revision 4, with 3 keys" in result.stdout and "misses events" in result.stderr
 
 

@@ -10,6 +10,7 @@ from loadtest.harness.processes import is_alive
 from tests.clients.etcdctl import RunningCommand
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
 from tests.servers import start_etcd
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -116,7 +117,7 @@ def test_lock_and_elect_reject_bad_arguments_like_etcdctl(server, line):
 def test_losing_the_lock_is_reported_while_the_program_runs(server, tmp_path):
     script = f"echo $ETCD_LOCK_KEY; until [ -e {tmp_path}/end ]; do sleep 0.02; done; echo finished"
     with (
-        Client(server.address, timeout=30) as db,
+        Client(server.address, timeout=DEADLINE_S) as db,
         RunningCommand(server, "lock", "--ttl=600", "warned", "--", "sh", "-c", script, program=KVORUMCTL) as holder,
     ):
         try:

@@ -14,6 +14,7 @@ from tests.clients.etcdctl import RunningCommand
 from tests.fakes import Terminal
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
 from tests.servers import start_etcd, start_kvorum
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -322,7 +323,7 @@ def test_make_mirror_survives_a_compaction_between_two_pages(servers, clients, m
 
 def test_rolled_back_source_overwrites_the_mirror_only_with_prune(servers, clients):
     _, mirror = clients
-    with start_kvorum() as server, Client(server.address, timeout=30) as source:
+    with start_kvorum() as server, Client(server.address, timeout=DEADLINE_S) as source:
         source.put("a", "1")
         assert mirror_once((server, servers[1]), "--resume").status == 0
         server.kill()

@@ -14,12 +14,12 @@ from kvorum.ctl.v2.commands import ALIASES, ROOT
 from kvorum.ctl.v2.session import Session, flag_or_env
 from kvorum.tools.v2_client.client import MAYBE_APPLIED, Client, ClientSettings, parse_url_endpoint
 from kvorum.tools.v2_client.responses import V2Error
-from tests.clients.etcdctl import TIMEOUT_S
 from tests.kvorum.ctl.command_paths import all_command_paths
 from tests.kvorum.ctl.side_by_side import KVORUMCTL, UNUSED_ADDRESS
 from tests.kvorum.ctl.v2.tools import Running, http_response, run_etcdctl, run_kvorumctl, scripted_server, variables_for
 from tests.servers import start_kvorum
 from tests.v2 import FLAGS, V2
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -220,7 +220,7 @@ def test_every_v2_command_has_a_handler_and_help():
 def test_api_variable_selects_v2_or_v3_and_v3_imports_no_v2_code(variables, word, api):
     command = [sys.executable, "-v", *KVORUMCTL[1:], word]
     result = subprocess.run(
-        command, env=variables_for(CLOSED, variables), capture_output=True, text=True, timeout=TIMEOUT_S, check=True
+        command, env=variables_for(CLOSED, variables), capture_output=True, text=True, timeout=DEADLINE_S, check=True
     )
     assert f"API version: {api}" in result.stdout
     assert ("'kvorum.ctl.v2" in result.stderr) == (not variables)

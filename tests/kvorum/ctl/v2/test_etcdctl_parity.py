@@ -6,11 +6,11 @@ import signal
 import pytest
 
 from loadtest.harness.launcher import Kind
-from tests.clients.etcdctl import TIMEOUT_S
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, OTHER_UNUSED_ADDRESS, UNUSED_ADDRESS
 from tests.kvorum.ctl.v2.tools import Running, run_etcdctl, run_kvorumctl, secure_cluster
 from tests.servers import start
 from tests.v2 import FLAGS, V2
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -263,7 +263,7 @@ def test_v2_watch_forever_and_exec_watch_match_etcdctl(servers, tmp_path, line):
                 other.wait_for(value)
             for running in (one, other):
                 running.process.send_signal(signal.SIGINT)
-                assert running.process.wait(TIMEOUT_S) == 0
+                assert running.process.wait(DEADLINE_S) == 0
             assert (one.out, one.error) == (other.out, other.error)
 
 

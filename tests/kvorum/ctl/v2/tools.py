@@ -13,11 +13,12 @@ from unittest import mock
 from kvorum.ctl.v2 import commands, main
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import wait_until
-from tests.clients.etcdctl import TIMEOUT_S, environment
+from tests.clients.etcdctl import environment
 from tests.kvorum.ctl.side_by_side import ETCDCTL
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import COMMON_FLAGS
 from tests.v2 import FLAGS
+from tests.waiting import DEADLINE_S
 
 TIMEOUTS = "--timeout 30s --total-timeout 30s "
 """The defaults of 2 s and 5 s are too short for a busy machine. A command line's own flags come later, and win."""
@@ -56,7 +57,7 @@ def run_etcdctl(url, line, stdin=b"", variables=None):
         input=stdin,
         env=variables_for(url, variables),
         capture_output=True,
-        timeout=TIMEOUT_S,
+        timeout=DEADLINE_S,
         check=False,
     )
     return CommandResult(result.returncode, result.stdout.decode(), result.stderr.decode())
@@ -81,7 +82,7 @@ class Running:
         return self._error.read_text()
 
     def wait_for(self, text):
-        wait_until(lambda: text in self.out or text in self.error, repr(text), TIMEOUT_S)
+        wait_until(lambda: text in self.out or text in self.error, repr(text), DEADLINE_S)
 
     def __enter__(self):
         return self
@@ -123,7 +124,7 @@ def scripted_server(*replies):
             requests.append(f"{self.command} {self.path}")
             data = pending.pop(0) if pending else b""
             if data is None:
-                finished.wait(TIMEOUT_S)
+                finished.wait(DEADLINE_S)
             else:
                 self.wfile.write(data)
 

@@ -32,6 +32,7 @@ from loadtest.harness.secure_cluster import PASSWORD
 from tests.seeds import FULL
 from tests.servers import start_kvorum, start_kvorum_cluster, start_proxy
 from tests.v2 import V2
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -56,7 +57,7 @@ def find(paths, condition=lambda _line: True, **fields):
         found[:] = [line for line in lines if fields.items() <= line.items() and condition(line)]
         return bool(found)
 
-    wait_until(has_line, f"an audit line with {fields}", 60)
+    wait_until(has_line, f"an audit line with {fields}", DEADLINE_S)
     return found[0]
 
 
@@ -113,7 +114,7 @@ def tls_context(site):
 
 def post(site, path, body, headers=None):
     request = Request(f"https://{site.cluster.addresses[0]}{path}", json.dumps(body).encode(), headers or {})
-    with urlopen(request, timeout=30, context=tls_context(site)) as response:
+    with urlopen(request, timeout=DEADLINE_S, context=tls_context(site)) as response:
         return json.load(response)
 
 
@@ -154,7 +155,7 @@ def test_denied_reads_watches_and_logins_are_logged_but_allowed_reads_are_not(si
                 client.get("forbidden")
             with pytest.raises(EtcdError), client.watch("forbidden", after=1) as watch:
                 next(iter(watch))
-    wrong = Client(site.cluster.addresses, tls=site.cluster.tls, user="guest", password=VALUE, timeout=30)
+    wrong = Client(site.cluster.addresses, tls=site.cluster.tls, user="guest", password=VALUE, timeout=DEADLINE_S)
     with wrong, pytest.raises(EtcdError):
         wrong.get("k")
     for method in ("Range", "Watch"):
@@ -231,7 +232,7 @@ def test_revocation_names_its_caller_and_all_deleted_keys(site):
         lines = [line for line in lines_of(site.member_log) if line["method"] == "LeaseRevoke"]
         return sorted(op["key"] for line in lines for op in line.get("ops", ()))
 
-    wait_until(lambda: logged_keys() == keys, "the deleted keys", 60)
+    wait_until(lambda: logged_keys() == keys, "the deleted keys", DEADLINE_S)
     line = find(site.logs, lambda line: is_joined(line) and has_key(keys[7])(line), method="LeaseRevoke")
     assert (who(line), line["certificate"], line["revision"]) == ("alice", "shop", revision)
 
@@ -273,7 +274,7 @@ def test_v2_user_is_logged_only_with_its_password(tmp_path):
 def test_expiry_is_logged_by_one_member_and_not_again_after_a_crash(tmp_path):
     log = tmp_path / "audit.log"
     with start_kvorum_cluster(3, {"audit-log-path": str(log)}) as cluster:
-        with Client(cluster.addresses, timeout=60) as db:
+        with Client(cluster.addresses, timeout=DEADLINE_S) as db:
             while True:
                 with suppress(EtcdError):  # on a busy machine the lease may expire first
                     revision = db.call(api.PUT, rpc.PutRequest(key=b"session", lease=db.grant_lease(3))).header.revision
@@ -296,12 +297,14 @@ def test_unwritable_logs_are_reported_while_requests_continue():
     with (
         start_kvorum(flags) as member,
         start_proxy([member.address], flags) as proxy,
-        Client(proxy.address, timeout=30) as db,
+        Client(proxy.address, timeout=DEADLINE_S) as db,
     ):
         db.put("a", "1")
         for server in (member, proxy):
-            wait_until(lambda server=server: bool(server.log_records("cannot write the audit log")), "the error", 60)
-            with urlopen(f"http://{server.address}/metrics", timeout=30) as response:
+            wait_until(
+                lambda server=server: bool(server.log_records("cannot write the audit log")), "the error", DEADLINE_S
+            )
+            with urlopen(f"http://{server.address}/metrics", timeout=DEADLINE_S) as response:
                 assert float(response.read().partition(b"\nkvorum_audit_log_write_errors_total ")[2].split()[0]) > 0
         db.put("a", "2")
 
@@ -316,7 +319,7 @@ def test_servers_load_audit_code_only_with_the_flag(tmp_path, monkeypatch, is_en
     with (
         start_kvorum(flags | {"enable-v2": "true"}) as member,
         start_proxy([member.address], flags) as proxy,
-        Client(proxy.address, timeout=30) as db,
+        Client(proxy.address, timeout=DEADLINE_S) as db,
         closing(V2(member.address)) as v2,
     ):
         lease = db.grant_lease(600)

@@ -13,10 +13,10 @@ from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.stores.urls import open_store
 from loadtest.harness.launcher import server_environment
 from loadtest.harness.replicas import tool_path
+from tests.commands import TIMEOUTS
 from tests.kvorum.ctl.in_process import ctl
 
 TIMEOUT_S = 120
-TIMEOUTS = ("--dial-timeout=30s", "--command-timeout=30s")
 
 
 def offline(line, status=0):

@@ -2,7 +2,6 @@
 
 import json
 import signal
-import subprocess
 import time
 from contextlib import closing
 
@@ -27,6 +26,7 @@ from loadtest.harness.replicas import (
     tool_path,
 )
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
+from tests import commands
 from tests.kvorum.tools.backup.live import (
     TIMEOUT_S,
     TIMEOUTS,
@@ -39,6 +39,7 @@ from tests.kvorum.tools.backup.live import (
 from tests.kvorum.tools.backup.snapshots import live_keys, opened
 from tests.servers import start_kvorum_cluster
 from tests.v2 import FLAGS, V2
+from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.live, pytest.mark.full]
 
@@ -51,9 +52,7 @@ def flags_of(*clusters):
 
 
 def run(command, status=0, stdin=""):
-    result = subprocess.run([*command, *TIMEOUTS], input=stdin, capture_output=True, text=True, timeout=TIMEOUT_S)
-    assert result.returncode == status and "Traceback" not in result.stderr, result.stderr
-    return result.stderr if status else result.stdout
+    return commands.output([*command, *TIMEOUTS], status, stdin)
 
 
 def test_backup_of_etcd_continues_through_a_cutover_and_has_its_users(tmp_path):
@@ -96,7 +95,7 @@ def test_backup_continues_through_a_move_and_restores_one_keyspace(tmp_path):
 
         def alpha(cluster):
             return Client(
-                cluster.addresses, tls=cluster.tls, keyspace="alpha", user="root", password=PASSWORD, timeout=30
+                cluster.addresses, tls=cluster.tls, keyspace="alpha", user="root", password=PASSWORD, timeout=DEADLINE_S
             )
 
         with following(backup, *flags_of(first, second), f"--listen-metrics=127.0.0.1:{port.number}"):

@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import subprocess
 import time
 import urllib.error
 import urllib.request
@@ -15,10 +14,10 @@ import pytest
 from kvorum.base.times import format_time, parse_time_ms
 from kvorum.embed.ports import Port
 from kvorum.embed.process_group import wait_until
-from loadtest.harness.replicas import tool_path
 from ops.certificates import CertificateSpec, Validity, ensure_certificates
+from tests import commands
 from tests.auth import enable_auth
-from tests.kvorum.tools.backup.live import TIMEOUT_S, TIMEOUTS, following, offline, timelines, wait_for_revision
+from tests.kvorum.tools.backup.live import TIMEOUT_S, following, offline, timelines, wait_for_revision
 from tests.kvorum.tools.backup.snapshots import opened
 from tests.servers import start_kvorum
 from tests.v2 import FLAGS, V2
@@ -38,10 +37,7 @@ def source(tmp_path_factory):
 
 
 def run(source, line):
-    command = [tool_path("kvorumctl"), f"--endpoints={source.server.address}", *TIMEOUTS, *line.split()]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
-    assert result.returncode == 0, result.stderr
-    return result
+    return commands.run(commands.kvorumctl_command(source.server, line))
 
 
 def backed_up_time(source, name, has_state=lambda: True):

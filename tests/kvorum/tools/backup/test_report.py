@@ -15,6 +15,7 @@ from kvorum.tools.source.network import ClusterConnection
 from loadtest.harness.launcher import wait_until
 from tests.auth import enable_auth
 from tests.servers import start_etcd, start_kvorum
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -33,7 +34,7 @@ def report(address, age_ms, timeout=30.0, user=None, password=None):
 
 
 def console_backup(address):
-    with urllib.request.urlopen(f"http://{address}/console/api/cluster", timeout=30) as response:
+    with urllib.request.urlopen(f"http://{address}/console/api/cluster", timeout=DEADLINE_S) as response:
         return next((member.get("backup") for member in json.load(response)["members"]), None)
 
 
@@ -50,7 +51,7 @@ def test_age_keeps_growing_after_the_last_report():
 
 
 def test_report_reaches_the_console_without_a_log_entry_and_requires_root():
-    with start_kvorum({"bcrypt-cost": "4"}) as server, Client([server.address], timeout=30) as client:
+    with start_kvorum({"bcrypt-cost": "4"}) as server, Client([server.address], timeout=DEADLINE_S) as client:
 
         def reports_without_an_entry():
             before = client.status().raft_index

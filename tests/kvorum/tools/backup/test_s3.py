@@ -25,6 +25,7 @@ from loadtest.harness.replicas import tool_path
 from tests.kvorum.tools.backup.seaweed import needs_seaweed, running_seaweed, use_endpoint
 from tests.kvorum.tools.backup.stores.contract import check_contract, names
 from tests.servers import start_kvorum
+from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.live, needs_seaweed, pytest.mark.full]
 
@@ -125,13 +126,13 @@ def test_encrypted_backup_survives_a_kill_a_second_writer_and_pruning_under_obje
         return False
 
     def console_has_age():
-        with urllib.request.urlopen(f"http://{server.address}/console/api/cluster", timeout=30) as response:
+        with urllib.request.urlopen(f"http://{server.address}/console/api/cluster", timeout=DEADLINE_S) as response:
             return any((one.get("backup") or {}).get("age_s") is not None for one in json.load(response)["members"])
 
     with contextlib.ExitStack() as stack:
         log = stack.enter_context((tmp_path / "log").open("ab"))
         server = stack.enter_context(start_kvorum())
-        client = stack.enter_context(Client([server.address], timeout=30))
+        client = stack.enter_context(Client([server.address], timeout=DEADLINE_S))
         client.put("k", "in the base")
         first = follow(old)
         wait_for(first, lambda: has_revision(2), "the first base")

@@ -15,6 +15,7 @@ from kvorum.tools.source.etcd import EtcdSource
 from kvorum.tools.source.network import ClusterConnection
 from kvorum.tools.source.splitting import WHOLE_BYTES, WatchSplitter
 from tests.servers import start_etcd
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -74,6 +75,6 @@ def test_backlog_that_etcd_sends_as_one_message_arrives_in_small_responses():
         return values
 
     values = [bytes([number]) * 1_000_000 for number in range(20)]
-    with start_etcd() as server, server.client(timeout=30) as db:
+    with start_etcd() as server, server.client(timeout=DEADLINE_S) as db:
         revisions = [db.put("k", value).revision for value in values]
         assert asyncio.run(read(server.address, revisions[-1])) == values

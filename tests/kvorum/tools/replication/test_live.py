@@ -21,7 +21,9 @@ from kvorum.tools.scrape import read_metrics, sum_series
 from loadtest.harness.launcher import Kind
 from loadtest.harness.replicas import replica_command, root_client, running_replica, tool_path
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
+from tests import commands
 from tests.servers import start_kvorum_cluster
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -29,8 +31,7 @@ pytestmark = pytest.mark.live
 def ctl(replica, *arguments, source=None, code=0, stdin="", **options):
     command = replica_command(replica, source=source) + list(arguments[1:])
     command.insert(2, arguments[0])
-    result = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=60, **options)
-    assert result.returncode == code and "Traceback" not in result.stderr, result.stderr
+    result = commands.run(command, code, stdin, **options)
     return result.stdout + result.stderr
 
 
@@ -85,7 +86,7 @@ def test_cutover_from_etcd_with_mtls_keeps_keys_leases_and_users(tmp_path):
                     old.put("rejected", "1")
                 (abort,) = (shlex.split(line) for line in failed.splitlines() if line.startswith("  kvorumctl "))
                 passwords = [f"--password={PASSWORD}", f"--source-password={PASSWORD}"]
-                subprocess.run([tool_path(abort[0]), *abort[1:], *passwords], check=True, timeout=60)
+                subprocess.run([tool_path(abort[0]), *abort[1:], *passwords], check=True, timeout=DEADLINE_S)
                 old.put("app/last", "1")
                 expected = old.hash_keys().hash
 
@@ -144,7 +145,7 @@ def test_standby_replica_follows_cuts_over_and_old_source_can_be_force_promoted(
             assert "HashKV matches" in ctl(replica, "cutover", "--dry-run", env=environment)
             expected = old.hash_keys().hash
             assert "epoch 1" in ctl(replica, "cutover", "--freeze-timeout=30s", source=source)
-            assert follower.wait(30) == 0
+            assert follower.wait(DEADLINE_S) == 0
         with root_client(replica) as new:
             assert (new.hash_keys().hash, granted_ttls(new)) == (expected, [700, 800])
 

@@ -11,18 +11,13 @@ from kvorum.embed.process_group import wait_until
 from kvorum.tools.scrape import read_metrics, sum_series
 from loadtest.harness.deployment import Deployment, running_deployment, tenant
 from loadtest.harness.replicas import replica_command, root_client, running_replica, tool_path
+from tests import commands
+from tests.commands import TIMEOUTS
 from tests.keyspaces import wait_for_catalogs
 from tests.servers import start_etcd
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
-
-TIMEOUTS = ("--dial-timeout=30s", "--command-timeout=30s")
-
-
-def run(command, code=0):
-    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120)
-    assert result.returncode == code and "Traceback" not in result.stderr, result.stderr
-    return result.stderr if code else result.stdout
 
 
 def for_all(target, action, *flags, source=None):
@@ -44,7 +39,7 @@ def following(target, source, *flags):
 
 def wait_for_replicas(target, revisions):
     def is_reached():
-        rows = json.loads(run(for_all(target, "status", "-w", "json")))["keyspaces"]
+        rows = json.loads(commands.output(for_all(target, "status", "-w", "json")))["keyspaces"]
         return [(row["name"], row["revision"]) for row in rows if row["verified_at"]] == list(revisions.items())
 
     wait_until(is_reached, f"the replicas at {revisions}", 120)
@@ -60,7 +55,9 @@ def wait_for_replicas(target, revisions):
 )
 def test_conflicting_flag_is_rejected_before_any_call(line, text):
     with Port() as port:
-        assert text in run([tool_path("kvorumctl"), f"--endpoints=127.0.0.1:{port.number}", *line.split()], 128)
+        assert text in commands.output(
+            [tool_path("kvorumctl"), f"--endpoints=127.0.0.1:{port.number}", *line.split()], 128
+        )
 
 
 @pytest.mark.full
@@ -83,18 +80,20 @@ def test_proxy_follows_the_cutover_of_all_keyspaces_and_a_drain_back(tmp_path):
                     root.put("default", "v")
                 wait_for_replicas(target, {"(default)": 2, "alpha": restored["revision"]})
                 assert sum_series(read_metrics(metrics, None, 30), "kvorum_replicator_following") == 1
-                assert "Replicas: 2, of which 0 have failed" in run(for_all(target, "status"))
-                assert "No cutover is in progress" in run(for_all(target, "abort", source=source))
+                assert "Replicas: 2, of which 0 have failed" in commands.output(for_all(target, "status"))
+                assert "No cutover is in progress" in commands.output(for_all(target, "abort", source=source))
                 with db.watch("k") as events:
-                    output = run(for_all(target, "cutover", "-w=json", "--freeze-timeout=30s", source=source))
+                    output = commands.output(
+                        for_all(target, "cutover", "-w=json", "--freeze-timeout=30s", source=source)
+                    )
                     assert outcomes(output) == {"(default)": "promoted", "alpha": "promoted"}
                     assert db.get("k").value == b"backed up"
                     db.put("k", "cut over")
                     assert events.next(60).revision == restored["revision"] + 1
-                assert replicator.wait(60) == 0
+                assert replicator.wait(DEADLINE_S) == 0
             status = json.loads(deployment.run(1, "status", "alpha", "-w=json"))
             assert (status["common_names"], status["weight"], status["quota_bytes"]) == (["alpha"], 3, 1 << 20)
-            assert "alpha: already promoted" in run(for_all(target, "cutover", source=source))
+            assert "alpha: already promoted" in commands.output(for_all(target, "cutover", source=source))
 
             drain = ("move", "--all", "--freeze-timeout=30s")
             assert "alpha: moved" in deployment.run(1, *drain, to=0)
@@ -106,7 +105,9 @@ def test_proxy_follows_the_cutover_of_all_keyspaces_and_a_drain_back(tmp_path):
 def test_new_cluster_follows_named_keyspaces_and_serves_them_after_a_failover():
     with running_deployment(2) as deployment, start_etcd() as etcd:
         source, target = deployment.clusters
-        assert "require members of release" in run([*for_all(target, "follow"), f"--source={etcd.address}"], 6)
+        assert "require members of release" in commands.output(
+            [*for_all(target, "follow"), f"--source={etcd.address}"], 6
+        )
         deployment.run(0, "create", "alpha", "--common-name=alpha")
         deployment.write_file([])
         with (
@@ -123,9 +124,9 @@ def test_new_cluster_follows_named_keyspaces_and_serves_them_after_a_failover():
                 120,
             )
             source.members[0].kill()
-            assert "not confirmed" in run(for_all(target, "promote", "--force"), 1)
+            assert "not confirmed" in commands.output(for_all(target, "promote", "--force"), 1)
             for expected in ("promoted", "already active"):
-                output = run(for_all(target, "promote", "--force", "--yes", "-w=json"))
+                output = commands.output(for_all(target, "promote", "--force", "--yes", "-w=json"))
                 assert outcomes(output) == {"(default)": "already active", "alpha": expected}
             assert db.get("k").value == b"v"
             assert process.wait(120) == 0

@@ -42,6 +42,7 @@ from tests.calls import Api
 from tests.fakes import Sink
 from tests.node.front.calls import make_calls
 from tests.servers import start_kvorum
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -276,7 +277,7 @@ def test_p20_live_member_logs_every_call_above_threshold() -> None:
         api(MemberListRequest())
         api(LockRequest(name=b"mine"))
         api.status(AuthenticateRequest(name="nobody", password="secret"))
-        http_client = http.client.HTTPConnection(server.address, timeout=20)
+        http_client = http.client.HTTPConnection(server.address, timeout=DEADLINE_S)
         http_client.request("POST", "/v3/lease/leases", "{}")
         assert http_client.getresponse().read()
         http_client.request("GET", "/metrics")

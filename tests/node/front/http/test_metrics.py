@@ -24,6 +24,7 @@ from kvorum.node.links.frames import Process
 from kvorum.node.links.stats import SERIES, histogram
 from kvorum.server.json_api.routes import METHODS
 from tests.node.front.metrics_table import ABSENT, ETCD_SERIES, KVORUM_SERIES, PUBLISHED, families, labels_of
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -315,7 +316,7 @@ def test_counter_without_total_suffix_keeps_its_name() -> None:
 
 def test_front_process_does_not_import_prometheus_client() -> None:
     code = "import sys, kvorum.node.front.process; sys.exit('prometheus_client' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", code], timeout=60).returncode == 0
+    assert subprocess.run([sys.executable, "-c", code], timeout=DEADLINE_S).returncode == 0
 
 
 def test_rendering_creates_no_reference_cycles() -> None:

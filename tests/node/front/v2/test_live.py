@@ -15,6 +15,7 @@ from loadtest.harness.replicas import tool_path
 from tests.kvorum.utl.commands import save
 from tests.servers import start_kvorum
 from tests.v2 import FLAGS, V2
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -191,7 +192,7 @@ def test_snapshot_restores_v2_data_in_kvorum_and_v3_data_in_etcd(tmp_path):
                 f"--initial-cluster={member.name}={peers}",
             ]
             command = [program, "snapshot", "restore", file, *flags, f"--initial-advertise-peer-urls={peers}"]
-            subprocess.run(command, check=True, capture_output=True, timeout=60)
+            subprocess.run(command, check=True, capture_output=True, timeout=DEADLINE_S)
             member.start()
             assert member.client().get("v3").value == b"kept"
             if kind is Kind.KVORUM:

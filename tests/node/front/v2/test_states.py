@@ -13,6 +13,7 @@ from tests.keyspaces import change
 from tests.kvorum.utl.commands import save
 from tests.servers import start_kvorum
 from tests.v2 import FLAGS, V2
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -48,11 +49,11 @@ def test_frozen_or_retired_cluster_rejects_v2_requests_except_migration(server, 
         summary = api(DescribeRequest(v2=True)).v2
         assert (summary.nodes, summary.more, summary.all_members_stop) == (1, False, True)
         status = [tool_path("kvorumutl"), "snapshot", "status", save(server.address, tmp_path / "retired.db")]
-        assert subprocess.check_output(status, text=True, timeout=60).endswith("\nv2 nodes: 1\n")
+        assert subprocess.check_output(status, text=True, timeout=DEADLINE_S).endswith("\nv2 nodes: 1\n")
         with start_kvorum(FLAGS) as target, V2(target.address) as copy, Api(target.address) as target_api:
             change(target_api, "RETIRE")
             line = f"migrate --into=v2 --source={server.address} --endpoints={target.address}"
-            subprocess.run([tool_path("kvorumctl"), *line.split()], check=True, timeout=60)
+            subprocess.run([tool_path("kvorumctl"), *line.split()], check=True, timeout=DEADLINE_S)
             change(target_api, "FORCE", epoch=1, bump_revision=1)
             assert copy.set("/lock", "other", prevExist="false").status == 412
         change(api, "FORCE", epoch=1, bump_revision=1)
