@@ -1,11 +1,15 @@
 """The troubleshooting page explains every message that is logged as an error."""
 
 import ast
+import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 
 PARTS = ("node", "proxy", "gateway", "kvorum/base/wire", "kvorum/base/runtime/systemd.py")
+
+MAY_LOG_ERRORS = re.compile(r"\.(error|fatal|ERROR|FATAL)\b")
+"""Most modules lack this text, and need not be parsed."""
 
 ABBREVIATED = {
     "cannot open the database, trying again": "`cannot open …`",
@@ -28,14 +32,21 @@ def logged_error_messages() -> set[str]:
     for part in PARTS:
         path = ROOT / part
         for module in [path] if path.is_file() else path.rglob("*.py"):
-            for call in ast.walk(ast.parse(module.read_text())):
+            source = module.read_text()
+            if not MAY_LOG_ERRORS.search(source):
+                continue
+            for call in ast.walk(ast.parse(source)):
                 if not isinstance(call, ast.Call) or not call.args:
                     continue
-                if ast.unparse(call.func).endswith((".error", ".fatal")):
+                if isinstance(call.func, ast.Attribute) and call.func.attr in ("error", "fatal"):
                     found |= constant_texts(call.args[0])
-                elif {ast.unparse(argument) for argument in call.args} & {"Level.ERROR", "Level.FATAL"}:
+                elif any(map(is_error_level, call.args)):
                     found.update(*map(constant_texts, call.args))
     return found
+
+
+def is_error_level(node: ast.expr) -> bool:
+    return isinstance(node, ast.Attribute) and node.attr in ("ERROR", "FATAL") and ast.unparse(node.value) == "Level"
 
 
 def constant_texts(node: ast.expr) -> set[str]:

@@ -5,16 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from heapq import heappop, heappush
 from random import Random
+from typing import Any
 
 
-class SimulatedTimer:
-    __slots__ = ("callback",)
+class SimulatedTimer(list[Any]):
+    """[time, sequence number, callback]. A run creates a hundred thousand, and a list is the cheapest to create and to
+    order."""
 
-    def __init__(self, callback: Callable[[], None]) -> None:
-        self.callback: Callable[[], None] | None = callback
+    __slots__ = ()
 
     def cancel(self) -> None:
-        self.callback = None
+        self[2] = None
 
 
 class Scheduler:
@@ -26,14 +27,14 @@ class Scheduler:
         self.elapsed_s = 0.0
         """The time that the current loop iteration has taken so far; its effects are delayed by that much."""
         self.event_count = 0
-        self._queue: list[tuple[float, int, SimulatedTimer]] = []
+        self._queue: list[SimulatedTimer] = []
         self._sequence = 0
 
     def call_at(self, time_s: float, callback: Callable[[], None]) -> SimulatedTimer:
         """Calls back at that time, or at once if it is past."""
-        timer = SimulatedTimer(callback)
         self._sequence += 1
-        heappush(self._queue, (max(time_s, self.now_s), self._sequence, timer))
+        timer = SimulatedTimer((time_s if time_s > self.now_s else self.now_s, self._sequence, callback))
+        heappush(self._queue, timer)
         return timer
 
     def call_after(self, delay_s: float, callback: Callable[[], None]) -> SimulatedTimer:
@@ -43,13 +44,13 @@ class Scheduler:
         """Runs events up to that time, or until `done()` is true after one; returns whether it was."""
         queue = self._queue
         while queue and queue[0][0] <= time_s:
-            at_s, _, timer = heappop(queue)
-            callback = timer.callback
+            timer = heappop(queue)
+            at_s, _, callback = timer
             if callback is None:
                 continue
             self.now_s = at_s
             self.event_count += 1
-            timer.callback = None
+            timer[2] = None
             callback()
             if done is not None and done():
                 return True
@@ -62,11 +63,11 @@ class MemberClock:
 
     def __init__(self, scheduler: Scheduler, began_at: float, rate: float) -> None:
         self._scheduler = scheduler
-        self._began_at = began_at
+        self.began_at = began_at
         self.rate = rate
 
     def __call__(self) -> float:
-        return self._began_at + (self._scheduler.now_s + self._scheduler.elapsed_s) * self.rate
+        return self.began_at + (self._scheduler.now_s + self._scheduler.elapsed_s) * self.rate
 
     def call_after(self, delay_s: float, callback: Callable[[], None]) -> SimulatedTimer:
         """The delay is measured by this clock."""

@@ -66,6 +66,8 @@ class Cluster:
         self._traced = traced
         self._base = base
         self._names = count(1)
+        self._first_changes: dict[tuple[int, int], object] = {}
+        """The changes of each revision as the first store reported them, by keyspace and revision."""
         self._entries: dict[
             int, tuple[int, int]
         ] = {}  # index -> term, checksum: the entry that every member must apply
@@ -117,6 +119,8 @@ class Cluster:
         """See World. The first store that shows a revision decides what it is; all others must show the same."""
         known = self.histories[keyspace_id].revisions
         for number, changes in revisions:
+            if self._first_changes.get((keyspace_id, number)) == changes:
+                continue  # the same bytes need no parsing
             if number - 2 < len(known):
                 events = known[number - 2].events
                 if len(events) != len(changes) or any(
@@ -137,6 +141,7 @@ class Cluster:
                 for is_delete, key, kv, _ in changes
             )
             known.append(Revision(number, new_events, self.scheduler.now_s))
+            self._first_changes[keyspace_id, number] = list(changes)
 
     def on_v2_event(self, member: int, index: int, event: bytes, executed_s: float) -> None:
         """See World. As with revisions, the first store decides."""

@@ -56,8 +56,9 @@ class _Observed(Store):
         return pieces
 
     def report_revisions(self) -> None:
-        from_history, self._unreported = self._unreported, ()
-        self.report(self.keyspace_id, sorted([*from_history, *self._events]))
+        if self._unreported or self._events:
+            from_history, self._unreported = self._unreported, ()
+            self.report(self.keyspace_id, sorted([*from_history, *self._events]))
 
     def take_events(self) -> list[StoreEvent]:
         self.report_revisions()

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from math import inf
 from typing import NamedTuple
 
 import zmq
 
+from kvorum.node.links.frames import Frame
 from kvorum.node.links.inbox import Inbox, Sender
 from kvorum.node.links.link import Inlet
 from kvorum.node.links.link_zmq import Links
@@ -61,7 +63,7 @@ class _SendingSocket:
         scheduler = links.scheduler
         at_s = self._last_s = max(self._last_s, scheduler.now_s + scheduler.elapsed_s + links.delay_s())
         to.in_flight += 1
-        scheduler.call_at(at_s, lambda: self._arrive(data))
+        scheduler.call_at(at_s, partial(self._arrive, data))
 
     def _arrive(self, data: bytes) -> None:
         self._to.in_flight -= 1
@@ -111,8 +113,9 @@ class SimulatedLinks(Links):
 
     def __init__(self, generation: GenerationLinks, process: int, peers: Iterable[int]) -> None:
         self.process = process
-        self._inboxes = [generation.inbox_sockets(process, control=control) for control in (False, True)]
-        self._data, self._control = (Inbox(*sockets) for sockets in self._inboxes)
+        inboxes = [generation.inbox_sockets(process, control=control) for control in (False, True)]
+        self._data, self._control = (Inbox(*sockets) for sockets in inboxes)
+        self._data_frames, self._control_frames = ((queue.frames, datagrams.frames) for queue, datagrams in inboxes)
         self._out = {peer: self._sender_to(generation, peer, control=False) for peer in peers}
         self._out_control = {peer: self._sender_to(generation, peer, control=True) for peer in peers}
         self._window_bytes = generation.window_bytes
@@ -133,8 +136,16 @@ class SimulatedLinks(Links):
 
     @property
     def control_waiting(self) -> bool:
-        return any(socket.frames for socket in self._inboxes[True])
+        return any(self._control_frames)
 
     @property
     def waiting(self) -> bool:
-        return any(socket.frames for sockets in self._inboxes for socket in sockets)
+        return any(self._data_frames) or any(self._control_frames)
+
+    # Most iterations find an inbox empty, and the real code learns that from an exception, which is slow.
+
+    def receive(self, *, queued: bool = True) -> list[Frame]:
+        return super().receive(queued=queued) if any(self._data_frames) or self._data.has_more_queued else []
+
+    def receive_control(self, *, queued: bool = True) -> list[Frame]:
+        return super().receive_control(queued=queued) if any(self._control_frames) else []

@@ -43,6 +43,8 @@ CLOCK_ERROR = 0.03
 """The maximum drift of a member's clock, as a fraction."""
 CACHE_BYTES = 4 << 10
 LATE_TICKS = 2
+CONFIRMS_SPECULATION = (Kind.ENTRIES, Kind.SYNCED, Kind.SPECULATIVE_ENTRIES)
+"""A frame of these kinds means that the WAL has the earlier speculative entries."""
 
 
 class Call(Protocol):
@@ -339,11 +341,7 @@ class Generation:
             control = links.receive_control()
             data = links.receive()
             for frame in data:
-                if frame.kind in (
-                    Kind.ENTRIES,
-                    Kind.SYNCED,
-                    Kind.SPECULATIVE_ENTRIES,
-                ):  # the WAL has the earlier speculative entries
+                if frame.kind in CONFIRMS_SPECULATION:
                     report_speculative()
                 if frame.kind == Kind.ENTRIES:
                     member.world.on_entries(member.id, frame.data)

@@ -3,6 +3,7 @@ set order shows, while every seed still replays."""
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import subprocess
@@ -20,6 +21,8 @@ from tests.sim.run import RunResult, run
 REPOSITORY = Path(__file__).parents[2]
 CLASSES = 4
 TRACE_LINES = 150
+GC_THRESHOLD = 50_000
+"""Allocations between garbage collections. With the default, collecting takes a twelfth of a run."""
 
 
 def hash_seed(seed: int) -> int:
@@ -141,6 +144,8 @@ def describe(outcome: RunResult, lines: int = TRACE_LINES) -> str:
 
 def _run_class(seeds: Sequence[int]) -> None:
     """In a process of its own: a line of JSON per seed."""
+    gc.freeze()
+    gc.set_threshold(GC_THRESHOLD)
     for seed in seeds:
         outcome = run(seed)
         failure = describe(run(seed, traced=True)) if outcome.problems else ""

@@ -26,12 +26,13 @@ def with_random_slices(
     random = Random(scheduler.random.random())
     step_parked, max_step_s = machine.step_parked, random.choice((0.001, 0.01, 0.03))
 
+    originals = [(module, name, getattr(module, name)) for module, name, _ in _CHOICES]
+
     def slow_step(keyspace: Any) -> None:
         scheduler.elapsed_s += random.uniform(0.0, max_step_s)
         step_parked(keyspace)
 
     def run_sliced() -> float:
-        originals = [(module, name, getattr(module, name)) for module, name, _ in _CHOICES]
         try:
             for module, name, values in _CHOICES:
                 setattr(module, name, random.choice(values))

@@ -53,10 +53,12 @@ class Worker:
         return self._owner.alive
 
     def now(self) -> float:
-        """The member's monotonic clock, which advances during an iteration."""
+        """The member's monotonic clock, which advances during an iteration. As the most frequent call of a run, it
+        repeats the formula of `MemberClock`."""
+        scheduler, clock = self._scheduler, self._clock
         if self._running:
-            self._scheduler.elapsed_s += CLOCK_READ_S
-        return self._clock()
+            scheduler.elapsed_s += CLOCK_READ_S
+        return clock.began_at + (scheduler.now_s + scheduler.elapsed_s) * clock.rate
 
     def wake(self) -> None:
         self._schedule_run_at(self._scheduler.now_s)
@@ -65,7 +67,7 @@ class Worker:
         """Runs `work` in the next iteration, unless the member dies first."""
         if self._owner.alive:
             self._posted.append(work)
-            self.wake()
+            self._schedule_run_at(self._scheduler.now_s)
 
     def call_later(self, delay_s: float, work: Callable[[], None]) -> SimulatedTimer:
         """The delay is measured by the member's clock."""
@@ -83,7 +85,7 @@ class Worker:
     def _schedule_run_at(self, time_s: float) -> None:
         if not self._owner.alive or self._running:
             return
-        due_s = max(time_s, self._busy_until)
+        due_s = time_s if time_s > self._busy_until else self._busy_until
         if self._timer is not None:
             if self._due_s <= due_s:
                 return

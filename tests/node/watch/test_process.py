@@ -1,6 +1,5 @@
 """The watch process over real sockets: an event goes from apply to a front, and the supervisor's stop is obeyed."""
 
-import gc
 import socket
 import tempfile
 import threading
@@ -8,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import orjson
 import pytest
@@ -66,15 +66,15 @@ def wait(poll: Callable[[], list[Frame]]) -> list[Frame]:
 
 
 @pytest.fixture
-def member() -> Iterator[Member]:
+def member(monkeypatch: pytest.MonkeyPatch) -> Iterator[Member]:
+    # Undoing a freeze would also undo that of tests/conftest.py, and slow down all later garbage collections.
+    monkeypatch.setattr(process, "gc", Mock())
     with tempfile.TemporaryDirectory(prefix="kv") as run_dir:
         started = Member(run_dir)
         try:
             yield started
         finally:
             started.close()
-            gc.unfreeze()
-            gc.enable()
 
 
 def items(frames: list[Frame]) -> list[int]:
