@@ -8,12 +8,12 @@ members is reported too.
 
 from __future__ import annotations
 
-import argparse
 import shutil
 import statistics
 import time
 from typing import Final
 
+from loadtest import options
 from loadtest.harness import processes
 from loadtest.harness.cluster import running_cluster
 from loadtest.harness.launcher import Kind, Server
@@ -37,8 +37,8 @@ def cpu_percent(member: Server, seconds: float) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--tabs", type=int, default=10)
+    parser = options.new_parser(__doc__)
+    options.add_count(parser, "--tabs", 10, "open pages")
     parser.add_argument("--seconds", type=float, default=60.0)
     arguments = parser.parse_args()
     from playwright.sync_api import sync_playwright  # a test dependency

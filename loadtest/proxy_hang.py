@@ -5,7 +5,6 @@ must receive exactly that event. A similar load was reported to hang etcd's prox
 the time to create the watches, the time to the last event, and the proxy's memory use.
 """
 
-import argparse
 import asyncio
 import json
 import time
@@ -17,8 +16,9 @@ from kvorum.base.runtime.fd_limits import raise_fd_limit
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.grpc import codec
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
+from loadtest import options
 from loadtest.harness import processes
-from loadtest.harness.launcher import Kind, Server, running
+from loadtest.harness.launcher import Server, running
 from loadtest.harness.proxies import running_proxy
 from loadtest.messages import put_request
 from loadtest.suite.loads import MIB
@@ -149,15 +149,15 @@ async def watch_all(
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--kind", choices=[kind.value for kind in Kind], default=Kind.KVORUM.value)
-    parser.add_argument("--clients", type=int, default=3500)
+    parser = options.new_parser(__doc__)
+    options.add_kind(parser)
+    options.add_count(parser, "--clients", 3500, "watching clients")
     parser.add_argument("--watches", type=int, default=300, help="watches per client, one per key")
     parser.add_argument("--at-once", type=int, default=200, help="clients that create watches concurrently")
     parser.add_argument("--timeout-s", type=float, default=300.0, help="timeout of each phase: creates, then events")
     args = parser.parse_args()
     raise_fd_limit()
-    kind = Kind(args.kind)
+    kind = args.kind
     metrics: MetricValues = {}
     failure = ""
     with (

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from kvorum.base.durations import parse_duration_ns
 from kvorum.ctl.settings import PREFIXES
+from loadtest import options
 from loadtest.harness.cluster import running_cluster
 from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import running_gateway, running_proxy
@@ -38,13 +39,6 @@ def scenario_names() -> list[str]:
     return sorted(path.stem for path in SCENARIOS.glob("*.py") if path.stem != "__init__")
 
 
-def _positive_int(text: str) -> int:
-    number = int(text)
-    if number < 1:
-        raise argparse.ArgumentTypeError(f"{number} is less than 1")
-    return number
-
-
 def _seconds(text: str) -> int:
     try:
         seconds = parse_duration_ns(text) // 1_000_000_000
@@ -58,12 +52,12 @@ def _seconds(text: str) -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser("python -m loadtest.run_scenario", description=__doc__.split("\n\n")[1])
     parser.add_argument("scenario", choices=scenario_names())
-    parser.add_argument("--users", type=_positive_int, default=20, help="concurrent users (default 20)")
+    options.add_count(parser, "--users", 20, "concurrent users")
     parser.add_argument("--duration", type=_seconds, default="10s", help="run time, such as 30s or 5m (default 10s)")
     parser.add_argument("--target", choices=TARGETS, default="member", help="component that the users connect to")
-    parser.add_argument("--members", type=_positive_int, default=1, help="cluster size (default 1)")
-    parser.add_argument("--kind", type=Kind, metavar="KIND", default=Kind.KVORUM, help="kvorum, or reference for etcd")
-    parser.add_argument("--tenants", type=_positive_int, default=4, help=f"quiet tenants in {NOISY_NEIGHBOUR}")
+    options.add_count(parser, "--members", 1, "cluster size")
+    options.add_kind(parser)
+    parser.add_argument("--tenants", type=options.bounded_int(1), default=4, help=f"quiet tenants in {NOISY_NEIGHBOUR}")
     parser.add_argument("--noisy-limit", type=float, default=100.0, help="noisy tenant's rate limit, in calls/s")
     parser.add_argument("--web", action="store_true", help="serve locust's web UI until Ctrl-C instead of running")
     parser.add_argument("--results", type=Path, default=Path("loadtest-results"), help="folder for locust's reports")
@@ -79,21 +73,21 @@ def namespaces_file(tenants: int, noisy_limit: float) -> str:
     return "\n".join(lines) + "\n"
 
 
-def tenants_by_name(options: argparse.Namespace) -> bool:
+def tenants_by_name(args: argparse.Namespace) -> bool:
     """Whether a kvorum proxy identifies the tenants; otherwise they use different key prefixes."""
-    return bool(options.scenario == NOISY_NEIGHBOUR and "proxy" in options.target and options.kind is Kind.KVORUM)
+    return bool(args.scenario == NOISY_NEIGHBOUR and "proxy" in args.target and args.kind is Kind.KVORUM)
 
 
-def locust_command(host: str, options: argparse.Namespace, stem: Path) -> list[str]:
-    command = [sys.executable, "-m", "locust", "-f", str(SCENARIOS / f"{options.scenario}.py"), "--host", host]
-    command += ["--users", str(options.users), "--spawn-rate", str(min(options.users, 100))]
+def locust_command(host: str, args: argparse.Namespace, stem: Path) -> list[str]:
+    command = [sys.executable, "-m", "locust", "-f", str(SCENARIOS / f"{args.scenario}.py"), "--host", host]
+    command += ["--users", str(args.users), "--spawn-rate", str(min(args.users, 100))]
     command.append("--fail-on-retry")  # nothing disturbs a temporary cluster
-    if not options.web:
-        command += ["--headless", "--only-summary", "--run-time", f"{options.duration}s"]
+    if not args.web:
+        command += ["--headless", "--only-summary", "--run-time", f"{args.duration}s"]
         command += ["--html", f"{stem}.html", "--figures", f"{stem}.json"]
-    if options.scenario == NOISY_NEIGHBOUR:
-        command += ["--tenants", str(options.tenants)]
-        command += ["--tenancy", "authority" if tenants_by_name(options) else "prefix"]
+    if args.scenario == NOISY_NEIGHBOUR:
+        command += ["--tenants", str(args.tenants)]
+        command += ["--tenancy", "authority" if tenants_by_name(args) else "prefix"]
     return command
 
 
@@ -120,36 +114,36 @@ def prepare_move(east: Sequence[str], west: Sequence[str], path: Path) -> list[s
     ]
 
 
-def run(options: argparse.Namespace, locust_args: Sequence[str]) -> int:
+def run(args: argparse.Namespace, locust_args: Sequence[str]) -> int:
     """Starts the servers, runs locust with the extra options, stops the servers, and returns locust's exit status."""
-    if options.scenario == TENANT_MOVE and ("proxy" not in options.target or options.kind is not Kind.KVORUM):
+    if args.scenario == TENANT_MOVE and ("proxy" not in args.target or args.kind is not Kind.KVORUM):
         sys.exit(f"{TENANT_MOVE} needs kvorum's proxy: pass --target=proxy, or TARGET=proxy to make")
-    stem = options.results.resolve() / f"{options.scenario}-{options.target}-{datetime.now():%Y%m%d-%H%M%S}"
+    stem = args.results.resolve() / f"{args.scenario}-{args.target}-{datetime.now():%Y%m%d-%H%M%S}"
     stem.parent.mkdir(parents=True, exist_ok=True)
     with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(running_cluster(options.kind, options.members))
+        cluster = stack.enter_context(running_cluster(args.kind, args.members))
         addresses = cluster.addresses
-        if "proxy" in options.target:
+        if "proxy" in args.target:
             flags = {}
             path = Path(stack.enter_context(tempfile.TemporaryDirectory()), "namespaces.yaml")
-            if options.scenario == TENANT_MOVE:
-                second = stack.enter_context(running_cluster(options.kind, options.members))
+            if args.scenario == TENANT_MOVE:
+                second = stack.enter_context(running_cluster(args.kind, args.members))
                 locust_args = [*prepare_move(addresses, second.addresses, path), *locust_args]
                 flags["namespaces-file"] = str(path)
-            elif tenants_by_name(options):
-                path.write_text(namespaces_file(options.tenants, options.noisy_limit))
+            elif tenants_by_name(args):
+                path.write_text(namespaces_file(args.tenants, args.noisy_limit))
                 flags["namespaces-file"] = str(path)
-            addresses = [stack.enter_context(running_proxy(options.kind, addresses, flags)).address]
-        if "gateway" in options.target:
-            addresses = [stack.enter_context(running_gateway(options.kind, addresses)).address]
-        command = locust_command(",".join(addresses), options, stem)
+            addresses = [stack.enter_context(running_proxy(args.kind, addresses, flags)).address]
+        if "gateway" in args.target:
+            addresses = [stack.enter_context(running_gateway(args.kind, addresses)).address]
+        command = locust_command(",".join(addresses), args, stem)
         with subprocess.Popen([*command, *locust_args], cwd=ROOT, env=environment()) as locust:
             try:
                 status = locust.wait()
             except KeyboardInterrupt:  # locust got the signal too
                 status = locust.wait(INTERRUPT_TIMEOUT_S)
-    if not options.web:
-        print(f"\n{options.scenario} through {options.target}: {'passed' if status == 0 else 'FAILED'}")
+    if not args.web:
+        print(f"\n{args.scenario} through {args.target}: {'passed' if status == 0 else 'FAILED'}")
         files = {"report": stem.with_name(f"{stem.name}.html"), "figures": stem.with_name(f"{stem.name}.json")}
         written = [f"{label}: {path}" for label, path in files.items() if path.exists()]
         print(", ".join(written) or "locust wrote no report")

@@ -4,7 +4,6 @@ Two kvorum members alternately serve the same puts and gets. One has authenticat
 with three ranges. Prints the CPU time per request and the ratio within a round.
 """
 
-import argparse
 from random import random
 from statistics import median
 
@@ -14,6 +13,7 @@ from google.protobuf.message import Message
 from kvorum.base.protocol import methods
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
+from loadtest import options
 from loadtest.harness.launcher import Kind, Server, running
 from loadtest.suite.loads import LOADS, run_builtin_load
 
@@ -44,8 +44,8 @@ def enable_auth(server: Server) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser = options.new_parser(__doc__)
+    options.add_count(parser, "--rounds", 5, "rounds of each load")
     args = parser.parse_args()
     with running(Kind.KVORUM) as without, running(Kind.KVORUM) as with_users:
         tokens = {without: "", with_users: enable_auth(with_users)}

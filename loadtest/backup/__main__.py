@@ -11,7 +11,6 @@ import secrets
 import shutil
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from collections import Counter, defaultdict
@@ -23,15 +22,16 @@ from kvorum import AsyncClient
 from kvorum.tools.backup.stores.keys import read_key_file
 from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.stores.urls import open_store
+from loadtest import options
 from loadtest.backup.load import PREFIX, USER, Commits, Write, connected, delays_s, write_snapshot
 from loadtest.cutover.pair import Replicator
-from loadtest.generators.go_load import MEMBER_FLAGS, LoadFailed, bounded_int
+from loadtest.generators.go_load import MEMBER_FLAGS, LoadFailed
 from loadtest.harness import processes
 from loadtest.harness.footprint import disk_bytes
 from loadtest.harness.launcher import server_environment, wait_until
 from loadtest.harness.replicas import connection_flags, restore, tool_path
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
-from loadtest.suite.report import format_number, save_json
+from loadtest.suite.report import format_number, percentile, save_json
 
 CHANGES_PER_COMPACTION = 50_000
 WARM_UP_S = 2
@@ -177,7 +177,7 @@ class Bench:
         writes = [write for window in windows["backup"] for write in window.writes]
         for kind, delays in zip(("revision", "time"), delays_s(writes, self._commits.seen), strict=True):
             yield f"restorable by {kind} p50, s", statistics.median(delays)
-            yield f"restorable by {kind} p99, s", statistics.quantiles(delays, n=100, method="inclusive")[98]
+            yield f"restorable by {kind} p99, s", percentile(delays, 99)
             yield f"restorable by {kind} max, s", max(delays)
         for variant in ("neither", "backup", "audit log"):
             yield from _summarize(variant, windows[variant], windows["neither"])
@@ -243,17 +243,17 @@ def _summarize(variant: str, windows: list[Window], baselines: list[Window]) -> 
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--objects", type=bounded_int(100), default=50_000, help="objects of 3 KB (default 50000)")
-    parser.add_argument("--rate", type=bounded_int(10), default=1000, help="writes per second (default 1000)")
-    parser.add_argument("--burst", type=bounded_int(1, 200), default=1, help="writes sent at a time (default 1)")
-    parser.add_argument("--seconds", type=bounded_int(1), default=10, help="length of a window (default 10)")
-    parser.add_argument("--rounds", type=bounded_int(1), default=2, help="windows of each variant (default 2)")
-    parser.add_argument("--output", type=Path, default=Path("bench-results"), help="folder for the JSON")
+    parser = options.new_parser(__doc__)
+    options.add_count(parser, "--objects", 50_000, "objects of 3 KB", lowest=100)
+    options.add_count(parser, "--rate", 1000, "writes per second", lowest=10)
+    options.add_count(parser, "--burst", 1, "writes sent at a time", highest=200)
+    options.add_count(parser, "--seconds", 10, "length of a window")
+    options.add_count(parser, "--rounds", 2, "windows of each variant")
+    options.add_output(parser)
     args = parser.parse_args()
     if args.objects < (fewest := 2 * (WARM_UP_S + args.seconds) * args.rate):
         parser.error(f"--objects must be at least {fewest}, the writes of two windows")
-    path = args.output / time.strftime("backup-%Y%m%d-%H%M%S.json", time.gmtime())
+    path = options.result_path(args.output, "backup")
     results = {name: getattr(args, name) for name in ("objects", "rate", "burst", "seconds", "rounds")}
     with (
         tempfile.TemporaryDirectory(prefix="kvorum-backup-") as directory,
@@ -267,7 +267,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except LoadFailed as failure:
-        sys.exit(str(failure))
+    options.run_program(main)

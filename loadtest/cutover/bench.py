@@ -6,17 +6,16 @@ The data moves from etcd to kvorum, and from there to a second kvorum cluster. A
 import argparse
 import contextlib
 import statistics
-import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 from kvorum import Client
+from loadtest import options
 from loadtest.cutover.pair import Replicator, cut_over, gateway_for, replicator
-from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad, LoadFailed, add_size_arguments, bounded_int, build
-from loadtest.harness.launcher import Kind, etcd_tool, use_etcd
+from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad, build
+from loadtest.harness.launcher import Kind
 from loadtest.harness.replicas import root_client, running_replica
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster, disposable_cluster
 from loadtest.suite.report import format_number, save_json
@@ -82,19 +81,16 @@ def measure(source: SecureCluster, replica: SecureCluster, args: argparse.Namesp
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    add_size_arguments(parser, 50_000)
-    parser.add_argument("--writes", type=bounded_int(5000), default=30_000, help="puts in each load (default 30000)")
-    parser.add_argument("--members", type=bounded_int(1, 7), default=1, help="members of each cluster (default 1)")
-    parser.add_argument("--etcd", metavar="BINARY", help="the first source (default: etcd of the test dependencies)")
-    parser.add_argument("--output", type=Path, default=Path("bench-results"), help="folder for the JSON")
+    parser = options.new_parser(__doc__)
+    options.add_sizes(parser, 50_000)
+    options.add_count(parser, "--writes", 30_000, "puts in each load", lowest=5000)
+    options.add_count(parser, "--members", 1, "members of each cluster", highest=7)
+    options.add_etcd(parser, "the first source (default: etcd of the test dependencies)")
+    options.add_output(parser)
     args = parser.parse_args()
-    try:
-        etcd = use_etcd(args.etcd or str(etcd_tool("etcd")))
-    except ValueError as error:
-        parser.error(str(error))
+    etcd = options.etcd_name(parser, args)
     build()
-    path = args.output / time.strftime("cutover-%Y%m%d-%H%M%S.json", time.gmtime())
+    path = options.result_path(args.output, "cutover")
     results = {name: getattr(args, name) for name in ("keys", "value_size", "writes", "members")}
     with contextlib.ExitStack() as stack:
         source = stack.enter_context(disposable_cluster(Kind.ETCD, MEMBER_FLAGS, size=args.members))
@@ -113,7 +109,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except LoadFailed as failure:
-        sys.exit(str(failure))
+    options.run_program(main)

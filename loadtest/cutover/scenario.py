@@ -3,7 +3,6 @@
 The exit status is 1 if a write, event, lease or user is lost, a lock is held twice, or the stores' hashes differ.
 """
 
-import argparse
 import contextlib
 import secrets
 import sys
@@ -11,12 +10,13 @@ from collections import Counter
 from collections.abc import Iterator
 
 from kvorum import Client
+from loadtest import options
 from loadtest.cutover.check import check, longest_pause_s
 from loadtest.cutover.clients import PREFIX, Clients, running_clients
 from loadtest.cutover.pair import Replicator, cut_over, gateway_for, replicator
-from loadtest.generators.go_load import LoadFailed, bounded_int, build
+from loadtest.generators.go_load import build
 from loadtest.harness.cluster import Cluster
-from loadtest.harness.launcher import Kind, use_etcd
+from loadtest.harness.launcher import Kind
 from loadtest.harness.replicas import root_client, running_replica
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster, disposable_cluster
 
@@ -110,18 +110,15 @@ def run(kind: Kind, seed: int, transactions: int, deleted_keys: int) -> list[str
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--etcd", metavar="BINARY", help="the source is this etcd instead of kvorum")
-    parser.add_argument("--seed", type=bounded_int(0, 2**63 - 1), default=secrets.randbits(32), help="default: random")
-    parser.add_argument("--transactions", type=bounded_int(1), default=200, help="between two steps (default 200)")
+    parser = options.new_parser(__doc__)
+    options.add_etcd(parser, "the source is this etcd instead of kvorum")
     parser.add_argument(
-        "--delete", type=bounded_int(1), default=100_000, help="keys in the large delete (default 100000)"
+        "--seed", type=options.bounded_int(0, 2**63 - 1), default=secrets.randbits(32), help="default: random"
     )
+    options.add_count(parser, "--transactions", 200, "transactions between two steps")
+    options.add_count(parser, "--delete", 100_000, "keys in the large delete")
     args = parser.parse_args()
-    try:
-        kind, server = (Kind.ETCD, use_etcd(args.etcd)) if args.etcd else (Kind.KVORUM, "kvorum")
-    except ValueError as error:
-        parser.error(str(error))
+    kind, server = (Kind.ETCD, args.etcd) if args.etcd else (Kind.KVORUM, "kvorum")
     build("journal")
     print(f"from {server}, --seed {args.seed}", flush=True)
     if violations := run(kind, args.seed, args.transactions, args.delete):
@@ -130,7 +127,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except LoadFailed as failure:
-        sys.exit(str(failure))
+    options.run_program(main)

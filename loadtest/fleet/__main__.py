@@ -4,18 +4,17 @@
 event, gets one twice or loses its lease.
 """
 
-import argparse
 import sys
 
 from kvorum.base.runtime.fd_limits import raise_fd_limit
+from loadtest import options
 from loadtest.fleet.run import Fleet, run_fleet
-from loadtest.generators.go_load import LoadFailed, bounded_int
-from loadtest.harness.launcher import Kind, use_etcd
+from loadtest.harness.launcher import Kind
 from loadtest.suite.report import format_step
 
 
 def parse_arguments() -> tuple[Kind, Fleet]:
-    parser = argparse.ArgumentParser(prog="python -m loadtest.fleet", description=__doc__)
+    parser = options.new_parser(__doc__, "python -m loadtest.fleet")
     for flag, field, lowest, text in (
         ("agents", "agents", 1, "number of agents"),
         ("proxies", "proxies", 0, "number of proxies; with 0, agents connect to the member"),
@@ -29,7 +28,12 @@ def parse_arguments() -> tuple[Kind, Fleet]:
     ):
         default = Fleet._field_defaults[field]
         parser.add_argument(
-            f"--{flag}", dest=field, metavar="N", type=bounded_int(lowest), default=default, help=f"{text} ({default})"
+            f"--{flag}",
+            dest=field,
+            metavar="N",
+            type=options.bounded_int(lowest),
+            default=default,
+            help=f"{text} ({default})",
         )
     parser.add_argument(
         "--write-interval", dest="write_interval_s", metavar="S", type=float, default=0.5, help="between writes (0.5)"
@@ -38,9 +42,9 @@ def parse_arguments() -> tuple[Kind, Fleet]:
     variant.add_argument("--passwords", action="store_true", help="agents log in with a password")
     variant.add_argument("--keyspace", action="store_true", help="agents are a tenant with a keyspace")
     parser.add_argument("--failover", action="store_true", help="three members; the leader is killed in every step")
-    parser.add_argument("--etcd", metavar="BINARY", help="measure this etcd and its proxy instead")
-    options = vars(parser.parse_args())
-    etcd, fleet = options.pop("etcd"), Fleet(**options)
+    options.add_etcd(parser, "measure this etcd and its proxy instead")
+    values = vars(parser.parse_args())
+    etcd, fleet = values.pop("etcd"), Fleet(**values)
     if not 0.001 <= fleet.write_interval_s <= 3600:
         parser.error("--write-interval must be between 0.001 and 3600")
     if not fleet.proxies and (fleet.keyspace or fleet.failover or fleet.workers > 1):
@@ -49,10 +53,6 @@ def parse_arguments() -> tuple[Kind, Fleet]:
         return Kind.KVORUM, fleet
     if fleet.keyspace or fleet.workers > 1:
         parser.error("etcd has neither keyspaces nor proxy workers")
-    try:
-        use_etcd(etcd)
-    except ValueError as error:
-        parser.error(str(error))
     return Kind.ETCD, fleet
 
 
@@ -60,15 +60,12 @@ def main() -> None:
     kind, fleet = parse_arguments()
     raise_fd_limit()
     lost_leases = 0.0
-    try:
-        for step, measured in run_fleet(kind, fleet):
-            print(format_step(step, measured), flush=True)
-            lost_leases = max(lost_leases, measured["lost_leases"])
-    except LoadFailed as error:
-        sys.exit(str(error))
+    for step, measured in run_fleet(kind, fleet):
+        print(format_step(step, measured), flush=True)
+        lost_leases = max(lost_leases, measured["lost_leases"])
     if lost_leases:
         sys.exit(f"{lost_leases:.0f} agents lost their leases")
 
 
 if __name__ == "__main__":
-    main()
+    options.run_program(main)

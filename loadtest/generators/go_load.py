@@ -1,10 +1,8 @@
 """Builds and runs `realload`, the production load on etcd's Go client, and measures the servers' CPU meanwhile."""
 
-import argparse
 import contextlib
 import functools
 import json
-import math
 import shutil
 import subprocess
 import time
@@ -123,23 +121,3 @@ class GoLoad(NamedTuple):
     def _failure(self, step: str) -> LoadFailed:
         logs = "".join(f"\nlog of {server.name}:\n{server.log_tail(5)}" for server in self.servers)
         return LoadFailed(f"{step} failed on {self.servers[0].kind.value}{logs}")
-
-
-def bounded_int(lowest: int, highest: float = math.inf) -> Callable[[str], int]:
-
-    def number(text: str) -> int:
-        value = int(text)
-        if not lowest <= value <= highest:
-            raise argparse.ArgumentTypeError(f"must be at least {lowest}" if value < lowest else f"exceeds {highest}")
-        return value
-
-    return number
-
-
-def add_size_arguments(parser: argparse.ArgumentParser, keys: int) -> None:
-    parser.add_argument(
-        "--keys", type=bounded_int(MAX_IN_FLIGHT), default=keys, help=f"objects in the production load (default {keys})"
-    )
-    parser.add_argument(
-        "--value-size", type=bounded_int(1, MAX_VALUE_BYTES), default=3000, help="bytes per object (default 3000)"
-    )

@@ -1,6 +1,5 @@
 """Measures the cost of keyspaces through a proxy, with mTLS and an operator login."""
 
-import argparse
 import itertools
 import os
 import ssl
@@ -19,7 +18,7 @@ from kvorum.client import api
 from kvorum.pb.operator_pb2 import CreateRequest, Settings
 from kvorum.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 from kvorum.tools.source.catalog import CREATE, PROVISION
-from loadtest.generators.go_load import bounded_int
+from loadtest import options
 from loadtest.harness.deployment import Deployment, running_deployment, tenant
 from loadtest.harness.launcher import Server
 from loadtest.harness.processes import cpu_s, pss_bytes
@@ -170,9 +169,9 @@ CASES: dict[str, Callable[[int], None]] = {
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = options.new_parser(__doc__)
     parser.add_argument("--case", action="append", choices=CASES, help="may be repeated (default: all)")
-    parser.add_argument("--members", type=bounded_int(1, 5), default=3, help="per cluster (default 3)")
+    options.add_count(parser, "--members", 3, "members per cluster", highest=5)
     args = parser.parse_args()
     for name in args.case or CASES:
         print(name, flush=True)

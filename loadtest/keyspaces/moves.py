@@ -4,7 +4,6 @@ The clients use two proxies, one of which sleeps through some moves. A neighbour
 exit status is 1 if either history is not linearizable, an event is lost or repeated, or a lock is held twice.
 """
 
-import argparse
 import contextlib
 import random
 import secrets
@@ -12,9 +11,10 @@ import subprocess
 import sys
 import time
 
+from loadtest import options
 from loadtest.cutover.clients import running_clients
 from loadtest.cutover.scenario import MAX_REPORTED, check_clients
-from loadtest.generators.go_load import LoadFailed, bounded_int, build
+from loadtest.generators.go_load import build
 from loadtest.harness.deployment import Deployment, running_deployment, tenant
 from loadtest.harness.launcher import Server, server_environment
 from loadtest.harness.secure_cluster import PASSWORD
@@ -80,9 +80,11 @@ def run(seed: int, rounds: int) -> list[str]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seed", type=bounded_int(0, 2**63 - 1), default=secrets.randbits(32), help="default: random")
-    parser.add_argument("--rounds", type=bounded_int(1), default=20, help="moves (default 20)")
+    parser = options.new_parser(__doc__)
+    parser.add_argument(
+        "--seed", type=options.bounded_int(0, 2**63 - 1), default=secrets.randbits(32), help="default: random"
+    )
+    options.add_count(parser, "--rounds", 20, "moves")
     args = parser.parse_args()
     build("journal")
     print(f"--seed {args.seed}", flush=True)
@@ -92,7 +94,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except LoadFailed as failure:
-        sys.exit(str(failure))
+    options.run_program(main)

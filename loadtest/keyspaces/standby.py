@@ -21,7 +21,7 @@ from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.wire.client import Channel, RpcError
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import Catalog, Description, ListRequest
-from loadtest.generators.go_load import bounded_int
+from loadtest import options
 from loadtest.harness.deployment import Deployment, running_deployment
 from loadtest.harness.launcher import server_environment
 from loadtest.harness.processes import cpu_s, peak_rss_bytes
@@ -211,13 +211,13 @@ async def measure(deployment: Deployment, proxy: str, busy: Sequence[str], args:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--keyspaces", type=bounded_int(1, 16_000), default=1000, help="default 1000")
-    parser.add_argument("--busy", type=bounded_int(1), default=50, help="keyspaces with writes (default 50)")
-    parser.add_argument("--rate", type=bounded_int(1), default=10, help="puts per second in each (default 10)")
-    parser.add_argument("--compacted", type=bounded_int(0), default=10, help="seeded from snapshots (default 10)")
-    parser.add_argument("--seconds", type=bounded_int(1), default=15, help="of load before the cutover (default 15)")
-    parser.add_argument("--members", type=bounded_int(1, 5), default=3, help="per cluster (default 3)")
+    parser = options.new_parser(__doc__)
+    options.add_count(parser, "--keyspaces", 1000, "keyspaces at the source", highest=16_000)
+    options.add_count(parser, "--busy", 50, "keyspaces with writes")
+    options.add_count(parser, "--rate", 10, "puts per second in each")
+    options.add_count(parser, "--compacted", 10, "keyspaces that are seeded from snapshots", lowest=0)
+    options.add_count(parser, "--seconds", 15, "seconds of load before the cutover")
+    options.add_count(parser, "--members", 3, "members per cluster", highest=5)
     args = parser.parse_args()
     if args.busy > args.keyspaces:
         parser.error("--busy exceeds --keyspaces")

@@ -3,7 +3,6 @@
 Each row prints the quiet tenant's p99 and maximum in milliseconds. The exit status is 1 if a row misses its bounds.
 """
 
-import argparse
 import asyncio
 import multiprocessing
 import sys
@@ -34,9 +33,8 @@ from kvorum.pb.rpc_pb2 import (
     StatusResponse,
     TxnRequest,
 )
-from loadtest.generators.go_load import bounded_int
+from loadtest import options
 from loadtest.harness.deployment import Deployment, running_deployment, tenant
-from loadtest.harness.launcher import use_etcd
 from loadtest.harness.secure_cluster import PASSWORD
 from loadtest.neighbours import rows
 from loadtest.neighbours.probe import LIST, Probe
@@ -206,21 +204,16 @@ async def _run(names: list[str], keys: int, duration_s: float) -> bool:
 
 def main() -> None:
     choices = [*ROWS, *SHARES, *REMOVALS]
-    parser = argparse.ArgumentParser(prog="python -m loadtest.neighbours", description=__doc__)
+    parser = options.new_parser(__doc__, "python -m loadtest.neighbours")
     parser.add_argument("rows", nargs="*", metavar="ROW", help=f"default: all but the removals; {', '.join(choices)}")
-    parser.add_argument(
-        "--keys", type=bounded_int(10_000), default=200_000, help="of the noisy tenant (default 200000)"
-    )
-    parser.add_argument("--seconds", type=bounded_int(1), default=4, help="of each repeating row (default 4)")
-    parser.add_argument("--etcd", metavar="BINARY", help="the etcd that the removal rows compare with")
+    options.add_count(parser, "--keys", 200_000, "keys of the noisy tenant", lowest=10_000)
+    options.add_count(parser, "--seconds", 4, "seconds of each repeating row")
+    options.add_etcd(parser, "the etcd that the removal rows compare with")
     args = parser.parse_args()
     if unknown := [name for name in args.rows if name not in choices]:
         parser.error(f"unknown row {unknown[0]}")
     if args.etcd:
-        try:
-            print(use_etcd(args.etcd))
-        except ValueError as error:
-            parser.error(str(error))
+        print(args.etcd)
     sys.exit(0 if uvloop.run(_run(args.rows or [*ROWS, *SHARES], args.keys, args.seconds)) else 1)
 
 

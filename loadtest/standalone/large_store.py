@@ -3,17 +3,15 @@
 One member with mTLS takes the production load at ten times its usual size. Needs Go.
 """
 
-import argparse
 import statistics
-import sys
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
-from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad, LoadFailed, add_size_arguments, bounded_int, build
+from loadtest import options
+from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad, LoadFailed, build
 from loadtest.harness import processes
 from loadtest.harness.footprint import disk_bytes, footprint
-from loadtest.harness.launcher import Kind, Server, use_etcd
+from loadtest.harness.launcher import Kind, Server
 from loadtest.harness.secure_cluster import disposable_cluster
 from loadtest.suite.report import format_number, save_json
 
@@ -62,18 +60,15 @@ def mean_list_s(load: GoLoad, shape: str) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    add_size_arguments(parser, 500_000)
-    parser.add_argument("--rounds", type=bounded_int(1), default=1, help="rounds, each on a new member (default 1)")
-    parser.add_argument("--etcd", metavar="BINARY", help="measure this etcd instead of kvorum")
-    parser.add_argument("--output", type=Path, default=Path("bench-results"), help="folder for the JSON")
+    parser = options.new_parser(__doc__)
+    options.add_sizes(parser, 500_000)
+    options.add_count(parser, "--rounds", 1, "rounds, each on a new member")
+    options.add_etcd(parser, "measure this etcd instead of kvorum")
+    options.add_output(parser)
     args = parser.parse_args()
-    try:
-        kind, server = (Kind.ETCD, use_etcd(args.etcd)) if args.etcd else (Kind.KVORUM, "kvorum")
-    except ValueError as error:
-        parser.error(str(error))
+    kind, server = (Kind.ETCD, args.etcd) if args.etcd else (Kind.KVORUM, "kvorum")
     build()
-    path = args.output / time.strftime("large-store-%Y%m%d-%H%M%S.json", time.gmtime())
+    path = options.result_path(args.output, "large-store")
     rounds: dict[str, list[float]] = {}
     for index in range(args.rounds):
         print(f"{server}, {args.keys} objects of {args.value_size} bytes: round {index + 1} of {args.rounds}")
@@ -86,7 +81,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except LoadFailed as failure:
-        sys.exit(str(failure))
+    options.run_program(main)

@@ -6,7 +6,6 @@ etcdctl, and thus the Go client, holds the watches and leases. The exit status i
 second, an event is late by more than a second, or a watch or a lease is lost.
 """
 
-import argparse
 import contextlib
 import subprocess
 import sys
@@ -16,6 +15,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvorum import EtcdError
+from loadtest import options
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.secure_cluster import SecureCluster, running_secure_cluster
 
@@ -120,8 +120,8 @@ def rolling_restart(cluster: SecureCluster, restarts: int) -> dict[str, Outcome]
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--restarts", type=int, default=30, help="number of member restarts")
+    parser = options.new_parser(__doc__)
+    options.add_count(parser, "--restarts", 30, "member restarts")
     restarts = parser.parse_args().restarts
     with running_secure_cluster({}) as cluster:
         outcomes = rolling_restart(cluster, restarts)

@@ -4,15 +4,13 @@ Three members with mTLS serve guarded updates, as many gets, and one watch. Each
 compaction. The first third of the run is warm-up; the last third is compared with the second. Needs Go.
 """
 
-import argparse
 import statistics
-import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import NamedTuple
 
-from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad, LoadFailed, add_size_arguments, bounded_int, build
+from loadtest import options
+from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad, LoadFailed, build
 from loadtest.harness.footprint import footprint
 from loadtest.harness.launcher import Kind
 from loadtest.harness.secure_cluster import disposable_cluster
@@ -66,18 +64,18 @@ def measure(keys: int, value_size: int, rate: int, interval_s: int, intervals: i
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    add_size_arguments(parser, 50_000)
-    parser.add_argument("--seconds", type=bounded_int(1), default=1800, help="duration after the fill (default 1800)")
-    parser.add_argument("--interval", type=bounded_int(1), default=30, help="seconds per interval (default 30)")
-    parser.add_argument("--rate", type=bounded_int(1), default=300, help="updates per second (default 300)")
-    parser.add_argument("--output", type=Path, default=Path("bench-results"), help="folder for the JSON")
+    parser = options.new_parser(__doc__)
+    options.add_sizes(parser, 50_000)
+    options.add_count(parser, "--seconds", 1800, "duration after the fill")
+    options.add_count(parser, "--interval", 30, "seconds per interval")
+    options.add_count(parser, "--rate", 300, "updates per second")
+    options.add_output(parser)
     args = parser.parse_args()
     intervals = args.seconds // args.interval
     if intervals < 3:
         parser.error("--seconds must cover at least three intervals")
     build()
-    path = args.output / time.strftime("soak-%Y%m%d-%H%M%S.json", time.gmtime())
+    path = options.result_path(args.output, "soak")
     print(f"creating {args.keys} objects of {args.value_size} bytes; samples are written to {path}", flush=True)
     samples: list[dict[str, float]] = []
     for sample in measure(args.keys, args.value_size, args.rate, args.interval, intervals):
@@ -97,7 +95,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except LoadFailed as failure:
-        sys.exit(str(failure))
+    options.run_program(main)

@@ -1,6 +1,5 @@
 """Compares the v2 API of kvorum and etcd 3.5.1: request rates, waiting watchers, and a large delete. Needs Go."""
 
-import argparse
 import contextlib
 import json
 import ssl
@@ -12,7 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 from urllib.request import Request, urlopen
 
 from kvorum import Client
-from loadtest.generators.go_load import bounded_int, build
+from loadtest import options
+from loadtest.generators.go_load import build
 from loadtest.harness.cluster import Cluster, running_cluster
 from loadtest.harness.launcher import Kind
 from loadtest.harness.secure_cluster import SecureCluster, disposable_cluster
@@ -90,11 +90,9 @@ def measure_delete(subject: Subject, nodes: int) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=bounded_int(1), default=3, help="per load (default 3)")
-    parser.add_argument(
-        "--nodes", type=bounded_int(1), default=100_000, help="in the deleted directory (default 100000)"
-    )
+    parser = options.new_parser(__doc__)
+    options.add_count(parser, "--rounds", 3, "rounds per load")
+    options.add_count(parser, "--nodes", 100_000, "nodes in the deleted directory")
     args = parser.parse_args()
     for is_secure in (False, True):
         print("three members with mTLS" if is_secure else "one member", flush=True)
@@ -115,4 +113,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    options.run_program(main)

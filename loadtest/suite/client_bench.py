@@ -23,6 +23,7 @@ from statistics import median
 from typing import NamedTuple
 
 from kvorum import AsyncClient
+from loadtest import options
 from loadtest.generators.stub_server import running_stub_server
 from loadtest.harness.launcher import Kind, running
 from loadtest.suite.loads import Measured, Sizes
@@ -156,8 +157,8 @@ def write_until_exit(address: str, watcher: subprocess.Popen[str]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m loadtest.suite.client_bench")
     parser.add_argument("--others", metavar="PYTHON", help="interpreter with the other client libraries installed")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--kind", type=Kind, default=Kind.KVORUM, help="the server: kvorum (default) or reference")
+    options.add_count(parser, "--rounds", 3, "rounds of each case")
+    options.add_kind(parser)
     parser.add_argument("--alone", action="store_true", help="use a stub server with canned responses")
     parser.add_argument("--case", action="append", choices=CASES, help="run only this case (repeatable)")
     args = parser.parse_args()

@@ -6,15 +6,15 @@ from types import SimpleNamespace
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import PutRequest, WatchResponse
 from loadtest.harness.launcher import Kind, wait_until
-from loadtest.standalone import watch_latency
+from loadtest.latency import slow_watcher
 from loadtest.suite.loads import PUT, RANGE
 from tests.kvorum.base.wire.serving import Echo, Serving
 
 SECONDS = 0.5
 
 
-def test_benchmark_measures_event_latency_during_large_reads(monkeypatch, capsys) -> None:
-    monkeypatch.setattr(watch_latency, "PUT_INTERVAL_S", 0.01)
+def test_benchmark_measures_event_latency_during_large_reads(monkeypatch) -> None:
+    monkeypatch.setattr(slow_watcher, "PUT_INTERVAL_S", 0.01)
     streams = []
 
     class Watch(Echo):
@@ -24,26 +24,24 @@ def test_benchmark_measures_event_latency_during_large_reads(monkeypatch, capsys
 
     def put(connection, stream_id, _head, message) -> None:
         value = PutRequest.FromString(message).value
-        event = WatchResponse(events=[Event(kv=KeyValue(key=watch_latency.KEY, value=value))])
+        event = WatchResponse(events=[Event(kv=KeyValue(key=slow_watcher.KEY, value=value))])
         streams[-1].send(event.SerializeToString())
         connection.reply(stream_id, b"")
 
     def read(connection, stream_id, _head, _message) -> None:
         connection.reply(stream_id, bytes(1 << 20))
 
-    class WaitingClient(watch_latency.SlowClient):
+    class WaitingClient(slow_watcher.SlowClient):
         def run(self, seconds):
             """The measured run lasts until an event has arrived: the writer can take long to connect."""
             rate, receive = super().run(seconds), super().run
             if seconds == SECONDS:
-                wait_until(lambda: self.latencies_ms or (receive(0.05) and self.latencies_ms), "an event")
+                wait_until(lambda: self.latencies_s or (receive(0.05) and self.latencies_s), "an event")
             return rate
 
-    monkeypatch.setattr(watch_latency, "SlowClient", WaitingClient)
+    monkeypatch.setattr(slow_watcher, "SlowClient", WaitingClient)
     with Serving(unary={PUT: put, RANGE: read}, streams={"/etcdserverpb.Watch/Watch": Watch}) as serving:
         server = SimpleNamespace(address=f"127.0.0.1:{serving.port}", kind=Kind.KVORUM)
-        watch_latency.measure(server, argparse.Namespace(rate=50.0, reads=2, seconds=SECONDS))
+        _, latencies = slow_watcher.measure_round(server, argparse.Namespace(rate=50.0, reads=2, seconds=SECONDS))
         assert serving.server.routes[RANGE].ok > 2
-    kind, events, *_ = capsys.readouterr().out.split()
-    assert kind == "kvorum"
-    assert int(events) > 0
+    assert latencies.samples_s and min(latencies.samples_s) > 0
