@@ -8,12 +8,13 @@ rejects writes, promotes the replica, and retires the source so that it rejects 
 A move deletes:
 - the retired copy at the source, after the promotion, unless the operator passes --keep-source;
 - an abandoned import of the name at the target, of any lineage, before it imports;
-- a replica that has diverged from the source, before it imports a new one;
+- a replica that the source has compacted past, before it imports a new one;
 - the replica that it has imported, if the run then fails;
 - all replicas and unfinished imports of the keyspace's lineage at the target, after success and on --abort.
 
-It never deletes an active copy. It is rejected if the target has an unrelated active keyspace or replica of the same
-name, or if the source is frozen by a move to another cluster.
+It never deletes an active copy, or an earlier replica that may hold writes that the source has lost (`lost_writes.py`).
+It is rejected if it finds such a replica and cannot cut over to it, if the target has an unrelated active keyspace or
+replica of the same name, or if the source is frozen by a move to another cluster.
 """
 
 from __future__ import annotations
@@ -27,9 +28,11 @@ from kvorum.tools.replication import recovery
 from kvorum.tools.replication.cutover import Cutover, CutoverOptions
 from kvorum.tools.replication.follow import Follower
 from kvorum.tools.replication.importing import Importer
+from kvorum.tools.replication.lost_writes import kept_notice, may_hold_lost_writes
 from kvorum.tools.replication.recovery import frozen_notice
 from kvorum.tools.replication.seed import seed_replica, wait_until_verified
 from kvorum.tools.replication.settings import remove_quota, without_quota
+from kvorum.tools.source.batches import SourceCompacted
 from kvorum.tools.source.catalog import SERVING, UNFINISHED, CatalogClient, already_exists
 from kvorum.tools.source.interfaces import Diverged, Fenced, ReplicationError, cancel_and_wait
 from kvorum.tools.source.operator_client import state_name
@@ -124,13 +127,23 @@ class Move:
             _require_unfrozen(await self._source_entry())
 
     async def _discard_unfinished(self, origin: CatalogEntry) -> None:
-        """Deletes the target's replicas and unfinished imports that have the lineage of `origin`."""
+        """Deletes the target's replicas and unfinished imports that have the lineage of `origin`.
+
+        A replica that may hold lost writes stays, and only its cutover is aborted.
+        """
         for entry in await self._target.copies(self._name, *UNFINISHED):
             if entry.lineage == origin.lineage:
                 try:
-                    await self._discard(origin, entry)
+                    await self._discard_or_keep(origin, entry)
                 except Fenced:  # A delayed request of the interrupted run has changed the entry.
-                    await self._discard(origin, entry)
+                    await self._discard_or_keep(origin, entry)
+
+    async def _discard_or_keep(self, origin: CatalogEntry, entry: CatalogEntry) -> None:
+        current = await self._abort_cutover(origin, entry)
+        if current.state == CatalogEntry.REPLICA and may_hold_lost_writes(current, origin):
+            self._host.log(f"Warning: {kept_notice(current)}")
+        else:
+            await self._target.delete(current)
 
     async def _source_entry(self) -> CatalogEntry:
         origin = (await self._source.find(self._name)).entry
@@ -141,7 +154,8 @@ class Move:
     async def _resume(self, origin: CatalogEntry) -> Description | None:
         """Cuts over to a replica that an earlier run or a standby has left, and returns the promoted copy.
 
-        A replica that has diverged is deleted. The result is None if no replica remains.
+        A replica that is only behind a compaction is deleted, and any other divergence is an error. The result is None
+        if no replica remains.
         """
         for replica in await self._target.copies(self._name, CatalogEntry.REPLICA):
             if replica.lineage != origin.lineage:
@@ -150,8 +164,11 @@ class Move:
             try:
                 return await self._cut_over(origin, replica)
             except Diverged as error:
+                current = await self._abort_cutover(origin, replica)
+                if not SourceCompacted.is_cause_of(str(error)) or may_hold_lost_writes(current, origin):
+                    raise Diverged(f"{error}; {kept_notice(current)}") from None
                 self._host.log(f"Seeding again: {error}")
-                await self._discard(origin, replica)
+                await self._target.delete(current)
         return None
 
     async def _start(self, origin: CatalogEntry) -> Description:
@@ -164,7 +181,7 @@ class Move:
                 return await self._follow_and_cut_over(origin, replica, follower)
             except (ReplicationError, asyncio.CancelledError):
                 try:
-                    await self._discard(origin, replica)
+                    await self._target.delete(await self._abort_cutover(origin, replica))
                     self._host.log("Undid the move: the keyspace is served by its source")
                 except ReplicationError as error:
                     self._host.log(f"The move is unfinished: {error}. Run it again, with or without --abort")
@@ -191,10 +208,10 @@ class Move:
         self.pause_s = cutover.pause_s
         return moved
 
-    async def _discard(self, origin: CatalogEntry, entry: CatalogEntry) -> None:
-        """Aborts the cutover of an unfinished copy at the target, if it has one, and deletes the copy.
+    async def _abort_cutover(self, origin: CatalogEntry, entry: CatalogEntry) -> CatalogEntry:
+        """Aborts the cutover of an unfinished copy at the target, if it has one, and returns its current entry.
 
-        The replica holds the only record that allows a thaw of the source, so it is deleted last.
+        The replica holds the only record that allows a thaw of the source, so this must precede its deletion.
         """
         target = self._target.open(entry)
         is_superseded = entry.attempt.source_id not in (0, origin.id) and entry.epoch < origin.epoch
@@ -207,7 +224,7 @@ class Move:
         # A concurrent run may have promoted the copy, even before this run read `entry`.
         if current.state != entry.state or current.state not in UNFINISHED:
             raise ReplicationError(f"the copy at the target has become {state_name(current)}")
-        await self._target.delete(current)
+        return current
 
 
 def _require_unfrozen(origin: CatalogEntry) -> None:

@@ -5,8 +5,9 @@ new snapshot of the source. The source's events are recorded in a temporary file
 a long import cannot remove them. Seeding is rejected if the source is not active, or if the quota is too small.
 
 `follow_named` seeds when the target has no replica, when the operator passes --reseed, and when the replica's own
-source has compacted revisions that the replica still needs. It deletes the other replicas of the name, but only after
-the one that it follows has matched the source's HashKV.
+source has compacted revisions that the replica still needs. Once the replica that it follows has matched the source's
+HashKV, it deletes the other replicas of the name if --reseed covers them, or if the source provably has all their
+writes (`lost_writes.py`). It keeps the rest, and logs a warning for each.
 """
 
 from __future__ import annotations
@@ -16,10 +17,11 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any
 
-from kvorum.pb.operator_pb2 import CatalogEntry, Settings
-from kvorum.tools.replication.claim import already_running, is_replicator_alive
+from kvorum.pb.operator_pb2 import CatalogEntry, Description, Settings
+from kvorum.tools.replication.claim import Claim, already_running, is_replicator_alive
 from kvorum.tools.replication.follow import Follower
 from kvorum.tools.replication.importing import Importer
+from kvorum.tools.replication.lost_writes import kept_notice, may_hold_lost_writes, records_restores
 from kvorum.tools.replication.spool import WatchSpool, spooling
 from kvorum.tools.source.batches import SourceCompacted
 from kvorum.tools.source.catalog import CatalogClient
@@ -68,16 +70,16 @@ async def import_snapshot(
         yield replica.entry, spool
 
 
-async def wait_until_verified(follower: Follower) -> None:
-    """Waits until the follower has claimed its replica, and that replica has matched the source's HashKV."""
+async def wait_until_verified(follower: Follower) -> Claim:
+    """Returns the follower's claim, once it has one and its replica has matched the source's HashKV."""
     while follower.claim is None or not follower.claim.progress.verified_ms:
         await asyncio.sleep(RETRY_DELAY_S / 4)
+    return follower.claim
 
 
-async def _delete_spares(target: CatalogClient, spares: list[CatalogEntry], successor: CatalogEntry) -> None:
-    for entry in spares:
-        assert entry.state == CatalogEntry.REPLICA and entry.id != successor.id, "only a spare replica is deleted"
-        await target.delete(entry)
+async def _delete_spare(target: CatalogClient, entry: CatalogEntry, successor: CatalogEntry) -> None:
+    assert entry.state == CatalogEntry.REPLICA and entry.id != successor.id, "only a spare replica is deleted"
+    await target.delete(entry)
 
 
 async def follow_named(
@@ -97,29 +99,47 @@ async def follow_named(
     `reseed`, because the replica may hold the only copy of writes that the source has lost.
     """
     target, name, host = importer.target, importer.name, importer.host
+    reseed_ids = {entry.id for entry in await target.copies(name, CatalogEntry.REPLICA)} if reseed else set()
 
-    async def delete_when_verified(old: list[CatalogEntry], successor: CatalogEntry, follower: Follower) -> None:
-        await wait_until_verified(follower)
-        await _delete_spares(target, old, successor)
+    async def delete_when_verified(old: list[CatalogEntry], origin: CatalogEntry, follower: Follower) -> None:
+        successor = (await wait_until_verified(follower)).entry
+        is_current = successor.epoch == origin.epoch  # Otherwise the source was promoted after `origin` was read.
+        for entry in old:
+            if entry.id in reseed_ids or (is_current and not may_hold_lost_writes(entry, origin)):
+                await _delete_spare(target, entry, successor)
+            else:
+                host.log(f"Warning: {kept_notice(entry)}")
         await asyncio.Future()  # A background task that returned would stop the follower.
 
     while True:
-        source_state = await (await open_source(connection)).position()
+        origin = (await (await open_source(connection)).position()).entry
         replicas = await target.copies(name, CatalogEntry.REPLICA)
         try:
             if replicas and not reseed:
                 follower = Follower(connection, target.open(replicas[0]), host)
-                clean_up = delete_when_verified(replicas[1:], replicas[0], follower)
-                return await run_with_background(drive(follower), clean_up)
+                return await run_with_background(drive(follower), delete_when_verified(replicas[1:], origin, follower))
             if replicas and await is_replicator_alive(target.open(replicas[0]), replicas[0]):
                 raise already_running(replicas[0])
-            inherited = (
-                replicas[0].settings if replicas else source_state.entry.settings if source_state.entry.name else None
-            )
-            async with seed_replica(connection, importer, settings(inherited)) as (seeded, follower):
-                return await run_with_background(drive(follower), delete_when_verified(replicas, seeded, follower))
+            inherited = replicas[0].settings if replicas else origin.settings if origin.name else None
+            async with seed_replica(connection, importer, settings(inherited)) as (_, follower):
+                return await run_with_background(drive(follower), delete_when_verified(replicas, origin, follower))
         except SourceCompacted as error:
-            if (await target.find(name)).entry.progress.source_cluster_id != source_state.header.cluster_id:
+            source_state = await (await open_source(connection)).position()
+            if not (replicas := await target.copies(name, CatalogEntry.REPLICA)):
+                raise
+            if not _may_seed_again(replicas, source_state):
+                host.log(f"Warning: {kept_notice(replicas[0])}")
                 raise
             host.log(f"Seeding again: {error}")
             reseed = True
+
+
+def _may_seed_again(replicas: list[CatalogEntry], source: Description) -> bool:
+    """Returns whether to seed without the operator, after the source has compacted past the first of `replicas`."""
+    replica = replicas[0]
+    if replica.progress.source_cluster_id != source.header.cluster_id:
+        return False
+    if records_restores(source.entry):
+        return not may_hold_lost_writes(replica, source.entry)
+    # Nothing shows whether this source was restored, so the old replica will be kept. Such replicas must not pile up.
+    return replica.epoch == source.entry.epoch and len(replicas) == 1

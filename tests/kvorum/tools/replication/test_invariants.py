@@ -127,11 +127,11 @@ def delete_unrelated_source(operator, origin, replica):
 
 
 def delete_successor_as_spare(operator, _origin, replica):
-    return seed._delete_spares(operator.target, [changed(replica)], replica)
+    return seed._delete_spare(operator.target, changed(replica), replica)
 
 
 def delete_active_copy_as_spare(operator, origin, replica):
-    return seed._delete_spares(operator.source, [origin], replica)
+    return seed._delete_spare(operator.source, origin, replica)
 
 
 def promote_retired_copy(operator, _origin, replica):

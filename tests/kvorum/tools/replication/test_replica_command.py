@@ -12,6 +12,9 @@ from kvorum.base.cli.main import run
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.subcommands.copying import operator
 from kvorum.pb.operator_pb2 import ChangeRequest, Changes, Progress, ReplicateRequest
+from kvorum.tools.replication import lost_writes, seed
+from kvorum.tools.replication.move import Move
+from kvorum.tools.source.interfaces import Diverged
 from tests.kvorum.tools.replication.standby_world import Operator, StandbyWorld, address_of
 from tests.kvorum.tools.replication.world import simulated_runner
 
@@ -26,6 +29,11 @@ STANDBY_START = [
 ]
 STANDBY_DELETED = "a: Deleted the replica N, whose source was deleted, moved or replaced"
 KEPT = "The replica is kept: delete it, or pass --reseed to replace it"
+SEED_AGAIN = "Check --source, or seed the replica again from a new snapshot."
+MAY_HOLD_LOST_WRITES = (
+    "the replica N is kept, because it may hold writes that the source has lost. "
+    "To delete it, run `kvorumctl keyspace delete a --id=N` at the target"
+)
 
 both_modes = pytest.mark.parametrize("mode", MODES)
 
@@ -78,6 +86,20 @@ class Site:
         code = run(ROOT, f"replica {command} --source=source:2379 {MODES[mode]}".split())
         output, log = (re.sub(r"\b[0-9a-f]{6,}\b|\d+\.\d+", "N", text) for text in self._capsys.readouterr())
         return code, output, log.splitlines()
+
+    def move(self, command):
+        """Runs `command` with a `Move` of the keyspace, and returns the log."""
+        process = self.do(lambda: Operator(self.world))
+        self._runner.run(command(process._mover("a", process.host)))
+        return process.log
+
+    def compact_past_replica(self):
+        for step in (self.world.put, self.world.put, self.world.compact):
+            self.do(step, "a")
+
+    def force_promotion(self):
+        self.do(self.world.change, "a", "RETIRE")
+        self.do(lambda: self.world.change("a", "FORCE", epoch=10**12, bump_revision=1000))
 
     @property
     def ids(self):
@@ -136,8 +158,7 @@ def test_reseed_replaces_a_healthy_replica_only_for_one_keyspace(site, mode, fol
 
 @both_modes
 def test_replica_behind_a_compaction_is_replaced_after_its_successor_was_hashed(site, mode, followed):
-    for step in (site.world.put, site.world.put, site.world.compact):
-        site.do(step, "a")
+    site.compact_past_replica()
     log = {"one": [f"Seeding again: {compacted(4)}", *SNAPSHOT, *followed_one(4)], "all": reseeded_all(4)}
     assert site.replica("follow", mode) == (0, "", log[mode])
     site.assert_replaced(followed)
@@ -152,7 +173,7 @@ def test_diverged_replica_is_kept_until_reseed(site, mode, followed):
     request = ReplicateRequest(id=entry.id, version=entry.version, data=Changes(progress=progress).SerializeToString())
     site.do(site.world.target.call, address_of(entry), request)
     expected = {
-        "one": (6, "", ["Error: HashKV differs", "Check --source, or seed the replica again from a new snapshot."]),
+        "one": (6, "", ["Error: HashKV differs", SEED_AGAIN]),
         "all": (0, "", [*STANDBY_START, f"a: Not followed: HashKV differs. {KEPT}", "Stopped"]),
     }
     assert site.replica("follow", mode) == expected[mode]
@@ -162,15 +183,59 @@ def test_diverged_replica_is_kept_until_reseed(site, mode, followed):
 
 
 @both_modes
-def test_forced_promotion_of_the_source_counts_as_a_compaction_only_for_one_keyspace(site, mode, followed):
-    site.do(site.world.change, "a", "RETIRE")
-    site.do(lambda: site.world.change("a", "FORCE", epoch=10**12, bump_revision=1000))
-    log = {
-        "one": [f"Seeding again: {compacted(1002)}", *SNAPSHOT, *followed_one(1002)],
-        "all": [*STANDBY_START, f"a: Not followed: {compacted(1002)}. {KEPT}", "Stopped"],
+def test_replica_is_kept_until_reseed_after_a_forced_promotion_of_the_source(site, mode, followed):
+    site.force_promotion()
+    expected = {
+        "one": (6, "", [f"Warning: {MAY_HOLD_LOST_WRITES}", f"Error: {compacted(1002)}", SEED_AGAIN]),
+        "all": (0, "", [*STANDBY_START, f"a: Not followed: {compacted(1002)}. {KEPT}", "Stopped"]),
     }
-    assert site.replica("follow", mode) == (0, "", log[mode])
-    {"one": site.assert_replaced, "all": site.assert_kept}[mode](followed)
+    assert site.replica("follow", mode) == expected[mode]
+    site.assert_kept(followed)
+    assert site.replica("follow --reseed", mode)[0] == 0
+    site.assert_replaced(followed)
+
+
+@pytest.mark.parametrize("mode", ["one"])
+@pytest.mark.parametrize("was_forced", [False, True])
+def test_follow_deletes_a_spare_replica_only_if_it_has_the_same_history(site, mode, followed, was_forced, monkeypatch):
+    if was_forced:
+        site.force_promotion()
+    site.do(site.world.put, "a")
+    with monkeypatch.context() as patch:  # The operator stops this run before it deletes the old replica.
+        patch.setattr(seed, "wait_until_verified", lambda _: asyncio.Future())
+        assert site.replica("follow --reseed", mode)[0] == 0
+    assert len(site.ids) == 2
+    code, _, log = site.replica("follow", mode)
+    assert (code, followed in site.ids, f"Warning: {MAY_HOLD_LOST_WRITES}" in log) == (0, was_forced, was_forced)
+
+
+@pytest.mark.parametrize("mode", ["one"])
+def test_follow_of_a_source_that_hides_restores_keeps_one_old_replica(site, mode, followed, monkeypatch):
+    for module in (seed, lost_writes):
+        monkeypatch.setattr(module, "records_restores", lambda _: False)
+    for expected_code in (0, 6):
+        site.compact_past_replica()
+        code, _, log = site.replica("follow", mode)
+        assert code == expected_code and f"Warning: {MAY_HOLD_LOST_WRITES}" in log
+        assert len(site.ids) == 2 and followed in site.ids
+
+
+@both_modes
+def test_move_replaces_a_replica_behind_a_compaction(site, mode, followed):
+    site.compact_past_replica()
+    site.move(lambda mover: mover.run(keep_source=False))
+    assert followed not in site.ids
+    site.world.assert_served_by(site.world.target)
+
+
+@both_modes
+def test_move_and_its_abort_keep_a_replica_after_a_forced_promotion_of_the_source(site, mode, followed):
+    site.force_promotion()
+    with pytest.raises(Diverged, match=f"past the replica; the replica {followed:x} is kept"):
+        site.move(lambda mover: mover.run(keep_source=False))
+    (warning,) = site.move(Move.abort)
+    assert f"keyspace delete a --id={followed:x}" in warning
+    site.assert_kept(followed)
 
 
 @both_modes
