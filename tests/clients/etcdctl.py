@@ -13,6 +13,9 @@ from typing import NamedTuple, Self
 from loadtest.harness.launcher import Server, etcd_tool, server_environment, wait_until
 from tests.waiting import DEADLINE_S
 
+DIAL_TIMEOUT = f"--dial-timeout={DEADLINE_S:.0f}s"
+"""The default of 2 s also limits a login, and can expire on a busy machine."""
+
 
 class CommandResult(NamedTuple):
     """The exit status, the standard output and the last error line."""
@@ -29,7 +32,7 @@ def environment() -> dict[str, str]:
 
 
 def command(server: Server, arguments: Sequence[str], program: Sequence[str] = ()) -> list[str]:
-    return [*(program or [str(etcd_tool("etcdctl"))]), f"--endpoints={server.address}", *arguments]
+    return [*(program or [str(etcd_tool("etcdctl"))]), f"--endpoints={server.address}", DIAL_TIMEOUT, *arguments]
 
 
 def run(

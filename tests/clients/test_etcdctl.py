@@ -15,7 +15,14 @@ from typing import NamedTuple
 
 import pytest
 
-from kvorum.pb.rpc_pb2 import LeaseTimeToLiveRequest, PutResponse, RangeRequest, RangeResponse
+from kvorum.pb.rpc_pb2 import (
+    DeleteRangeRequest,
+    LeaseTimeToLiveRequest,
+    PutRequest,
+    PutResponse,
+    RangeRequest,
+    RangeResponse,
+)
 from loadtest.harness.launcher import Server, etcd_tool, wait_until
 from tests.calls import Api
 from tests.clients.etcdctl import RunningCommand, normalize, run
@@ -229,7 +236,16 @@ WATCHES = {
     "command": "watch w/ --prefix --rev={revision} -- sh -c 'echo $ETCD_WATCH_KEY $ETCD_WATCH_VALUE'",
     "progress": "watch w/ --prefix --progress-notify --rev={revision}",
 }
-WRITES = ["put w/a 1", "put w/b 2", "put w/c 3", "put w/a 4", "del w/b", "del w/ --prefix", "put w/a end"]
+DELETE_ALL = DeleteRangeRequest(key=b"w/", range_end=b"w0")
+WRITES = [
+    PutRequest(key=b"w/a", value=b"1"),
+    PutRequest(key=b"w/b", value=b"2"),
+    PutRequest(key=b"w/c", value=b"3"),
+    PutRequest(key=b"w/a", value=b"4"),
+    DeleteRangeRequest(key=b"w/b"),
+    DELETE_ALL,
+    PutRequest(key=b"w/a", value=b"end"),
+]
 END = re.compile("end|ZW5k")  # as text, and as JSON has it
 
 
@@ -250,13 +266,14 @@ def parse_events(name: str, out: str) -> list[object]:
 def test_watch_output_matches_etcd(servers: ServerPair, name: str) -> None:
     received = []
     for server in servers:
-        run(server, "del", "w/", "--prefix")  # else the first event's previous value might be taken for the end
+        with Api(server.address) as api:
+            api(DELETE_ALL)  # else the first event's previous value might be taken for the end
         line = WATCHES.get(name, "watch -i").format(revision=current_revision(server) + 1)
-        with RunningCommand(server, *shlex.split(line)) as watcher:
+        with RunningCommand(server, *shlex.split(line)) as watcher, Api(server.address) as api:
             if name == "interactive":
                 watcher.write(f"watch w/ --prefix --rev={current_revision(server) + 1}\n")
             for write in WRITES:
-                assert run(server, *shlex.split(write)).status == 0
+                api(write)
             expected_markers = 2 if name == "command" else 1  # the event, and the command's output for it
             wait_until(
                 lambda watcher=watcher, expected_markers=expected_markers: (
@@ -307,6 +324,7 @@ def test_elect_hands_over_leadership_and_listener_sees_it(servers: ServerPair) -
                     leader.interrupt()
                     assert next_leader.wait_lines(2).splitlines()[1] == "second"
                     assert listener.wait_lines(4).splitlines()[3] == "second"
+                    next_leader.interrupt()  # The expiry of its lease would change the revision during a later test.
 
 
 def test_make_mirror_copies_existing_keys_and_later_changes(servers: ServerPair) -> None:
@@ -330,8 +348,9 @@ def test_make_mirror_copies_existing_keys_and_later_changes(servers: ServerPair)
 def test_saved_snapshot_passes_etcdutl_status_and_restore(servers: ServerPair, tmp_path: Path) -> None:
     for side, server in enumerate(servers):
         keys = 30
-        for number in range(keys):
-            run(server, "put", f"snapshot/{number}", "x" * 1000)
+        with Api(server.address) as api:
+            for number in range(keys):
+                api(PutRequest(key=b"snapshot/%d" % number, value=b"x" * 1000))
         file = tmp_path / f"{side}.db"
         assert run(server, "snapshot", "save", str(file)).status == 0
         status = json.loads(

@@ -49,6 +49,7 @@ class Shell:
             **environment(),
             "PATH": f"{folder}:{os.environ['PATH']}",
             "KVORUMCTL_ENDPOINTS": server.address,
+            "KVORUMCTL_DIAL_TIMEOUT": f"{DEADLINE_S:.0f}s",
         }
         self._folder = folder
         self.add_program("kvorumctl", f'exec {shlex.join(KVORUMCTL)} "$@"')

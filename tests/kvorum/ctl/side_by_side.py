@@ -8,7 +8,7 @@ from pathlib import Path
 
 from loadtest.harness.launcher import Port, Server, etcd_tool
 from tests.clients import etcdctl
-from tests.clients.etcdctl import CommandResult, environment
+from tests.clients.etcdctl import DIAL_TIMEOUT, CommandResult, environment
 from tests.waiting import DEADLINE_S
 
 KVORUMCTL = [sys.executable, "-m", "kvorum.ctl.command"]
@@ -23,7 +23,7 @@ def run(
     program: list[str], server: Server, line: str, stdin: str = "", variables: dict[str, str] | None = None
 ) -> CommandResult:
     """Runs a command line to completion. Placeholders such as `LEASE` must already be replaced."""
-    endpoints = [] if "--endpoints" in line else [f"--endpoints={server.address}"]
+    endpoints = [] if "--endpoints" in line else [f"--endpoints={server.address}", DIAL_TIMEOUT]
     result = subprocess.run(
         [*program, *endpoints, *shlex.split(line)],
         input=stdin.encode("utf-8", "surrogateescape"),

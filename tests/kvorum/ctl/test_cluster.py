@@ -80,10 +80,7 @@ def test_without_quorum_member_list_and_top_work_but_put_fails(cluster):
         if member is not survivor:
             member.kill()
     assert run_at_all_members(cluster, "member list --consistency=s").out.count("started") == 3
-    roles = [
-        line.split()[2]
-        for line in run_at_all_members(cluster, "top --interval=10ms --command-timeout=1s").out.splitlines()[1:]
-    ]
+    roles = [line.split()[2] for line in run_at_all_members(cluster, "top --interval=10ms").out.splitlines()[1:]]
     assert sorted(roles) == ["follower", "lost", "lost"]
     result = run_at_all_members(cluster, "put a 1 --command-timeout=1s")
     assert (result.status, result.out) == (1, "")

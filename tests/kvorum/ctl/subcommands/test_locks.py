@@ -10,7 +10,7 @@ from loadtest.harness.processes import is_alive
 from tests.clients.etcdctl import RunningCommand
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
 from tests.servers import start_etcd
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
 
@@ -22,7 +22,8 @@ def server():
 
 
 def keys(server, prefix):
-    return run(ETCDCTL, server, f"get {prefix} --prefix --keys-only").out.split()
+    with Client(server.address, timeout=DEADLINE_S) as db:
+        return [item.name for item in db.scan(prefix=prefix)]
 
 
 @pytest.mark.parametrize(("first", "second"), [(KVORUMCTL, ETCDCTL), (ETCDCTL, KVORUMCTL)])
@@ -30,8 +31,7 @@ def test_lock_is_handed_over_between_kvorumctl_and_etcdctl(server, first, second
     with RunningCommand(server, "lock", "deploy", program=first) as holder:
         (held,) = holder.wait_lines(2).split()
         with RunningCommand(server, "lock", "deploy", program=second) as waiter:
-            while len(keys(server, "deploy/")) < 2:
-                pass
+            wait_for(lambda: len(keys(server, "deploy/")) >= 2)
             assert waiter.out == ""
             assert holder.interrupt() == 0
             (next_key,) = waiter.wait_lines(2).split()
@@ -45,8 +45,7 @@ def test_interrupted_lock_waiter_removes_its_key(server):
     with RunningCommand(server, "lock", "busy", program=KVORUMCTL) as holder:
         (held,) = holder.wait_lines(2).split()
         with RunningCommand(server, "lock", "busy", program=KVORUMCTL) as waiter:
-            while len(keys(server, "busy/")) < 2:
-                pass
+            wait_for(lambda: len(keys(server, "busy/")) >= 2)
             assert waiter.interrupt() == 1
             assert keys(server, "busy/") == [held]
 
@@ -69,9 +68,8 @@ def test_lock_exits_1_when_its_key_is_deleted_or_lease_revoked(server):
     with RunningCommand(server, "lock", "taken", program=KVORUMCTL) as holder:
         (held,) = holder.wait_lines(2).split()
         with RunningCommand(server, "lock", "taken", program=KVORUMCTL) as waiter:
-            while len(found := keys(server, "taken/")) < 2:
-                pass
-            (waiter_key,) = set(found) - {held}
+            wait_for(lambda: len(keys(server, "taken/")) >= 2)
+            (waiter_key,) = set(keys(server, "taken/")) - {held}
             run(ETCDCTL, server, f"del {waiter_key}")
             assert waiter.wait_exited() == 1
             assert keys(server, "taken/") == [held]
@@ -98,8 +96,7 @@ def test_elect_listen_follows_leadership_from_etcdctl_to_kvorumctl(server):
         with RunningCommand(server, "elect", "office", "one", program=ETCDCTL) as first:
             assert first.wait_lines(2) == observer.wait_lines(2)
             with RunningCommand(server, "elect", "office", "two", program=KVORUMCTL) as second:
-                while len(keys(server, "office/")) < 2:
-                    pass
+                wait_for(lambda: len(keys(server, "office/")) >= 2)
                 assert first.interrupt() == 0
                 assert observer.wait_lines(4).endswith(second.wait_lines(2))
                 assert second.out.endswith("\ntwo\n")
@@ -152,6 +149,7 @@ def test_terminate_on_loss_also_kills_child_processes(server):
         assert holder.wait_exited() == 1
 
 
+@pytest.mark.timed
 def test_terminate_on_loss_stops_the_program_when_the_server_hangs(server):
     arguments = ("lock", "--ttl=2", "--terminate-on-loss", "cut", "--", "sh", "-c", "echo; exec sleep 60")
     with RunningCommand(server, *arguments, program=KVORUMCTL) as holder:
