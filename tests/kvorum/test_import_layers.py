@@ -56,6 +56,11 @@ SERVERS = ("kvorum.node", "kvorum.proxy", "kvorum.gateway")
 RERUN_OTHER_TESTS = {"tests/proxy/watch/test_contract.py"}
 """Files that import test files in order to run their tests against another implementation."""
 
+IMPORT = re.compile(
+    r"^(?P<indent> *)(?P<statement>from [\w.]+ import (\([^)]*\)|.*)|import [\w.]+(?= as |  #|$))", re.M
+)
+"""An import statement as ruff formats it."""
+
 TEST_FILE_IMPORT = re.compile(r"^ *(?:from|import) (?:[^\n(#]*\([^)]*|[^\n#]*)\btest_\w", re.MULTILINE)
 
 
@@ -75,14 +80,6 @@ def modules():
             yield ".".join(parts if folder == "kvorum" else ("kvorum", *parts)).removesuffix(".__init__"), path
 
 
-def statements(body):
-    """Also the nested ones. Visiting every expression would take ten times as long."""
-    for node in body:
-        yield node
-        for field in ("body", "orelse", "finalbody", "handlers", "cases"):
-            yield from statements(getattr(node, field, ()))
-
-
 def imported_names(nodes):
     names = []
     for node in nodes:
@@ -95,9 +92,9 @@ def imported_names(nodes):
 
 @cache
 def parsed_imports(path):
-    """Retaining the trees instead would slow down every later garbage collection."""
-    body = ast.parse(path.read_text()).body
-    return imported_names(body), imported_names(statements(body))
+    """The names of the top-level imports, and of all. Parsing whole modules would take ten times as long."""
+    found = [(match["indent"], ast.parse(match["statement"]).body[0]) for match in IMPORT.finditer(path.read_text())]
+    return imported_names(node for indent, node in found if not indent), imported_names(node for _, node in found)
 
 
 def imports(path, at_load=False):

@@ -68,7 +68,7 @@ tenants:
         ("tenants: [", "tenants.yaml:1: invalid YAML: "),
         ("a: &x [*x", "tenants.yaml:1: invalid YAML: "),
         ("\x00", "tenants.yaml: invalid YAML: "),
-        ("[" * 5000, "tenants.yaml: invalid YAML: nested too deeply"),
+        pytest.param("- " * 5000, "tenants.yaml: invalid YAML: nested too deeply", id="deeply nested"),
         ('tenants: [{name: a, namespace: "\\ud800", default: true}]', "tenants[0].namespace: must be a string"),
         ('tenants: [{name: "\\udfff", namespace: a, default: true}]', "tenants[0].name: must be a string"),
         ("- a", "tenants.yaml:1: must be a mapping, not a list"),

@@ -182,7 +182,7 @@ def test_all_conf_changes_but_last_count_as_committed_at_startup(
     types: tuple[EntryType, ...], known: int, commit: int
 ) -> None:
     """A leader had applied each of them when it proposed the next one."""
-    with WriteAheadLog.create(SimulatedDirectory(SimulatedDisk()), b"") as log:
+    with WriteAheadLog.create(SimulatedDirectory(SimulatedDisk()), b"", segment_bytes=4096) as log:
         log.append([(1, 1, EntryType.BOOTSTRAP, b"")], HardState(1, 0, 1))
         log.append([(2, 2 + offset, type_, b"x") for offset, type_ in enumerate(types)], HardState(2, A, 1))
         assert initial_hard_state(log, known) == HardState(2, A, commit)

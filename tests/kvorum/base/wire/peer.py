@@ -41,13 +41,13 @@ class Frame:
 def split(data: bytes) -> list[Frame]:
     """Splits complete output into frames."""
     found = []
-    while data:
-        assert len(data) >= 9
-        size = int.from_bytes(data[:3], "big")
-        stream_id = int.from_bytes(data[5:9], "big")
-        assert len(data) >= 9 + size
-        found.append(Frame(data[3], data[4], stream_id, data[9 : 9 + size]))
-        data = data[9 + size :]
+    start = 0
+    while start < len(data):
+        header = data[start : start + 9]
+        end = start + 9 + int.from_bytes(header[:3], "big")
+        assert end <= len(data)
+        found.append(Frame(header[3], header[4], int.from_bytes(header[5:], "big"), data[start + 9 : end]))
+        start = end
     return found
 
 
@@ -84,11 +84,11 @@ class Peer:
 
     def drain(self) -> list[Frame]:
         """Returns all pending output, running as many loop iterations as needed."""
-        output = self.core.take_output()
+        output = [self.core.take_output()]
         while self.core.has_more_output and not self.core.closed:
             self.core.refill_output()
-            output += self.core.take_output()
-        return split(output)
+            output.append(self.core.take_output())
+        return split(b"".join(output))
 
     def block(self, fields: Fields) -> bytes:
         return bytes(self.encoder.encode(fields))

@@ -1,5 +1,6 @@
 """Range and RangeStream, row by row of the behaviour table (docstrings and ids name its rows)."""
 
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -205,12 +206,21 @@ def test_single_key_fast_path_matches_general_path(store: StoreUnderTest) -> Non
         assert store.send_range(request, slice_rows=1) == store.send_range(general)
 
 
-@pytest.fixture
-def large(tmp_path: Path, past_read_strategy: None) -> Iterator[StoreUnderTest]:
-    opened = StoreUnderTest(tmp_path / "db")
+@pytest.fixture(scope="module")
+def large_template(tmp_path_factory: pytest.TempPathFactory) -> StoreUnderTest:
+    """A closed store with more keys than one slice reads. Copying it is cheaper than filling another."""
+    opened = StoreUnderTest(tmp_path_factory.mktemp("large"))
     for i in range(SMALL_ROWS + 500):
         opened.put(b"k%05d" % i, b"v%d" % (i % 7), lease=1)
     opened.commit()
+    opened.store.close()
+    return opened
+
+
+@pytest.fixture
+def large(large_template: StoreUnderTest, tmp_path: Path, past_read_strategy: None) -> Iterator[StoreUnderTest]:
+    opened = StoreUnderTest(shutil.copytree(large_template.path, tmp_path / "db"))
+    opened.commits = large_template.commits
     yield opened
     opened.store.close()
 

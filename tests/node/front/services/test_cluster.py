@@ -92,7 +92,7 @@ def test_member_remove_promote_and_update_are_sent_to_raft_with_member_id() -> N
 
 def test_P3_member_change_over_request_size_limit_is_rejected() -> None:
     front = Front()
-    urls = [f"http://10.0.0.1:{port}" for port in range(1, 65_000)] * 2
+    urls = [f"http://{'a' * 60}.{'b' * 60}.{'c' * 60}.example:{port}" for port in range(1, 15_000)]
     assert front.call("Cluster/MemberAdd", MemberAddRequest(peerURLs=urls)) == [tuple(errors.REQUEST_TOO_LARGE)]
     assert front.sent == []
 

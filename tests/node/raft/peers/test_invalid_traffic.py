@@ -75,9 +75,10 @@ def test_garbage_after_http2_preface_closes_only_that_connection() -> None:
 def test_http2_frame_flood_closes_only_that_connection(flood: bytes) -> None:
     async def send(writer: asyncio.StreamWriter) -> None:
         try:
-            while True:
+            while not writer.is_closing():
                 writer.write(flood * 1000)
                 await writer.drain()
+                await asyncio.sleep(0.001)  # the member discards input for a while before it closes the socket
         except OSError:
             return
 

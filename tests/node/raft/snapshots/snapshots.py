@@ -3,6 +3,7 @@
 import random
 from collections import deque
 from collections.abc import Callable
+from functools import lru_cache
 from pathlib import Path
 
 from kvorum.node.raft.core import ConfState, Message, MessageType, Snapshot
@@ -21,12 +22,17 @@ TERM, INDEX = 5, 1000
 SIZES = {"CURRENT": 16, "MANIFEST-000005": 900, "OPTIONS-000007": 0, "000004.log": 0, "000008.sst": 700_000}
 
 
+@lru_cache(maxsize=3)
+def _random_bytes(seed: str, size_bytes: int) -> bytes:
+    """Consecutive tests mostly use the same files."""
+    return random.Random(seed).randbytes(size_bytes)
+
+
 def make_checkpoint(directory: Path, sizes: dict[str, int] | None = None, seed: int = 1) -> Path:
     """Creates files of these sizes, plus the database files that are not sent."""
     directory.mkdir()
-    source = random.Random(seed)
     for name, size_bytes in (SIZES if sizes is None else sizes).items():
-        (directory / name).write_bytes(source.randbytes(size_bytes))
+        (directory / name).write_bytes(_random_bytes(f"{seed} {name}", size_bytes))
     (directory / "LOG").write_text("what the database says of itself")
     (directory / "LOCK").touch()
     return directory
