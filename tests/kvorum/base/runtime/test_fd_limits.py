@@ -78,10 +78,11 @@ STARTS: dict[str, Callable[[Path], Server]] = {
 def server(request: pytest.FixtureRequest) -> Iterator[Server]:
     """A server started with a low soft limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    in_use = len(list(Path("/proc/self/fd").iterdir()))  # the limit also applies to this process
     with tempfile.TemporaryDirectory() as directory:
         server = STARTS[request.param](Path(directory))
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, 256), hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, in_use + 256), hard))
             try:
                 server.start()
             finally:  # the test itself needs more

@@ -2,6 +2,7 @@
 
 import shutil
 from collections.abc import Iterator
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -221,6 +222,7 @@ def large_template(tmp_path_factory: pytest.TempPathFactory) -> StoreUnderTest:
 def large(large_template: StoreUnderTest, tmp_path: Path, past_read_strategy: None) -> Iterator[StoreUnderTest]:
     opened = StoreUnderTest(shutil.copytree(large_template.path, tmp_path / "db"))
     opened.commits = large_template.commits
+    opened.leases.attached = deepcopy(large_template.leases.attached)
     yield opened
     opened.store.close()
 
