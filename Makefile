@@ -5,7 +5,7 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 
 # One worker runs the simulations at a low priority: see tests/scheduling.py.
-PARALLEL = --numprocesses=$(or $(JOBS),5) --dist=loadfile --no-loadscope-reorder
+PARALLEL = --numprocesses=$(or $(JOBS),6) --dist=loadfile --no-loadscope-reorder
 
 # The tiers of tests/tiers.py. Status 5 means that ARGS selects no test of a tier.
 define ALL_TIERS
@@ -48,7 +48,7 @@ cluster: $(VENV)/installed  ## three members on 127.0.0.1:2379, 22379 and 32379,
 tenants: $(VENV)/installed  ## two clusters and a proxy with two keyspace tenants on port 23790, with temporary data
 	exec $(BIN)/python -m ops.local_tenants $(ARGS)
 
-test: lint  ## lint, types and all tests except those marked `full`; JOBS=5 files at a time
+test: lint  ## lint, types and all tests except those marked `full`; JOBS=6 files at a time
 	$(MAKE) --no-print-directory --jobs=2 types compiled-tests
 	$(ALL_TIERS)
 

@@ -8,7 +8,7 @@ import pytest
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
 from tests.clients.patroni import SCOPE, Patroni, postgres_bin_dir
-from tests.servers import COMMON_FLAGS, SUBJECT
+from tests.servers import COMMON_FLAGS, FAST_ELECTIONS, SUBJECT
 from tests.v2 import FLAGS, V2
 
 pytestmark = pytest.mark.live
@@ -33,7 +33,7 @@ def restrict_to_patroni(v2):
 @pytest.mark.full
 def test_postgresql_fails_over_before_and_after_losing_the_etcd_leader(tmp_path):
     bin_dir = postgres_bin_dir()
-    with disposable_cluster(SUBJECT, COMMON_FLAGS | FLAGS) as cluster, contextlib.ExitStack() as stack:
+    with disposable_cluster(SUBJECT, COMMON_FLAGS | FAST_ELECTIONS | FLAGS) as cluster, contextlib.ExitStack() as stack:
 
         def client(member):
             return V2(member.address, cluster.tls, ("root", PASSWORD))

@@ -23,7 +23,7 @@ from tests.crash.sync_delay import SyncDelay
 from tests.crash.v2_clients import V2Clients
 from tests.crash.verify import verify
 from tests.seeds import rounds, seed
-from tests.servers import SUBJECT
+from tests.servers import FAST_ELECTIONS, SUBJECT
 
 pytestmark = pytest.mark.live
 
@@ -54,7 +54,7 @@ def test_cluster_stays_linearizable_under_random_faults(tmp_path: Path) -> None:
     print(f"KVORUM_CRASH_SEED={SEED}")
     rng = random.Random(SEED)
     runs = MemberRuns(3, stable_across_restarts=SUBJECT is Kind.KVORUM)
-    with closing(Cluster(SUBJECT, tmp_path, 3, FLAGS, relayed=True)) as cluster:
+    with closing(Cluster(SUBJECT, tmp_path, 3, FAST_ELECTIONS | FLAGS, relayed=True)) as cluster:
         delays = [SyncDelay(member) for member in cluster.members]
         cluster.start()
         clients = Clients(cluster.addresses, SEED, runs, mean_pause_s=MEAN_PAUSE_S, probes=True)

@@ -24,12 +24,12 @@ from tests.crash.v2_clients import V2Clients
 from tests.crash.verify import verify
 from tests.seeds import rounds, seed
 from tests.servers import SUBJECT, start
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
 ROUNDS = rounds(5, "KVORUM_CRASH_ROUNDS")
 SEED = seed("KVORUM_CRASH_SEED")
-RECOVERY_TIMEOUT_S = 30.0
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def kill_child(server: Server, rng: random.Random) -> str:
     victim = rng.choice(processes.children(server.pid))
     name = processes.command_line(victim).split()[-1]  # the last word names the role
     os.kill(victim, signal.SIGKILL)
-    wait_until(lambda: not processes.is_alive(victim), f"{name} to die", RECOVERY_TIMEOUT_S)
+    wait_until(lambda: not processes.is_alive(victim), f"{name} to die", DEADLINE_S)
     return f"killed {name}"
 
 
@@ -81,7 +81,7 @@ def crash(server: Server, rng: random.Random) -> str:
     if processes.children(server.pid):
         kills += [kill_child] * 4
     description = rng.choice(kills)(server, rng)
-    wait_until(lambda: is_serving(server), f"service after: {description}", RECOVERY_TIMEOUT_S)
+    wait_until(lambda: is_serving(server), f"service after: {description}", DEADLINE_S)
     return description
 
 
@@ -95,7 +95,7 @@ def start_clients(server: Server, workers: int = 5, watchers: int = 3) -> Client
 def wait_for_more_writes(clients: Clients, rng: random.Random) -> None:
     """The random number of writes picks the moment of the next crash."""
     target = clients.acknowledged + rng.randrange(20, 400)
-    wait_until(lambda: clients.acknowledged >= target, f"{target} acknowledged writes", RECOVERY_TIMEOUT_S)
+    wait_until(lambda: clients.acknowledged >= target, f"{target} acknowledged writes", DEADLINE_S)
 
 
 def test_repeated_crashes_lose_and_duplicate_no_write(server: Server) -> None:
@@ -138,10 +138,8 @@ def test_killing_any_child_process_restarts_all_children() -> None:
                 wait_for_more_writes(clients, random.Random(role))
                 before = processes.children(server.pid)
                 os.kill(before[role], signal.SIGKILL)
-                wait_until(
-                    functools.partial(all_children_replaced, server, before), "a new generation", RECOVERY_TIMEOUT_S
-                )
-                wait_until(lambda: is_serving(server), "service again", RECOVERY_TIMEOUT_S)
+                wait_until(functools.partial(all_children_replaced, server, before), "a new generation", DEADLINE_S)
+                wait_until(lambda: is_serving(server), "service again", DEADLINE_S)
         finally:
             last = clients.finish()
         verify(clients, [server], last)
@@ -157,10 +155,8 @@ def test_suspended_child_process_is_detected_and_replaced() -> None:
             if children:  # etcd has none
                 victim = random.Random(SEED).choice(children)
                 os.kill(victim, signal.SIGSTOP)
-                wait_until(
-                    lambda: not processes.is_alive(victim), "the stopped process to be ended", RECOVERY_TIMEOUT_S
-                )
-                wait_until(lambda: is_serving(server), "service again", RECOVERY_TIMEOUT_S)
+                wait_until(lambda: not processes.is_alive(victim), "the stopped process to be ended", DEADLINE_S)
+                wait_until(lambda: is_serving(server), "service again", DEADLINE_S)
             wait_for_more_writes(clients, random.Random(SEED))
         finally:
             last = clients.finish()

@@ -11,6 +11,7 @@ from loadtest.harness import processes
 from loadtest.harness.cluster import Cluster, RejectedError, call_json
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.crash.sync_delay import SyncDelay
+from tests.servers import FAST_ELECTIONS
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
@@ -35,7 +36,7 @@ def readyz(member: Server) -> int:
 
 @pytest.mark.parametrize("sync_s", [0.002, pytest.param(0.0, marks=pytest.mark.full)], ids=["threaded", "inline"])
 def test_the_cluster_survives_a_hung_leader_disk(tmp_path, sync_s):
-    with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:
+    with closing(Cluster(Kind.KVORUM, tmp_path, flags=FAST_ELECTIONS)) as cluster:
         delays = {member: SyncDelay(member) for member in cluster.members}
         cluster.start()
         leader = cluster.wait_for_leader()

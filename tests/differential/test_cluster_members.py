@@ -333,7 +333,12 @@ def test_M9_MA2_member_without_leader_serves_only_status_and_local_member_list(
     before = members.list_members(first)
     for other in others:
         other.kill()
-    wait_until(lambda: members.status(first).leader == 0, "the member to have lost its leader")
+
+    def has_lost_leader() -> bool:
+        outcome = members.api(first).outcome(StatusRequest())  # a pause of the member makes one call time out
+        return not isinstance(outcome, Status) and outcome.leader == 0
+
+    wait_until(has_lost_leader, "the member to have lost its leader")
     status = members.status(first)
     assert list(status.errors) == [errors.NO_LEADER.message]
     assert list(members.api(first)(MemberListRequest()).members) == before

@@ -41,7 +41,15 @@ def alarm(api: Side, alarm: int, action: AlarmRequest.AlarmAction = AlarmRequest
 
 @pytest.mark.parametrize("query", ["", "?serializable=true", "?exclude=NOSPACE", "?other=1", "?serializable=x"])
 def test_HT1_HT3_HT5_health_returns_true_with_any_query(api: Side, query: str) -> None:
-    response = get(api, "/health" + query)
+    responses = []
+
+    def is_checked_in_time() -> bool:
+        """The check has a deadline, which a pause of the machine can exceed."""
+        responses.append(get(api, "/health" + query))
+        return b"timed out" not in responses[-1].body
+
+    wait_until(is_checked_in_time, "a health check within its deadline")
+    response = responses[-1]
     assert (response.status, response.body) == (200, b'{"health":"true","reason":""}')
     assert response.headers["Content-Type"] == HEALTH_TYPE
 

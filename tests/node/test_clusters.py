@@ -11,6 +11,7 @@ import pytest
 from kvorum.base.net.self_signed import write_certificate
 from loadtest.harness.cluster import Cluster, RejectedError, call_json, running_cluster, status
 from loadtest.harness.launcher import Kind, Server, wait_until
+from tests.servers import FAST_ELECTIONS
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
@@ -199,10 +200,14 @@ def certificate(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
 
 
 @pytest.mark.parametrize("is_auto", [True, False])
+@pytest.mark.timed
 def test_cluster_works_with_peer_tls_and_peer_auto_tls(
     certificate: tuple[str, str], tmp_path: Path, is_auto: bool
 ) -> None:
-    """With self-signed certificates, which cannot be verified, or with certificates from a CA."""
+    """With self-signed certificates, which cannot be verified, or with certificates from a CA.
+
+    The wiped member learns that it has been bootstrapped only if its peer responds within the dial timeout.
+    """
     cert, key = certificate
     files = {
         "peer-cert-file": cert,
@@ -211,7 +216,7 @@ def test_cluster_works_with_peer_tls_and_peer_auto_tls(
         "peer-client-cert-auth": "true",
     }
     own = {"peer-auto-tls": "true", "peer-client-cert-auth": "true"}
-    cluster = Cluster(Kind.KVORUM, tmp_path, 2, own if is_auto else files)
+    cluster = Cluster(Kind.KVORUM, tmp_path, 2, FAST_ELECTIONS | (own if is_auto else files))
     for member in cluster.members:
         initial_cluster = member.flags["initial-cluster"].replace("http:", "https:")
         url = f"https://{member.peer_address}"

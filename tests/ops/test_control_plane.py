@@ -17,7 +17,7 @@ from loadtest.harness.launcher import wait_until
 from ops import certificates
 from tests.ops.cluster_objects import CERT_MANAGER, nodes_and_volumes
 from tests.ops.control_plane import MISSING, ControlPlane, running_control_plane
-from tests.servers import SUBJECT
+from tests.servers import FAST_ELECTIONS, SUBJECT
 
 pytestmark = [pytest.mark.live, pytest.mark.skipif(bool(MISSING), reason=f"not on PATH: {', '.join(MISSING)}")]
 
@@ -40,7 +40,7 @@ def etcd_cluster(folder: Path) -> Iterator[Cluster]:
     certificates.ensure_certificates(tls, expected, validity)
     files = {"cert-file": "member.pem", "key-file": "member.key", "trusted-ca-file": "ca.pem"}
     flags = {name: str(tls / file) for name, file in files.items()} | {"client-cert-auth": "true"}
-    cluster = Cluster(SUBJECT, folder, SIZE, flags)
+    cluster = Cluster(SUBJECT, folder, SIZE, FAST_ELECTIONS | flags)
     for member in cluster.members:  # tests connect without TLS, on the same port
         member.flags["listen-client-urls"] = f"https://{member.address},http://{member.address}"
     try:

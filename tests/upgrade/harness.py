@@ -9,7 +9,7 @@ from itertools import count
 from kvorum import EtcdError
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind, wait_until
-from tests.servers import COMMON_FLAGS
+from tests.servers import COMMON_FLAGS, FAST_ELECTIONS
 from tests.upgrade.releases import use_source_tree
 from tests.waiting import DEADLINE_S
 
@@ -23,7 +23,7 @@ def secure_cluster(directory, tls, tree, extra_flags=(), size=3):
     """Members of that release, not yet started."""
     files = {"trusted-ca-file": tls.ca, "cert-file": tls.certificate, "key-file": tls.key, "client-cert-auth": "true"}
     flags = {side + name: str(value) for name, value in files.items() for side in ("", "peer-")}
-    cluster = Cluster(Kind.KVORUM, directory, size, COMMON_FLAGS | flags | dict(extra_flags))
+    cluster = Cluster(Kind.KVORUM, directory, size, COMMON_FLAGS | FAST_ELECTIONS | flags | dict(extra_flags))
     for member in cluster.members:
         use_source_tree(member, tree)
         member.flags = {name: value.replace("http:", "https:") for name, value in member.flags.items()}

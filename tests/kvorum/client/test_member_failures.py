@@ -21,7 +21,7 @@ pytestmark = pytest.mark.live
 @pytest.fixture(scope="module", params=list(Kind), ids=lambda kind: kind.value)
 def cluster(request):
     start = start_kvorum_cluster if request.param is Kind.KVORUM else start_etcd_cluster
-    with start() as cluster:
+    with start(flags=FAST_ELECTIONS) as cluster:
         cluster.wait_for_leader()
         yield cluster
 
@@ -136,6 +136,7 @@ def test_call_to_explicit_endpoint_waits_while_that_member_is_paused(full_cluste
 
 
 @KVORUM_ONLY
+@pytest.mark.timed
 def test_lease_survives_crash_of_the_member_that_renews_it(full_cluster):
     with Client(full_cluster.addresses, timeout=DEADLINE_S) as db, db.lease(5) as lease:
         db.put("a", "x", lease=lease)
@@ -146,7 +147,10 @@ def test_lease_survives_crash_of_the_member_that_renews_it(full_cluster):
 
 def test_client_and_watch_switch_away_from_a_partitioned_member():
     """It keeps its client connections and responds, but has no leader."""
-    with start_kvorum_cluster(relayed=True) as cluster, Client(cluster.addresses, timeout=DEADLINE_S) as db:
+    with (
+        start_kvorum_cluster(flags=FAST_ELECTIONS, relayed=True) as cluster,
+        Client(cluster.addresses, timeout=DEADLINE_S) as db,
+    ):
         cluster.wait_for_leader()
         with db.watch("a") as changes:
             isolated = next(one for one in cluster.members if one.address == current_endpoint(db))
@@ -226,6 +230,7 @@ def test_close_fails_all_in_flight_calls_lock_waits_and_watches():
 SCRIPT = """
 import os, sys, threading, time
 from kvorum import Client
+from tests.servers import FAST_ELECTIONS
 db = Client(sys.argv[1], timeout=30)
 db.put("a", "parent")
 """

@@ -44,12 +44,7 @@ from tests.waiting import DEADLINE_S
 pytestmark = pytest.mark.live
 
 ELECTION_S = 0.5
-FLAGS = {
-    "heartbeat-interval": "50",
-    "election-timeout": "500",
-    "front-workers": "1",
-    "feature-gates": "StopGRPCServiceOnDefrag=true",
-}
+FLAGS = {"front-workers": "1", "feature-gates": "StopGRPCServiceOnDefrag=true"}
 HAS_LEADER = (("hasleader", "true"),)
 
 CLUSTER_SERIES = ("etcd_server_", "etcd_network_", "etcd_disk_", "etcd_snap_", "etcd_debugging_snap_")
@@ -66,6 +61,12 @@ LAZY_SERIES = {
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     with start_kvorum_cluster(flags=FLAGS) as running:
+        yield running
+
+
+@pytest.fixture
+def fast_cluster() -> Iterator[Cluster]:
+    with start_kvorum_cluster(flags=FLAGS | {"heartbeat-interval": "50", "election-timeout": "500"}) as running:
         yield running
 
 
@@ -248,8 +249,9 @@ def test_HT16_killed_peer_stays_known_but_inactive_in_metrics(cluster: Cluster) 
     wait_until(lambda: bool(Scrape(leader).value("etcd_network_active_peers", **labels)), "it to be back", DEADLINE_S)
 
 
-def test_leases_and_kv_keep_working_after_leader_is_killed(cluster: Cluster) -> None:
-    members = followers_first(cluster)
+@pytest.mark.timed
+def test_leases_and_kv_keep_working_after_leader_is_killed(fast_cluster: Cluster) -> None:
+    members = followers_first(fast_cluster)
     with connected(members[:2]) as (api, other), api.keep_alive(HAS_LEADER) as stream:
         api(LeaseGrantRequest(ID=50, TTL=60))
         assert keep_alive(stream, 50) == 60
@@ -258,13 +260,13 @@ def test_leases_and_kv_keep_working_after_leader_is_killed(cluster: Cluster) -> 
         assert other(LeaseTimeToLiveRequest(ID=50)).grantedTTL == 60
         other(PutRequest(key=b"after", value=b"1"))
         assert api(RangeRequest(key=b"after")).kvs[0].value == b"1"
-        cluster.start()
 
 
 @pytest.mark.full
-def test_member_without_quorum_fails_consensus_requests_but_serves_local_ones(cluster: Cluster) -> None:
+@pytest.mark.timed
+def test_member_without_quorum_fails_consensus_requests_but_serves_local_ones(fast_cluster: Cluster) -> None:
     """P11, P13, P18, L12, WP10 to WP12, HT2, HT3, MA2, G15: one member of three is left."""
-    survivor, *others = followers_first(cluster)
+    survivor, *others = followers_first(fast_cluster)
     timeout = errors.TIMEOUT
     never_proposed = Status(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
     serializable = RangeRequest(key=b"kept", serializable=True)
@@ -316,7 +318,7 @@ def test_member_without_quorum_fails_consensus_requests_but_serves_local_ones(cl
         assert metrics.value("etcd_server_proposals_failed_total") >= 3
         assert set(metrics.by_label("etcd_network_active_peers", "Remote").values()) == {0}
         assert b"[-]linearizable_read failed: etcdserver: request timed out\n" in body
-        cluster.start()
+        fast_cluster.start()
         api(PutRequest(key=b"kept", value=b"2"))
         plain_watch.wait(lambda replies: any(event.kv.value == b"2" for reply in replies for event in reply.events))
 

@@ -20,7 +20,7 @@ from tests.kvorum.client.faults.disturbances import REQUIRED_FAULTS, ClientLinks
 from tests.kvorum.client.faults.processes import EtcdctlContender, Programs
 from tests.kvorum.client.faults.program import RESOURCES
 from tests.seeds import seed
-from tests.servers import start_etcd_cluster, start_kvorum_cluster
+from tests.servers import FAST_ELECTIONS, start_etcd_cluster, start_kvorum_cluster
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
@@ -36,7 +36,7 @@ FAULT_DURATIONS_S = (0.2, 1.0, 1.8)
 @pytest.fixture(params=list(Kind), ids=lambda kind: kind.value)
 def cluster(request):
     start = start_kvorum_cluster if request.param is Kind.KVORUM else start_etcd_cluster
-    with start(relayed=True) as cluster:
+    with start(flags=FAST_ELECTIONS, relayed=True) as cluster:
         cluster.wait_for_leader()
         yield cluster
 
