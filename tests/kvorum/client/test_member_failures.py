@@ -12,7 +12,7 @@ from kvorum import AsyncClient, Client, Closed, EtcdError, Unavailable
 from kvorum.pb.rpc_pb2 import PutResponse, ResponseHeader
 from loadtest.harness.launcher import Kind, running
 from tests.kvorum.base.wire.serving import Serving
-from tests.servers import SUBJECT, start_etcd_cluster, start_kvorum_cluster
+from tests.servers import FAST_ELECTIONS, SUBJECT, start_etcd_cluster, start_kvorum_cluster
 from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
@@ -230,7 +230,6 @@ def test_close_fails_all_in_flight_calls_lock_waits_and_watches():
 SCRIPT = """
 import os, sys, threading, time
 from kvorum import Client
-from tests.servers import FAST_ELECTIONS
 db = Client(sys.argv[1], timeout=30)
 db.put("a", "parent")
 """
