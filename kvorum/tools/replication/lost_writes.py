@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.pb.operator_pb2 import CatalogEntry
+from kvorum.pb.operator_pb2 import Attempt, CatalogEntry
 from kvorum.tools.source.batches import SourceCompacted
 
 MIN_FORCED_EPOCH: Final = 2
@@ -26,8 +26,8 @@ def may_hold_lost_writes(replica: CatalogEntry, origin: CatalogEntry) -> bool:
         return True
     if not replica.epoch and not replica.progress.reported_ms:
         return False  # Its seeding was interrupted before the first claim, so it counts as an unfinished import.
-    # `keyspace restore` also raises the epoch by one, but it leaves no record of a cutover attempt.
-    has_cut_over = origin.epoch == replica.epoch + 1 and origin.attempt.id != 0
+    # `keyspace restore` also raises the epoch by one, but it leaves no record of a completed cutover.
+    has_cut_over = origin.epoch == replica.epoch + 1 and origin.attempt.phase == Attempt.PROMOTED
     return origin.epoch != replica.epoch and not has_cut_over
 
 

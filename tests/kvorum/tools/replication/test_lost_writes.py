@@ -15,6 +15,7 @@ CASES = {
     "another lineage": ({}, {"lineage": 8}, True),
     "cutover": ({}, {"epoch": 4, "attempt": CUTOVER}, False),
     "keyspace restore": ({}, {"epoch": 4}, True),
+    "keyspace restore and aborted move": ({}, {"epoch": 4, "attempt": Attempt(id=1, phase=Attempt.ABORTED)}, True),
     "forced promotion": ({}, {"epoch": 5}, True),
     "forced promotion and cutover": ({}, {"epoch": 6, "attempt": CUTOVER}, True),
     "older source": ({}, {"epoch": 2}, True),
