@@ -2,7 +2,7 @@
 
 | tier | marker | rule |
 |---|---|---|
-| in-process | none | It starts no process, and timers run on virtual time. |
+| in-process | none | It starts no process, and timers run on virtual time (tests/virtual_time.py). |
 | live | `live` | It starts processes. It may wait for a timer, but never needs to be faster than one. |
 | timed | `timed` | Something must happen before a real timer expires. |
 
