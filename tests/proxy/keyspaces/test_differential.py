@@ -11,7 +11,7 @@ from kvorum.tools.source.catalog import CREATE
 from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.differential.routes import MODULES
 from tests.proxy.differential_runs import expect_success, start_pytest
-from tests.servers import COMMON_FLAGS, start_kvorum, start_proxy
+from tests.servers import COMMON_FLAGS, FAST_ELECTIONS, start_kvorum, start_proxy
 from tests.waiting import DEADLINE_S
 
 HOSTS = ("127.0.0.1", "localhost")
@@ -26,7 +26,8 @@ def upstream(request):
         with start_kvorum() as member, Client(member.address, timeout=DEADLINE_S) as operator:
             yield operator, [member.address], {}
     else:
-        with running_secure_cluster(COMMON_FLAGS) as cluster, cluster.client(cluster.addresses) as operator:
+        flags = COMMON_FLAGS | FAST_ELECTIONS  # The lease tests expect the default minimum TTL.
+        with running_secure_cluster(flags) as cluster, cluster.client(cluster.addresses) as operator:
             yield operator, cluster.addresses, cluster.client_flags
 
 

@@ -117,7 +117,8 @@ def test_keyspace_move_under_writes_and_compactions_keeps_keys_leases_and_auth(c
 
     def write():
         while not stop.wait(0.01):
-            revisions.append(old.put("k", str(len(revisions)), timeout=DEADLINE_S).revision)
+            # The put that meets the move may be retried until this timeout, so it is shorter than the wait below.
+            revisions.append(old.put("k", str(len(revisions)), timeout=DEADLINE_S / 2).revision)
             if len(revisions) % 30 == 0:
                 old.compact(revisions[-20])
 
@@ -125,7 +126,7 @@ def test_keyspace_move_under_writes_and_compactions_keeps_keys_leases_and_auth(c
         writer = pool.submit(write)
         try:
             assert "epoch 2" in ctl(east, f"keyspace move moving {target_flags(west)}")
-            assert "keyspace" in str(writer.exception(30))
+            assert "keyspace" in str(writer.exception(DEADLINE_S))
         finally:
             stop.set()
     assert (new.get("k").mod_revision, new.get("large").lease) == (revisions[-1], 7)
