@@ -22,7 +22,9 @@ def bounded_int(lowest: int, highest: float = math.inf) -> Callable[[str], int]:
     def number(text: str) -> int:
         value = int(text)
         if not lowest <= value <= highest:
-            raise argparse.ArgumentTypeError(f"must be at least {lowest}" if value < lowest else f"exceeds {highest}")
+            raise argparse.ArgumentTypeError(
+                f"{value} is less than {lowest}" if value < lowest else f"{value} exceeds {highest}"
+            )
         return value
 
     return number

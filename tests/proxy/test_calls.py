@@ -32,10 +32,10 @@ async def test_known_metadata_and_deadline_are_forwarded_to_member(upstream: Ups
         }
         started_at = time.monotonic()
         await front.channel.unary(RANGE, b"q", metadata, 20.0)
-        elapsed_s = time.monotonic() - started_at
+        earliest_s = round(20.0 - (time.monotonic() - started_at), 6)  # without the error of floating point
         forwarded = {name: (value,) for name, value in metadata.items() if name != "x-other"}
         assert member.heads[-1].metadata == forwarded
-        assert 20.0 - elapsed_s <= member.heads[-1].timeout_s <= 20.0, "neither an earlier deadline nor more time"
+        assert earliest_s <= member.heads[-1].timeout_s <= 20.0, "neither an earlier deadline nor more time"
         await front.channel.unary(RANGE, b"q")
         assert member.heads[-1].metadata == {}, "the next caller on the connection is another"
         assert member.heads[-1].timeout_s is None

@@ -1,5 +1,6 @@
 """Runs kvorumctl and etcdctl, each against its own server, and normalises their output for comparison."""
 
+import atexit
 import re
 import shlex
 import subprocess
@@ -17,6 +18,9 @@ ETCDCTL = [str(etcd_tool("etcdctl"))]
 _RESERVED_PORTS = (Port(), Port())
 UNUSED_ADDRESS, OTHER_UNUSED_ADDRESS = (f"127.0.0.1:{port.number}" for port in _RESERVED_PORTS)
 """Reserved addresses where nothing listens, used as the peer URLs of added members."""
+
+for _port in _RESERVED_PORTS:
+    atexit.register(_port.release)
 
 
 def run(
