@@ -20,6 +20,11 @@ CHUNK = b"x" * 64 * 1024
 CHUNK_COUNT = 400
 
 
+def remaining_s(timeout_s, started_at):
+    """Rounded to microseconds: on virtual time a correct timeout equals this value, but for floating-point error."""
+    return round(timeout_s - (time.monotonic() - started_at), 6)
+
+
 @with_members(1)
 async def test_known_metadata_and_deadline_are_forwarded_to_member(upstream: Upstream, member: FakeMember) -> None:
     async with running_front(upstream) as front:
@@ -32,7 +37,7 @@ async def test_known_metadata_and_deadline_are_forwarded_to_member(upstream: Ups
         }
         started_at = time.monotonic()
         await front.channel.unary(RANGE, b"q", metadata, 20.0)
-        earliest_s = round(20.0 - (time.monotonic() - started_at), 6)  # without the error of floating point
+        earliest_s = remaining_s(20.0, started_at)
         forwarded = {name: (value,) for name, value in metadata.items() if name != "x-other"}
         assert member.heads[-1].metadata == forwarded
         assert earliest_s <= member.heads[-1].timeout_s <= 20.0, "neither an earlier deadline nor more time"
@@ -50,7 +55,7 @@ def test_forwarded_deadline_does_not_depend_on_the_event_loop_clock(monkeypatch,
         async with running_front(upstream) as front:
             started_at = time.monotonic()
             await front.channel.unary(PUT, b"q", None, 20.0)
-            assert 20.0 - (time.monotonic() - started_at) <= member.heads[-1].timeout_s <= 20.0
+            assert remaining_s(20.0, started_at) <= member.heads[-1].timeout_s <= 20.0
 
     monkeypatch.setattr(Uvloop, "time", lambda _: time.monotonic() - lag_s)
     forward()
