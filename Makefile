@@ -7,10 +7,13 @@ BIN := $(VENV)/bin
 # One worker runs the simulations at a low priority: see tests/scheduling.py.
 PARALLEL = --numprocesses=$(or $(JOBS),6) --dist=loadfile --no-loadscope-reorder
 
-# The tiers of tests/tiers.py. Status 5 means that ARGS selects no test of a tier.
+# Status 5 means that no test ran. That is an error, unless ARGS selects tests of the other tier.
+ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
+
+# The tiers of tests/tiers.py.
 define ALL_TIERS
-$(BIN)/python -m pytest $(PARALLEL) -m 'not timed' --durations=20 $(ARGS) || test $$? = 5
-$(BIN)/python -m pytest -m timed $(ARGS) || test $$? = 5
+$(BIN)/python -m pytest $(PARALLEL) -m 'not timed' --durations=20 $(ARGS) $(ALLOW_EMPTY)
+$(BIN)/python -m pytest -m timed $(ARGS) $(ALLOW_EMPTY)
 endef
 
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.

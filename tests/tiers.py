@@ -6,8 +6,8 @@
 | live | `live` | It starts processes. It may wait for a timer, but never needs to be faster than one. |
 | timed | `timed` | Something must happen before a real timer expires. |
 
-So a pause of the machine cannot fail a test of the first two tiers, and they run in parallel. The timed tests run
-afterwards, one at a time.
+A pause of the machine must not fail a test of the first two tiers, which run in parallel; `make test-pauses` looks for
+live tests that break this rule. The timed tests run afterwards, one at a time.
 """
 
 import re

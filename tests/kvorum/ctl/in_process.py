@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 from kvorum.base.cli import main
 from kvorum.ctl.commands import ROOT
+from tests.commands import TIMEOUTS
 
 
 class Result(NamedTuple):
@@ -29,7 +30,7 @@ class _Input(io.BytesIO):
 def ctl(server, line, respond=lambda: ""):
     """`respond` returns the line to type at each prompt."""
     out, errors = io.TextIOWrapper(io.BytesIO(), encoding="utf-8"), io.StringIO()
-    flags = [f"--endpoints={server.address}", "--dial-timeout=60s", "--command-timeout=60s"]
+    flags = [f"--endpoints={server.address}", *TIMEOUTS]
     with redirect_stdout(out), redirect_stderr(errors), patch.object(sys, "stdin", io.TextIOWrapper(_Input(respond))):
         status = main.run(ROOT, [*flags, *shlex.split(line)])
     out.flush()
