@@ -47,7 +47,8 @@ class Follower:
 
     Invariants:
     - It writes to the replica only through `claim`, and claims it only while no cutover is in progress.
-    - It checks the source before every session, except before the first one after this process has seeded the replica.
+    - It checks the source before every session, except before the first one after this process has seeded the replica
+      from the source's current epoch.
     """
 
     def __init__(self, source: Connection, target: OperatorClient, host: Host, spool: WatchSpool | None = None) -> None:
@@ -75,10 +76,7 @@ class Follower:
                 if entry.state != CatalogEntry.REPLICA:
                     break
                 source = await open_source(self._connection)
-                if self._spool is None:
-                    pair = await check_pair(source, self._target, self._host)
-                else:
-                    pair = CheckedPair(await source.describe(), await self._target.describe(), None)
+                pair = await self._check_unless_just_seeded(source)
                 if pair.replica.entry.version == entry.version:
                     started = True
                     await self._claim_and_follow(source, pair)
@@ -99,6 +97,16 @@ class Follower:
         if entry.state == CatalogEntry.RETIRED:
             require_replica(entry)
         self._host.log(f"The replica was promoted at epoch {entry.epoch}")
+
+    async def _check_unless_just_seeded(self, source: Source) -> CheckedPair:
+        """A new replica needs no check while its source keeps the snapshot's epoch. The check would even reject it
+        after a compaction, whose events the spool has recorded."""
+        if self._spool is not None:
+            pair = CheckedPair(await source.describe(), await self._target.describe(), None)
+            if pair.source.entry.epoch == pair.replica.entry.epoch:
+                return pair
+            self._spool = None
+        return await check_pair(source, self._target, self._host)
 
     async def _wait_until_unclaimed(self) -> CatalogEntry:
         """Returns the entry once no live command owns the replica, or once it is no longer a replica."""

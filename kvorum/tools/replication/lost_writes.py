@@ -25,7 +25,7 @@ def may_hold_lost_writes(replica: CatalogEntry, origin: CatalogEntry) -> bool:
     if replica.lineage != origin.lineage or not records_restores(origin):
         return True
     if not replica.epoch and not replica.progress.reported_ms:
-        return False  # Its seeding was interrupted before the first claim, so it counts as an unfinished import.
+        return False  # Its seeding was interrupted before it got an epoch, so it counts as an unfinished import.
     # `keyspace restore` also raises the epoch by one, but it leaves no record of a completed cutover.
     has_cut_over = origin.epoch == replica.epoch + 1 and origin.attempt.phase == Attempt.PROMOTED
     return origin.epoch != replica.epoch and not has_cut_over

@@ -9,10 +9,10 @@ A move deletes:
 - the retired copy at the source, after the promotion, unless the operator passes --keep-source;
 - an abandoned import of the name at the target, of any lineage, before it imports;
 - a replica that the source has compacted past, before it imports a new one;
-- the replica that it has imported, if the run then fails;
+- the replica that it has imported, if the run then fails and the source still serves the keyspace;
 - all replicas and unfinished imports of the keyspace's lineage at the target, after success and on --abort.
 
-It never deletes an active copy, or an earlier replica that may hold writes that the source has lost (`lost_writes.py`).
+It never deletes an active copy, or a replica that may hold writes that the source has lost (`lost_writes.py`).
 It is rejected if it finds such a replica and cannot cut over to it, if the target has an unrelated active keyspace or
 replica of the same name, or if the source is frozen by a move to another cluster.
 """
@@ -139,11 +139,13 @@ class Move:
                     await self._discard_or_keep(origin, entry)
 
     async def _discard_or_keep(self, origin: CatalogEntry, entry: CatalogEntry) -> None:
-        current = await self._abort_cutover(origin, entry)
-        if current.state == CatalogEntry.REPLICA and may_hold_lost_writes(current, origin):
-            self._host.log(f"Warning: {kept_notice(current)}")
+        await self._delete_unless_kept(await self._abort_cutover(origin, entry), origin)
+
+    async def _delete_unless_kept(self, entry: CatalogEntry, origin: CatalogEntry) -> None:
+        if entry.state == CatalogEntry.REPLICA and may_hold_lost_writes(entry, origin):
+            self._host.log(f"Warning: {kept_notice(entry)}")
         else:
-            await self._target.delete(current)
+            await self._target.delete(entry)
 
     async def _source_entry(self) -> CatalogEntry:
         origin = (await self._source.find(self._name)).entry
@@ -181,7 +183,9 @@ class Move:
                 return await self._follow_and_cut_over(origin, replica, follower)
             except (ReplicationError, asyncio.CancelledError):
                 try:
-                    await self._target.delete(await self._abort_cutover(origin, replica))
+                    aborted = await self._abort_cutover(origin, replica)
+                    # A restore of the source may be the very cause of the failure, so `origin` is out of date.
+                    await self._delete_unless_kept(aborted, await self._source_entry())
                     self._host.log("Undid the move: the keyspace is served by its source")
                 except ReplicationError as error:
                     self._host.log(f"The move is unfinished: {error}. Run it again, with or without --abort")

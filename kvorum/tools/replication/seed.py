@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any
 
-from kvorum.pb.operator_pb2 import CatalogEntry, Description, Settings
+from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Description, Settings
 from kvorum.tools.replication.claim import Claim, already_running, is_replicator_alive
 from kvorum.tools.replication.follow import Follower
 from kvorum.tools.replication.importing import Importer
@@ -50,7 +50,11 @@ async def seed_replica(
 async def import_snapshot(
     connection: Connection, importer: Importer, settings: Settings
 ) -> AsyncIterator[tuple[CatalogEntry, WatchSpool]]:
-    """Imports a new snapshot as a replica. Yields its entry, and the spool that records the source's later events."""
+    """Imports a new snapshot as a replica. Yields its entry, and the spool that records the source's later events.
+
+    The replica gets the epoch that the source had before the snapshot. If the source has another one by now, it may
+    have lost writes that the replica holds, and the caller must check the pair before it claims the replica.
+    """
     host = importer.host
     source = await open_source(connection)
     source_state = await source.describe()
@@ -67,6 +71,11 @@ async def import_snapshot(
             host.log("Importing the snapshot")
             lineage = source_state.entry.lineage if source.has_catalog else host.new_id()
             replica = await importer.load(file, settings, lineage, as_replica=True)
+        epoch = source_state.entry.epoch
+        if replica.entry.epoch < epoch:  # A concurrent command that has claimed the replica has set the epoch too.
+            replica = await importer.target.open(replica.entry).change(
+                replica.entry, ChangeRequest.CLAIM, lambda current: current.epoch >= epoch, epoch=epoch
+            )
         yield replica.entry, spool
 
 

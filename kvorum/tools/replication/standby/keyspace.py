@@ -302,6 +302,8 @@ class KeyspaceFollower:
                     connection = self._source.cluster.connection.in_keyspace(entry.id)
                     replica, spool = await stack.enter_async_context(import_snapshot(connection, importer, settings))
                     current = await source.describe()
+                    if current.entry.epoch != replica.epoch:
+                        return  # The origin was promoted during the import, so the next plan must check the replica.
                 pair = CheckedPair(current, await self._target.cluster.open(replica).describe(), None)
                 claim = await self._claim(pair)
             await self._follow(pair, claim, spool)

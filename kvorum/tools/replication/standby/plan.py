@@ -29,6 +29,8 @@ from kvorum.tools.source.catalog import SERVING, UNFINISHED
 from kvorum.tools.source.interfaces import IN_PROGRESS
 
 LOST: Final = "the source lacks this keyspace, and may have been restored from a backup or replaced"
+_MAX_EPOCHS_AWAY: Final = 3
+"""A move away and a move back raise the epoch by one each, and a forced promotion between them by at least two."""
 _KEPT: Final = "The replica is kept: delete it, or pass --reseed to replace it"
 
 
@@ -249,8 +251,9 @@ def _is_same_history(replica: CatalogEntry, origin: Description, source: SourceC
     """Returns whether the origin's history continues the replica's, so that the origin has all the replica's writes.
 
     A forced promotion of the origin can lose writes and also compacts, but it raises the epoch. A different epoch is
-    therefore accepted only if the keyspace has moved away and returned, or if the replica still has the epoch 0 that
-    it has until it is first followed.
+    therefore accepted only if the keyspace has moved away and returned with too few promotions for a forced one, or if
+    the replica's seeding was interrupted before it got an epoch.
     """
-    has_returned = replica.progress.source_moved and source.continues(replica.progress)
+    was_only_moved = 0 < origin.entry.epoch - replica.epoch <= _MAX_EPOCHS_AWAY
+    has_returned = replica.progress.source_moved and source.continues(replica.progress) and was_only_moved
     return replica.lineage == origin.entry.lineage and (has_returned or replica.epoch in (0, origin.entry.epoch))

@@ -32,6 +32,10 @@ def retired_for(target_id):
     return source_copy(state=CatalogEntry.RETIRED, attempt=attempt)
 
 
+def returned(promotions):
+    return source_copy(id=6, epoch=EPOCH + promotions)
+
+
 def replica(copy_id=REPLICA_ID, state=CatalogEntry.REPLICA, epoch=EPOCH, revision=10, attempt=None, **progress):
     fields = {"source_cluster_id": 1, "source_id": FOLLOWED_ID, "source_fingerprint": 7, "source_index": 100}
     entry = CatalogEntry(id=copy_id, lineage=LINEAGE, epoch=epoch, state=state, attempt=attempt)
@@ -44,6 +48,7 @@ NEWER = source_copy(id=6, epoch=EPOCH + 1)
 NAMESAKE = source_copy(id=6, lineage=LINEAGE + 1)
 RESTORED = {"source_fingerprint": 8}
 FOREIGN = {"source_cluster_id": 2}
+MOVED_AWAY = replica(error=COMPACTED, source_moved=True)
 
 # The replica, the source's copies of the name, the class, and the class with --reseed if that differs.
 CLASSES = {
@@ -66,6 +71,8 @@ CLASSES = {
     "compacted": (replica(error=COMPACTED), [ORIGIN], "OUTDATED", "RESEED_REQUESTED"),
     "compacted, never followed": (replica(error=COMPACTED, epoch=0), [ORIGIN], "OUTDATED", "RESEED_REQUESTED"),
     "compacted by a forced promotion": (replica(error=COMPACTED, epoch=1), [ORIGIN], "DIVERGED", "RESEED_REQUESTED"),
+    "moved away and back": (MOVED_AWAY, [retired_for(77), returned(2)], "OUTDATED", "RESEED_REQUESTED"),
+    "forced while away": (MOVED_AWAY, [retired_for(77), returned(4)], "DIVERGED", "RESEED_REQUESTED"),
     "compacted by another cluster": (replica(error=COMPACTED, **FOREIGN), [ORIGIN], "DIVERGED", "RESEED_REQUESTED"),
     "hash mismatch": (replica(error=MISMATCH), [ORIGIN], "DIVERGED", "RESEED_REQUESTED"),
     "cluster restored, name reused": (replica(**RESTORED), [NAMESAKE], "DIVERGED", "RESEED_REQUESTED"),

@@ -13,6 +13,7 @@ from kvorum.ctl.commands import ROOT
 from kvorum.ctl.subcommands.copying import operator
 from kvorum.pb.operator_pb2 import ChangeRequest, Changes, Progress, ReplicateRequest
 from kvorum.tools.replication import lost_writes, seed
+from kvorum.tools.replication.importing import Importer
 from kvorum.tools.replication.move import Move
 from kvorum.tools.source.interfaces import Diverged
 from tests.kvorum.tools.replication.standby_world import Operator, StandbyWorld, address_of
@@ -236,6 +237,38 @@ def test_move_and_its_abort_keep_a_replica_after_a_forced_promotion_of_the_sourc
     (warning,) = site.move(Move.abort)
     assert f"keyspace delete a --id={followed:x}" in warning
     site.assert_kept(followed)
+
+
+@pytest.fixture
+def forced_during_import(site, monkeypatch):
+    """The source is promoted by force as the first import ends. The list gets the ID of that import's replica."""
+    load, imported = Importer.load, []
+
+    async def load_and_force(*arguments, **options):
+        replica = await load(*arguments, **options)
+        if not imported:
+            imported.append(replica.entry.id)
+            site.world.change("a", "RETIRE")
+            site.world.change("a", "FORCE", epoch=10**12, bump_revision=1000)
+        return replica
+
+    site.compact_past_replica()  # Otherwise a standby would copy the history instead of a snapshot.
+    monkeypatch.setattr(Importer, "load", load_and_force)
+    return imported
+
+
+@both_modes
+def test_follow_keeps_a_new_replica_whose_source_was_forced_during_the_import(site, mode, forced_during_import):
+    for _ in range(2):
+        code, _, log = site.replica("follow", mode)
+        assert code == {"one": 6, "all": 0}[mode] and any("is kept" in line for line in log)
+        site.assert_kept(*forced_during_import)
+
+
+def test_failed_move_keeps_its_replica_if_the_source_was_forced_during_the_import(site, forced_during_import):
+    with pytest.raises(Diverged):
+        site.move(lambda mover: mover.run(keep_source=False))
+    site.assert_kept(*forced_during_import)
 
 
 @both_modes
