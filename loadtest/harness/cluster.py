@@ -132,13 +132,13 @@ class Cluster(ServerGroup[Server]):
 
     def move_leader(self, target: Server, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
         """Transfers leadership to `target`. Raises the same errors as `call_json`."""
-        leader = self.leader()
+        leader = self.leader(timeout_s)
         if leader is None:
             raise RejectedError(14, "the cluster has no leader")
         call_json(
             leader.address,
             "/v3/maintenance/transfer-leadership",
-            {"targetID": str(status(target).member_id)},
+            {"targetID": str(status(target, timeout_s).member_id)},
             timeout_s,
         )
 

@@ -26,7 +26,7 @@ from loadtest.harness.proxies import Proxy
 from tests.calls import Api
 from tests.clients.etcdctl import RunningCommand
 from tests.servers import SUBJECT, start_proxy
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
 
@@ -128,7 +128,7 @@ def test_proxy_at_its_descriptor_limit_serves_its_clients_and_can_open_files(
         assert "etcd_server_has_leader" in get(proxy.peer_address, "/metrics")[1]  # a new connection to the member
         assert "kvorum_grpc_proxy_workers" in get(proxy.peer_address, "/proxy/metrics")[1]  # an import
         stack.close()
-        assert get(proxy.address, "/health")[0] == 200
+        wait_for(lambda: get(proxy.address, "/health")[0] == 200)  # the check fails if the member takes a second
 
 
 @pytest.mark.full

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 import pytest
 
 from kvorum import errors
-from kvorum.errors import ApiError
 from kvorum.pb.election_pb2 import CampaignRequest, LeaderRequest, ResignRequest
 from kvorum.pb.lock_pb2 import LockRequest, UnlockRequest
 from kvorum.pb.rpc_pb2 import (
@@ -27,7 +26,7 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.servers import start_proxy
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
 
@@ -47,8 +46,16 @@ def test_lock_passes_to_next_waiter_skipping_timed_out_one(proxy: Server, api: A
         with Api(proxy.address) as other:
             acquired.append(other(LockRequest(name=b"lock", lease=third)).key)
 
-    with pytest.raises(ApiError, match=r"[Dd]eadline"):
-        api(LockRequest(name=b"lock", lease=second), timeout_s=0.5)
+    def times_out_in_the_queue() -> bool:
+        """etcd leaves the key behind if the deadline passes while it creates the key. The next attempt adopts it."""
+        call = api.start_call(LockRequest(name=b"lock", lease=second), timeout_s=0.5)
+        wait_for(lambda: api(RangeRequest(key=b"lock/%x" % second)).count or call.done)
+        was_queued = not call.done
+        outcome = call.outcome()
+        assert isinstance(outcome, errors.Status) and "deadline" in outcome.message.lower()
+        return was_queued
+
+    wait_for(times_out_in_the_queue)
     waiting = threading.Thread(target=acquire)
     waiting.start()
     try:

@@ -41,7 +41,7 @@ def healthy_cluster(cluster: Cluster) -> Iterator[Cluster]:
 def current_member(api: Api, cluster: Cluster) -> Server:
     """The member that the proxy is connected to."""
     member_id = api(StatusRequest()).header.member_id
-    return next(member for member in cluster.running if status(member).member_id == member_id)
+    return next(member for member in cluster.running if status(member, DEADLINE_S).member_id == member_id)
 
 
 def put_with_retries(api: Api, key: bytes, value: bytes) -> None:
@@ -77,7 +77,8 @@ def test_reads_succeed_without_error_when_current_follower_dies(healthy_cluster:
         leader = healthy_cluster.wait_for_leader()
         current = current_member(api, healthy_cluster)
         if current is leader:  # an election is another matter: here a follower is to die
-            healthy_cluster.move_leader(next(member for member in healthy_cluster.members if member is not current))
+            other = next(member for member in healthy_cluster.members if member is not current)
+            healthy_cluster.move_leader(other, DEADLINE_S)
             healthy_cluster.wait_for_leader(lambda found: found is not current)
         current.kill()
         for serializable in (True, False):

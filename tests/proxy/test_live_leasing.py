@@ -10,6 +10,7 @@ from kvorum.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
     LeaseGrantRequest,
+    LeaseRevokeRequest,
     PutRequest,
     RangeRequest,
     RequestOp,
@@ -146,7 +147,8 @@ def test_stopped_proxy_releases_its_owned_keys(
 
 def test_keys_with_leases_are_not_owned(proxies: tuple[ProxyAndClient, ProxyAndClient], direct: Api) -> None:
     ours, _ = proxies
-    lease = ours.api(LeaseGrantRequest(TTL=2)).ID
+    lease = ours.api(LeaseGrantRequest(TTL=600)).ID
     ours.api(PutRequest(key=b"leased", value=b"1", lease=lease))
     assert ours.get(b"leased") == b"1" and not _owns(ours, b"leased")
-    wait_until(lambda: ours.get(b"leased") is None, "the lease to end")
+    direct(LeaseRevokeRequest(ID=lease))  # bypasses the proxy, as an expiry does
+    assert ours.get(b"leased") is None

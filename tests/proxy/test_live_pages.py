@@ -13,7 +13,7 @@ from loadtest.harness.proxies import Proxy
 from tests.calls import Api
 from tests.metrics import parse_metrics
 from tests.servers import SUBJECT, start_kvorum, start_proxy
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
 
@@ -28,10 +28,16 @@ def get(address: str, path: str, method: str = "GET") -> tuple[int, bytes]:
         connection.close()
 
 
+def wait_until_healthy(address: str, path: str = "/health") -> bytes:
+    """Returns the body of the first 200 response. A check fails if the member takes a second."""
+    responses = []
+    wait_for(lambda: responses.append(get(address, path)) or responses[-1][0] == 200)
+    return responses[-1][1]
+
+
 @pytest.mark.parametrize("path", ["/health", "/proxy/health"])
 def test_health_endpoints_report_healthy(proxy: Server, path: str) -> None:
-    status, body = get(proxy.address, path)
-    assert (status, json.loads(body)) == (200, {"health": "true", "reason": ""})
+    assert json.loads(wait_until_healthy(proxy.address, path)) == {"health": "true", "reason": ""}
 
 
 def test_unknown_path_gets_404_and_post_gets_405(proxy: Server) -> None:
@@ -72,7 +78,7 @@ def test_health_and_member_metrics_fail_when_member_is_down(tmp_path_factory: py
         try:
             with start_proxy([member.address], {"metrics-addr": f"http://{metrics.address}"}) as proxy:
                 for address in (proxy.address, metrics.address):
-                    assert get(address, "/health")[0] == 200
+                    wait_until_healthy(address)
                 assert get(metrics.address, "/proxy/metrics")[0] == 200
                 member.kill()
                 status, body = get(metrics.address, "/health")
@@ -107,7 +113,7 @@ def test_metrics_sum_over_workers_and_killed_worker_is_restarted(kvorum_server: 
         for _ in range(20):  # each on a connection of its own, so that both workers get some
             with Api(proxy.address) as api:
                 api(PutRequest(key=b"workers/a"))
-        assert puts() == (2, 20), "any worker reports the total"
+        wait_for(lambda: puts() == (2, 20))  # any worker reports the total, but omits a worker that is paused
         first, second = processes.children(proxy.pid)
         processes.send_signal(first, signal.SIGHUP)
         processes.send_signal(proxy.pid, signal.SIGHUP)

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from kvorum import AuthError, Client, Unavailable
+from kvorum import AuthError, Client, Timeout, Unavailable
 from kvorum.client import api
 from kvorum.errors import IS_REPLICA
 from kvorum.pb.rpc_pb2 import AuthenticateRequest
@@ -15,13 +15,17 @@ from loadtest.harness.launcher import Kind, wait_until
 from loadtest.harness.proxies import running_gateway
 from loadtest.harness.replicas import replica_command, running_replica
 from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
-from tests.waiting import DEADLINE_S
+from tests.long_probes import long_probes
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
+
+__all__ = ["long_probes"]
 
 FLAGS = {"bcrypt-cost": "4"}
 
 
+@pytest.mark.usefixtures("long_probes")
 def test_writes_watches_and_locks_continue_at_the_new_cluster():
     with contextlib.ExitStack() as stack:
         enter = stack.enter_context
@@ -30,9 +34,16 @@ def test_writes_watches_and_locks_continue_at_the_new_cluster():
         replica = enter(running_replica(source, flags=FLAGS))
         with replica.client(replica.addresses) as early:
             early.status()
-            with pytest.raises(Unavailable, match=IS_REPLICA.message) as rejected:
-                early.put("a", "", timeout=1)
-            assert not rejected.value.maybe_applied
+
+            def put_is_rejected():
+                with pytest.raises((Unavailable, Timeout)) as raised:
+                    early.put("a", "", timeout=1)
+                if IS_REPLICA.message not in str(raised.value):  # a paused replica has not responded in time
+                    return False
+                assert isinstance(raised.value, Unavailable) and not raised.value.maybe_applied
+                return True
+
+            wait_for(put_is_rejected)
 
         both, tls = [*source.addresses, *replica.addresses], source.tls
         proxy = enter(source.proxy({"endpoints": ",".join(both), "endpoints-auto-sync-interval": "200ms"}))

@@ -9,6 +9,7 @@ from loadtest.harness.launcher import Kind, wait_until
 from loadtest.harness.proxies import running_proxy
 from tests.calls import Api
 from tests.servers import start_kvorum_cluster
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -51,7 +52,7 @@ def test_every_response_after_an_election_has_the_new_term():
         watch_ids = [create_watch(stream).watch_id for stream in streams]
         before = max(keep_alive(api).header.raft_term for api in apis)
         leader = cluster.wait_for_leader()
-        cluster.move_leader(next(member for member in cluster.members if member is not leader))
+        cluster.move_leader(next(member for member in cluster.members if member is not leader), DEADLINE_S)
 
         for api, stream, watch_id in zip(apis, streams, watch_ids, strict=True):
 

@@ -13,7 +13,7 @@ from loadtest.harness.proxies import Proxy
 from tests.clients.etcdctl import environment
 from tests.node.raft.peers.certificates import Authority, Files
 from tests.servers import SUBJECT
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
 
@@ -60,6 +60,11 @@ def running_tls_proxy(folder: Path, name: str, endpoint: str, flags: dict[str, s
     with contextlib.closing(Proxy(SUBJECT, directory, [endpoint], flags)) as proxy:
         proxy.start()
         yield proxy
+
+
+def health(proxy: Server) -> dict[str, str]:
+    command = ["curl", "-s", "-k", f"https://{proxy.address}/health"]
+    return json.loads(subprocess.run(command, capture_output=True, timeout=DEADLINE_S, check=True).stdout)
 
 
 def etcdctl(proxy: Server, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -112,10 +117,7 @@ def test_endpoint_without_scheme_uses_tls_when_certificate_flags_are_set(
         fixtures_dir = proxy.data_dir / "fixtures" / "proxy"
         assert (fixtures_dir / "cert.pem").exists() and (fixtures_dir / "key.pem").exists()
         assert etcdctl(proxy, f"--cacert={fixtures_dir / 'cert.pem'}", "get", "tls/b").stdout == "tls/b\n2\n"
-        page = subprocess.run(
-            ["curl", "-s", "-k", f"https://{proxy.address}/health"], capture_output=True, timeout=DEADLINE_S, check=True
-        )
-        assert json.loads(page.stdout) == {"health": "true", "reason": ""}
+        wait_for(lambda: health(proxy) == {"health": "true", "reason": ""})  # a check has a one-second timeout
 
 
 def test_member_with_untrusted_ca_is_rejected_unless_verify_is_skipped(
@@ -127,12 +129,9 @@ def test_member_with_untrusted_ca_is_rejected_unless_verify_is_skipped(
         client_flags = (f"--cacert={ca.file}", "--command-timeout=2s")
         rejected = etcdctl(proxy, *client_flags, "get", "tls/a")
         assert rejected.returncode != 0
-        page = subprocess.run(
-            ["curl", "-s", "-k", f"https://{proxy.address}/health"], capture_output=True, timeout=DEADLINE_S, check=True
-        )
-        assert json.loads(page.stdout)["health"] == "false"
-        log_lines = [json.loads(line) for line in proxy.log_path.read_text().splitlines()]
-        [lost] = [line for line in log_lines if line["msg"] == "an endpoint cannot be reached"][:1]
+        assert health(proxy)["health"] == "false"
+        wait_for(lambda: proxy.log_records("an endpoint cannot be reached"))
+        lost = proxy.log_records("an endpoint cannot be reached")[0]
         assert (lost["level"], lost["endpoint"]) == ("warn", member.address)
         assert "certificate verify failed" in lost["error"]
     with running_tls_proxy(folder, "any", member.address, {**flags, "insecure-skip-tls-verify": "true"}) as proxy:
@@ -189,8 +188,13 @@ def test_certificates_and_crl_are_reloaded_without_restart(folder: Path, ca: Aut
             "the renewed files to be used",
         )
         (folder / "revoked.pem").write_bytes(ca.revoked(client.certificate))
-        assert etcdctl(proxy, *trusting_flags, "get", "tls/a").returncode != 0
-        log_lines = [json.loads(line) for line in proxy.log_path.read_text().splitlines()]
-        rejected = [line for line in log_lines if line["msg"] == "rejected connection on client endpoint"]
-        assert rejected[-1]["error"].endswith(" is revoked")
-        assert rejected[-1]["remote-addr"].startswith("127.0.0.1:")
+
+        def logs_the_revocation() -> bool:
+            """etcdctl may time out before a paused proxy has seen its certificate."""
+            assert etcdctl(proxy, *trusting_flags, "get", "tls/a").returncode != 0
+            return any(
+                line["error"].endswith(" is revoked") and line["remote-addr"].startswith("127.0.0.1:")
+                for line in proxy.log_records("rejected connection on client endpoint")
+            )
+
+        wait_for(logs_the_revocation)

@@ -4,10 +4,11 @@ import pytest
 
 from kvorum import Client
 from loadtest.harness.launcher import Kind
+from tests.long_probes import long_probes
 from tests.servers import etcd_server, kvorum_server
 from tests.waiting import DEADLINE_S
 
-__all__ = ["etcd_server", "kvorum_server"]
+__all__ = ["etcd_server", "kvorum_server", "long_probes"]
 
 
 @pytest.fixture(params=list(Kind), ids=lambda kind: kind.value)

@@ -10,13 +10,15 @@ from kvorum.client.auto_sync import sync_endpoints_forever
 from kvorum.embed import Cluster, Server
 from kvorum.pb.rpc_pb2 import Member, MemberListResponse
 from loadtest.harness.launcher import Port, wait_until
+from tests.servers import STABLE_LEADER
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
 
+@pytest.mark.usefixtures("long_probes")
 def test_auto_sync_lets_calls_and_watches_survive_loss_of_only_configured_endpoint():
-    with Cluster(3) as cluster:
+    with Cluster(3, flags=STABLE_LEADER) as cluster:
         first = cluster.members[0]
         fixed, writer, watcher = (first.client(timeout=DEADLINE_S, auto_sync=interval) for interval in (None, 0.2, 0.2))
         fixed.get("a")

@@ -188,11 +188,14 @@ def test_raw_protobuf_unary_and_streaming_calls_work(db, server):
 
 
 def test_close_is_idempotent_and_later_calls_raise_closed(db, server):
-    with (
-        pytest.raises(Unavailable, match="connection refused"),
-        db.__class__("127.0.0.1:1", timeout=0.5) as unreachable,
-    ):
-        unreachable.get("a")
+    with db.__class__("127.0.0.1:1", timeout=0.5) as unreachable:
+
+        def reports_refusal():
+            with pytest.raises(Unavailable) as raised:
+                unreachable.get("a")
+            return "connection refused" in str(raised.value)
+
+        wait_for(reports_refusal)  # after a pause, the call may time out before it has tried to connect
     other = db.__class__(server.address)
     other.close()
     other.close()

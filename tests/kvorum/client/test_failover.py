@@ -256,6 +256,19 @@ def test_call_without_deadline_retries_a_timed_out_login(monkeypatch):
     run(scenario)
 
 
+def test_concurrent_calls_share_one_login():
+    async def scenario():
+        async with members(1) as [member], AsyncClient(member.address, user="u", password="p") as db:
+            calls = asyncio.gather(*(db.get("a") for _ in range(50)))
+            await poll_until(lambda: member.logins)
+            member.logins[0]()
+            await calls
+            await db.get("a")
+            assert member.login_count == 1
+
+    run(scenario)
+
+
 def test_shared_login_survives_timeout_of_the_call_that_started_it():
     async def scenario():
         async with members(1) as [member], AsyncClient(member.address, user="u", password="p") as db:

@@ -10,9 +10,9 @@ from kvorum.client import api
 from kvorum.pb.rpc_pb2 import RangeRequest
 from loadtest.harness.launcher import Kind, Server
 from tests.servers import start_kvorum
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, poll_until
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.usefixtures("long_probes")]
 
 
 @pytest.fixture(scope="module")
@@ -74,13 +74,15 @@ def test_leasing_client_fails_over_from_learner_to_voter(db, voter):
         assert leasing.put("leased", "v").revision == voter.get("leased").mod_revision
 
 
-def test_background_lease_renewal_continues_after_failover_to_a_learner(endpoints):
+def test_background_lease_renewal_continues_after_failover_to_a_learner(endpoints, monkeypatch):
+    renew_after_s = iter([0.05])  # the first renewal is due soon, although the lease cannot expire
+    monkeypatch.setattr("kvorum.client.leases.renew_at", lambda sent_at, ttl: sent_at + next(renew_after_s, ttl / 3))
+
     async def main():
-        async with AsyncClient(endpoints, timeout=DEADLINE_S) as db, db.lease(4) as lease:
+        async with AsyncClient(endpoints, timeout=DEADLINE_S) as db, db.lease(600) as lease:
             db._core.avoid(endpoints[1])
             granted_until = lease.ends_at
-            while lease.alive and lease.ends_at == granted_until:
-                await asyncio.sleep(0.01)
+            await poll_until(lambda: lease.ends_at != granted_until)
             assert lease.alive
 
     asyncio.run(main())

@@ -68,7 +68,7 @@ def put_exactly_once(db, key, value):
 def test_reads_and_writes_fail_over_when_the_current_member_dies(full_cluster):
     with Client(full_cluster.addresses, timeout=DEADLINE_S) as db:
         for number in range(2):
-            db.put("a", str(number))
+            put_exactly_once(db, "a", str(number))
             member = next(one for one in full_cluster.members if one.address == current_endpoint(db))
             crash(member)
             assert db.get("a").text == str(number)
@@ -81,7 +81,7 @@ def test_reads_and_writes_fail_over_when_the_current_member_dies(full_cluster):
 @KVORUM_ONLY
 def test_client_switches_away_from_a_hung_member_before_the_deadline(full_cluster):
     with Client(full_cluster.addresses, timeout=DEADLINE_S) as db:
-        db.put("a", "x")
+        put_exactly_once(db, "a", "x")
         member = next(one for one in full_cluster.members if one.address == current_endpoint(db))
         member.suspend()
         with pytest.raises(EtcdError) as raised:
@@ -94,18 +94,18 @@ def test_client_switches_away_from_a_hung_member_before_the_deadline(full_cluste
 
 @KVORUM_ONLY
 def test_failed_write_is_maybe_applied_only_if_it_was_sent(full_cluster):
-    with Client(full_cluster.addresses[0], timeout=2) as db:
-        db.put("a", "x")
+    with Client(full_cluster.addresses[0], timeout=DEADLINE_S) as db:
+        put_exactly_once(db, "a", "x")
         full_cluster.members[0].suspend()
         with pytest.raises(EtcdError) as raised:
-            db.put("a", "y")
+            db.put("a", "y", timeout=2)
         assert raised.value.maybe_applied
         full_cluster.members[0].resume()
         full_cluster.members[0].kill()
         with pytest.raises(Unavailable):
-            db.get("a")  # from now on it is known that there is no connection
+            db.get("a", timeout=1)  # from now on it is known that there is no connection
         with pytest.raises(Unavailable) as raised:
-            db.put("a", "z")
+            db.put("a", "z", timeout=1)
         assert not raised.value.maybe_applied
         assert full_cluster.members[0].address in str(raised.value)
 
@@ -116,11 +116,19 @@ def test_no_leader_error_is_reported_rather_than_errors_of_stopped_members(full_
     survivor, *others = full_cluster.members
     for member in others:
         member.kill()
-    with Client(full_cluster.addresses, timeout=3) as db:
+    with Client(full_cluster.addresses, timeout=DEADLINE_S) as db:
         wait_for(lambda: not db.status(survivor.address).leader)
         assert len(db.members(serializable=True)) == 3
-        with pytest.raises(EtcdError, match="etcdserver: no leader"):
-            db.put("a", "x")
+
+        def put_is_rejected():
+            with pytest.raises(EtcdError) as raised:
+                db.put("a", "x", timeout=3)
+            if raised.value.maybe_applied:  # the survivor was paused while it had the request
+                return False
+            assert "etcdserver: no leader" in str(raised.value)
+            return True
+
+        wait_for(put_is_rejected)
 
 
 @KVORUM_ONLY

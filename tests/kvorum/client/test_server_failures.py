@@ -46,6 +46,7 @@ def test_rejection_before_the_proposal_is_not_marked_maybe_applied(status):
     assert classify(api.PUT.path, *status, sent=True) is Action.FAIL
 
 
+@pytest.mark.usefixtures("long_probes")
 @pytest.mark.parametrize("kind", Kind)
 def test_nospace_error_through_a_proxy_is_maybe_applied_only_with_etcd(kind):
     with start(kind) as server, start_proxy([server.address]) as proxy, Client(proxy.address, timeout=DEADLINE_S) as db:

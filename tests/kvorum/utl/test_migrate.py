@@ -48,7 +48,7 @@ def write_mixed_requests(address: str) -> None:
         api(LeaseGrantRequest(ID=8, TTL=100))
         for number in range(50):
             api(PutRequest(key=b"log%d" % (number % 20), value=b"%d" % number, lease=8 if number % 3 else 0))
-        api(LeaseGrantRequest(ID=7, TTL=1))
+        api(LeaseGrantRequest(ID=7, TTL=100))
         api(PutRequest(key=b"revoked", value=b"1", lease=7))
         api(LeaseRevokeRequest(ID=7))
         assert api.status(PutRequest(key=b"refused", value=b"1", lease=99)).message

@@ -7,6 +7,7 @@ import pytest
 from loadtest.harness import processes
 from loadtest.harness.cluster import Cluster, RejectedError, call_json, running_cluster, status
 from loadtest.harness.launcher import Kind, Server, wait_until
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -81,7 +82,7 @@ def test_suspended_leader_is_replaced_and_rejoins_as_follower(cluster: Cluster) 
 
 def test_move_leader_transfers_leadership(cluster: Cluster) -> None:
     target = followers(cluster)[0]
-    cluster.move_leader(target)
+    cluster.move_leader(target, DEADLINE_S)
     assert cluster.wait_for_leader(lambda member: member is target) is target
 
 

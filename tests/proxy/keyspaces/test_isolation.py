@@ -18,7 +18,7 @@ from kvorum.pb.usage_pb2 import UsageRequest
 from kvorum.server.json_api.routes import METHODS
 from tests.calls import Api, status_of
 from tests.servers import start_kvorum, start_proxy
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
 
@@ -205,7 +205,7 @@ def test_no_rpc_reads_or_changes_another_keyspace(tmp_path, transport, tokens):
         other(rpc.PutRequest(key=b"k"))
         for page in ("/metrics", "/proxy/metrics"):
             assert http(own.address, page)[0] == 403
-        assert http(own.address, "/health")[0] == 200
+        wait_for(lambda: http(own.address, "/health")[0] == 200)  # the check fails if the member takes a second
         assert json.loads(http(own.address, "/console/api/use")[1])["tenant"] == "own"
 
 

@@ -26,10 +26,13 @@ from loadtest.harness.deployment import running_deployment, tenant
 from loadtest.harness.launcher import etcd_tool, wait_until
 from loadtest.harness.replicas import connection_flags, root_client, tool_path
 from loadtest.harness.secure_cluster import PASSWORD
+from tests.long_probes import long_probes
 from tests.servers import start_proxy
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
+
+__all__ = ["long_probes"]
 
 TENANTS = [
     *map(tenant, ("moving", "east", "west", "late", "slow", "twice", "small", "old", "frozen0", "frozen1")),
@@ -343,6 +346,7 @@ def test_endpoints_of_two_clusters_serve_the_keyspaces_of_both(deployment):
 
 
 @pytest.mark.parametrize("name", ["east", "west", "absent"])
+@pytest.mark.usefixtures("long_probes")
 def test_client_finds_its_keyspace_among_the_endpoints_of_two_clusters(deployment, monkeypatch, name):
     monkeypatch.setattr("random.choice", lambda endpoints: endpoints[0])
     both = [address for cluster in deployment.clusters for address in cluster.addresses]

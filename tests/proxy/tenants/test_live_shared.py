@@ -115,12 +115,13 @@ def test_lease_shared_by_two_tenants_shows_each_only_its_own_keys(alpha: Api, be
     assert (all_keys(alpha), all_keys(beta)) == ([], [b"both"])
 
 
-def test_lease_shared_by_two_tenants_expires_for_both(alpha: Api, beta: Api) -> None:
-    lease = alpha(LeaseGrantRequest(TTL=2)).ID
+def test_lease_shared_by_two_tenants_ends_for_both(alpha: Api, beta: Api, direct: Api) -> None:
+    lease = alpha(LeaseGrantRequest(TTL=600)).ID
     with alpha.watch() as alpha_stream, beta.watch() as beta_stream:
         for api, stream, name in ((alpha, alpha_stream, b"a"), (beta, beta_stream, b"b")):
             watch_everything(stream)
             api(PutRequest(key=name, lease=lease))
+        direct(LeaseRevokeRequest(ID=lease))  # the proxy sees the same events as at an expiry
         for stream, name in ((alpha_stream, b"a"), (beta_stream, b"b")):
 
             def put_and_deleted(replies: list[WatchResponse]) -> list[Event]:

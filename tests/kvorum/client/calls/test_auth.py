@@ -1,11 +1,10 @@
 """User and role management, and transparent login."""
 
-import asyncio
 import time
 
 import pytest
 
-from kvorum import AsyncClient, Client, LoginFailed, PermissionDenied, Refused
+from kvorum import Client, LoginFailed, PermissionDenied, Refused
 from kvorum.client.values import Permission
 from loadtest.harness.launcher import Kind
 from tests.servers import start
@@ -70,30 +69,21 @@ def test_missing_permission_and_wrong_password_raise_typed_errors(auth_server):
 
 def test_client_logs_in_again_when_its_token_is_invalidated(auth_server, root):
     with Client(auth_server.address, user="app", password="secret", timeout=DEADLINE_S) as db:
-        with db.watch("app/a") as changes, db.lease(3) as lease:
+        with db.watch("app/a") as changes, db.lease(6) as lease:
             db.put("app/a", "1")
             assert next(changes).events[0].text == "1"
             first = db._inner._core.token
+            time.sleep(2.5)  # the server expires tokens by its own clock
             for number in range(2, 4):
                 wait_for(lambda: db.lease_info(lease).ttl)
-                time.sleep(2.5)  # the server expires tokens by its own clock
                 root.change_password("app", "secret")
                 db.put("app/a", str(number))
                 assert next(changes).events[0].text == str(number)
+            ends_at = lease._inner.ends_at
+            wait_for(lambda: lease._inner.ends_at > ends_at)  # the next renewal
             assert lease.alive
         assert db._inner._core.token != first
         root.change_password("app", "secret")
         with db.watch("app/a") as changes:  # the first call with a stale token
             db.put("app/a", "4")
             assert next(changes).events[0].text == "4"
-
-
-def test_concurrent_calls_share_one_login(auth_server):
-    async def scenario():
-        async with AsyncClient(auth_server.address, user="app", password="secret", timeout=DEADLINE_S) as db:
-            await asyncio.gather(*(db.get("app/a") for _ in range(50)))
-            token = db._core.token
-            await db.get("app/a")
-            assert db._core.token == token
-
-    asyncio.run(scenario())

@@ -10,9 +10,10 @@ from kvorum.client.values import Alarm
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import Kind, Server
+from tests.servers import STABLE_LEADER
 from tests.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.usefixtures("long_probes")]
 
 
 @pytest.fixture(params=list(Kind), ids=lambda kind: kind.value)
@@ -23,6 +24,7 @@ def members(request, tmp_path):
         for name in ("m1", "m2"):
             (tmp_path / name).mkdir()
             member = Server(request.param, tmp_path / name, name=name)
+            member.flags |= STABLE_LEADER
             stack.callback(member.close)
             servers.append(member)
         urls = {member.name: f"http://{member.peer_address}" for member in servers}

@@ -115,7 +115,7 @@ def test_read_locks_are_shared_and_write_locks_are_exclusive(db):
             db.read_lock("n", ttl=600).acquire(wait=0.1)
         with pytest.raises(LockTimeout):
             db.write_lock("n", ttl=600).acquire(wait=0.1)
-    with db.read_lock("n", ttl=600, wait=5):
+    with db.read_lock("n", ttl=600, wait=DEADLINE_S):
         pass
 
 
