@@ -10,9 +10,7 @@ A pause of the machine must not fail a test of the first two tiers, which run in
 live tests that break this rule. The timed tests run afterwards, one at a time.
 """
 
-import re
 from collections.abc import Generator
-from functools import cache
 from pathlib import Path
 
 import pytest
@@ -42,12 +40,6 @@ def is_long(path: Path) -> bool:
 
 def may_start_processes(item: pytest.Item) -> bool:
     return bool(item.get_closest_marker("live") or item.get_closest_marker("timed"))
-
-
-@cache
-def has_rounds(path: Path) -> bool:
-    """Whether a file has tests with more random cases in `make test-full`."""
-    return re.search(r"\brounds\(", path.read_text()) is not None
 
 
 class Tiers:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from tests.seeds import rounds
+from tests.seeds import FULL_ONLY, rounds
 from tests.sim.faults import Theme
 from tests.sim.run import run
 from tests.sim.seeds import digest_with_hash_seed, run_seeds
 
 pytestmark = pytest.mark.live
 
-SEEDS = rounds(40, "KVORUM_SIM_SEEDS", in_make_test=4)
+SEEDS_IN_MAKE_TEST = 4
+SEEDS = rounds(40, "KVORUM_SIM_SEEDS", in_make_test=SEEDS_IN_MAKE_TEST)
 
 
 @pytest.mark.full
@@ -46,7 +47,8 @@ def test_parked_requests_survive_crashes_and_alarms(seed: int) -> None:
 # Last, because it can use all cores if the other workers have finished.
 def test_simulated_clusters_violate_no_invariant_under_random_faults() -> None:
     """`make sim SEEDS=…` runs more of them, `make sim SEED=…` one again, with its trace."""
-    report = run_seeds(range(1, 1 + SEEDS))
-    assert report.seeds == SEEDS, "a process of the simulator ended early"
+    seeds = range(1 + SEEDS_IN_MAKE_TEST if FULL_ONLY else 1, 1 + SEEDS)
+    report = run_seeds(seeds)
+    assert report.seeds == len(seeds), "a process of the simulator ended early"
     assert not report.failures, "\n".join([*report.failures, report.summary()])
     print(report.summary())
