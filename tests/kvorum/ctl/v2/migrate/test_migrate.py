@@ -1,8 +1,8 @@
 """`kvorumctl migrate` between running servers."""
 
 import json
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+import socket
+from contextlib import ExitStack, closing
 from datetime import datetime
 from unittest import mock
 
@@ -30,6 +30,7 @@ from tests.kvorum.ctl.side_by_side import run as run_tool
 from tests.kvorum.ctl.v2.tools import http_response, in_process, scripted_server, secure_cluster
 from tests.servers import start_etcd, start_etcd_cluster, start_kvorum
 from tests.v2 import FLAGS, V2
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -371,17 +372,33 @@ def test_migrate_can_write_into_the_v2_tree_of_a_replica():
         assert contents(pair.target) == contents(pair.source)
 
 
+def create_keys(address, parts, numbers):
+    """Creates /PART/NUMBER, every tenth with a TTL. Each part has a connection, so that the writes share WAL syncs.
+
+    The requests are pipelined, because an HTTP client would cost twice as much CPU as etcd does.
+    """
+    host, _, port = address.rpartition(":")
+    with ExitStack() as stack:
+        connections = [
+            stack.enter_context(socket.create_connection((host, int(port)), DEADLINE_S)) for _ in range(parts)
+        ]
+        for part, connection in enumerate(connections):
+            requests = [
+                f"PUT /v2/keys/{part}/{number}?value={'v' * 100}&ttl={'' if number % 10 else 5000} HTTP/1.1\r\n"
+                f"Host: {address}\r\nConnection: {'close' if number == numbers[-1] else 'keep-alive'}\r\n\r\n"
+                for number in numbers
+            ]
+            connection.sendall("".join(requests).encode())
+        for connection in connections:
+            with connection.makefile("rb") as responses:
+                assert responses.read().count(b"HTTP/1.1 201 Created\r\n") == len(numbers)
+
+
 @pytest.mark.full
 def test_migrate_copies_100000_keys_into_v2_and_v3():
     with start_etcd(FLAGS) as source, start_kvorum(FLAGS) as target:
-
-        def write(part):
-            with V2(source.address) as v2:
-                for number in range(2500):
-                    assert v2.set(f"/{part}/{number}", "v" * 100, ttl="" if number % 10 else 5000).status == 201
-
-        with ThreadPoolExecutor(40) as pool:
-            list(pool.map(write, range(40)))
+        for first in range(0, 2500, 50):
+            create_keys(source.address, parts=40, numbers=range(first, first + 50))
         pair = Pair(source, target)
         try:
             assert pair.migrate("--into v3") == (0, 100_000, 0, {})
