@@ -74,6 +74,7 @@ def test_L7_keep_alive_renews_to_the_full_ttl(api: Side) -> None:
     granted = time.monotonic()
     with api.keep_alive() as stream:
         while time.monotonic() < granted + 4:
+            time.sleep(0.02)
             assert renew(stream, lease) == [3]
     assert api(LeaseTimeToLiveRequest(ID=lease)).TTL > 0
 

@@ -62,8 +62,10 @@ def test_WE2_catch_up_response_header_has_the_current_revision(api: Side) -> Non
 
 def test_WE3_catch_up_response_has_at_most_1000_revisions_and_splits_none(api: Side) -> None:
     first = api.revision + 1
-    for _ in range(1250):
-        api(TxnRequest(success=[put_op(api.key("a")), put_op(api.key("b"))]))
+    write = TxnRequest(success=[put_op(api.key("a")), put_op(api.key("b"))])
+    for _ in range(25):  # concurrent writes share WAL syncs
+        calls = [api.start_call(write) for _ in range(50)]
+        assert all(call.outcome().succeeded for call in calls)
     with api.watch() as stream:
         api.create_watch(stream, start_revision=first)
         found = wait_events(stream, 2500)
