@@ -77,9 +77,10 @@ types: $(VENV)/installed-test  ## mypy, strict
 	$(BIN)/mypy
 
 types-portable: $(VENV)/installed-test  ## mypy for the client and kvorumctl on macOS and Windows
-	for platform in darwin win32; do \
-	  $(BIN)/mypy --platform $$platform --cache-dir .mypy_cache/$$platform -p kvorum.client -p kvorum.ctl -p kvorum.etcd3 || exit; \
-	done
+	$(MAKE) --no-print-directory --jobs=2 types-on-darwin types-on-win32
+
+types-on-%:
+	$(BIN)/mypy --platform $* --cache-dir .mypy_cache/$* -p kvorum.client -p kvorum.ctl -p kvorum.etcd3
 
 compiled-tests: $(VENV)/installed-test  # else each worker does it, all at the same time
 	@$(BIN)/python -m pytest --collect-only -p no:cacheprovider $(ARGS) > $(VENV)/collected || true
