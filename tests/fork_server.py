@@ -38,7 +38,7 @@ PRELOADED = {
     "tests.node.member": ("kvorum.node.__main__", "tests.node.children"),
     "kvorum.proxy": ("kvorum.proxy.command", "kvorum.proxy.supervisor", "kvorum.proxy.process"),
     "kvorum.gateway": ("kvorum.gateway.command", "kvorum.gateway.process"),
-    "kvorum.ctl.command": ("kvorum.ctl.command", "kvorum.ctl.session", "kvorum.ctl.subcommands.*"),
+    "kvorum.ctl.command": ("kvorum.ctl.command", "kvorum.ctl.session", "kvorum.ctl.subcommands.*", "encodings.idna"),
     "kvorum.utl.command": ("kvorum.utl.*",),
 }
 """The modules that are forked, and what their fork servers import first."""
@@ -63,6 +63,8 @@ _lock = threading.RLock()
 def install():
     subprocess.Popen._execute_child = _fork_or_execute
     os.register_at_fork(before=_count_process)
+    # Every member with peers would spend 40 ms of its start on the system's CA bundle. Tests bring their own CAs.
+    os.environ["SSL_CERT_FILE"] = os.devnull
 
 
 def _count_process():
@@ -117,9 +119,9 @@ def _parse(args):
 
 
 def _startup(env):
-    """The variables that are read before a program's first line runs."""
+    """The variables that are read before a program's first line runs. A fork server has the repository on its path."""
     prefixes = ("PYTHON", "LD_", "LC_", "LANG", "MALLOC_", "OPENSSL_", "PROTOCOL_BUFFERS_")
-    return {name: value for name, value in env.items() if name.startswith(prefixes)}
+    return {item for item in env.items() if item[0].startswith(prefixes)} - {("PYTHONPATH", str(ROOT))}
 
 
 def _fork(module, request, streams):

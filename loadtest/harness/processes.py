@@ -10,8 +10,13 @@ from pathlib import Path
 
 def _stat(pid: int) -> list[str] | None:
     """/proc/PID/stat after the command's name (proc(5)): [0] state, [1] parent."""
+    # `tree` reads this for every process of the machine, and callers poll it. A file object would triple the cost.
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
+        fd = os.open(f"/proc/{pid}/stat", os.O_RDONLY)
+        try:
+            return os.read(fd, 4096).rpartition(b")")[2].decode().split()
+        finally:
+            os.close(fd)
     except (FileNotFoundError, ProcessLookupError):
         return None
 
@@ -30,8 +35,7 @@ def children(root: int) -> list[int]:
 def tree(root: int) -> list[int]:
     """`root`, if it is running, and all its running descendants."""
     children_by_parent: dict[int, list[int]] = {}
-    for entry in Path("/proc").iterdir():
-        name = entry.name
+    for name in os.listdir("/proc"):  # noqa: PTH208
         if name.isdigit() and (fields := _stat(int(name))) is not None and fields[0] not in "ZX":
             children_by_parent.setdefault(int(fields[1]), []).append(int(name))
     pids = [root] if is_alive(root) else []
