@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from xdist.scheduler import LoadFileScheduling
 
+from kvorum.embed import process_group
 from tests.tiers import ROOT, is_long, may_start_processes
 
 NICENESS = 4
@@ -33,6 +34,10 @@ class Controller:
 
 class Worker:
     """The plugin of a process that runs tests."""
+
+    def pytest_configure(self) -> None:
+        # A poll often sends a request to each member. While one test waits, the others have a use for that CPU time.
+        process_group.POLL_S, process_group.POLL_SHARE, process_group.MAX_POLL_S = 0.01, 0.08, 0.15
 
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         # Workers take the next file in this order. The last ones are short, so that none waits for another's.

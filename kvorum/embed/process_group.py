@@ -19,6 +19,8 @@ from kvorum.base.runtime.platforms import after_fork
 TIMEOUT_S: Final = 30.0
 POLL_S: Final = 0.005
 MAX_POLL_S: Final = 0.025
+POLL_SHARE: Final = 0.02
+"""Many conditions cost a request, so the interval grows to this share of the time waited so far."""
 
 _WATCHDOG: Final = ("/bin/sh", "-c", "trap '' HUP INT TERM; read line; kill -KILL 0")
 _pipes: Final[WeakSet[IO[bytes]]] = WeakSet()
@@ -31,8 +33,7 @@ def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = TIME
         waited_s = time.monotonic() - started_at
         if waited_s > timeout_s:
             raise TimeoutError(f"waited {timeout_s} s for: {what}")
-        # Many conditions cost a request. Backing off adds at most 2 % to a long wait.
-        time.sleep(min(max(POLL_S, waited_s / 50), MAX_POLL_S))
+        time.sleep(min(max(POLL_S, waited_s * POLL_SHARE), MAX_POLL_S))
 
 
 class ProcessGroup:

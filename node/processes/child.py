@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import Final
 
 from kvorum.base.net.urls import Url
-from kvorum.base.runtime.lifeline import Lifeline, inherit_fd, tie_to_parent
+from kvorum.base.runtime.lifeline import InheritedFd, Lifeline, tie_to_parent
 from kvorum.base.runtime.socket_dir import SocketDir
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.config import Config
@@ -49,16 +49,6 @@ class Listener:
     @property
     def is_secure(self) -> bool:
         return self.url.is_secure
-
-
-@dataclass(frozen=True, slots=True)
-class InheritedFd:
-    """A file descriptor that a child only has to keep open: the data directory's lock."""
-
-    fd: int
-
-    def __reduce__(self) -> tuple[type["InheritedFd"], tuple[int]]:
-        return InheritedFd, (inherit_fd(self.fd),)
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from kvorum.base.runtime.children import Children
 from kvorum.base.runtime.exit import StartFailed, failure_code
 from kvorum.base.runtime.fd_limits import raise_fd_limit
 from kvorum.base.runtime.fork import ForkedProcess
-from kvorum.base.runtime.lifeline import ControlMessage, Lifeline
+from kvorum.base.runtime.lifeline import ControlMessage, InheritedFd, Lifeline
 from kvorum.base.runtime.liveness import POLL_S, AwakeClock
 from kvorum.base.runtime.socket_dir import SocketDir
 from kvorum.base.runtime.spawn import STOP_SIGNALS
@@ -28,7 +28,7 @@ from kvorum.node.datadir import has_database, has_wal
 from kvorum.node.flags.gates import INITIAL_CORRUPT_CHECK
 from kvorum.node.identity import MEMBER_REMOVED, MemberIdentity, encode_bootstrap_entry
 from kvorum.node.links.shared_indexes import SharedIndexes
-from kvorum.node.processes.child import ChildContext, InheritedFd, Listener, ListenerKind, Role, run_child
+from kvorum.node.processes.child import ChildContext, Listener, ListenerKind, Role, run_child
 from kvorum.node.processes.generation import Generation, GenerationState, RestartPolicy
 from kvorum.node.processes.listeners import release
 from kvorum.node.processes.rundir import make_run_dir, remove_run_dir

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NoReturn, Protocol, cast
 
+from kvorum.base.runtime.lifeline import InheritedFd
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.node import snapshot_files as snapshot_files
 from kvorum.node.apply.builder import ApplyComponents
@@ -20,7 +21,7 @@ from kvorum.node.links.frames import Kind, Process, unpack_frame
 from kvorum.node.links.link_zmq import Arrivals
 from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.membership import TABLE, Membership
-from kvorum.node.processes.child import ChildContext, InheritedFd, Role
+from kvorum.node.processes.child import ChildContext, Role
 from kvorum.node.raft.driver import Driver
 from kvorum.node.raft.host import HostRuntime, HostStorage
 from kvorum.node.raft.lifecycle import Lifecycle

@@ -8,6 +8,7 @@ import os
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
 
@@ -145,6 +146,16 @@ def inherit_fd(fd: int) -> int:
     number = popen.duplicate_for_child(fd)
     assert isinstance(number, int)
     return number
+
+
+@dataclass(frozen=True, slots=True)
+class InheritedFd:
+    """A file descriptor among a child's arguments, which the child inherits under the same number."""
+
+    fd: int
+
+    def __reduce__(self) -> tuple[type["InheritedFd"], tuple[int]]:
+        return InheritedFd, (inherit_fd(self.fd),)
 
 
 def tie_to_parent(parent_pid: int, title: str) -> None:

@@ -7,10 +7,9 @@ from collections.abc import Callable
 from threading import Lock
 from typing import Final
 
-from kvorum.base.runtime.lifeline import tie_to_parent
+from kvorum.base.runtime.lifeline import InheritedFd, tie_to_parent
 from kvorum.base.runtime.spawn import ChildProcess
 from kvorum.node.apply.mvcc.errors import ReadFailed, is_corruption
-from kvorum.node.processes.child import InheritedFd
 
 NICENESS: Final = 10
 

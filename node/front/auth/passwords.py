@@ -23,10 +23,9 @@ from typing import Any, Final, Protocol
 
 from kvorum import errors
 from kvorum.base.runtime.cpus import usable_cpus
-from kvorum.base.runtime.lifeline import tie_to_parent
+from kvorum.base.runtime.lifeline import InheritedFd, tie_to_parent
 from kvorum.base.runtime.spawn import ChildProcess
 from kvorum.errors import Code, Status
-from kvorum.node.processes.child import InheritedFd
 
 HASH_MAX_BYTES: Final = 72
 """bcrypt's input limit. As in etcd, verification ignores the rest of a longer password."""

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
 
-from kvorum.base.runtime.lifeline import Lifeline
+from kvorum.base.runtime.lifeline import InheritedFd, Lifeline
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.node.apply.host.host import Job
 from kvorum.node.flags import Start, parse
@@ -14,7 +14,7 @@ from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process, pack_fr
 from kvorum.node.links.link import UNBOUNDED, Outlet
 from kvorum.node.links.link_zmq import FLOW_CONTROLLED
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, REPLY, Op, pack_read
-from kvorum.node.processes.child import ChildContext, InheritedFd, Role
+from kvorum.node.processes.child import ChildContext, Role
 from kvorum.pb.rpc_pb2 import RangeRequest
 from tests.node.apply.entries import INCARNATION, MEMBER
 
