@@ -24,11 +24,11 @@ def socket_inode(local_port: int, remote_port: int) -> int | None:
 
     A socket that its process has closed stays in the table for a while, with the inode 0.
     """
-    local, remote = f"0100007F:{local_port:04X}", f"0100007F:{remote_port:04X}"
-    for line in Path("/proc/net/tcp").read_text().splitlines()[1:]:
-        fields = line.split()
-        if fields[1] == local and fields[2] == remote:
-            return int(fields[9]) or None
+    addresses = f" 0100007F:{local_port:04X} 0100007F:{remote_port:04X} "
+    with Path("/proc/net/tcp").open() as table:  # the kernel takes milliseconds to list all of it
+        for line in table:
+            if addresses in line:
+                return int(line.split()[9]) or None
     return None
 
 

@@ -49,12 +49,18 @@ def tenants_port(cluster, tmp_path_factory):
         yield proxy.address.rpartition(":")[2]
 
 
+@pytest.fixture(scope="module")
+def window(browser, cluster):
+    """Tests can share a window, which is slow to open, because the console keeps all its state in the tab."""
+    with browser.new_context(base_url=f"http://{cluster.members[0].address}/console/") as context:
+        yield context
+
+
 @pytest.fixture
-def page(browser, cluster):
+def page(window):
     """A tab whose console must stay free of errors; `page.allowed` lists substrings of the errors that a test
     expects."""
-    context = browser.new_context(base_url=f"http://{cluster.members[0].address}/console/")
-    page = context.new_page()
+    page = window.new_page()
     page.set_default_timeout(TIMEOUT_MS)
     page.allowed = []
     errors = []
@@ -62,7 +68,7 @@ def page(browser, cluster):
     page.on("pageerror", lambda error: errors.append(str(error)))
     page.on("dialog", lambda dialog: errors.append(f"a dialog of the page: {dialog.message}"))
     yield page
-    context.close()
+    page.close()
     assert [error for error in errors if not any(part in error for part in page.allowed)] == []
 
 
