@@ -626,7 +626,7 @@ def test_users_log_in_and_see_only_permitted_keys(page, api, tenants_port):
     page.get_by_role("button", name="Log out").wait_for()
     page.goto("#/cluster")
     page.locator(".state.lead").wait_for()
-    assert page.locator(".state.bad").count() == 0
+    page.locator(".state.bad").first.wait_for(state="detached")  # a paused member is unreachable until the next poll
     page.goto("#/keys?in=others/")
     page.get_by_text("Your roles allow you to").wait_for()
     page.get_by_role("link", name="mine/…").click()
