@@ -99,11 +99,12 @@ class Follower:
         self._host.log(f"The replica was promoted at epoch {entry.epoch}")
 
     async def _check_unless_just_seeded(self, source: Source) -> CheckedPair:
-        """A new replica needs no check while its source keeps the snapshot's epoch. The check would even reject it
-        after a compaction, whose events the spool has recorded."""
+        """A new replica needs no check while its source keeps the snapshot's lineage and epoch. The check would even
+        reject it after a compaction, whose events the spool has recorded."""
         if self._spool is not None:
             pair = CheckedPair(await source.describe(), await self._target.describe(), None)
-            if pair.source.entry.epoch == pair.replica.entry.epoch:
+            origin, replica = pair.source.entry, pair.replica.entry
+            if not source.has_catalog or (origin.lineage, origin.epoch) == (replica.lineage, replica.epoch):
                 return pair
             self._spool = None
         return await check_pair(source, self._target, self._host)

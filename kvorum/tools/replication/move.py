@@ -167,6 +167,7 @@ class Move:
                 return await self._cut_over(origin, replica)
             except Diverged as error:
                 current = await self._abort_cutover(origin, replica)
+                origin = await self._source_entry()  # A forced promotion since the first read also compacts.
                 if not SourceCompacted.is_cause_of(str(error)) or may_hold_lost_writes(current, origin):
                     raise Diverged(f"{error}; {kept_notice(current)}") from None
                 self._host.log(f"Seeding again: {error}")

@@ -52,8 +52,8 @@ async def import_snapshot(
 ) -> AsyncIterator[tuple[CatalogEntry, WatchSpool]]:
     """Imports a new snapshot as a replica. Yields its entry, and the spool that records the source's later events.
 
-    The replica gets the epoch that the source had before the snapshot. If the source has another one by now, it may
-    have lost writes that the replica holds, and the caller must check the pair before it claims the replica.
+    The replica gets the lineage and epoch that the source had before the snapshot. If the source has others by now, it
+    may have lost writes that the replica holds, and the caller must check the pair before it claims the replica.
     """
     host = importer.host
     source = await open_source(connection)
@@ -65,13 +65,14 @@ async def import_snapshot(
             f"the quota of {settings.quota_bytes} bytes is too small for {source_state.used_bytes} bytes"
         )
     await importer.prepare(source_state.used_bytes, as_replica=True)
+    origin = await source.link(source_state.entry, host)  # Without a lineage, a restore would leave no trace.
     async with spooling(source, (await source.position()).header.revision + 1) as spool:
         host.log(f"Saving a snapshot of {source_state.used_bytes / 1e6:.1f} MB")
         async with connection.snapshot() as file:
             host.log("Importing the snapshot")
-            lineage = source_state.entry.lineage if source.has_catalog else host.new_id()
+            lineage = origin.lineage if source.has_catalog else host.new_id()
             replica = await importer.load(file, settings, lineage, as_replica=True)
-        epoch = source_state.entry.epoch
+        epoch = origin.epoch
         if replica.entry.epoch < epoch:  # A concurrent command that has claimed the replica has set the epoch too.
             replica = await importer.target.open(replica.entry).change(
                 replica.entry, ChangeRequest.CLAIM, lambda current: current.epoch >= epoch, epoch=epoch

@@ -29,8 +29,8 @@ from kvorum.tools.source.catalog import SERVING, UNFINISHED
 from kvorum.tools.source.interfaces import IN_PROGRESS
 
 LOST: Final = "the source lacks this keyspace, and may have been restored from a backup or replaced"
-_MAX_EPOCHS_AWAY: Final = 3
-"""A move away and a move back raise the epoch by one each, and a forced promotion between them by at least two."""
+_EPOCHS_AWAY: Final = 2
+"""A move away and a move back raise the epoch by one each. A restore or a forced promotion between them adds more."""
 _KEPT: Final = "The replica is kept: delete it, or pass --reseed to replace it"
 
 
@@ -161,6 +161,9 @@ def classify_replica(
     has_origin_lineage = origin is not None and entry.lineage == origin.entry.lineage
     # After any error but a compaction, the replica may hold the only copy of writes that the source has lost.
     may_hold_lost_writes = bool(error) and not SourceCompacted.is_cause_of(error)
+    if origin is not None and has_origin_lineage and progress.source_moved:
+        # The keyspace has returned from another cluster, which may have lost writes too.
+        may_hold_lost_writes = may_hold_lost_writes or not _is_same_history(entry, origin, source)
 
     if followed_is_missing and not may_hold_lost_writes and source.continues(progress):
         return ReplicaClass.SOURCE_REPLACED if has_origin_lineage else ReplicaClass.SOURCE_DELETED
@@ -251,9 +254,9 @@ def _is_same_history(replica: CatalogEntry, origin: Description, source: SourceC
     """Returns whether the origin's history continues the replica's, so that the origin has all the replica's writes.
 
     A forced promotion of the origin can lose writes and also compacts, but it raises the epoch. A different epoch is
-    therefore accepted only if the keyspace has moved away and returned with too few promotions for a forced one, or if
-    the replica's seeding was interrupted before it got an epoch.
+    therefore accepted only if the keyspace has moved away and returned with no other promotion in between, or if the
+    replica's seeding was interrupted before it got an epoch.
     """
-    was_only_moved = 0 < origin.entry.epoch - replica.epoch <= _MAX_EPOCHS_AWAY
+    was_only_moved = origin.entry.epoch == replica.epoch + _EPOCHS_AWAY
     has_returned = replica.progress.source_moved and source.continues(replica.progress) and was_only_moved
     return replica.lineage == origin.entry.lineage and (has_returned or replica.epoch in (0, origin.entry.epoch))

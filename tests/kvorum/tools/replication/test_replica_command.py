@@ -12,7 +12,7 @@ from kvorum.base.cli.main import run
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.subcommands.copying import operator
 from kvorum.pb.operator_pb2 import ChangeRequest, Changes, Progress, ReplicateRequest
-from kvorum.tools.replication import lost_writes, seed
+from kvorum.tools.replication import lost_writes, move, seed
 from kvorum.tools.replication.importing import Importer
 from kvorum.tools.replication.move import Move
 from kvorum.tools.source.interfaces import Diverged
@@ -37,6 +37,11 @@ MAY_HOLD_LOST_WRITES = (
 )
 
 both_modes = pytest.mark.parametrize("mode", MODES)
+
+
+def force_promotion(world):
+    world.change("a", "RETIRE")
+    world.change("a", "FORCE", epoch=10**12, bump_revision=1000)
 
 
 class Site:
@@ -99,8 +104,7 @@ class Site:
             self.do(step, "a")
 
     def force_promotion(self):
-        self.do(self.world.change, "a", "RETIRE")
-        self.do(lambda: self.world.change("a", "FORCE", epoch=10**12, bump_revision=1000))
+        self.do(force_promotion, self.world)
 
     @property
     def ids(self):
@@ -239,6 +243,33 @@ def test_move_and_its_abort_keep_a_replica_after_a_forced_promotion_of_the_sourc
     site.assert_kept(followed)
 
 
+@pytest.mark.parametrize("mode", ["one"])
+def test_move_keeps_a_replica_whose_source_is_forced_as_the_move_starts(site, mode, followed, monkeypatch):
+    async def force(*_arguments):
+        force_promotion(site.world)
+
+    monkeypatch.setattr(move, "remove_quota", force)
+    with pytest.raises(Diverged, match="is kept"):
+        site.move(lambda mover: mover.run(keep_source=False))
+    site.assert_kept(followed)
+
+
+@pytest.mark.parametrize("mode", ["default"])
+def test_follow_keeps_a_new_replica_whose_unlinked_source_was_restored_during_the_import(site, mode, monkeypatch):
+    load, source = Importer.load, site.world.source.machine.replica
+
+    async def load_and_restore(*arguments, **options):
+        replica = await load(*arguments, **options)
+        source.entry.Clear()  # The backup predates the link.
+        return replica
+
+    monkeypatch.setitem(MODES, mode, "--keyspace=a")
+    monkeypatch.setattr(Importer, "load", load_and_restore)
+    code, _, log = site.replica("follow", mode)
+    assert code == 6 and any("the source has another lineage" in line for line in log)
+    assert len(site.ids) == 1 and not site.deletions
+
+
 @pytest.fixture
 def forced_during_import(site, monkeypatch):
     """The source is promoted by force as the first import ends. The list gets the ID of that import's replica."""
@@ -248,8 +279,7 @@ def forced_during_import(site, monkeypatch):
         replica = await load(*arguments, **options)
         if not imported:
             imported.append(replica.entry.id)
-            site.world.change("a", "RETIRE")
-            site.world.change("a", "FORCE", epoch=10**12, bump_revision=1000)
+            force_promotion(site.world)
         return replica
 
     site.compact_past_replica()  # Otherwise a standby would copy the history instead of a snapshot.
