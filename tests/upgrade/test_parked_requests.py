@@ -22,7 +22,7 @@ from tests.upgrade.releases import WITH_PARKING, WITH_V2, export_source_tree, re
 pytestmark = pytest.mark.live
 
 TIMEOUT_S = 120
-"""Long requests pause on a busy machine."""
+"""Long requests pause on a busy machine, and a restarted member applies all that it has missed before it is ready."""
 
 KEYS = 100
 EVERYTHING = {"key": b"k", "range_end": b"l"}
@@ -102,7 +102,7 @@ def test_large_writes_stay_atomic_through_upgrade_crash_snapshot_and_move(tmp_pa
                 member.stop()
                 use_source_tree(member, None)
                 member.flags |= flags
-                member.start()
+                member.start(TIMEOUT_S)
             wait_until(lambda: all(map(parked_requests, source.members)), "parked requests", TIMEOUT_S)
 
             last.kill()
@@ -112,7 +112,7 @@ def test_large_writes_stay_atomic_through_upgrade_crash_snapshot_and_move(tmp_pa
             # After sending a snapshot, as in the upgrade, a leader retains its log for a while.
             wait_until(lambda: min(map(compact_index, (first, second))) > missed, "compaction", TIMEOUT_S)
             installed = len(last.log_records("installed a snapshot from the leader"))
-            last.start()
+            last.start(TIMEOUT_S)
             wait_until(
                 lambda: len(last.log_records("installed a snapshot from the leader")) > installed,
                 "a snapshot",
@@ -165,7 +165,7 @@ def test_upgrade_from_a_release_that_parks_loses_no_write_or_lease(tmp_path, tls
                     member.stop()
                     wait_for_writes()
                     use_source_tree(member, None)
-                    member.start()
+                    member.start(TIMEOUT_S)
                     progress()
                     wait_for_writes()
             last = db.put("end", "").revision
