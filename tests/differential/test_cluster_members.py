@@ -177,13 +177,13 @@ def test_M13_member_add_succeeds_while_a_minority_is_down(
 ) -> None:
     """Three of four voters are up, which is still a quorum of five if the fifth is down too."""
     members = make_cluster(3)
-    first, second, third = members.cluster.members
-    fourth, _ = members.join(first, "m4", directory)
+    leader, (other, down) = members.leader_and_followers()  # a request that is forwarded to a dead leader times out
+    fourth, _ = members.join(leader, "m4", directory)
     fourth.start()
-    members.change_when_healthy(first, MemberAddRequest(peerURLs=[UNUSED_URL], isLearner=True))
-    third.kill()
-    assert second.running
-    members.change_when_healthy(first, MemberAddRequest(peerURLs=["http://127.0.0.1:2"]))
+    members.change_when_healthy(leader, MemberAddRequest(peerURLs=[UNUSED_URL], isLearner=True))
+    down.kill()
+    assert other.running
+    members.change_when_healthy(leader, MemberAddRequest(peerURLs=["http://127.0.0.1:2"]))
 
 
 def test_M15_M16_M17_down_member_can_be_removed_but_not_member_needed_for_quorum(
