@@ -12,7 +12,9 @@ from kvorum.embed.cluster import ServerGroup
 from loadtest.harness.launcher import READY_TIMEOUT_S, Kind, Port, Server, wait_until
 from loadtest.harness.peer_links import PeerLinks
 
-REQUEST_TIMEOUT_S = 2.0
+REQUEST_TIMEOUT_S = 10.0
+POLL_TIMEOUT_S = 2.0
+"""A poll of all members leaves out one that does not respond in this time."""
 
 
 class RejectedError(Exception):
@@ -99,7 +101,7 @@ class Cluster(ServerGroup[Server]):
     def member(self, name: str) -> Server:
         return next(member for member in self.members if member.name == name)
 
-    def statuses(self, timeout_s: float = REQUEST_TIMEOUT_S) -> dict[str, MemberStatus]:
+    def statuses(self, timeout_s: float = POLL_TIMEOUT_S) -> dict[str, MemberStatus]:
         statuses = {}
         for member in self.running:
             if not member.suspended:
@@ -107,7 +109,7 @@ class Cluster(ServerGroup[Server]):
                     statuses[member.name] = status(member, timeout_s)
         return statuses
 
-    def leader(self, timeout_s: float = REQUEST_TIMEOUT_S) -> Server | None:
+    def leader(self, timeout_s: float = POLL_TIMEOUT_S) -> Server | None:
         """The member that claims leadership, or None. If several do during a partition, the highest term wins."""
         leaders = [
             (member_status.raft_term, name)

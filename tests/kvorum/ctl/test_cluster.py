@@ -2,8 +2,10 @@
 
 import pytest
 
+from tests.clients.etcdctl import DIAL_TIMEOUT
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
 from tests.servers import start_etcd_cluster
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -16,7 +18,9 @@ def cluster():
 
 def run_at_all_members(cluster, line, program=KVORUMCTL):
     """Runs a command with the endpoints of all members."""
-    return run(program, cluster.members[0], f"--endpoints={','.join(cluster.addresses)} {line}")
+    all_running = len(cluster.running) == len(cluster.members)  # otherwise a command may wait for the dial timeout
+    flags = f"--endpoints={','.join(cluster.addresses)} {DIAL_TIMEOUT if all_running else ''}"
+    return run(program, cluster.members[0], f"{flags} {line}")
 
 
 @pytest.mark.parametrize(
@@ -58,7 +62,7 @@ def test_wrong_password_fails_cluster_commands_like_etcdctl_and_top_needs_no_rol
 def test_endpoint_commands_report_live_members_and_exit_1_when_one_is_down(cluster):
     cluster.members[0].stop()
     leader = cluster.wait_for_leader()
-    (follower,) = (result.member_id for name, result in cluster.statuses().items() if name != leader.name)
+    (follower,) = (result.member_id for name, result in cluster.statuses(DEADLINE_S).items() if name != leader.name)
     result = run_at_all_members(cluster, f"move-leader {follower:x}")
     assert result[::2] == (0, ""), result
     assert result.out.endswith(f" to {follower:x}\n")
