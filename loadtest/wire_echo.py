@@ -9,6 +9,7 @@ import argparse
 import asyncio
 import re
 import resource
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -63,6 +64,8 @@ def main() -> None:
     parser.add_argument("--connections", type=int, default=8)
     parser.add_argument("--streams", type=int, default=32)
     arguments = parser.parse_args()
+    if not shutil.which("h2load"):
+        sys.exit("h2load is not installed; Debian has it in the package nghttp2-client")
     factory = uvloop.new_event_loop if arguments.loop == "uvloop" else asyncio.new_event_loop
     with asyncio.Runner(loop_factory=factory) as runner:
         runner.run(measure(arguments))

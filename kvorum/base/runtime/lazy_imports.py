@@ -1,4 +1,4 @@
-"""Defers modules that our dependencies import but rarely use, to shorten start-up (measured in docs/speed.md).
+"""Defers modules that our dependencies import but rarely use, which saves about a tenth of the start-up CPU.
 
 It puts placeholders into `sys.modules`, so only kvorum's commands install them, never the library.
 """

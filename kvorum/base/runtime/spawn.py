@@ -1,7 +1,8 @@
 """Spawns helper processes and proxy workers with `multiprocess`, without its resource tracker and dill.
 
 The tracker is an extra process that cleans up named semaphores and shared memory, which kvorum does not use, and dill
-only pickles closures. The library has no public way to omit them; docs/speed.md has the saving.
+only pickles closures. Omitting both nearly halves the memory of an idle parent with four children, but the library has
+no public way to do so.
 """
 
 import io
