@@ -19,6 +19,7 @@ from locust.rpc import Message
 
 from kvorum.locust import run as run_module
 from kvorum.locust.client import ReportingCore
+from kvorum.locust.scenario import Scenario
 from kvorum.locust.streams import WatchStream
 from kvorum.locust.worker import Worker
 from kvorum.pb import rpc_pb2 as rpc
@@ -81,7 +82,14 @@ def lose_first_event():
 
 def lose_last_event():
     """Each response is held back until the next one arrives."""
-    run_module.SETTLE_S = 1.0
+    check = Scenario.check
+
+    def check_without_long_wait(scenario):
+        # Only the wait for the lost event is shortened. The earlier wait for calls must outlast a paused server.
+        run_module.SETTLE_S = 1.0
+        check(scenario)
+
+    Scenario.check = check_without_long_wait
     drop_events_without_writer(lambda earlier, message: earlier[-1:])
 
 
