@@ -170,6 +170,17 @@ class V2Proxy(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
+class Join:
+    """Settings of --join."""
+
+    peer_urls: tuple[str, ...]
+    """The peer URLs of the listed members, sorted."""
+    secret_file: str
+    """The cluster secret from which the member issues the files of `client_tls` and `peer_tls`; "" for none."""
+    repair_interval_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class Tracing:
     address: str
     service_name: str
@@ -196,7 +207,7 @@ class Config:
     initial_advertise_peer_urls: tuple[Url, ...]
 
     initial_cluster: tuple[tuple[str, tuple[Url, ...]], ...]
-    """Peer URLs by name; () when the members are found by `discovery_srv`, `discovery` or `v2_discovery`."""
+    """Peer URLs by name; () when the members are found by `join`, `discovery_srv`, `discovery` or `v2_discovery`."""
     discovery_srv: str
     """The DNS domain whose SRV records list the initial members; "" for none."""
     discovery_srv_name: str
@@ -262,6 +273,7 @@ class Config:
 
     log: LogSettings
     audit: AuditSettings | None = None
+    join: Join | None = None
 
     @property
     def request_timeout_s(self) -> float:

@@ -6,8 +6,10 @@ from kvorum.base.cli import completion
 from kvorum.base.cli.commands import Command
 from kvorum.base.cli.flags import INT, STRINGS, Flag, duration, number, switch, text
 from kvorum.ctl.backup_commands import BACKUP, FROM_URL, KEY_FILE, TO_REVISION, TO_TIME
+from kvorum.ctl.cluster_commands import CLUSTER
 from kvorum.ctl.keyspace_commands import YES
 from kvorum.ctl.operator_commands import KEYSPACE, MIGRATE, REPLICA
+from kvorum.ctl.secret_commands import SECRET
 
 ALL_FORMATS: Final = ("simple", "json", "fields", "table", "protobuf")
 
@@ -563,6 +565,8 @@ ROOT: Final = Command(
             (number("depth", "Levels of prefixes to list below PREFIX; 0 prints only the total.", 1), _SEPARATOR),
             formats=("simple", "json", "table"),
         ),
+        CLUSTER,
+        SECRET,
         Command("version", "Print the tool and API versions.", "kvorum.base.cli.about:version"),
         Command("options", "List the global flags.", f"{_MAINTENANCE}:options"),
     ),

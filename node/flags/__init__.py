@@ -18,6 +18,7 @@ from kvorum.node.flags.command_line import HelpRequested, UsageError, read_comma
 from kvorum.node.flags.default_host import default_host
 from kvorum.node.flags.environment import ShadowedVariable, read_environment
 from kvorum.node.flags.help import USAGE, help_text, version_text
+from kvorum.node.flags.join import with_address
 from kvorum.node.flags.legacy import rename_legacy_flags
 from kvorum.node.flags.startup_log import DeferredLog, info, warning
 from kvorum.node.flags.volume import VOLUME_VARIABLE, choose_data_dir, find_data_dirs
@@ -79,6 +80,9 @@ def parse(
         log_records += new_records
         values = FlagValues(flags)
         log = build_log_settings(values)
+        flags, new_records = with_address(flags)
+        log_records += new_records
+        values = FlagValues(flags)
         if (volume := environ.get(VOLUME_VARIABLE)) and not values.text("data-dir"):
             volume = str(Path(volume).absolute())
             found = find_data(volume)

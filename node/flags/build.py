@@ -17,6 +17,7 @@ from kvorum.node.config import (
     CompactionMode,
     Config,
     Discovery,
+    Join,
     ListenerTls,
     MetricsDetail,
     PeerTls,
@@ -28,6 +29,7 @@ from kvorum.node.flags import checks
 from kvorum.node.flags.auth_token import read_auth_token, read_bcrypt_cost
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.gates import GATES, SET_MEMBER_LOCAL_ADDRESS
+from kvorum.node.flags.join import listed_peer_urls, with_secret_files
 from kvorum.node.flags.log_rotation import read_rotation, unknown_settings
 from kvorum.node.flags.startup_log import DeferredLog, info, warning
 from kvorum.node.flags.table import SETTINGS, Support
@@ -121,6 +123,9 @@ def build_config(
     `detect_host` returns the machine's address or raises OSError; it is called only if that address is advertised.
     Raises CheckFailed and StartFailed.
     """
+    name = values.text("name")
+    data_dir = values.text("data-dir") or f"{name}.kvorum"
+    values = FlagValues(with_secret_files(values.explicit, data_dir))
     flags = values.explicit
     peers, clients = values.urls("listen-peer-urls"), values.urls("listen-client-urls")
     http_only, metrics = values.urls("listen-client-http-urls"), values.urls("listen-metrics-urls")
@@ -156,8 +161,6 @@ def build_config(
         ciphers = openssl_ciphers(values.texts("cipher-suites"))
     except ValueError as error:
         raise StartFailed(str(error)) from None
-    name = values.text("name")
-    data_dir = values.text("data-dir") or f"{name}.kvorum"
     cert_file, key_file = values.text("cert-file"), values.text("key-file")
     auto_tls = values.switch("auto-tls") and not (cert_file or key_file)
     has_certificate = auto_tls or bool(cert_file and key_file)
@@ -209,7 +212,7 @@ def build_config(
         advertise_client_urls=advertise_clients,
         initial_advertise_peer_urls=advertise_peers,
         initial_cluster=()
-        if discovery_srv or discovery is not None or values.text("discovery")
+        if discovery_srv or discovery is not None or values.text("discovery") or flags.get("join")
         else tuple((cluster or {name: advertise_peers}).items()),
         discovery_srv=discovery_srv,
         discovery_srv_name=values.text("discovery-srv-name"),
@@ -263,6 +266,7 @@ def build_config(
         feature_gates=frozenset(name for name, on in gates.items() if on),
         log=log,
         audit=AuditSettings(audit_path, values.switch("audit-log-reads"), log.rotation) if audit_path else None,
+        join=_build_join(values, advertise_peers),
     )
     return config, log_records + _config_warnings(values, config, cert_file or key_file)
 
@@ -355,6 +359,14 @@ def _build_discovery(values: FlagValues) -> Discovery | None:
         user=user,
         password=password,
     )
+
+
+def _build_join(values: FlagValues, advertised: tuple[Url, ...]) -> Join | None:
+    """Raises CheckFailed."""
+    if not values.explicit.get("join"):
+        return None
+    peer_urls = listed_peer_urls(values.texts("join"), advertised[0].is_secure)
+    return Join(peer_urls, values.text("cluster-secret"), max(values.duration_s("repair-interval"), 0.0))
 
 
 def _build_tracing(values: FlagValues) -> Tracing | None:

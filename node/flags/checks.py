@@ -144,6 +144,8 @@ def check_tls_versions(min_version: str, max_version: str, cipher_suites: Sequen
 
 
 _REQUIRED_FLAGS: Final = {
+    "address": "join",
+    "repair-interval": "join",
     "discovery-srv": "discovery-srv",
     "discovery-proxy": "discovery",
     "discovery-fallback": "discovery",

@@ -81,8 +81,8 @@ KEYS: Final[Keys] = {
 }
 
 _SENSITIVE_WORDS: Final = re.compile(
-    r"\b(auth|ca|certs?|certificates?|ciphers?|cluster|cors|crl|discovery|insecure|password|san|secure|security|ssl|tls"
-    r"|token|trusted|urls?|verify|verification|whitelist)\b"
+    r"\b(auth|ca|certs?|certificates?|ciphers?|cluster|cors|crl|discovery|insecure|join|password|san|secret|secure"
+    r"|security|ssl|tls|token|trusted|urls?|verify|verification|whitelist)\b"
 )
 _TYPO_SIMILARITY: Final = 0.85
 """Similarity threshold for a typo: one or two letters in most names."""

@@ -103,6 +103,33 @@ MEMBER: Final = (
 
 CLUSTERING: Final = (
     Flag(
+        "join",
+        LIST,
+        "",
+        "Addresses of the cluster's members, as HOST or HOST:CLIENT_PORT. The member then waits for `kvorumctl cluster "
+        "init` or joins the running cluster, and repairs itself if its data is lost or damaged (kvorum only).",
+    ),
+    Flag(
+        "address",
+        S,
+        "",
+        "With --join, this member's HOST or HOST:CLIENT_PORT; the peer port is one higher. It supplies the name and "
+        "the listen and advertise URLs that are not set (kvorum only).",
+    ),
+    Flag(
+        "cluster-secret",
+        S,
+        "",
+        "With --join, the file of `kvorumctl secret create`. The member issues its own certificates from it, and "
+        "requires mTLS on the client and peer ports (kvorum only).",
+    ),
+    Flag(
+        "repair-interval",
+        D,
+        "24h",
+        "With --join, the shortest time between two repairs in which a member discards damaged data (kvorum only).",
+    ),
+    Flag(
         "initial-advertise-peer-urls",
         URLS,
         "http://localhost:2380",

@@ -1,0 +1,25 @@
+"""The commands `kvorumctl cluster`, with their flags."""
+
+from typing import Final
+
+from kvorum.base.cli.commands import Command
+from kvorum.base.cli.flags import duration
+
+CLUSTER: Final = Command(
+    "cluster",
+    "Create a cluster, and check its state.",
+    commands=(
+        Command(
+            "init",
+            "Create a cluster of the members that wait with --join.",
+            "kvorum.ctl.subcommands.cluster.init:init",
+            flags=(duration("wait", "How long to retry while a member is unreachable or the cluster starts.", 30),),
+            long_help=(
+                "It succeeds only if every member in the --join list runs and has no data. If the cluster exists\n"
+                "already, it changes nothing. With mTLS, it requires the certificate of root."
+            ),
+            formats=("simple", "json"),
+        ),
+    ),
+    shortest_prefix="cl",
+)

@@ -1,0 +1,123 @@
+"""Expands --join, --address and --cluster-secret into the settings of etcd that they stand for."""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from kvorum.base.net.urls import Url, ip_text, parse_url, quote, split_host_port
+from kvorum.node.flags.checks import CheckFailed
+from kvorum.node.flags.startup_log import DeferredLog, warning
+
+Flags = Mapping[str, object]
+
+CLIENT_PORT: Final = 2379
+CORRUPT_CHECK_NS: Final = 3600 * 1_000_000_000
+"""The default of --corrupt-check-time. A check reads every member's whole store."""
+
+_HOST_NAME: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_.])?")
+
+_BOOTSTRAP_FLAGS: Final = (
+    *("initial-cluster", "initial-cluster-state", "initial-cluster-token"),
+    *("discovery-srv", "discovery-endpoints", "discovery-token", "discovery"),
+)
+"""A cluster that adopts --join may still have these in its settings."""
+
+_TLS_FILE_FLAGS: Final = (
+    *("cert-file", "key-file", "trusted-ca-file", "auto-tls"),
+    *("peer-cert-file", "peer-key-file", "peer-trusted-ca-file", "peer-auto-tls"),
+    *("peer-client-cert-file", "peer-client-key-file"),
+)
+
+_URL_FLAGS: Final = ("listen-client-urls", "advertise-client-urls", "listen-peer-urls", "initial-advertise-peer-urls")
+
+
+def with_address(flags: Flags) -> tuple[dict[str, object], list[DeferredLog]]:
+    """The flags with the defaults that --join and --address supply, and the messages to log. Raises CheckFailed."""
+    if not flags.get("join"):
+        if flags.get("cluster-secret"):  # ignoring it would leave the member unprotected
+            raise CheckFailed("--cluster-secret requires --join")
+        return dict(flags), []
+    if flags.get("proxy", "off") != "off":
+        raise CheckFailed("--join is for members: a v2 proxy finds them with --initial-cluster")
+    log_records = [
+        warning("flag is ignored with --join", flag=f"--{name}") for name in _BOOTSTRAP_FLAGS if name in flags
+    ]
+    result = {name: value for name, value in flags.items() if name not in _BOOTSTRAP_FLAGS}
+    result.setdefault("corrupt-check-time", CORRUPT_CHECK_NS)
+    address = str(flags.get("address", "")).strip()
+    if not address:
+        if not flags.get("initial-advertise-peer-urls"):
+            raise CheckFailed("--join requires --address, or --initial-advertise-peer-urls and the other URLs")
+        return result, log_records
+    host, port = _parse_address("--address", address)
+    if ip_text(host) in ("0.0.0.0", "::"):
+        raise CheckFailed(f"--address {quote(address)} must be an address at which others reach this member")
+    listen_host = host if host == "localhost" or ip_text(host) else "0.0.0.0"
+    has_secret = bool(flags.get("cluster-secret"))
+    has_client_tls = has_secret or bool(flags.get("cert-file") or flags.get("auto-tls"))
+    has_peer_tls = has_secret or bool(flags.get("peer-cert-file") or flags.get("peer-auto-tls"))
+    defaults = {
+        "name": address,
+        "listen-client-urls": (_url(listen_host, port, has_client_tls),),
+        "advertise-client-urls": (_url(host, port, has_client_tls),),
+        "listen-peer-urls": (_url(listen_host, port + 1, has_peer_tls),),
+        "initial-advertise-peer-urls": (_url(host, port + 1, has_peer_tls),),
+    }
+    return result | {name: value for name, value in defaults.items() if not result.get(name)}, log_records
+
+
+def with_secret_files(flags: Flags, data_dir: str) -> Flags:
+    """The flags with the TLS settings of --cluster-secret, if that is set. Raises CheckFailed."""
+    if not flags.get("cluster-secret"):
+        return flags
+    for name in _TLS_FILE_FLAGS:
+        if flags.get(name):
+            raise CheckFailed(f"--cluster-secret supplies all certificates, so it cannot be combined with --{name}")
+    for name in (*_URL_FLAGS, "listen-client-http-urls"):
+        urls = flags.get(name, ())
+        assert isinstance(urls, tuple), name
+        if not all(url.is_secure for url in urls) or (not urls and name in _URL_FLAGS):
+            raise CheckFailed(f"--cluster-secret requires TLS, so --{name} needs https URLs; --address supplies them")
+    directory = f"{data_dir}/fixtures/secret"
+    return {
+        **flags,
+        # A certificate shares its file with its key, so that a renewal replaces both at once.
+        **dict.fromkeys(("cert-file", "key-file"), f"{directory}/client.pem"),
+        **dict.fromkeys(("peer-cert-file", "peer-key-file"), f"{directory}/peer.pem"),
+        "trusted-ca-file": f"{directory}/client-ca.pem",
+        "peer-trusted-ca-file": f"{directory}/peer-ca.pem",
+        "client-cert-auth": True,
+        "peer-client-cert-auth": True,
+        # Every holder of a peer certificate can issue one for any address, so this check would only break NAT.
+        "peer-skip-client-san-verification": True,
+    }
+
+
+def listed_peer_urls(entries: Sequence[str], is_secure: bool) -> tuple[str, ...]:
+    """The sorted peer URLs of the entries of --join. An entry may also be a peer URL. Raises CheckFailed."""
+    urls = set()
+    for entry in filter(None, map(str.strip, entries)):
+        if "://" in entry:
+            try:
+                urls.add(str(parse_url(entry)))
+            except ValueError as error:
+                raise CheckFailed(f"--join: {error}") from None
+        else:
+            host, port = _parse_address("--join", entry)
+            urls.add(str(_url(host, port + 1, is_secure)))
+    if not urls:
+        raise CheckFailed("--join lists no address")
+    return tuple(sorted(urls))
+
+
+def _parse_address(flag: str, text: str) -> tuple[str, int]:
+    """The host and client port of `HOST` or `HOST:CLIENT_PORT`. Raises CheckFailed."""
+    host, port = split_host_port(text) or (text.removeprefix("[").removesuffix("]"), str(CLIENT_PORT))
+    is_valid_port = port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) < 65535
+    if not (is_valid_port and (ip_text(host) or _HOST_NAME.fullmatch(host))):
+        raise CheckFailed(f"{flag}: {quote(text)} is not HOST or HOST:CLIENT_PORT, with a port from 1 to 65534")
+    return ip_text(host) or host.lower(), int(port)
+
+
+def _url(host: str, port: int, is_secure: bool) -> Url:
+    return Url("https" if is_secure else "http", f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
