@@ -1,7 +1,7 @@
 """Builds a member's TLS contexts for client and peer connections from the configured files."""
 
 import ssl
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from kvorum.base.net.self_signed import CertificateFailed, ensure_certificate
@@ -62,8 +62,12 @@ def requires_certificates(tls: ListenerTls) -> bool:
 
 
 def prepare(config: Config, log: Logger) -> None:
-    """Generates self-signed certificates if configured, and validates all TLS files before any child starts. Raises
-    UnusableFile."""
+    """Issues the member's own certificates if configured, and validates all TLS files before any child starts. Raises
+    UnusableFile, and with a cluster secret also StartFailed and DataDirError."""
+    if config.join and config.join.secret_file:
+        from kvorum.node.secret_certificates import SecretCertificates  # lazy: only these members need it
+
+        SecretCertificates(config, log).prepare()
     years = config.self_signed_cert_validity_years
     clients, peers = config.client_tls, config.peer_tls
     if clients is not None:
@@ -78,6 +82,16 @@ def prepare(config: Config, log: Logger) -> None:
         _check_listener(peers, log)
     if peers.client_cert_file or peers.trusted_ca_file:
         client_context(peers)
+
+
+def certificate_renewal(config: Config, log: Logger) -> Callable[[], None]:
+    """A function to call about once a second, which renews the certificates of --cluster-secret when they are due or
+    the secret has changed. It logs failures, and blocks only for the subprocess of a renewal."""
+    if not (config.join and config.join.secret_file):
+        return lambda: None
+    from kvorum.node.secret_certificates import SecretCertificates  # lazy: only these members need it
+
+    return SecretCertificates(config, log).renew
 
 
 def _ensure_certificate(tls: ListenerTls, urls: Sequence[Url], years: int, log: Logger) -> None:

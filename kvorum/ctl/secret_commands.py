@@ -3,10 +3,45 @@
 from typing import Final
 
 from kvorum.base.cli.commands import Command
+from kvorum.base.cli.flags import STRINGS, Flag, switch, text
+
+_MODULE: Final = "kvorum.ctl.subcommands.cluster.secret"
 
 SECRET: Final = Command(
     "secret",
     "Create and rotate a cluster secret, and issue certificates from it.",
-    commands=(),
+    commands=(
+        Command(
+            "create",
+            "Write a new cluster secret, for the members' --cluster-secret.",
+            f"{_MODULE}:create",
+            "FILE",
+            long_help="The file holds the client CA and the peer CA with their keys. It is never overwritten.",
+        ),
+        Command(
+            "issue",
+            "Issue the certificate of a client or a proxy from a cluster secret.",
+            f"{_MODULE}:issue",
+            "FILE NAME",
+            (
+                text("out", "Directory for ca.pem, NAME.pem, NAME.key and env (required)."),
+                text("validity", "Period for which the certificate is valid, such as 12h or 30d.", "365d"),
+                Flag("host", STRINGS, (), "Issue a proxy's certificate for this host name or IP address; repeatable."),
+                switch("no-common-name", "Issue a certificate that names no user, for a browser or the JSON API."),
+            ),
+            long_help=(
+                "NAME is the certificate's common name, which is its user when authentication is enabled. A proxy's "
+                "certificate has none, and is also valid for a server. `. DIR/env` makes kvorumctl and etcdctl use "
+                "the certificate, and the --endpoints of this command. Files of an earlier run are replaced."
+            ),
+        ),
+        Command(
+            "rotate",
+            "Advance a cluster secret to the next of the three stages that replace its CAs.",
+            f"{_MODULE}:rotate",
+            "FILE",
+            long_help="The stages trust the new CAs, sign with them, and drop the old ones. Each prints the next step.",
+        ),
+    ),
     shortest_prefix="se",
 )

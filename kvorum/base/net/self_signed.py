@@ -1,19 +1,14 @@
 """Generates self-signed certificates (--auto-tls, --peer-auto-tls), in a subprocess because the library is large."""
 
-import datetime
-import ipaddress
 import os
+import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvorum.base.net.urls import Url
 from kvorum.base.runtime.spawn import ChildProcess
 from kvorum.base.telemetry.log import Logger
-
-if TYPE_CHECKING:
-    from cryptography import x509
-
 
 YEARS_MAX: Final = 1000
 """The maximum validity, which keeps the expiry date representable."""
@@ -42,41 +37,13 @@ def ensure_certificate(cert_file: str, key_file: str, urls: Sequence[Url], years
 
 
 def write_certificate(cert_file: str, key_file: str, hosts: Sequence[str], validity_years: int) -> None:
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec
+    from kvorum.base.net.certificates import new_key_pair
 
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, "kvorum")])
-    now = datetime.datetime.now(datetime.UTC)
-    certificate = (
-        x509.CertificateBuilder()
-        .subject_name(name)
-        .issuer_name(name)
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(now - datetime.timedelta(minutes=1))
-        .not_valid_after(now + datetime.timedelta(days=365 * min(validity_years, YEARS_MAX)))
-        .add_extension(x509.SubjectAlternativeName([_alternative_name(host) for host in hosts]), critical=False)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .sign(key, hashes.SHA256())
-    )
-    key_pem = key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    directory = Path(cert_file).parent
-    directory.mkdir(0o700, parents=True, exist_ok=True)
-    _write_private_file(key_file, key_pem)
-    _write_private_file(cert_file, certificate.public_bytes(serialization.Encoding.PEM))
-
-
-def _alternative_name(host: str) -> "x509.GeneralName":
-    from cryptography import x509
-
-    try:
-        return x509.IPAddress(ipaddress.ip_address(host))
-    except ValueError:
-        return x509.DNSName(host)
+    now_s = time.time()
+    pair = new_key_pair(None, "", hosts, now_s - 60, now_s + 365 * 86400 * min(validity_years, YEARS_MAX))
+    Path(cert_file).parent.mkdir(0o700, parents=True, exist_ok=True)
+    _write_private_file(key_file, pair.key_pem.encode())
+    _write_private_file(cert_file, pair.certificate_pem.encode())
 
 
 def _write_private_file(path: str, data: bytes) -> None:

@@ -1,0 +1,164 @@
+"""`kvorumctl secret`: creates and rotates a cluster secret, and issues certificates from it. It needs no cluster."""
+
+import hashlib
+import os
+import shlex
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, format_os_error
+from kvorum.base.net import cluster_secret
+from kvorum.base.net.certificates import is_valid_host
+from kvorum.base.net.cluster_secret import BadSecret, ClusterSecret
+from kvorum.base.runtime.platforms import sync_directory
+from kvorum.base.times import parse_period_ns
+
+SECRET_MAX_BYTES: Final = 64 * 1024
+COMMON_NAME_MAX_BYTES: Final = 64
+
+_STAGES: Final = {
+    1: "Stage 1 of 3: the secret trusts the new CAs, and still signs with the old ones.",
+    2: "Stage 2 of 3: the secret signs with the new CAs, and still trusts the old ones.",
+    0: "Stage 3 of 3: the secret has only the new CAs.",
+}
+
+
+def create(invocation: Invocation) -> None:
+    (file,) = invocation.require_arguments(1, "secret create needs one argument: FILE")
+    path = Path(file)
+    with _clear_errors(path):
+        try:
+            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        except FileExistsError:
+            raise CommandFailed(f"{path} already exists, and a secret is never overwritten") from None
+        try:
+            _write(descriptor, ClusterSecret.create(time.time()).encode())
+        except OSError:
+            path.unlink()
+            raise
+        sync_directory(path.parent)
+    print(f"Created {path}. Copy it to each member, for --cluster-secret, and give it to no client.")
+    print(f"Next: kvorumctl secret issue {shlex.quote(file)} root --out root/")
+
+
+def issue(invocation: Invocation) -> None:
+    file, name = invocation.require_arguments(2, "secret issue needs two arguments: FILE NAME")
+    flags, path = invocation.flags, Path(file)
+    hosts = tuple(dict.fromkeys(flags["host"]))
+    _check_request(name, hosts, flags["out"])
+    validity_s = _parse_validity_s(flags["validity"])
+    # Members would authenticate all clients of a proxy as the user that its certificate names.
+    common_name = "" if hosts or flags["no-common-name"] else name
+    with _clear_errors(path):
+        cas = _read_secret(path).client_cas
+        pair = cluster_secret.issue(cas, common_name, hosts, time.time(), validity_s)
+        directory = Path(flags["out"]).resolve()
+        ca, certificate, key, env = (directory / each for each in ("ca.pem", f"{name}.pem", f"{name}.key", "env"))
+        if any(target.exists() and target.samefile(path) for target in (ca, certificate, key, env)):
+            raise CommandFailed(f"the certificate's files would overwrite {path}: choose another --out")
+        if (directory / "ca.key").exists():
+            raise CommandFailed(f"{directory} holds another CA, which would be overwritten: choose another --out")
+        variables = {"CACERT": str(ca), "CERT": str(certificate), "KEY": str(key)}
+        if "endpoints" in flags.changed:
+            variables["ENDPOINTS"] = ",".join(flags["endpoints"])
+        exports = "".join(f"export ETCDCTL_{each}={shlex.quote(value)}\n" for each, value in variables.items())
+        directory.mkdir(0o700, parents=True, exist_ok=True)
+        _replace(ca, cluster_secret.ca_bundle(cas), 0o644)
+        _replace(key, pair.key_pem, 0o600)
+        _replace(certificate, pair.certificate_pem, 0o644)
+        _replace(env, exports, 0o644)
+    print(f"Issued {certificate}, valid until {pair.certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC.")
+    if hosts:
+        print(f"Give the proxy --cacert={ca} --cert={certificate} --key={key} for its connections to members,")
+        print("and the same files as --trusted-ca-file, --cert-file and --key-file for its clients.")
+    else:
+        print(f"To use it in this shell: . {shlex.quote(str(env))}")
+
+
+def rotate(invocation: Invocation) -> None:
+    (file,) = invocation.require_arguments(1, "secret rotate needs one argument: FILE")
+    path = Path(file)
+    with _clear_errors(path):
+        secret = _read_secret(path).rotated(time.time())
+        if not path.is_file():
+            raise BadSecret("it is not a regular file")
+        text = secret.encode()
+        _replace(path, text, 0o600)
+    print(_STAGES[secret.rotation_stage])
+    print(f"1. Copy {path} to every member. Within seconds, each logs")
+    print(f'   "issued certificates from the cluster secret" with {hashlib.sha256(text.encode()).hexdigest()}.')
+    print("2. Run `kvorumctl secret issue` again for every client and proxy, and give them the new files.")
+    if secret.rotation_stage:
+        print(f"3. Only when all of them use these files, run `kvorumctl secret rotate {shlex.quote(file)}` again.")
+    else:
+        print("3. If the old secret has leaked, restart members and proxies one by one, to close its connections.")
+
+
+def _check_request(name: str, hosts: tuple[str, ...], out: str) -> None:
+    if not out:
+        raise CommandFailed("secret issue needs --out DIR", EXIT_BAD_ARGUMENTS)
+    is_file_name = name.isprintable() and name == Path(name).name and not name.startswith(".") and name.lower() != "ca"
+    if not (is_file_name and 0 < len(name.encode()) <= COMMON_NAME_MAX_BYTES):
+        raise CommandFailed(
+            f'NAME must be a file name of at most {COMMON_NAME_MAX_BYTES} bytes, other than "ca": {name!r}',
+            EXIT_BAD_ARGUMENTS,
+        )
+    for host in hosts:
+        if not is_valid_host(host):
+            raise CommandFailed(f"--host {host!r} is not a host name or IP address without a port", EXIT_BAD_ARGUMENTS)
+
+
+def _parse_validity_s(text: str) -> float:
+    try:
+        validity_s = parse_period_ns(text) / 1e9
+    except ValueError:
+        validity_s = 0
+    if validity_s < 1:
+        raise CommandFailed(f"--validity {text!r} is not a period such as 12h or 30d", EXIT_BAD_ARGUMENTS)
+    return validity_s
+
+
+@contextmanager
+def _clear_errors(secret_file: Path) -> Iterator[None]:
+    try:
+        yield
+    except BadSecret as error:
+        raise CommandFailed(f"cannot use the cluster secret {secret_file}: {error}") from None
+    except OSError as error:
+        raise CommandFailed(format_os_error(error)) from None
+
+
+def _read_secret(path: Path) -> ClusterSecret:
+    with path.open("rb") as file:
+        return ClusterSecret.parse(file.read(SECRET_MAX_BYTES))
+
+
+def _replace(path: Path, text: str, mode: int) -> None:
+    """Writes a file atomically. A replaced file keeps its owner and mode, so that its service can still read it."""
+    path = path.resolve()
+    descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
+    temporary = Path(name)
+    try:
+        _write(descriptor, text)
+        if path.exists():
+            status = path.stat()
+            mode = status.st_mode & 0o777
+            if sys.platform != "win32" and hasattr(os, "chown"):
+                os.chown(temporary, status.st_uid, status.st_gid)
+        temporary.chmod(mode)
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
+    sync_directory(path.parent)
+
+
+def _write(descriptor: int, text: str) -> None:
+    with os.fdopen(descriptor, "wb") as file:
+        file.write(os.fsencode(text))
+        file.flush()
+        os.fsync(descriptor)
