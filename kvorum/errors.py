@@ -138,6 +138,8 @@ IS_FROZEN: Final = Status(Code.UNAVAILABLE, "kvorum: request not applied: the ke
 IS_RETIRED: Final = Status(Code.UNAVAILABLE, "kvorum: request not applied: the keyspace is retired")
 IS_IMPORTING: Final = Status(Code.UNAVAILABLE, "kvorum: request not applied: the keyspace is importing")
 NO_KEYSPACE: Final = Status(Code.UNAVAILABLE, "kvorum: request not applied: no keyspace has this ID and epoch")
+MEMBER_WAITING: Final = "kvorum: the member is waiting: "
+"""Begins the text of UNAVAILABLE from a member with --join that is not in a cluster. The reason follows."""
 NOT_ACTIVE: Final = frozenset({IS_REPLICA, IS_FROZEN, IS_RETIRED, IS_IMPORTING, NO_KEYSPACE})
 """The request had no effect, so even a write can be retried at the active copy."""
 

@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -30,7 +31,7 @@ from kvorum.base.runtime.exit import (
     missing_package_message,
 )
 from kvorum.base.runtime.signals import exit_on_stop_signals, ignore_hangup
-from kvorum.base.runtime.systemd import notify_ready, notify_stopping
+from kvorum.base.runtime.systemd import notify_ready, notify_status, notify_stopping
 from kvorum.base.telemetry.log import JOURNAL, Level, Logger, LogSettings
 from kvorum.base.telemetry.streams import is_journal
 from kvorum.base.wire.tls import UnusableFile
@@ -133,22 +134,9 @@ def _run_member(
                 check_keys(config.auth_tokens, log)
             except StartFailed as error:
                 raise PermanentFailure(str(error)) from None
-        bound = listeners.bind(listeners.configured_listeners(config), config.socket_reuse_port)
-        try:
-            identity = bootstrap.load_or_create_identity(config, _remote_lookups(config, log), log)
-            listeners.listen(bound)
-            _log_start(config, identity, log)
-            log.info(
-                "restarting local member" if datadir.has_wal(config.wal_path) else "starting local member",
-                local_member_id=f"{identity.member_id:x}",
-                cluster_id=f"{identity.cluster_id:x}",
-            )
-            on_ready, on_stopping = partial(notify_ready, environ, log), partial(notify_stopping, environ, log)
-            exit_status = supervisor(
-                config, identity, bound, lock_fd, log, on_ready=on_ready, on_stopping=on_stopping
-            ).run()
-        finally:
-            listeners.close(bound)
+        exit_status = _serve(config, environ, log, supervisor, lock_fd, None)
+        while exit_status.must_rejoin and exit_status.signal is None:
+            exit_status = _serve(config, environ, log, supervisor, lock_fd, exit_status)
     finally:
         os.close(lock_fd)
     if exit_status.error:
@@ -157,6 +145,39 @@ def _run_member(
             error=exit_status.error,
         )
     return exit_status
+
+
+def _serve(
+    config: Config,
+    environ: Mapping[str, str],
+    log: Logger,
+    supervisor: Callable[..., Supervisor],
+    lock_fd: int,
+    last_run: ExitStatus | None,
+) -> ExitStatus:
+    """Runs the member under one ID. With --join, `last_run` is the run that ended with its removal or with damage."""
+    bound = listeners.bind(listeners.configured_listeners(config), config.socket_reuse_port)
+    try:
+        if config.join is None:
+            identity = bootstrap.load_or_create_identity(config, _remote_lookups(config, log), log)
+        else:
+            from kvorum.node.join.server import wait_for_identity  # lazy: only --join needs it
+
+            identity = wait_for_identity(config, bound, last_run, log, partial(notify_status, environ, log))
+            if config.force_new_cluster and not datadir.has_wal(config.wal_path):
+                log.warn("--force-new-cluster is ignored by a member that joins; remove it before the next start")
+                config = replace(config, force_new_cluster=False)
+        listeners.listen(bound)
+        _log_start(config, identity, log)
+        log.info(
+            "restarting local member" if datadir.has_wal(config.wal_path) else "starting local member",
+            local_member_id=f"{identity.member_id:x}",
+            cluster_id=f"{identity.cluster_id:x}",
+        )
+        on_ready, on_stopping = partial(notify_ready, environ, log), partial(notify_stopping, environ, log)
+        return supervisor(config, identity, bound, lock_fd, log, on_ready=on_ready, on_stopping=on_stopping).run()
+    finally:
+        listeners.close(bound)
 
 
 def _check_packages(config: Config) -> None:

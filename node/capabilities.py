@@ -50,9 +50,12 @@ V2_STATES: Final = _capability("v2-states")
 PARKING: Final = _capability("parking", store_format=7)
 """No request needs it: a member parks requests only while every member could open its snapshots."""
 
+JOIN: Final = _capability("join")
+"""No operation needs it: the member records the cause of a membership change, which the rules of --join depend on."""
+
 CAPABILITIES: Final = (
     *(AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS, REPLICATION, KEYSPACES),
-    *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE, TENANTS, PARKING),
+    *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE, TENANTS, PARKING, JOIN),
 )
 
 

@@ -4,7 +4,8 @@ This module is pure. Peers are queried by `node/start/initial_check.py` at start
 `node/front/corruption_checks.py` on the leader; `node/raft/peers/http_routes.py` serves those queries.
 """
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
@@ -105,6 +106,28 @@ class CheckResult(NamedTuple):
 
 PeerResponses = Mapping[int, PeerHash | str]
 """Peer responses by member ID."""
+
+
+def compare_with_majority(
+    leader: int, local: StoreHash, responses: PeerResponses, voters: Collection[int]
+) -> CheckResult | None:
+    """The members, the leader too, that differ from a majority of `voters`; None if there are none or no majority.
+
+    The other comparisons blame whoever differs from the leader, or count learners, so they cannot justify a repair.
+    """
+    hashes = {member: response.store_hash for member, response in responses.items() if isinstance(response, PeerHash)}
+    hashes[leader] = local
+    votes = Counter(found for member, found in hashes.items() if member in voters)
+    majority = next((found for found, count in votes.items() if 2 * count > len(voters)), None)
+    if majority is None:
+        return None
+    # Hashes are comparable only at the same revision and compacted revision (H10).
+    outvoted = sorted(member for member, found in hashes.items() if found != majority and found[1:] == majority[1:])
+    if not outvoted:
+        return None
+    fields = {"member_ids": [f"{member:x}" for member in outvoted], "revision": majority.revision}
+    record = LogRecord(Level.ERROR, "found members whose hash differs from that of a majority of the voters", fields)
+    return CheckResult(tuple(outvoted), (record,))
 
 
 def compare_current_hashes(leader: int, before: PeerHash, responses: PeerResponses, after: PeerHash) -> CheckResult:

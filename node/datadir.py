@@ -7,11 +7,13 @@ member/lock      locked while any process of the member is running
 member/identity  member and cluster IDs, assigned at bootstrap (`kvorum.node.identity`)
 member/run       link to the run directory
 
-A v2 proxy has `proxy/lock` and `proxy/cluster` (`kvorum.node.v2proxy.state`) instead.
+--join adds two more (`kvorum.node.join.files`). A v2 proxy has `proxy/lock` and `proxy/cluster`
+(`kvorum.node.v2proxy.state`) instead.
 """
 
 import fcntl
 import os
+import re
 import stat
 import time
 from pathlib import Path
@@ -26,6 +28,9 @@ LOCK_TIMEOUT_S: Final = 2.0
 
 LOST_AND_FOUND: Final = "lost+found"
 """Created by mkfs at the root of a volume."""
+
+CANDIDATE: Final = "member/candidate"
+DISCARDED: Final = "discarded-"
 
 _LOCK_RETRY_S: Final = 0.02
 _KNOWN_ENTRIES: Final = frozenset(("member", "fixtures", LOST_AND_FOUND))
@@ -156,6 +161,10 @@ def lock(data_dir: str, timeout_s: float = LOCK_TIMEOUT_S, owner: str = "member"
         return fd
 
 
+def is_discarded_copy(name: str) -> bool:
+    return re.fullmatch(f"{DISCARDED}[0-9a-f]{{1,16}}", name) is not None
+
+
 def has_wal(wal_path: str) -> bool:
     return any(path.suffix == ".wal" for path in _list_directory(wal_path))
 
@@ -216,7 +225,7 @@ def _make_directory(path: Path) -> None:
 
 def _warn_of_foreign_files(data_dir: str, log: Logger) -> None:
     for path in sorted(Path(data_dir).iterdir()):
-        if path.name not in _KNOWN_ENTRIES:
+        if path.name not in _KNOWN_ENTRIES and not is_discarded_copy(path.name):
             log.warn("found invalid file under data directory", filename=path.name, data_dir=data_dir)
 
 

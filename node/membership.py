@@ -6,20 +6,35 @@ that can differ between members, so each change carries the proposer's limit (`M
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from kvorum import errors
 from kvorum.errors import Status
+from kvorum.node.capabilities import Capability, release_of
 from kvorum.node.links.requests import Op
 from kvorum.node.raft.core.messages import ConfState
-from kvorum.pb.internal_pb2 import ClusterVersion, Founding, MemberChange, MembershipState, Publish
+from kvorum.pb.internal_pb2 import (
+    Cause,
+    ClusterVersion,
+    Departure,
+    Founding,
+    JoinState,
+    MemberChange,
+    MembershipState,
+    Publish,
+)
 from kvorum.pb.rpc_pb2 import Member
 
 TABLE: Final = b"n"
 VERSION: Final = b"v"
 """Rows: TABLE + 8-byte ID (big-endian) -> Member, or empty for a removed member, whose ID is never reused. TABLE + ID +
 VERSION -> the member's published API version. TABLE alone -> ClusterVersion."""
+
+JOIN_TABLE: Final = b"j"
+"""One row, JOIN_TABLE -> JoinState. Earlier releases ignore it, so the validity of a change never depends on it."""
+
+MAX_REPAIRED: Final = 16
 
 ID_END: Final = len(TABLE) + 8
 
@@ -43,10 +58,14 @@ class Membership:
         """The target version of the downgrade in progress, or empty."""
         self.store_format = 0
         """The store format that every member must support; 0 if unknown. The database persists it."""
+        self.join = JoinState()
+        """It is replaced, never modified."""
         self.changes = 0
         for key, value in rows:
             member_id = int.from_bytes(key[len(TABLE) : ID_END], "big")
-            if key == TABLE:
+            if key == JOIN_TABLE:
+                self.join = JoinState.FromString(value)
+            elif key == TABLE:
                 self._load_cluster_version(value)
             elif key.endswith(VERSION) and len(key) > ID_END:
                 self._versions[member_id] = value.decode()
@@ -56,11 +75,17 @@ class Membership:
                 self._removed.add(member_id)
 
     @classmethod
+    def load(cls, scan_table: Callable[[bytes], Iterable[tuple[bytes, bytes]]]) -> Membership:
+        """The membership in a store."""
+        return cls([*scan_table(TABLE), *scan_table(JOIN_TABLE)])
+
+    @classmethod
     def restore(cls, state: MembershipState) -> Membership:
         """The inverse of `state`."""
         restored = cls()
         restored._members = {member.ID: member for member in state.members}
         restored._removed = set(state.removed)
+        restored.join = state.join
         restored._copy_versions(state)
         return restored
 
@@ -72,6 +97,7 @@ class Membership:
             cluster_version=self.cluster_version,
             versions=[Publish(member_id=member, version=version) for member, version in sorted(self._versions.items())],
             store_format=self.store_format,
+            join=self.join if self.join.ByteSize() else None,
         )
 
     def conf_state(self) -> ConfState:
@@ -94,6 +120,19 @@ class Membership:
 
     def voters(self) -> Iterator[Member]:
         return (member for member in self._members.values() if not member.isLearner)
+
+    def joining(self) -> list[Member]:
+        """The learners that have joined with --join, and that the leader will promote."""
+        return [member for member in self.members() if member.isLearner and member.ID in self.join.joining]
+
+    def lacking(self, capability: Capability) -> list[Member]:
+        """The members that have started, and have not published the capability."""
+        releases = {member: release_of(version) for member, version in sorted(self._versions.items())}
+        return [
+            self._members[member]
+            for member, release in releases.items()
+            if member in self._members and (release is None or capability.name not in release.capabilities)
+        ]
 
     def bootstrap(self, data: bytes) -> list[Row]:
         """Applies the first log entry, which lists the bootstrap members."""
@@ -231,6 +270,36 @@ class Membership:
 
     def apply_change(self, op: int, change: MemberChange) -> list[Row]:
         """Applies a change that passed `check_change`."""
+        return [*self._record_cause(op, change), *self._change_member(op, change)]
+
+    def _record_cause(self, op: int, change: MemberChange) -> list[Row]:
+        """Updates `join`. A cluster in which no change has a cause never has that row."""
+        join = JoinState(last_damage_unix_s=self.join.last_damage_unix_s, repaired=self.join.repaired)
+        join.joining.extend(member for member in self.join.joining if member != change.ID or op == Op.MEMBER_UPDATE)
+        stays_learner = False
+        for departure in self.join.departures:
+            if set(change.peerURLs).isdisjoint(departure.peer_urls):
+                join.departures.append(departure)
+            else:
+                stays_learner |= departure.stays_learner
+        if op == Op.MEMBER_ADD and change.cause == Cause.JOINED and not stays_learner:
+            join.joining.append(change.ID)
+        elif op == Op.MEMBER_REMOVE and change.cause:
+            member = self._members[change.ID]
+            stays_learner = member.isLearner and member.ID not in self.join.joining
+            join.departures.append(
+                Departure(id=member.ID, peer_urls=member.peerURLs, cause=change.cause, stays_learner=stays_learner)
+            )
+            if change.cause in (Cause.REPLACED, Cause.DAMAGED):
+                join.repaired[:] = [*join.repaired, member.ID][-MAX_REPAIRED:]
+            if change.cause == Cause.DAMAGED:
+                join.last_damage_unix_s = change.unix_s
+        if join == self.join:
+            return []
+        self.join = join
+        return [(JOIN_TABLE, join.SerializeToString(deterministic=True) or None)]
+
+    def _change_member(self, op: int, change: MemberChange) -> list[Row]:
         member_id = change.ID
         if op == Op.MEMBER_ADD:
             return [self._put_member(Member(ID=member_id, peerURLs=change.peerURLs, isLearner=change.isLearner))]

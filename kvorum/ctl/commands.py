@@ -278,7 +278,14 @@ ROOT: Final = Command(
                 (_PEER_URLS, switch("learner", "Add the member as a non-voting learner.")),
                 formats=_BASIC_FORMATS,
             ),
-            Command("remove", "Remove a member.", f"{_MEMBER}:remove", "ID", formats=_BASIC_FORMATS),
+            Command(
+                "remove",
+                "Remove a member.",
+                f"{_MEMBER}:remove",
+                "ID",
+                (switch("may-rejoin", "With --join, let the member discard its data and rejoin at its next start."),),
+                formats=_BASIC_FORMATS,
+            ),
             Command(
                 "update",
                 "Change a member's peer URLs.",

@@ -185,8 +185,11 @@ class Session:
             raise CommandFailed("etcdclient: no available endpoints", EXIT_NO_LOGIN)
         return endpoints
 
-    def call(self, request: Message, exit_code: int = EXIT_FAILED, endpoint: str | None = None) -> Any:
-        """Send a request and return its response. `exit_code` is the exit code on failure."""
+    def call(
+        self, request: Message, exit_code: int = EXIT_FAILED, endpoint: str | None = None, method: Any = None
+    ) -> Any:
+        """Send a request and return its response. `exit_code` is the exit code on failure. By default the type of the
+        request selects the `method`."""
         self.check_format()
         from kvorum import EtcdError
         from kvorum.ctl.methods import method_of
@@ -197,7 +200,7 @@ class Session:
             raise CommandFailed(_grpc_error("ResourceExhausted", text))
         client = self.client
         try:
-            return client.call(method_of(request), request, endpoint=endpoint)
+            return client.call(method or method_of(request), request, endpoint=endpoint)
         except EtcdError as error:
             raise to_command_error(error, exit_code) from None
 

@@ -78,14 +78,16 @@ class Departure(_message.Message):
     def __init__(self, id: _Optional[int] = ..., peer_urls: _Optional[_Iterable[str]] = ..., cause: _Optional[_Union[Cause, str]] = ..., stays_learner: _Optional[bool] = ...) -> None: ...
 
 class JoinState(_message.Message):
-    __slots__ = ("joining", "departures", "last_damage_unix_s")
+    __slots__ = ("joining", "departures", "last_damage_unix_s", "repaired")
     JOINING_FIELD_NUMBER: _ClassVar[int]
     DEPARTURES_FIELD_NUMBER: _ClassVar[int]
     LAST_DAMAGE_UNIX_S_FIELD_NUMBER: _ClassVar[int]
+    REPAIRED_FIELD_NUMBER: _ClassVar[int]
     joining: _containers.RepeatedScalarFieldContainer[int]
     departures: _containers.RepeatedCompositeFieldContainer[Departure]
     last_damage_unix_s: int
-    def __init__(self, joining: _Optional[_Iterable[int]] = ..., departures: _Optional[_Iterable[_Union[Departure, _Mapping[str, object]]]] = ..., last_damage_unix_s: _Optional[int] = ...) -> None: ...
+    repaired: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, joining: _Optional[_Iterable[int]] = ..., departures: _Optional[_Iterable[_Union[Departure, _Mapping[str, object]]]] = ..., last_damage_unix_s: _Optional[int] = ..., repaired: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class MemberChange(_message.Message):
     __slots__ = ("ID", "name", "peerURLs", "clientURLs", "isLearner", "max_learners", "cause", "unix_s")

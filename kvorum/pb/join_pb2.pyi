@@ -8,8 +8,12 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class JoinStatusRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class JoinStatus(_message.Message):
-    __slots__ = ("id", "name", "peer_urls", "listed_urls", "cluster_id", "agreed_cluster_id", "leader", "members", "removed", "unstarted")
+    __slots__ = ("id", "name", "peer_urls", "listed_urls", "cluster_id", "agreed_cluster_id", "leader", "members", "removed", "unstarted", "lacks_second_voter")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     PEER_URLS_FIELD_NUMBER: _ClassVar[int]
@@ -20,6 +24,7 @@ class JoinStatus(_message.Message):
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
     UNSTARTED_FIELD_NUMBER: _ClassVar[int]
+    LACKS_SECOND_VOTER_FIELD_NUMBER: _ClassVar[int]
     id: int
     name: str
     peer_urls: _containers.RepeatedScalarFieldContainer[str]
@@ -30,7 +35,8 @@ class JoinStatus(_message.Message):
     members: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.Member]
     removed: _containers.RepeatedScalarFieldContainer[int]
     unstarted: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., listed_urls: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[int] = ..., agreed_cluster_id: _Optional[int] = ..., leader: _Optional[int] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ..., removed: _Optional[_Iterable[int]] = ..., unstarted: _Optional[_Iterable[int]] = ...) -> None: ...
+    lacks_second_voter: bool
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., listed_urls: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[int] = ..., agreed_cluster_id: _Optional[int] = ..., leader: _Optional[int] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ..., removed: _Optional[_Iterable[int]] = ..., unstarted: _Optional[_Iterable[int]] = ..., lacks_second_voter: _Optional[bool] = ...) -> None: ...
 
 class AgreeRequest(_message.Message):
     __slots__ = ("members", "previous_cluster_id")
@@ -47,7 +53,7 @@ class CommitRequest(_message.Message):
     def __init__(self, cluster_id: _Optional[int] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
-    __slots__ = ("cluster_id", "id", "name", "peer_urls", "capabilities", "has_data", "damage")
+    __slots__ = ("cluster_id", "id", "name", "peer_urls", "capabilities", "has_data", "damage", "has_served")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -55,6 +61,7 @@ class JoinRequest(_message.Message):
     CAPABILITIES_FIELD_NUMBER: _ClassVar[int]
     HAS_DATA_FIELD_NUMBER: _ClassVar[int]
     DAMAGE_FIELD_NUMBER: _ClassVar[int]
+    HAS_SERVED_FIELD_NUMBER: _ClassVar[int]
     cluster_id: int
     id: int
     name: str
@@ -62,7 +69,8 @@ class JoinRequest(_message.Message):
     capabilities: _containers.RepeatedScalarFieldContainer[str]
     has_data: bool
     damage: str
-    def __init__(self, cluster_id: _Optional[int] = ..., id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., capabilities: _Optional[_Iterable[str]] = ..., has_data: _Optional[bool] = ..., damage: _Optional[str] = ...) -> None: ...
+    has_served: bool
+    def __init__(self, cluster_id: _Optional[int] = ..., id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., capabilities: _Optional[_Iterable[str]] = ..., has_data: _Optional[bool] = ..., damage: _Optional[str] = ..., has_served: _Optional[bool] = ...) -> None: ...
 
 class JoinResponse(_message.Message):
     __slots__ = ("result", "reason", "members")

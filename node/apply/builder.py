@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from kvorum.base.telemetry.log import Logger
-from kvorum.node import membership
 from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.apply.host.host import Host
 from kvorum.node.apply.keyspaces.feeds import KeyspaceFeeds
@@ -24,6 +23,7 @@ from kvorum.node.apply.maintenance.compactor import Compactions, Compactor
 from kvorum.node.apply.maintenance.internal_proposals import InternalProposals
 from kvorum.node.apply.maintenance.lease_expiry import LeaseExpiry
 from kvorum.node.apply.maintenance.reclaimer import Reclaimer
+from kvorum.node.apply.maintenance.repair import RepairSupport
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob, Periodic, Scheduler
 from kvorum.node.apply.maintenance.scrubber import Scrubber
 from kvorum.node.apply.maintenance.snapshot_results import SnapshotResults
@@ -87,7 +87,7 @@ class ApplyComponents:
             store=store,
             lessor=leases,
             alarms=Alarms(table(alarms.TABLE)),
-            membership=Membership(table(membership.TABLE)),
+            membership=Membership.load(table),
             users=AuthStore(table(auth_rows.TABLE)),
             compaction_waiters=self.compactor,
             on_login=lambda token, user, keyspace: self._tokens.add(token, user, host.now(), keyspace),
@@ -189,6 +189,7 @@ class ApplyComponents:
             self.space,
             quotas,
             *([OpenV2Warning(machine, logger)] if config.enable_v2 else []),
+            *([RepairSupport(machine, self.health, leadership, proposals, links, logger)] if config.join else []),
         ]
         self.audit_log = None
         if config.audit is not None:

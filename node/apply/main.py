@@ -26,7 +26,8 @@ def main(child: ChildContext) -> None:
     except Exception as error:
         corruption = corruption_cause(error)
         if corruption is not None:
-            child.lifeline.report_fatal(f"{child.config.db_path}: {describe_store_error(corruption)}")
+            text = corruption if child.config.join else describe_store_error(corruption)  # --join needs no remedy
+            child.lifeline.report_damage(f"{child.config.db_path}: {text}")
         raise
 
 

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from kvorum.node.datadir import is_discarded_copy
 from kvorum.node.flags.checks import CheckFailed
 
 VOLUME_VARIABLE: Final = "KVORUM_VOLUME"
@@ -15,9 +16,10 @@ def find_data_dirs(volume: str) -> list[str]:
 
     Raises CheckFailed, since a directory that cannot be read may hold the data.
     """
-    marks = ("member/identity", "member/db", "member/snap/db", "proxy/cluster")
+    marks = ("member/identity", "member/candidate", "member/db", "member/snap/db", "proxy/cluster")
     try:
         entries = [path for path in sorted(Path(volume).iterdir()) if path.name != "lost+found" and path.is_dir()]
+        entries = [path for path in entries if not is_discarded_copy(path.name)]
         return [str(path) for path in (Path(volume), *entries) if any(_exists(path / mark) for mark in marks)]
     except OSError as error:
         raise CheckFailed(f"cannot search {volume} for the member's data: {error}; set --data-dir") from None

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from kvorum.base.durations import format_duration
 from kvorum.base.telemetry.log import Logger
@@ -26,6 +26,7 @@ from kvorum.node.corruption import (
     StoreHash,
     compare_compaction,
     compare_current_hashes,
+    compare_with_majority,
 )
 from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.member import Member
@@ -44,6 +45,27 @@ Query = Callable[[Callable[[Any], None]], None]
 
 Steps = Generator[Query, Any, T]
 """Part of a check. It yields queries, and each `yield` returns the result or raises ApiError."""
+
+
+ALARM_RECHECK_S: Final = 60.0
+"""With --join, the interval of the periodic check during a CORRUPT alarm. A restart can lose the earlier finding."""
+
+FindOutvoted = Callable[[StoreHash, PeerResponses], CheckResult | None]
+"""With --join, `MajorityCheck.find_outvoted`. Its result replaces that of etcd's comparison."""
+
+
+class MajorityCheck:
+    """Starts the repair of members that differ from a majority of the voters. `repair` takes a member's ID."""
+
+    def __init__(self, member: Member, repair: Callable[[int], None]) -> None:
+        self._member = member
+        self._repair = repair
+
+    def find_outvoted(self, local: StoreHash, responses: PeerResponses) -> CheckResult | None:
+        result = compare_with_majority(self._member.member_id, local, responses, self._member.voters)
+        for member_id in result.corrupt_members if result else ():
+            self._repair(member_id)
+        return result
 
 
 class CheckDriver:
@@ -98,8 +120,14 @@ class CorruptionChecker:
     """The leader's periodic and compaction hash checks, one of each at a time. `raise_corrupt` raises CORRUPT."""
 
     def __init__(
-        self, member: Member, hashes: StoreHashes, raise_corrupt: Callable[[int], None], logger: Logger
+        self,
+        member: Member,
+        hashes: StoreHashes,
+        raise_corrupt: Callable[[int], None],
+        logger: Logger,
+        find_outvoted: FindOutvoted = lambda _local, _responses: None,
     ) -> None:
+        self._find_outvoted = find_outvoted
         self._member = member
         self._hashes = hashes
         self._raise_corrupt = raise_corrupt
@@ -127,7 +155,8 @@ class CorruptionChecker:
         before: PeerHash = yield partial(self._hashes.local_hash, linearizable=False)
         responses: PeerResponses = yield partial(self._hashes.peer_hashes, before.store_hash.revision)
         after: PeerHash = yield partial(self._hashes.local_hash, linearizable=True)
-        self._apply_result(compare_current_hashes(self._member.member_id, before, responses, after))
+        outvoted = self._find_outvoted(before.store_hash, responses)
+        self._apply_result(outvoted or compare_current_hashes(self._member.member_id, before, responses, after))
 
     def _check_compactions(self) -> Steps[None]:
         """Compares compaction hashes, newest first, until one could be checked on all members (MA36)."""
@@ -138,7 +167,8 @@ class CorruptionChecker:
         for local in sorted(unchecked, key=lambda local: local.revision, reverse=True):
             responses: PeerResponses = yield partial(self._hashes.peer_hashes, local.revision)
             checked += 1
-            result = compare_compaction(self._member.member_id, local, responses)
+            result = self._find_outvoted(local, responses)
+            result = result or compare_compaction(self._member.member_id, local, responses)
             self._apply_result(result)
             if result.all_equal:
                 self._agreed_revision = local.revision

@@ -130,6 +130,9 @@ class Member:
     is_learner: bool = False
     members: frozenset[int] = frozenset()
     """The IDs of all members, as of the applied index."""
+    voters: frozenset[int] = frozenset()
+    lacking_join: frozenset[int] = frozenset()
+    """The members whose release cannot record the cause of a membership change."""
     tokens: TokenResolver = field(default_factory=RejectAllTokens)
     client_cert_auth: bool = False
     """Whether a client certificate's CN authenticates a user (A55)."""

@@ -6,7 +6,7 @@ import asyncio
 import os
 import random
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import ceil, inf
 from typing import Any, Final
@@ -32,7 +32,15 @@ from kvorum.node.front.auth.passwords import PasswordProcess, PasswordQueue
 from kvorum.node.front.auth.providers import token_providers
 from kvorum.node.front.console.keyspace_api import KeyspaceApi
 from kvorum.node.front.console.service import ConsoleService
-from kvorum.node.front.corruption_checks import CorruptionChecker, MemberHashes, corrupt_alarm_raiser, repeat_on_leader
+from kvorum.node.front.corruption_checks import (
+    ALARM_RECHECK_S,
+    CorruptionChecker,
+    FindOutvoted,
+    MajorityCheck,
+    MemberHashes,
+    corrupt_alarm_raiser,
+    repeat_on_leader,
+)
 from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.front.dispatch.slow_log import SlowCallLog
 from kvorum.node.front.grpc_latency import GrpcLatency, with_slow_log
@@ -58,13 +66,14 @@ from kvorum.node.front.services.snapshots import SnapshotService
 from kvorum.node.front.services.table import KeyspaceServices
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
-from kvorum.node.links.frames import DEFRAGMENTING, HEADER_BYTES, LEADERSHIP, SERVING, Frame, Kind, Process
+from kvorum.node.links.frames import DEFRAGMENTING, HEADER_BYTES, LEADERSHIP, OUTVOTED, SERVING, Frame, Kind, Process
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.links.state import StateQueries, States, state_response
 from kvorum.node.processes import event_loop
 from kvorum.node.processes.child import ChildContext, Listener, ListenerKind
 from kvorum.node.slow_log import SlowLog
 from kvorum.pb.internal_pb2 import MembershipState, Publish
+from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.server.json_api.gateway import JsonGateway
 
 DRAIN_S: Final = 5.0
@@ -148,7 +157,9 @@ class FrontProcess:
             self._random_lease_id,
             prioritises_revokes=PRIORITY_REQUEST in config.feature_gates,
         )
-        cluster_methods = cluster.unary_handlers(member, max_learners=config.max_learners, unix_s=time.time)
+        cluster_methods = cluster.unary_handlers(
+            member, max_learners=config.max_learners, unix_s=time.time, has_join=config.join is not None
+        )
         unary = {**services.unary_handlers(), **cluster_methods, **health.unary_handlers(self._health)}
         multi_step = {path: unary[path] for path in (methods.AUTHENTICATE, *RECIPES)}
         unary.update(with_slow_log(self.calls.slow_calls, time.monotonic, multi_step))
@@ -276,7 +287,13 @@ class FrontProcess:
 
         hashes = MemberHashes(self.member, self.states, query_peer, self._loop.call_soon_threadsafe, self._logger)
         raise_corrupt = corrupt_alarm_raiser(self.member, self._logger)
-        checks = CorruptionChecker(self.member, hashes, raise_corrupt, self._logger)
+        majority = MajorityCheck(
+            self.member,
+            lambda member_id: self.links.send_control(Process.RAFT, Kind.OUTVOTED, OUTVOTED.pack(member_id)),
+        )
+        find_outvoted: FindOutvoted = majority.find_outvoted if config.join else lambda _local, _responses: None
+        checks = CorruptionChecker(self.member, hashes, raise_corrupt, self._logger, find_outvoted)
+        periodic_checks = [checks.compare_current]
         compaction_interval_s = config.compact_hash_check_time_s if COMPACT_HASH_CHECK in config.feature_gates else None
         checks.start(self._loop.call_later, config.corrupt_check_time_s, compaction_interval_s)
         for interval_s, compactions in ((config.corrupt_check_time_s, False), (compaction_interval_s or 0, True)):
@@ -288,8 +305,18 @@ class FrontProcess:
                     raise_corrupt,
                     self._logger,
                     compactions=compactions,
+                    find_outvoted=find_outvoted,
                 )
+                periodic_checks += [] if compactions else [named.check]
                 repeat_on_leader(self.member, self._loop.call_later, interval_s, named.check)
+
+        def check_if_alarmed(alarm_types: Sequence[int] | None) -> None:
+            for check in periodic_checks if AlarmType.CORRUPT in (alarm_types or ()) else ():
+                check()
+
+        if config.join is not None:
+            recheck = partial(self._view.fetch_alarms, check_if_alarmed)
+            repeat_on_leader(self.member, self._loop.call_later, ALARM_RECHECK_S, recheck)
         return hashes
 
     def _random_lease_id(self) -> int:

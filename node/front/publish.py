@@ -11,10 +11,11 @@ from typing import Protocol
 
 from kvorum.base.wire.routes import Sink
 from kvorum.errors import Status
-from kvorum.node.capabilities import published_version
+from kvorum.node.capabilities import JOIN, published_version
 from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.member import Member
 from kvorum.node.links.requests import Op
+from kvorum.node.membership import Membership
 from kvorum.pb.internal_pb2 import MembershipState, Publish
 
 
@@ -47,6 +48,8 @@ class Publisher:
         member = self.member
         member.cluster_version = state.cluster_version
         member.members = frozenset([peer.ID for peer in state.members])
+        member.voters = frozenset([peer.ID for peer in state.members if not peer.isLearner])
+        member.lacking_join = frozenset([peer.ID for peer in Membership.restore(state).lacking(JOIN)])
         for peer in state.members:
             if peer.ID == member.member_id:
                 member.is_learner = peer.isLearner

@@ -48,6 +48,7 @@ class Generation:
         self.state = GenerationState.STARTING
         self.failed_child = ""
         self.is_fatal = False
+        self.damage = ""
         self.reason = ""
         """Why it failed, finished or is restarting, for the log."""
 
@@ -67,8 +68,9 @@ class Generation:
                 child.long_operation = ""
             case ControlMessage.FAILED:
                 child.last_error = text
-            case ControlMessage.FATAL:
+            case ControlMessage.FATAL | ControlMessage.DAMAGED:
                 self.is_fatal = True
+                self.damage = self.damage or (text if message is ControlMessage.DAMAGED else "")
                 self.fail(name, text)
             case ControlMessage.FINISHED:
                 if self.state in (GenerationState.STARTING, GenerationState.READY):

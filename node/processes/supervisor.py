@@ -32,6 +32,7 @@ from kvorum.node.processes.child import ChildContext, Listener, ListenerKind, Ro
 from kvorum.node.processes.generation import Generation, GenerationState, RestartPolicy
 from kvorum.node.processes.listeners import release
 from kvorum.node.processes.rundir import make_run_dir, remove_run_dir
+from kvorum.node.tls import certificate_renewal
 
 ENTRY_POINTS: Final[Mapping[Role, str]] = {
     Role.APPLY: "kvorum.node.apply.main:main",
@@ -53,6 +54,9 @@ class ExitStatus(NamedTuple):
     code: int = 0
     error: str = ""
     had_served: bool = False
+    must_rejoin: bool = False
+    """With --join: the member was removed or has `damage`, and waits instead of exiting."""
+    damage: str = ""
 
 
 class Supervisor:
@@ -96,6 +100,7 @@ class Supervisor:
         self._children: Children[str] = Children()
         self._signal: int | None = None
         self._has_served = False
+        self._renew_certificates = certificate_renewal(config, log)
         self._awake_s = AwakeClock(time.monotonic)
 
     def run(self) -> ExitStatus:
@@ -137,6 +142,13 @@ class Supervisor:
                 started_s = time.monotonic()
                 generation = self._start(run_dir, self._awake_s())
                 was_ready = self._monitor(generation, number)
+                if self._config.join is not None and self._signal is None:
+                    if generation.state is GenerationState.FINISHED:
+                        self._stop(generation, will_exit=False)
+                    if generation.state is GenerationState.FINISHED or generation.damage:
+                        return ExitStatus(
+                            self._signal, had_served=self._has_served, must_rejoin=True, damage=generation.damage
+                        )
                 if generation.state is GenerationState.FINISHED:
                     self._log.warn("server error", error=MEMBER_REMOVED, reason=generation.reason)
                     self._log.warn("data-dir used by this member must be removed", data_dir=self._config.data_dir)
@@ -269,6 +281,7 @@ class Supervisor:
     def _poll_once(self, generation: Generation, timeout_s: float) -> None:
         events = self._children.poll(timeout_s)
         self._on_signals(events.signals)
+        self._renew_certificates()
         for name, message, text in events.messages:
             generation.on_message(name, message, text, self._awake_s())
             if message is ControlMessage.LONG_BEGIN:
@@ -291,7 +304,7 @@ class Supervisor:
             self._on_signals(self._children.poll(remaining_s).signals)
         return self._signal is not None
 
-    def _stop(self, generation: Generation) -> None:
+    def _stop(self, generation: Generation, *, will_exit: bool = True) -> None:
         """Stop the roles one after the other; SIGKILL for those that are left after the limit.
 
         A generation that has just failed cannot drain: it is killed immediately.
@@ -303,7 +316,8 @@ class Supervisor:
             "advertise_peer_urls": [str(url) for url in config.initial_advertise_peer_urls],
             "advertise_client_urls": [str(url) for url in config.advertise_client_urls],
         }
-        self._on_stopping()
+        if will_exit:  # otherwise systemd would kill the member after its stop timeout
+            self._on_stopping()
         release(self._client_listeners)
         self._log.info("closing etcd server", **fields)
         failed = generation.state is GenerationState.FAILED

@@ -20,6 +20,10 @@ class LogMismatch(Exception):
     """The WAL belongs to another member or another store; the member must not start."""
 
 
+class DataMissing(LogMismatch):
+    """The store and the WAL leave a gap, so files of one of them are missing."""
+
+
 def check_owner(metadata: bytes, member_id: int, cluster_id: int, *, data_dir: str, wal_path: str) -> None:
     """Raises LogMismatch unless the WAL with this metadata is that member's."""
     if metadata != METADATA.pack(member_id, cluster_id):
@@ -41,15 +45,16 @@ def check_position(
     wal_path: str,
 ) -> None:
     """Raises LogMismatch unless the WAL continues a store whose cursor is at (`index`, `term`)."""
+    error: type[LogMismatch] = DataMissing
     if index > last_index:
         problem = f"ends at entry {last_index}"
     elif index < first_index - 1:
         problem = f"begins with entry {first_index}"
     elif index and term_of(index) != term:
-        problem = f"has that entry with term {term_of(index)}"
+        error, problem = LogMismatch, f"has that entry with term {term_of(index)}"
     else:
         return
-    raise LogMismatch(
+    raise error(
         f"the store {db_path} is at entry {index} of term {term}, but the WAL {wal_path} {problem}: "
         "they do not belong together, one of them was replaced or is missing"
     )

@@ -6,7 +6,7 @@ leads to `_process_ready`, which processes the core's Ready batches.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -34,8 +34,9 @@ from kvorum.node.raft.capability_gate import CapabilityGate
 from kvorum.node.raft.core import APPEND_THREAD, NO_MEMBER, PeerNotFound, ProposalDropped, RawNode
 from kvorum.node.raft.core.messages import DATA, TYPE, Entry, EntryType, Message, MessageType, Snapshot
 from kvorum.node.raft.delivery import Delivery
-from kvorum.node.raft.forwarding import Forwarder
-from kvorum.node.raft.host import HostRuntime, HostStorage
+from kvorum.node.raft.forwarding import JOIN_KINDS, Forwarder
+from kvorum.node.raft.host import HostRuntime, HostStorage, JoinHost
+from kvorum.node.raft.joining import Joining
 from kvorum.node.raft.leadership import Leadership
 from kvorum.node.raft.lifecycle import STOPPED, Lifecycle
 from kvorum.node.raft.proposals import QueuedBatch
@@ -47,6 +48,7 @@ from kvorum.node.raft.stalls import StallDetector
 from kvorum.node.raft.transport import Transport
 from kvorum.node.raft.writer import LogWriter
 from kvorum.pb.internal_pb2 import MembershipState
+from kvorum.pb.join_pb2 import JoinRequest, JoinResponse, JoinStatus
 
 BACKLOG_GAP_S: Final = 0.0002
 """An input that follows the previous work this closely was already waiting, and others may be queued behind it."""
@@ -72,6 +74,7 @@ class Driver:
         runtime: HostRuntime,
         lifecycle: Lifecycle,
         v2_report: Callable[[Sequence[int], float], dict[str, Any]] | None = None,
+        join_host: JoinHost | None = None,
     ) -> None:
         log, now, logger = storage.log, runtime.now, runtime.logger
         self._id = member_id
@@ -104,6 +107,10 @@ class Driver:
         )
         self._proposer = Proposer(writer, delivery, transport, now, logger, forwarder.reject_local, self._batching)
         self._retention = Retention(config, links, storage, writer, transport, reconfiguration, now, logger)
+        self._joining: Joining | None = None
+        if join_host is not None:
+            joining = self._joining = Joining(member_id, config, reconfiguration, transport, log, runtime, join_host)
+            self._retention.is_store_damaged = lambda: bool(joining.damage)
         self._is_processing = False
         self._is_scheduled = False
         self._new_proposals: list[QueuedBatch] = []  # for the next `_process_ready`
@@ -147,6 +154,9 @@ class Driver:
                 self._leadership.on_grant_returned()
             elif kind == Kind.CHECKPOINT:
                 self._retention.on_checkpoint(frame.data[HEADER_BYTES:])
+            elif kind in (Kind.STORE_CONDITION, Kind.OUTVOTED):
+                assert self._joining is not None, "raft got a frame of --join without that flag"
+                self._joining.on_control(frame)
             elif kind == Kind.APPLIED:
                 state = MembershipState.FromString(frame.data[HEADER_BYTES + APPLIED.size :])
                 index, term = APPLIED.unpack_from(frame.data, HEADER_BYTES)
@@ -228,8 +238,23 @@ class Driver:
 
     def on_forward(self, sender: int, payload: bytes) -> None:
         if (node := self._lifecycle.active_node) is not None:
-            self._forwarder.on_forward(node, sender, payload, self._reconfiguration.handle_request, self._on_applied)
+            if payload[:1] not in JOIN_KINDS:
+                handle_request = self._reconfiguration.handle_request
+                self._forwarder.on_forward(node, sender, payload, handle_request, self._on_applied)
+            elif self._joining is not None:
+                self._joining.on_forward(node, sender, payload[:1], payload[1:])
             self._process_ready()
+
+    def on_join_request(self, request: JoinRequest, reached_urls: Collection[str]) -> JoinResponse:
+        """Only with --join, as is `join_status`."""
+        assert self._joining is not None
+        response = self._joining.on_request(self._lifecycle.active_node, request, reached_urls)
+        self._process_ready()
+        return response
+
+    def join_status(self) -> JoinStatus:
+        assert self._joining is not None
+        return self._joining.status(self._lifecycle.active_node)
 
     def on_unreachable(self, member: int) -> None:
         if (node := self._lifecycle.active_node) is not None:
@@ -276,6 +301,8 @@ class Driver:
             self._proposer.propose(node, [])
         if node.is_leader:
             self._stall_detector.tick(node)
+        if self._joining is not None:
+            self._joining.tick(node)
         self._reconfiguration.expire_transfers(node)
         self._retention.tick(progress.match for progress in node.progress.values() if node.is_leader)
         self._persist_membership_commit()
@@ -495,6 +522,7 @@ class Driver:
                 **self._writer.metrics(),
                 **self._reconfiguration.metrics(),
                 **self._leadership.metrics(),
+                **(self._joining.metrics() if self._joining else {}),
                 "etcd_server_proposals_committed_total": commit,
                 "etcd_server_has_leader": int(leader != NO_MEMBER),
                 "etcd_server_is_leader": int(leader == self._id),

@@ -22,7 +22,13 @@ REPLIES: Final = b"a"
 CHANGE: Final = b"c"
 APPLIED_QUERY: Final = b"h"
 APPLIED_REPLY: Final = b"e"
+OUTVOTED: Final = b"o"
+REPAIR_REQUEST: Final = b"d"
+REPAIR_RESPONSE: Final = b"w"
 """The first byte of non-Raft payloads between peers."""
+
+JOIN_KINDS: Final = (OUTVOTED, REPAIR_REQUEST, REPAIR_RESPONSE)
+"""`joining.py` handles these. A member without --join ignores them."""
 
 
 _INDEX: Final = struct.Struct("<Q")

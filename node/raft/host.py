@@ -6,6 +6,7 @@ from typing import NamedTuple, Protocol
 
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.timers import CallLater, CallSoon
+from kvorum.node.join.steps import StepLog
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.writer import Disk
 
@@ -44,3 +45,15 @@ class HostRuntime(NamedTuple):
     call_soon: CallSoon = lambda callback: callback()
     call_later: CallLater | None = None
     is_cpu_saturated: Callable[[], bool] = lambda: False
+
+
+class JoinHost(NamedTuple):
+    """The environment of --join. Each obstacle is a reason for the operator, or empty."""
+
+    cluster_id: int
+    unix_s: Callable[[], float]
+    trust_obstacle: Callable[[], str]
+    """Why a connection to the peer port does not prove that its client is a member."""
+    discard_obstacle: Callable[[], str]
+    """Why this member could not discard its data."""
+    steps: StepLog

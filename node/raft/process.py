@@ -21,7 +21,7 @@ from kvorum.node.links.frames import Process
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.processes import event_loop
 from kvorum.node.processes.child import THREAD_SWITCH_S, ChildContext
-from kvorum.node.raft.data_check import LogMismatch
+from kvorum.node.raft.data_check import DataMissing, LogMismatch
 from kvorum.node.raft.disk_watchdog import DiskWatchdog
 from kvorum.node.raft.driver import Driver
 from kvorum.node.raft.hash_requests import HashRequests
@@ -34,7 +34,7 @@ from kvorum.node.raft.snapshots.sender_pool import SenderPool
 from kvorum.node.raft.snapshots.thread import WorkerThread
 from kvorum.node.raft.start import Stopped, open_log
 from kvorum.node.raft.wal.activity import DiskActivity
-from kvorum.node.raft.wal.errors import LogDamaged
+from kvorum.node.raft.wal.errors import LogDamaged, LogUnreadable
 from kvorum.node.raft.wal.log import WriteAheadLog
 
 LATE_TICKS: Final = 2
@@ -152,6 +152,11 @@ class RaftProcess:
             from kvorum.node.raft.peers.v2_stats import V2Stats
 
             v2_stats = V2Stats(time.monotonic, time.time_ns())
+        self._join = join = None
+        if child.config.join is not None:
+            from kvorum.node.join.service import JoinService
+
+            self._join = join = JoinService(child, lambda: self.driver, logger, fail)
         self._transport = PeerTransport(
             identity=identity,
             listeners=child.listeners,
@@ -162,6 +167,7 @@ class RaftProcess:
             store_format=lambda: self.driver.membership.store_format,
             request_hash=self._hash_requests.request_hash,
             routes=self._receiver.routes,
+            unary_routes=join.unary if join else None,
             send_snapshot=self._senders.send,
             extra_metrics=(self._receiver.metrics, self._senders.metrics),
             v2_stats=v2_stats,
@@ -180,6 +186,7 @@ class RaftProcess:
             runtime=HostRuntime(time.monotonic, random.Random(), logger, loop.call_soon, loop.call_later, cpu.is_high),
             lifecycle=Lifecycle(child.lifeline.report_finished, child.lifeline.request_restart),
             v2_report=v2_stats.report if v2_stats else None,
+            join_host=join.host if join else None,
         )
         loop.create_task(self._transport.start(self.driver)).add_done_callback(self._on_started)
         self._next_tick_at = loop.time() + self._interval_s
@@ -231,6 +238,8 @@ class RaftProcess:
             await asyncio.sleep(self._interval_s)
         self._timer.cancel()
         self._senders.close()
+        if self._join is not None:
+            await self._join.close()
         await self._transport.close()
         self._snapshot_thread.close()
         self._threads.close()
@@ -257,7 +266,11 @@ def _run(child: ChildContext, activity: DiskActivity, watchdog: DiskWatchdog) ->
     except Stopped:
         return
     except (LogDamaged, LogMismatch) as error:
-        child.lifeline.report_fatal(f"{error}; `kvorumutl verify {child.config.data_dir}` shows what can be recovered")
+        if child.config.join and isinstance(error, LogDamaged | DataMissing) and not isinstance(error, LogUnreadable):
+            child.lifeline.report_damage(str(error))
+        else:
+            hint = f"`kvorumutl verify {child.config.data_dir}` shows what can be recovered"
+            child.lifeline.report_fatal(f"{error}; {hint}")
         raise
     snapshot_files.recover_snapshots(child.config.snap_path, log.snapshot.index, snapshot_files.Files())
 

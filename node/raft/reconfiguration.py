@@ -36,7 +36,7 @@ from kvorum.node.raft.forwarding import Forwarder
 from kvorum.node.raft.leadership import Leadership
 from kvorum.node.raft.transport import Transport
 from kvorum.pb.internal_pb2 import MemberChange, MembershipState
-from kvorum.pb.rpc_pb2 import MoveLeaderRequest
+from kvorum.pb.rpc_pb2 import Member, MoveLeaderRequest
 
 REMOVAL_GRACE_S: Final = 1.0
 """A removed member keeps running this long, so that the others learn of the removal (M18)."""
@@ -79,6 +79,8 @@ class Reconfiguration:
         self.unsynced_index = 0
         """The index of the last applied change while its commit is not known to be durable; otherwise 0."""
         self._reported_removed: Collection[int] = ()  # last passed to the transport
+        self.on_change: Callable[[RawNode, int, MemberChange, Member], None] = lambda *_: None
+        """Called for each valid change as it is applied, with its operation and the member that it concerns."""
         self._promotions = 0
         self._failed_promotions: dict[str, int] = {}  # by error message
 
@@ -126,7 +128,9 @@ class Reconfiguration:
                     self._count_promotion(rejection)
                 if rejection is not None:
                     return  # rejected on every member; apply returns the error
+                member = membership.get(change.ID) or Member(ID=change.ID, peerURLs=change.peerURLs)
                 membership.apply_change(request.op, change)
+                self.on_change(node, request.op, change, member)
             state = node.apply_conf_change(conf_change)
         self._states.append((index, state))
         self.unsynced_index = index
@@ -237,11 +241,16 @@ class Reconfiguration:
 
     def _propose(self, node: RawNode, request: ChangeRequest) -> None:
         change = changes.conf_change(request.op, MemberChange.FromString(request.body), request.batch)
-        message = Message(
-            MessageType.PROP, sender=self._id, entries=[(0, 0, EntryType.CONF_CHANGE, encode_change(change))]
-        )
-        if not self.propose(node, message):
+        if not self.propose_change(node, change):
             self._reject(request, errors.LEADER_CHANGED)
+
+    def propose_change(self, node: RawNode, change: ConfChange) -> bool:
+        entry = (0, 0, EntryType.CONF_CHANGE, encode_change(change))
+        return self.propose(node, Message(MessageType.PROP, sender=self._id, entries=[entry]))
+
+    def is_idle(self, node: RawNode) -> bool:
+        """Whether the leader's membership is current, with no change or leadership transfer in flight."""
+        return not self._queue and node.can_change_membership and node.lead_transferee == NO_MEMBER
 
     def propose(self, node: RawNode, message: Message) -> bool:
         """Proposes a local or forwarded change. The leader queues it while another is in flight (the core would replace
@@ -288,7 +297,7 @@ class Reconfiguration:
         elif target == self._id:
             self._forwarder.reply_to_change(request, changes.transfer_success_reply(request))
         else:
-            self._transfer(node, target)
+            self.transfer(node, target)
             self._transfers.add_waiter(target, request, self._now() + self._request_timeout_s)
 
     def transfer_for_shutdown(self, node: RawNode | None) -> bool:
@@ -299,11 +308,11 @@ class Reconfiguration:
             reason = "for single voting member cluster" if node.is_singleton() else "since no other voter is connected"
             self._logger.info(f"skipped leadership transfer {reason}")
         else:
-            self._transfer(node, to)
+            self.transfer(node, to)
             return True
         return False
 
-    def _transfer(self, node: RawNode, to: int) -> None:
+    def transfer(self, node: RawNode, to: int) -> None:
         self._logger.info("leadership transfer starting", current_leader=f"{self._id:x}", transferee=f"{to:x}")
         node.transfer_leader(to)
 

@@ -48,6 +48,8 @@ class Retention:
         self._logger = logger
         self._remove = storage.received_snapshots.remove
         self._checkpoints = OutgoingCheckpoints()
+        self.is_store_damaged: Callable[[], bool] = lambda: False
+        """With --join, a store that is known to be damaged is not sent to other members."""
         self._flushed_index = 0
         self._flush_requested = 0
         self._next_compaction_at = 0.0
@@ -127,6 +129,8 @@ class Retention:
         A checkpoint that holds the log above its size limit is not offered again: a member that fails every transfer
         would pin the log forever.
         """
+        if self.is_store_damaged():
+            return None
         return self._checkpoints.snapshot(
             self._now(), max(min_index, self._reconfiguration.last_change_index, self._excess_index())
         )

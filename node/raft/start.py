@@ -16,13 +16,14 @@ from kvorum.base.runtime.lifeline import Lifeline
 from kvorum.base.telemetry.log import Level, Logger
 from kvorum.node.capabilities import KEYSPACES, REPLICATION, required_by
 from kvorum.node.config import Config
+from kvorum.node.datadir import CANDIDATE
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import INTERNAL_USER, OP_OFFSET, Op, iter_batches, iter_records, pack_batch, pack_record
 from kvorum.node.membership import Membership
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.raft import changes
 from kvorum.node.raft.core import LogLevel, RaftConfig
-from kvorum.node.raft.core.change import decode_change, encode_change
+from kvorum.node.raft.core.change import ConfChange, decode_change, encode_change
 from kvorum.node.raft.core.messages import INDEX, TYPE, Entry, EntryType, HardState
 from kvorum.node.raft.data_check import METADATA as METADATA
 from kvorum.node.raft.data_check import LogMismatch as LogMismatch
@@ -78,6 +79,7 @@ def open_log(child: ChildContext, logger: Logger, activity: DiskActivity | None 
             confirm(None)
             log = WriteAheadLog.create(directory, metadata, fsync=fsync)
         on_error.pop_all()
+    Path(config.data_dir, CANDIDATE).unlink(missing_ok=True)  # from here on, the member may vote under its ID
     if fsync:  # peers rely on this member from now on, and the WAL's creator may have crashed before this sync
         sync_directory_tree(directory.path)
         sync_directory_tree(Path(config.db_path).parent)
@@ -126,7 +128,7 @@ def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState
     """
     membership = Membership.restore(state)
     has_catalog = REPLICATION.name in required_by(state.store_format)
-    for _, _, type_, data in _entries_from(log, applied + 1):
+    for _, _, type_, data in entries_from(log, applied + 1):
         if type_ == EntryType.BOOTSTRAP:
             membership.bootstrap(data)
         elif type_ == EntryType.CONF_CHANGE:
@@ -149,15 +151,18 @@ def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState
         batch = pack_batch(Process.RAFT, member_id, NO_INCARNATION, 1, [pack_record(Op.RETIRE_ALL, b"", INTERNAL_USER)])
         entries.append((term, log.last_index + 1, EntryType.NORMAL, batch))
     for op, target in operations:
-        change = MemberChange(ID=target)
-        record = pack_record(op, change.SerializeToString())
-        batch = pack_batch(Process.RAFT, member_id, NO_INCARNATION, 1 + len(entries), [record])
-        data = encode_change(changes.conf_change(op, change, batch))
+        data = encode_change(internal_change(member_id, 1 + len(entries), op, MemberChange(ID=target)))
         entries.append((term, log.last_index + 1 + len(entries), EntryType.CONF_CHANGE, data))
     last = log.last_index + len(entries)
     log.append(entries, HardState(term, log.hard_state.vote, last))
     log.sync()
     return others
+
+
+def internal_change(member_id: int, sequence: int, op: int, change: MemberChange) -> ConfChange:
+    """A membership change that the raft process makes itself, so that no client awaits its response."""
+    batch = pack_batch(Process.RAFT, member_id, NO_INCARNATION, sequence, [pack_record(op, change.SerializeToString())])
+    return changes.conf_change(op, change, batch)
 
 
 def election_ticks(config: Config) -> int:
@@ -198,11 +203,11 @@ def initial_hard_state(log: WriteAheadLog, applied: int) -> HardState:
     """
     term, vote, commit = log.hard_state
     commit = max(commit, applied, log.snapshot.index)
-    change_indexes = [entry[INDEX] for entry in _entries_from(log, commit + 1) if entry[TYPE] != EntryType.NORMAL]
+    change_indexes = [entry[INDEX] for entry in entries_from(log, commit + 1) if entry[TYPE] != EntryType.NORMAL]
     return HardState(term, vote, change_indexes[-2] if len(change_indexes) > 1 else commit)
 
 
-def _entries_from(log: WriteAheadLog, index: int) -> Iterator[Entry]:
+def entries_from(log: WriteAheadLog, index: int) -> Iterator[Entry]:
     while index <= log.last_index:
         entries = log.read(index, log.last_index + 1, READ_BYTES)
         yield from entries

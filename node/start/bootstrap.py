@@ -48,19 +48,25 @@ def load_or_create_identity(config: Config, lookups: RemoteLookups, log: Logger)
     has_wal = datadir.has_wal(config.wal_path)
     if config.force_new_cluster and not has_wal:
         log.warn("--force-new-cluster requires existing data, but this member has none")
-    identity = read_identity(config.data_dir)
+    identity = stored_identity(config)
     if identity is None:
-        if has_wal or datadir.has_database(config.db_path):
-            raise DataDirError(
-                f"data directory {config.data_dir} has no identity file but contains data ({config.wal_path}, "
-                f"{config.db_path}): it belongs to another program or member, or is incomplete"
-            )
         identity = _create_identity(config, lookups, log)
         if identity.bootstrapped:
             _check_not_bootstrapped(identity, lookups, log)
         write_identity(config.data_dir, identity)
     elif identity.bootstrapped and not has_wal:  # it stopped before creating its WAL, or the WAL was deleted
         _check_not_bootstrapped(identity, lookups, log)
+    return identity
+
+
+def stored_identity(config: Config) -> MemberIdentity | None:
+    """None if the member has no data. Raises DataDirError."""
+    identity = read_identity(config.data_dir)
+    if identity is None and (datadir.has_wal(config.wal_path) or datadir.has_database(config.db_path)):
+        raise DataDirError(
+            f"data directory {config.data_dir} has no identity file but contains data ({config.wal_path}, "
+            f"{config.db_path}): it belongs to another program or member, or is incomplete"
+        )
     return identity
 
 

@@ -15,7 +15,7 @@ from kvorum.node.start.ids import member_id
 
 
 class Interrupted(KeyboardInterrupt):
-    """A stop signal arrived during discovery. The base class makes asyncio propagate it."""
+    """A stop signal arrived during discovery or the wait of --join. The base class makes asyncio propagate it."""
 
     def __init__(self, number: int) -> None:
         super().__init__()
@@ -26,7 +26,7 @@ def discover(config: Config, log: Logger, *, should_register: bool = True) -> Me
     """The initial members. A proxy only observes them. Raises StartFailed, ClusterFull and Interrupted."""
     advertised = config.initial_advertise_peer_urls
     registration = format_initial_cluster({config.name: advertised})
-    with _interruptible():
+    with interruptible():
         if config.v2_discovery is not None:
             from kvorum.node.start.v2_registry import Registry
             from kvorum.node.start.v2_registry_client import RegistryClient
@@ -58,8 +58,8 @@ def discover(config: Config, log: Logger, *, should_register: bool = True) -> Me
 
 
 @contextmanager
-def _interruptible() -> Iterator[None]:
-    """Discovery can wait forever, and pid 1 ignores a signal that has no handler (S49)."""
+def interruptible() -> Iterator[None]:
+    """Discovery and --join can wait forever, and pid 1 ignores a signal that has no handler (S49)."""
 
     def interrupt(number: int, _frame: object) -> None:
         raise Interrupted(number)

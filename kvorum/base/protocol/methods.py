@@ -105,6 +105,11 @@ OPERATOR_CONFIGURE: Final = _rpc("/kvorum.Operator/Configure", forwarded=False)
 OPERATOR_SHARE_RATES: Final = _rpc("/kvorum.Operator/ShareRates", forwarded=False)
 OPERATOR_REPORT_BACKUP: Final = _rpc("/kvorum.Operator/ReportBackup", forwarded=False)
 
+JOIN_INIT: Final = _rpc("/kvorum.Join/Init", forwarded=False)
+"""Only a member that waits with --join serves it."""
+JOIN_RELEASE: Final = _rpc("/kvorum.Join/Release", forwarded=False)
+"""MemberRemove that lets the member rejoin at its next start. Only a member with --join serves it."""
+
 AT_MOST_ONCE: Final = frozenset(UNARY) - IDEMPOTENT - {LOCK, CAMPAIGN}
 """RPCs that a retry could apply twice. A repeated Lock or Campaign finds its key, and a failed one deletes it."""
 

@@ -28,6 +28,7 @@ class ControlMessage(IntEnum):
     LONG_END = ord("e")
     FAILED = ord("f")
     FATAL = ord("!")
+    DAMAGED = ord("d")
     FINISHED = ord("x")
     RESTART = ord("n")
     STOP = ord("s")
@@ -89,6 +90,10 @@ class Lifeline:
     def report_fatal(self, text: str) -> None:
         """Report an error that a new generation would meet again: the member exits."""
         self._send(ControlMessage.FATAL, text)
+
+    def report_damage(self, text: str) -> None:
+        """As `report_fatal`, for a failed checksum or a missing file. With --join the member repairs itself instead."""
+        self._send(ControlMessage.DAMAGED, text)
 
     def report_finished(self, text: str) -> None:
         """Reports that the work is complete. For a member removed from the cluster, all processes stop gracefully with

@@ -29,6 +29,15 @@ def notify_stopping(environ: Mapping[str, str], log: Logger, needs_s: float = 0.
             log.warn("failed to notify systemd of the stop", error=str(error))
 
 
+def notify_status(environ: Mapping[str, str], log: Logger, text: str) -> None:
+    """Sets the line that `systemctl status` shows."""
+    if environ.get("NOTIFY_SOCKET"):
+        try:
+            _notify(environ["NOTIFY_SOCKET"], b"STATUS=" + " ".join(text.split()).encode(errors="replace")[:2000])
+        except OSError as error:
+            log.warn("failed to notify systemd of the status", error=str(error))
+
+
 def _notify(path: str, state: bytes) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as daemon:
         daemon.connect("\0" + path[1:] if path.startswith("@") else path)

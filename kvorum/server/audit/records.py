@@ -424,6 +424,7 @@ _DESCRIBERS: Final[dict[str, tuple[Any, _Describer]]] = {
         _details(member=lambda request: f"{request.ID:x}", peer_urls=lambda request: ",".join(request.peerURLs)),
     ),
     methods.MEMBER_REMOVE: (rpc.MemberRemoveRequest, _MEMBER),
+    methods.JOIN_RELEASE: (rpc.MemberRemoveRequest, _MEMBER),
     methods.MEMBER_PROMOTE: (rpc.MemberPromoteRequest, _MEMBER),
     methods.MOVE_LEADER: (rpc.MoveLeaderRequest, _details(member=lambda request: f"{request.targetID:x}")),
     methods.ALARM: (rpc.AlarmRequest, _alarm),

@@ -14,6 +14,7 @@ from kvorum.base.telemetry.log import Logger
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process
 from kvorum.node.links.requests import INTERNAL_USER, REPLY, URGENT, Op, pack_batch, pack_record
 from kvorum.pb.rpc_pb2 import (
+    AlarmMember,
     AlarmRequest,
     AlarmType,
     CompactionRequest,
@@ -79,6 +80,10 @@ class InternalProposals:
         request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=key[1], alarm=AlarmType.NOSPACE)
         sequence = self._propose(Op.ALARM, request.SerializeToString(), address=address)
         self._pending_alarms[key] = (sequence, now + self.timeout_s)
+
+    def clear_alarm(self, alarm: AlarmMember) -> None:
+        request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm)
+        self._propose(Op.ALARM, request.SerializeToString())
 
     def sweep_v2(self, body: bytes, now: float) -> None:
         if now >= self._pending_sweep[1]:

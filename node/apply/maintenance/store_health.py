@@ -55,6 +55,11 @@ class StoreHealth(BackgroundJob):
     def error(self) -> str:
         return self._write_error or self._read_error
 
+    @property
+    def damage(self) -> str:
+        """RocksDB's message for `corruption`, without the advice to the operator."""
+        return self._corruption_message
+
     def on_read_error(self, error: Exception) -> None:
         if is_corruption(error):
             self._on_corruption(error)

@@ -38,7 +38,7 @@ class OfflineStore:
             incarnation=1,
             store=self.store,
             lessor=self.lessor,
-            membership=membership.Membership(self.store.database.scan_table(membership.TABLE)),
+            membership=membership.Membership.load(self.store.database.scan_table),
             alarms=self.alarms,
             users=self.users,
             compaction_waiters=_NoClients(),

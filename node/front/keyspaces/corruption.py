@@ -25,7 +25,7 @@ from kvorum.node.corruption import (
     compare_current_hashes,
 )
 from kvorum.node.front.auth.tokens import CallbackSink
-from kvorum.node.front.corruption_checks import CheckDriver, Steps
+from kvorum.node.front.corruption_checks import CheckDriver, FindOutvoted, Steps
 from kvorum.node.front.member import Member
 from kvorum.node.links.hashes import decode_hash_reply
 from kvorum.node.links.requests import ADDRESS, INTERNAL_USER, LINEARIZABLE, Op
@@ -51,6 +51,7 @@ class KeyspaceChecker:
     logger: Logger
     _: KW_ONLY
     compactions: bool
+    find_outvoted: FindOutvoted = lambda _local, _responses: None
 
     def __post_init__(self) -> None:
         self.check = CheckDriver(self._run_pass, self.logger).start
@@ -134,6 +135,7 @@ class KeyspaceChecker:
 
     def _report(self, entry: CatalogEntry, local: StoreHash, peers: PeerResponses, result: CheckResult) -> None:
         """Logs details only for a mismatch, because there may be thousands of keyspaces."""
+        result = self.find_outvoted(local, peers) or result
         self._compared += 1
         self._incomplete += not all(
             isinstance(response, PeerHash) and response.store_hash.compact_revision == local.compact_revision

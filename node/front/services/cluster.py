@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from kvorum import errors
 from kvorum.base.net.urls import Url, parse_url
+from kvorum.base.protocol.methods import JOIN_RELEASE
 from kvorum.base.wire.routes import Sink
-from kvorum.errors import ApiError
+from kvorum.errors import ApiError, Code, Status
 from kvorum.node.front.member import (
     Caller,
     Handler,
@@ -22,7 +23,7 @@ from kvorum.node.front.member import (
 from kvorum.node.front.services.kv import parsing
 from kvorum.node.links.requests import LINEARIZABLE, Op
 from kvorum.node.start.ids import added_member_id
-from kvorum.pb.internal_pb2 import MemberChange
+from kvorum.pb.internal_pb2 import Cause, MemberChange
 from kvorum.pb.rpc_pb2 import (
     MemberAddRequest,
     MemberListRequest,
@@ -31,8 +32,12 @@ from kvorum.pb.rpc_pb2 import (
     MemberUpdateRequest,
 )
 
+_NEEDS_JOIN: Final = Status(Code.FAILED_PRECONDITION, "kvorum: a member can rejoin only if all members run with --join")
 
-def unary_handlers(member: Member, *, max_learners: int, unix_s: Callable[[], float]) -> dict[str, UnaryHandler]:
+
+def unary_handlers(
+    member: Member, *, max_learners: int, unix_s: Callable[[], float], has_join: bool = False
+) -> dict[str, UnaryHandler]:
     """The unary methods of etcdserverpb.Cluster by path; an added member's id depends on the time `unix_s` (M3)."""
 
     def change_handler(message_type: Any, op: Op, to_change: Callable[[Any], MemberChange]) -> Handler:
@@ -73,13 +78,25 @@ def unary_handlers(member: Member, *, max_learners: int, unix_s: Callable[[], fl
     def change_by_id(request: Any) -> MemberChange:
         return MemberChange(ID=request.ID)
 
+    def remove_change(request: MemberRemoveRequest) -> MemberChange:
+        is_recorded = has_join and member.lacking_join <= {request.ID}
+        return MemberChange(ID=request.ID, cause=Cause.BARRED if is_recorded else Cause.NO_CAUSE)
+
+    def release_change(request: MemberRemoveRequest) -> MemberChange:
+        if not (has_join and member.lacking_join <= {request.ID}):
+            raise ApiError(_NEEDS_JOIN)
+        return MemberChange(ID=request.ID, cause=Cause.RELEASED)
+
     methods = {
         "MemberAdd": change_handler(MemberAddRequest, Op.MEMBER_ADD, add_change),
-        "MemberRemove": change_handler(MemberRemoveRequest, Op.MEMBER_REMOVE, change_by_id),
+        "MemberRemove": change_handler(MemberRemoveRequest, Op.MEMBER_REMOVE, remove_change),
         "MemberUpdate": change_handler(MemberUpdateRequest, Op.MEMBER_UPDATE, update_change),
         "MemberPromote": change_handler(MemberPromoteRequest, Op.MEMBER_PROMOTE, change_by_id),
     }
     wrapped = {f"/etcdserverpb.Cluster/{name}": with_admission(member, handler) for name, handler in methods.items()}
+    wrapped[JOIN_RELEASE] = with_admission(
+        member, change_handler(MemberRemoveRequest, Op.MEMBER_REMOVE, release_change)
+    )
     return {**wrapped, "/etcdserverpb.Cluster/MemberList": member_list_handler(member)}
 
 

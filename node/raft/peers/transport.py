@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, cast
 from kvorum.base.net.listeners import BACKLOG, listen_error, strip_ipv4_mapping
 from kvorum.base.telemetry.log import Level, Logger
 from kvorum.base.wire.client import Channel
-from kvorum.base.wire.routes import StreamOpen
+from kvorum.base.wire.routes import StreamOpen, UnaryHandler
 from kvorum.base.wire.server import CLOSED_FOR_VIOLATION, AcceptedProtocol, Server, peer_name
 from kvorum.base.wire.tls.guard import Certificate
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls
@@ -68,13 +68,14 @@ class PeerTransport:
         logger: Logger,
         request_hash: RequestHash | None = None,
         routes: Mapping[str, StreamOpen] | None = None,
+        unary_routes: Mapping[str, UnaryHandler] | None = None,
         send_snapshot: SendSnapshot | None = None,
         extra_metrics: Sequence[Callable[[], MetricValues]] = (),
         store_format: Callable[[], int] = lambda: 0,
         v2_stats: V2Stats | None = None,
     ) -> None:
         """Takes ownership of the bound `listeners`. `members`, `cluster_version`, `store_format` and `request_hash`
-        back the peer HTTP endpoints. `routes` adds streaming methods, `send_snapshot` implements
+        back the peer HTTP endpoints. `routes` and `unary_routes` add gRPC methods, `send_snapshot` implements
         `Transport.send_snapshot`, and `extra_metrics` adds metrics. https and unixs URLs require `tls`."""
         self.identity = identity
         self.loop = asyncio.get_running_loop()
@@ -94,6 +95,7 @@ class PeerTransport:
         self._incoming = IncomingStreams(self)
         self._http_routes = PeerRoutes(identity.cluster_id, members, cluster_version, request_hash, store_format)
         self._routes = dict(routes) if routes is not None else {}
+        self._unary_routes = dict(unary_routes or {})
         self._servers: list[tuple[Acceptor, Server]] = []
         self._handlers: TransportHandlers | None = None
         self._unreachable: dict[int, None] = {}
@@ -316,7 +318,7 @@ class PeerTransport:
         tls = self._tls if listener.is_secure else None
         assert tls is not None or not listener.is_secure, "a secure listener without TLS settings"
         server = Server(
-            unary=self._incoming.unary,
+            unary={**self._incoming.unary, **self._unary_routes},
             streams={**self._incoming.streams, **self._routes},
             limits=PEER_SERVER_LIMITS,
             http1=self._http_routes,

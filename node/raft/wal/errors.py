@@ -20,6 +20,10 @@ class LogDamaged(LogError):
         self.reason = reason
 
 
+class LogUnreadable(LogDamaged):
+    """A record passes its checksum but makes no sense to this release: the cause is a newer format or a bug."""
+
+
 class LogFailed(LogError):
     """A write or fsync failed. The on-disk state is unknown, so the member exits instead of retrying."""
 

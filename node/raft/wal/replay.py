@@ -4,7 +4,7 @@ from typing import Final
 
 from kvorum.node.raft.core.messages import HardState
 from kvorum.node.raft.wal.entries import EntryCache, EntryIndex
-from kvorum.node.raft.wal.errors import LogDamaged
+from kvorum.node.raft.wal.errors import LogDamaged, LogUnreadable
 from kvorum.node.raft.wal.newest import NewestSegment
 from kvorum.node.raft.wal.record import (
     Record,
@@ -75,7 +75,7 @@ class Replay:
                     head_end = record.offset
                 self._apply_record(record)
             except ValueError as error:
-                raise LogDamaged(name, record.offset, str(error)) from None
+                raise LogUnreadable(name, record.offset, str(error)) from None
         if self._head_types:
             raise LogDamaged(name, reader.offset, "incomplete segment header")
         verdict = classify_tail(data, reader.offset, reader.chain)

@@ -8,6 +8,7 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, Comman
 from kvorum.base.cli.flags import UINT64_MAX, parse_int
 from kvorum.base.cli.go_json import message_to_dict
 from kvorum.base.net.urls import parse_url
+from kvorum.base.protocol.methods import JOIN_RELEASE
 from kvorum.base.quoting import quoted
 from kvorum.ctl.session import Session
 from kvorum.ctl.text.printers import fields_header, format_bool
@@ -118,9 +119,9 @@ def add(invocation: Invocation) -> None:
     session.show(reply, simple, json_overrides=hex_ids if session.style.hex else None)
 
 
-def _send_and_print(invocation: Invocation, request: Any, action_text: str) -> None:
+def _send_and_print(invocation: Invocation, request: Any, action_text: str, method: Any = None) -> None:
     session = Session(invocation)
-    reply = session.call(request)
+    reply = session.call(request, method=method)
     session.show(
         reply,
         lambda: f"Member {request.ID:16x} {action_text} cluster {reply.header.cluster_id:16x}\n",
@@ -129,9 +130,10 @@ def _send_and_print(invocation: Invocation, request: Any, action_text: str) -> N
 
 
 def remove(invocation: Invocation) -> None:
-    from kvorum.pb.rpc_pb2 import MemberRemoveRequest
+    from kvorum.client import api
 
-    _send_and_print(invocation, MemberRemoveRequest(ID=parse_member_id(invocation)), "removed from")
+    method = api.MEMBER_REMOVE._replace(path=JOIN_RELEASE) if invocation.flags["may-rejoin"] else api.MEMBER_REMOVE
+    _send_and_print(invocation, method.request(ID=parse_member_id(invocation)), "removed from", method)
 
 
 def update(invocation: Invocation) -> None:

@@ -1,0 +1,61 @@
+"""`kvorumctl cluster init`: has a waiting member create the cluster, and waits until that serves."""
+
+import sys
+import time
+from typing import Final
+
+from kvorum import EtcdError
+from kvorum.base.cli.commands import CommandFailed, Invocation
+from kvorum.base.protocol.methods import JOIN_INIT
+from kvorum.client import api
+from kvorum.ctl.session import Session, to_command_error
+from kvorum.errors import Code
+from kvorum.pb.join_pb2 import InitRequest, InitResponse
+from kvorum.pb.rpc_pb2 import MemberListRequest
+
+INIT: Final = api.Method(JOIN_INIT, InitRequest, InitResponse)
+
+RETRY_S: Final = 0.2
+MIN_TIMEOUT_S: Final = 15.0
+"""The member makes three rounds of calls, and each waits for an unresponsive peer for some seconds."""
+
+_TEMPORARY: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
+
+
+def init(invocation: Invocation) -> None:
+    """Only a waiting member has the method, so UNIMPLEMENTED means that the endpoint serves a cluster."""
+    invocation.require_arguments(0, "cluster init takes no arguments")
+    session = Session(invocation)
+    client = session.unauthenticated_client  # no user exists yet
+    deadline = time.monotonic() + invocation.flags["wait"] / 1e9
+    created: InitResponse | None = None
+    reported = ""
+    while True:
+        try:
+            created = client.call(INIT, InitRequest(), timeout=MIN_TIMEOUT_S)
+        except EtcdError as error:
+            if error.code == Code.UNIMPLEMENTED:
+                break
+            if error.code not in _TEMPORARY:
+                raise CommandFailed(error.message) from None
+            if time.monotonic() >= deadline:
+                failure = to_command_error(error)
+                failure.hint = f"{failure.hint} It is safe to repeat this command.".lstrip()
+                raise failure from None
+            if created is None and error.message != reported:
+                reported = error.message
+                sys.stderr.write(f"Retrying: {reported}\n")
+            time.sleep(RETRY_S)
+    _show(session, created)
+
+
+def _show(session: Session, created: InitResponse | None) -> None:
+    if created is not None:
+        cluster_id, names = created.cluster_id, sorted(member.name for member in created.members)
+        text = f"Created cluster {cluster_id:x} of {', '.join(names)}\n"
+    else:
+        listed = session.call(MemberListRequest())
+        cluster_id, names = listed.header.cluster_id, sorted(member.name for member in listed.members)
+        text = f"Cluster {cluster_id:x} of {', '.join(names)} exists already\n"
+    fields = {"cluster_id": f"{cluster_id:x}", "members": names, "created": created is not None}
+    session.show(None, lambda: text, json=fields)

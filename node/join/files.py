@@ -1,0 +1,120 @@
+"""The files of --join in the data directory.
+
+member/candidate     The ID of a member that has never voted. The raft process deletes it once it has created the WAL,
+                     so an identity with neither this file nor a WAL means that the WAL was lost.
+discarded-ID/member  The data that the member discarded last. With --wal-dir, the WAL is in WAL_DIR/discarded-ID.
+
+A discard first creates `discarded-ID`, and moves the identity last. A member that finds that directory for its own ID
+was interrupted, and completes the discard.
+"""
+
+import os
+import shutil
+from pathlib import Path
+from typing import Final
+
+import orjson
+
+from kvorum.node import datadir
+from kvorum.node.config import Config
+from kvorum.node.datadir import CANDIDATE, DISCARDED, DataDirError
+from kvorum.node.identity import InitialMember, MemberIdentity, read_identity, write_identity
+from kvorum.node.join.waiting import Candidate
+from kvorum.node.raft.wal.disk import sync_directory_tree
+
+NEW_WAL_BYTES: Final = 128 << 20
+"""A new WAL allocates two segments."""
+
+
+class JoinFiles:
+    """See `Disk` in `waiting.py`. The caller holds the data directory's lock. Raises DataDirError and OSError."""
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self._data_dir = Path(config.data_dir)
+        self._candidate = self._data_dir / CANDIDATE
+
+    def load_candidate(self) -> Candidate | None:
+        try:
+            fields = orjson.loads(self._candidate.read_bytes())
+            agreed = (
+                InitialMember(int(id_, 16), str(name), tuple(map(str, urls))) for id_, name, urls in fields["agreed"]
+            )
+            return Candidate(int(fields["id"], 16), tuple(agreed))
+        except FileNotFoundError:
+            return None
+        except (ValueError, KeyError, TypeError):
+            raise DataDirError(f"{self._candidate} is damaged: delete it") from None
+
+    def save_candidate(self, candidate: Candidate) -> None:
+        agreed = [(f"{member.id:x}", member.name, member.peer_urls) for member in candidate.agreed]
+        datadir.write_durably(self._candidate, orjson.dumps({"id": f"{candidate.id:x}", "agreed": agreed}) + b"\n")
+
+    def save_identity(self, identity: MemberIdentity) -> None:
+        write_identity(self._config.data_dir, identity)
+
+    def discard_obstacle(self) -> str:
+        """The new data is assumed to be as large as the old. The previous copy is deleted, so its space counts."""
+        config = self._config
+        needs = [(self._data_dir, _size_bytes(Path(config.db_path))), (Path(config.wal_path), NEW_WAL_BYTES)]
+        copies = [(copy.stat().st_dev, _size_bytes(copy)) for copy in self._copies()]
+        for directory, _ in needs:
+            device = directory.stat().st_dev
+            needed = sum(size for path, size in needs if path.stat().st_dev == device)
+            free = shutil.disk_usage(directory).free + sum(size for on_device, size in copies if on_device == device)
+            if free < needed:
+                return f"a repair needs {needed >> 20} MiB of free disk space in {directory}, beside the old data"
+        return ""
+
+    def was_discarding(self, member_id: int) -> bool:
+        return (self._data_dir / f"{DISCARDED}{member_id:x}").exists()
+
+    def discard(self, member_id: int) -> None:
+        config, name = self._config, f"{DISCARDED}{member_id:x}"
+        identity = read_identity(config.data_dir)
+        assert identity is not None and identity.member_id == member_id, "the data belongs to another member"
+        member, target = self._data_dir / "member", self._data_dir / name / "member"
+        wal_target = Path(config.wal_dir, name) if config.wal_dir else target / "wal"
+        for directory in (target.parent, target, wal_target, target / "db", target / "snap"):
+            directory.mkdir(datadir.DIRECTORY_MODE, exist_ok=True)
+            sync_directory_tree(directory)
+        for copy in self._copies():
+            if copy.name != name:
+                shutil.rmtree(copy)
+        # The directories stay, because any of them may be a mount point or a link.
+        _move_contents(Path(config.wal_path), wal_target)
+        _move_contents(Path(config.db_path), target / "db")
+        _move_contents(Path(config.snap_path), target / "snap")
+        self._candidate.unlink(missing_ok=True)
+        sync_directory_tree(member)
+        (member / "identity").rename(target / "identity")
+        for directory in (target, member):
+            sync_directory_tree(directory)
+
+    def _copies(self) -> list[Path]:
+        """Only directories that `discard` has named, since they are deleted."""
+        parents = {self._data_dir, Path(self._config.wal_dir or self._data_dir)}
+        return [path for parent in sorted(parents) for path in parent.iterdir() if datadir.is_discarded_copy(path.name)]
+
+
+def _move_contents(source: Path, target: Path) -> None:
+    if not source.is_dir():
+        return
+    for path in source.iterdir():
+        is_foreign = path.name in (datadir.LOST_AND_FOUND, "member", "fixtures")  # --wal-dir may be the data directory
+        if not is_foreign and not datadir.is_discarded_copy(path.name):
+            shutil.move(path, target / path.name)
+    for directory in (target, source):
+        sync_directory_tree(directory)
+
+
+def _size_bytes(directory: Path) -> int:
+    """A running member deletes files meanwhile."""
+    size_bytes = 0
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            try:
+                size_bytes += Path(parent, name).lstat().st_size
+            except FileNotFoundError:
+                continue
+    return size_bytes

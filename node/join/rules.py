@@ -1,0 +1,200 @@
+"""The leader's rules for --join: which membership change, if any, a member's request leads to. This module is pure.
+
+A *newcomer* is a member without data, and its *predecessor* the member of the cluster that has its peer URL. The leader
+retains nothing between requests. A member repeats its request, and each one advances by at most one change:
+
+    lost data       the predecessor is removed -> the newcomer is added as a learner -> START
+    damaged data    the member is removed -> DISCARD -> it returns as a newcomer
+
+The leader removes a member only at the request of that member, or of a newcomer at its address. It never removes one
+for being down, because that member may return and be needed for a quorum.
+"""
+
+from collections.abc import Collection, Mapping
+from typing import Final, NamedTuple
+
+from kvorum.base.durations import format_duration
+from kvorum.node.capabilities import JOIN, required_by
+from kvorum.node.links.requests import Op
+from kvorum.node.membership import Membership
+from kvorum.pb.internal_pb2 import Cause, MemberChange
+from kvorum.pb.join_pb2 import JoinRequest, JoinResponse
+from kvorum.pb.rpc_pb2 import Member
+
+MAX_MEMBERS: Final = 64
+"""The leader adds no newcomer beyond this, since any machine that reaches the peer port can request it."""
+
+
+class Change(NamedTuple):
+    op: Op
+    change: MemberChange
+
+
+Decision = JoinResponse | Change
+
+
+class LeaderView(NamedTuple):
+    """The cluster as its leader sees it, while no membership change is in flight."""
+
+    membership: Membership
+    connected: Collection[int]
+    """The leader, and the members to which it has a connection."""
+    healthy: Collection[int]
+    """Those of them whose connection has lasted for some seconds."""
+    recently_seen: Collection[int]
+    """The members that were connected, or were added, within the last seconds."""
+    matches: Mapping[int, int]
+    last_change_index: int
+    max_learners: int
+    unix_s: int
+    repair_interval_s: float
+    obstacle: str
+    """The reason why this leader must not admit members, or empty."""
+
+
+def wait(reason: str) -> JoinResponse:
+    return JoinResponse(result=JoinResponse.WAIT, reason=reason)
+
+
+def admit(request: JoinRequest, reached_urls: Collection[str], view: LeaderView) -> Decision:
+    """Decides on a newcomer. `reached_urls` are those of its peer URLs at which the leader has just reached it."""
+    membership = view.membership
+    if membership.is_removed(request.id) or membership.version_of(request.id):
+        return JoinResponse(result=JoinResponse.NEW_ID)
+    if view.obstacle:
+        return wait(view.obstacle)
+    if not reached_urls:
+        return wait(f"the leader cannot reach this member at {', '.join(request.peer_urls)}")
+    if membership.get(request.id) is not None:
+        return JoinResponse(result=JoinResponse.START, members=membership.members())
+    if missing := required_by(membership.store_format) - set(request.capabilities):
+        return wait(f"the cluster requires capabilities that this release lacks: {', '.join(sorted(missing))}")
+    urls = set(request.peer_urls)
+    predecessors = [member for member in membership.members() if not urls.isdisjoint(member.peerURLs)]
+    for member in membership.members():
+        if member.name == request.name and member not in predecessors:
+            return wait(f"{_describe(member)} has this name at another address; remove it, or choose another name")
+    if len(predecessors) > 1:
+        return wait(f"its peer URLs belong to several members: {', '.join(map(_describe, predecessors))}")
+    if reason := upgrade_obstacle(membership, ignored=[member.ID for member in predecessors]):
+        return wait(reason)
+    return _replace(predecessors[0], reached_urls, view) if predecessors else _add(request, view)
+
+
+def _replace(predecessor: Member, reached_urls: Collection[str], view: LeaderView) -> Decision:
+    if predecessor.ID in view.connected or set(reached_urls).isdisjoint(predecessor.peerURLs):
+        return wait(f"{_describe(predecessor)} has this member's peer URL, and may still be running")
+    if reason := _quorum_obstacle(predecessor, view):
+        return wait(reason)
+    return Change(Op.MEMBER_REMOVE, MemberChange(ID=predecessor.ID, cause=Cause.REPLACED))
+
+
+def _add(request: JoinRequest, view: LeaderView) -> Decision:
+    membership = view.membership
+    for departure in membership.join.departures:
+        if departure.cause == Cause.BARRED and not set(request.peer_urls).isdisjoint(departure.peer_urls):
+            return wait(f"an operator has removed the member at this address; {readmit_hint(request)}")
+    members = membership.members()
+    if len(members) >= MAX_MEMBERS:
+        return wait(f"the cluster has {len(members)} members, which is the limit")
+    # A learner that is down does not count, or it would block every repair until an operator removed it.
+    learners = [member for member in members if member.isLearner and member.ID in view.recently_seen]
+    if len(learners) >= max(view.max_learners, 1):
+        return wait(f"--max-learners allows no further learner beside {', '.join(map(_describe, learners))}")
+    change = MemberChange(ID=request.id, peerURLs=request.peer_urls, isLearner=True, cause=Cause.JOINED)
+    return Change(Op.MEMBER_ADD, change)
+
+
+def allow_discard(request: JoinRequest, view: LeaderView) -> Decision:
+    """Decides on a member that has data, and that has found damage in it or has been removed."""
+    membership = view.membership
+    member = membership.get(request.id)
+    if member is None:
+        return _after_removal(request, view)
+    if not request.damage:
+        return wait("the leader has not applied this member's removal yet")
+    reason = (
+        view.obstacle
+        or upgrade_obstacle(membership)
+        or _rate_obstacle(request.id, view)
+        or _quorum_obstacle(member, view)
+    )
+    if reason:
+        return wait(reason)
+    return Change(Op.MEMBER_REMOVE, MemberChange(ID=request.id, cause=Cause.DAMAGED, unix_s=view.unix_s))
+
+
+def _after_removal(request: JoinRequest, view: LeaderView) -> JoinResponse:
+    departures = view.membership.join.departures
+    cause = next((departure.cause for departure in departures if departure.id == request.id), Cause.NO_CAUSE)
+    if cause == Cause.BARRED:
+        return wait(f"an operator has removed this member; {readmit_hint(request)}")
+    if cause not in (Cause.DAMAGED, Cause.RELEASED):
+        return wait(
+            "this member was removed, and its data may have writes that the cluster lacks; "
+            f"{readmit_hint(request)}, or empty its data directory"
+        )
+    if cause == Cause.RELEASED and request.has_served:
+        return wait("an operator has removed this member; it rejoins at its next start")
+    if not is_removal_replicated(view):
+        return wait("too few of the other members have stored this member's removal")
+    return JoinResponse(result=JoinResponse.DISCARD)
+
+
+def is_removal_replicated(view: LeaderView) -> bool:
+    """Whether the remaining voters that have the log up to the removal were a quorum before it, too.
+
+    A running member may acknowledge its own removal. That acknowledgement must not count once its data is discarded.
+    """
+    voters = [member.ID for member in view.membership.voters()]
+    holders = sum(view.matches.get(voter, 0) >= view.last_change_index for voter in voters)
+    return holders >= min(len(voters), _quorum(len(voters) + 1))
+
+
+def upgrade_obstacle(membership: Membership, ignored: Collection[int] = ()) -> str:
+    """Names the members that could not record a change's cause; empty if there are none."""
+    lacking = [member for member in membership.lacking(JOIN) if member.ID not in ignored]
+    return f"--join requires an upgrade of {', '.join(map(_describe, lacking))}" if lacking else ""
+
+
+def _rate_obstacle(member_id: int, view: LeaderView) -> str:
+    """A bug that looks like damage would otherwise make every member discard its data in turn."""
+    membership = view.membership
+    for departure in membership.join.departures:
+        if departure.cause == Cause.DAMAGED:
+            return f"the repair of the member at {', '.join(departure.peer_urls)} is still in progress"
+    for learner in membership.joining():
+        if learner.ID != member_id:
+            return f"{_describe(learner)} is still joining"
+    # The absolute value keeps a leader whose clock was years ahead from blocking all later repairs.
+    last_s = membership.join.last_damage_unix_s
+    if last_s and abs(view.unix_s - last_s) < view.repair_interval_s:
+        interval = format_duration(round(view.repair_interval_s * 1e9))
+        return (
+            f"another member was repaired within --repair-interval ({interval}); "
+            "to repair this one now, stop it and move its data directory away"
+        )
+    return ""
+
+
+def _quorum_obstacle(member: Member, view: LeaderView) -> str:
+    """A voter is removed only if the others can commit that without its vote."""
+    voters = [voter.ID for voter in view.membership.voters()]
+    others = sum(voter != member.ID and voter in view.healthy for voter in voters)
+    if member.isLearner or others >= _quorum(len(voters)):
+        return ""
+    if len(voters) < 3:
+        return "a repair needs at least three voters"
+    return f"a repair needs {_quorum(len(voters))} other voters that are healthy, and there are {others}"
+
+
+def readmit_hint(request: JoinRequest) -> str:
+    return f"to let it rejoin, run `kvorumctl member add {request.name} --peer-urls={','.join(request.peer_urls)}`"
+
+
+def _describe(member: Member) -> str:
+    return f"member {member.ID:x} ({member.name or ', '.join(member.peerURLs)})"
+
+
+def _quorum(voters: int) -> int:
+    return voters // 2 + 1

@@ -1,0 +1,356 @@
+"""A member with --join that cannot start yet. This module is pure: `server.py` and the simulator send its calls.
+
+A waiting member is in one of two states, and leaves them only in this order:
+
+    with old data    Its data is damaged, or its ID was removed. It discards the data only with the leader's permission,
+                     or after an operator has added its address again.
+    a candidate      It has no data, but a random ID under which it has never voted. It starts once the leader has added
+                     that ID, or once `cluster init` has committed a cluster with it.
+
+`cluster init` is a two-phase commit. The member that receives it checks that all listed members are candidates, and
+has each one durably *agree* to the list of their IDs, from which the cluster ID is derived. It then tells them to
+*commit*. A candidate commits only its latest agreement, and only if it is told to or sees that cluster running. So an
+interrupted attempt either completes or is replaced as a whole, and no member creates a cluster by itself.
+"""
+
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
+
+from google.protobuf.message import Message
+
+from kvorum.base.net.urls import parse_url
+from kvorum.errors import ApiError, Code, Status
+from kvorum.node.capabilities import THIS_RELEASE
+from kvorum.node.identity import InitialMember, MemberIdentity
+from kvorum.node.join.steps import StepLog
+from kvorum.node.start import ids
+from kvorum.pb.join_pb2 import (
+    AgreeRequest,
+    CommitRequest,
+    InitResponse,
+    JoinRequest,
+    JoinResponse,
+    JoinStatus,
+    JoinStatusRequest,
+)
+from kvorum.pb.rpc_pb2 import Member
+
+T = TypeVar("T")
+
+POLL_INTERVAL_S: Final = 0.5
+
+JOIN_STATUS: Final = "/kvorum.Peer/JoinStatus"
+JOIN_AGREE: Final = "/kvorum.Peer/Agree"
+JOIN_COMMIT: Final = "/kvorum.Peer/Commit"
+JOIN_REQUEST: Final = "/kvorum.Peer/Join"
+"""The calls on the peer port. The last returns a JoinResponse, and the others a JoinStatus."""
+
+
+class Call(NamedTuple):
+    url: str
+    method: str
+    request: Message
+
+
+Steps = Generator[list[Call], list[Any], T]
+"""Each `yield` sends calls in parallel, and returns each one's response, or its error as text."""
+
+Statuses = Mapping[str, JoinStatus]
+"""By the peer URL that responded."""
+
+
+class Settings(NamedTuple):
+    name: str
+    peer_urls: tuple[str, ...]
+    listed_urls: tuple[str, ...]
+
+
+class Candidate(NamedTuple):
+    """`agreed` are the members of the cluster that it has agreed to create, sorted by ID; empty if there is none."""
+
+    id: int
+    agreed: tuple[InitialMember, ...] = ()
+
+    @property
+    def agreed_cluster_id(self) -> int:
+        return ids.cluster_id(member.id for member in self.agreed) if self.agreed else 0
+
+
+class OldData(NamedTuple):
+    """`damage` is empty for a member that was removed. `has_served`: it has served clients since its process began."""
+
+    identity: MemberIdentity
+    damage: str
+    has_served: bool
+
+
+class Disk(Protocol):
+    """Each change is durable when its method returns."""
+
+    def save_candidate(self, candidate: Candidate) -> None: ...
+
+    def save_identity(self, identity: MemberIdentity) -> None: ...
+
+    def discard_obstacle(self) -> str:
+        """The reason why the data cannot be discarded now, or empty."""
+
+    def discard(self, member_id: int) -> None:
+        """Moves the data aside."""
+
+
+class WaitingMember:
+    """Call `poll` repeatedly, and the handlers at any time, until `identity` is set. The handlers raise ApiError."""
+
+    def __init__(
+        self, settings: Settings, state: OldData | Candidate | None, disk: Disk, new_id: Callable[[], int], log: StepLog
+    ) -> None:
+        self._settings = settings
+        self._disk = disk
+        self._new_id = new_id
+        self._log = log
+        self._state = state or self._new_candidate()
+        self.identity: MemberIdentity | None = None
+        """Set, and durable, once the member may start."""
+        self.reason = "it has not queried the other members yet"
+        """The condition that it waits for, with the operator's next step if there is one."""
+
+    def _new_candidate(self) -> Candidate:
+        candidate = Candidate(self._new_id())
+        self._disk.save_candidate(candidate)
+        return candidate
+
+    def _start(self, identity: MemberIdentity) -> None:
+        assert self.identity is None and isinstance(self._state, Candidate), "a member would take a second identity"
+        self._disk.save_identity(identity)
+        self.identity = identity
+
+    def status(self) -> JoinStatus:
+        settings, state = self._settings, self._state
+        status = JoinStatus(name=settings.name, peer_urls=settings.peer_urls, listed_urls=settings.listed_urls)
+        if isinstance(state, Candidate) and self.identity is None:
+            status.id, status.agreed_cluster_id = state.id, state.agreed_cluster_id
+        else:
+            identity = state.identity if isinstance(state, OldData) else self.identity
+            assert identity is not None
+            status.id, status.cluster_id = identity.member_id, identity.cluster_id
+        return status
+
+    # joining and repair
+
+    def poll(self) -> Steps[None]:
+        """Queries the other members, and takes the next step if one is possible."""
+        state = self._state
+        urls = set(self._settings.listed_urls)
+        if isinstance(state, OldData):
+            urls.update(url for member in state.identity.members for url in member.peer_urls)
+        statuses, failures = yield from _query(sorted(urls.difference(self._settings.peer_urls)))
+        if self.identity is not None:  # committed meanwhile
+            return
+        if isinstance(state, OldData):
+            problem = f"its data is damaged ({state.damage})" if state.damage else "it was removed from the cluster"
+            reason = yield from self._poll_with_data(state, statuses, failures)
+            self.reason = f"{problem}; {reason}" if reason else "it has discarded its data"
+        else:
+            self.reason = yield from self._poll_as_candidate(statuses, failures)
+
+    def _poll_with_data(self, old: OldData, statuses: Statuses, failures: str) -> Steps[str]:
+        member_id, cluster_id = old.identity.member_id, old.identity.cluster_id
+        statuses = {url: status for url, status in statuses.items() if status.cluster_id == cluster_id}
+        if obstacle := self._disk.discard_obstacle():
+            return obstacle
+        if not any(member_id in status.removed and self._added_member(status) for status in statuses.values()):
+            request = self._request(cluster_id, member_id)
+            request.has_data, request.damage, request.has_served = True, old.damage, old.has_served
+            response = yield from _request_leader(request, statuses, failures)
+            if response.result != JoinResponse.DISCARD:
+                return response.reason
+        self._disk.discard(member_id)
+        self._report("join.Discard", "moved this member's data aside", cluster_id, member_id)
+        self._state = self._new_candidate()
+        return ""
+
+    def _poll_as_candidate(self, statuses: Statuses, failures: str) -> Steps[str]:
+        candidate = self._candidate()
+        urls_by_cluster: dict[int, list[str]] = {}
+        for url, status in statuses.items():
+            if status.cluster_id:
+                urls_by_cluster.setdefault(status.cluster_id, []).append(url)
+        if not urls_by_cluster:
+            return (
+                "it has no data, and no listed member has any: run `kvorumctl cluster init` to create a cluster, "
+                f"or restore a backup{failures}"
+            )
+        if any(_has_used(candidate.id, status) for status in statuses.values()):  # as with a copy of an empty disk
+            self._state = self._new_candidate()
+        elif candidate.agreed_cluster_id in urls_by_cluster:
+            self.commit(CommitRequest(cluster_id=candidate.agreed_cluster_id))
+        elif len(urls_by_cluster) > 1:
+            clusters = "; ".join(f"{id_:x} at {', '.join(urls)}" for id_, urls in urls_by_cluster.items())
+            return (
+                f"--join lists members of different clusters ({clusters}); correct the list, or stop the stray member"
+            )
+        else:
+            (cluster_id,) = urls_by_cluster
+            return (yield from self._join(cluster_id, statuses, failures))
+        return "it is starting"
+
+    def _join(self, cluster_id: int, statuses: Statuses, failures: str) -> Steps[str]:
+        candidate = self._candidate()
+        for status in statuses.values():
+            # An operator has added this member as the second voter, so there is no leader until it starts. Taking that
+            # ID is safe: both voters store every committed entry, and no third one could win its forgotten vote.
+            if status.lacks_second_voter and (added := self._added_member(status)) and not added.isLearner:
+                self._start(MemberIdentity(added.ID, cluster_id, False, _initial_members(status.members)))
+                return "it is starting"
+        response = yield from _request_leader(self._request(cluster_id, candidate.id), statuses, failures)
+        if self.identity is None and response.result == JoinResponse.START:
+            self._start(MemberIdentity(candidate.id, cluster_id, False, _initial_members(response.members)))
+        elif self.identity is None and response.result == JoinResponse.NEW_ID:
+            self._state = self._new_candidate()
+        return f"it has no data, and cannot join cluster {cluster_id:x} yet: {response.reason}"
+
+    def _added_member(self, status: JoinStatus) -> Member | None:
+        """The member that an operator has added with this one's peer URL, if that has never started."""
+        urls = set(self._settings.peer_urls)
+        unstarted = (member for member in status.members if member.ID in status.unstarted)
+        return next((member for member in unstarted if not urls.isdisjoint(member.peerURLs)), None)
+
+    def _request(self, cluster_id: int, member_id: int) -> JoinRequest:
+        return JoinRequest(
+            cluster_id=cluster_id,
+            id=member_id,
+            name=self._settings.name,
+            peer_urls=self._settings.peer_urls,
+            capabilities=sorted(THIS_RELEASE.capabilities),
+        )
+
+    def _report(self, method: str, text: str, cluster_id: int, member_id: int) -> None:
+        self._log.report(method, text, cluster_id, member_id, self._settings.peer_urls)
+
+    # creating a cluster
+
+    def _candidate(self) -> Candidate:
+        if self.identity is not None:
+            raise _retry("the member is starting")
+        if isinstance(self._state, OldData):
+            raise _reject(f"{self._settings.name} has data of cluster {self._state.identity.cluster_id:x}")
+        return self._state
+
+    def init(self) -> Steps[InitResponse]:
+        """Coordinates `cluster init`. It calls itself like any other member, which also checks its own address."""
+        self._candidate()
+        statuses, failures = yield from _query(self._settings.listed_urls)
+        self._check_init(statuses, failures)
+        candidates = sorted(statuses.values(), key=lambda status: status.id)
+        members = [Member(ID=status.id, name=status.name, peerURLs=status.peer_urls) for status in candidates]
+        cluster_id = ids.cluster_id(member.ID for member in members)
+        responses = yield [
+            Call(
+                status.peer_urls[0],
+                JOIN_AGREE,
+                AgreeRequest(members=members, previous_cluster_id=status.agreed_cluster_id),
+            )
+            for status in candidates
+        ]
+        for member, response in zip(members, responses, strict=True):
+            if isinstance(response, str) or (response.id, response.agreed_cluster_id) != (member.ID, cluster_id):
+                error = response if isinstance(response, str) else "another member has responded"
+                raise _retry(f"{member.name} has not agreed at {member.peerURLs[0]}: {error}")
+        responses = yield [
+            Call(member.peerURLs[0], JOIN_COMMIT, CommitRequest(cluster_id=cluster_id)) for member in members
+        ]
+        if all(isinstance(response, str) for response in responses):  # otherwise the rest will see the cluster running
+            raise _retry(f"no member has confirmed the new cluster: {responses[0]}")
+        return InitResponse(cluster_id=cluster_id, members=members)
+
+    def _check_init(self, statuses: Statuses, failures: str) -> None:
+        candidate, listed_urls = self._candidate(), self._settings.listed_urls
+        for url, status in statuses.items():
+            if status.cluster_id and status.cluster_id == candidate.agreed_cluster_id:
+                raise _retry("the cluster is starting")
+            if status.cluster_id:
+                raise _reject(f"the member at {url} has data of cluster {status.cluster_id:x}")
+            if tuple(status.listed_urls) != listed_urls:
+                raise _reject(
+                    f"the --join lists differ: {self._settings.name} has {', '.join(listed_urls)}, "
+                    f"and {status.name} has {', '.join(status.listed_urls)}"
+                )
+        if failures:
+            raise _retry(f"every listed member must respond{failures}")
+        if candidate.id not in [status.id for status in statuses.values()]:
+            raise _reject(f"{self._settings.name} is not in its own --join list")
+        if not all(status.peer_urls for status in statuses.values()):
+            raise _reject("a listed member has no peer URL")
+        for what, values in (
+            ("ID", [f"{status.id:x}" for status in statuses.values()]),
+            ("name", [status.name for status in statuses.values()]),
+            ("peer URL", [url for status in statuses.values() for url in status.peer_urls]),
+        ):
+            if repeated := sorted({value for value in values if values.count(value) > 1}):
+                raise _reject(f"two entries of --join lead to members with the {what} {repeated[0]}")
+
+    def agree(self, request: AgreeRequest) -> JoinStatus:
+        candidate = self._candidate()
+        try:
+            members = _initial_members(request.members)
+            for url in (url for member in members for url in member.peer_urls):
+                parse_url(url)
+        except ValueError as error:
+            raise _reject(f"the proposal has an invalid member: {error}") from None
+        own = InitialMember(candidate.id, self._settings.name, tuple(sorted(self._settings.peer_urls)))
+        distinct_ids = {member.id for member in members} - {0}
+        if own not in members or not len(members) == len(distinct_ids) == len(self._settings.listed_urls):
+            raise _reject("the proposal does not match this member and its --join list")
+        if members != candidate.agreed:
+            if request.previous_cluster_id != candidate.agreed_cluster_id:
+                raise _reject("the member has agreed to another proposal meanwhile")
+            agreed = candidate._replace(agreed=members)
+            self._disk.save_candidate(agreed)
+            self._state = agreed
+        return self.status()
+
+    def commit(self, request: CommitRequest) -> JoinStatus:
+        if self.identity is None or self.identity.cluster_id != request.cluster_id:
+            candidate = self._candidate()
+            if not candidate.agreed or candidate.agreed_cluster_id != request.cluster_id:
+                raise _reject(f"the member has not agreed to cluster {request.cluster_id:x}")
+            self._start(MemberIdentity(candidate.id, request.cluster_id, True, candidate.agreed))
+            self._report("join.Init", "created a cluster with the listed members", request.cluster_id, candidate.id)
+        return self.status()
+
+
+def _query(urls: Sequence[str]) -> Steps[tuple[Statuses, str]]:
+    """The statuses of those that respond, and the errors of the others as the end of a sentence."""
+    responses = dict(zip(urls, (yield [Call(url, JOIN_STATUS, JoinStatusRequest()) for url in urls]), strict=True))
+    failures = "".join(f"; {url}: {error}" for url, error in responses.items() if isinstance(error, str))
+    return {url: status for url, status in responses.items() if not isinstance(status, str)}, failures
+
+
+def _request_leader(request: JoinRequest, statuses: Statuses, failures: str) -> Steps[JoinResponse]:
+    """The leader need not be listed: the other members know its URLs."""
+    urls = [url for url, status in statuses.items() if status.leader == status.id]
+    for status in statuses.values():
+        urls += [url for member in status.members if member.ID == status.leader for url in member.peerURLs]
+    if not urls:
+        text = "the cluster has no leader; start its other members or, if they are lost, recover from quorum loss"
+        return JoinResponse(reason=text + failures)
+    response: JoinResponse | str
+    (response,) = yield [Call(urls[0], JOIN_REQUEST, request)]
+    return JoinResponse(reason=f"the leader at {urls[0]}: {response}") if isinstance(response, str) else response
+
+
+def _has_used(member_id: int, status: JoinStatus) -> bool:
+    has_started = any(member.ID == member_id and member.clientURLs for member in status.members)
+    return has_started or member_id in status.removed
+
+
+def _initial_members(members: Iterable[Member]) -> tuple[InitialMember, ...]:
+    return tuple(sorted(InitialMember(member.ID, member.name, tuple(sorted(member.peerURLs))) for member in members))
+
+
+def _reject(text: str) -> ApiError:
+    return ApiError(Status(Code.FAILED_PRECONDITION, f"kvorum: {text}"))
+
+
+def _retry(text: str) -> ApiError:
+    return ApiError(Status(Code.UNAVAILABLE, f"kvorum: {text}"))

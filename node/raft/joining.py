@@ -1,0 +1,291 @@
+"""The raft process's part of --join. `node/join/rules.py` has the leader's decisions.
+
+As leader, it serves the requests of waiting members and promotes the learners that have joined. As a member that has
+found damage but can still run, it requests its own removal. It keeps voting until then: two members with one bad block
+each must not cost the cluster its quorum.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from kvorum.node.capabilities import JOIN
+from kvorum.node.config import Config
+from kvorum.node.join import rules
+from kvorum.node.join.rules import Change, Decision, LeaderView
+from kvorum.node.links import frames
+from kvorum.node.links.frames import HEADER_BYTES, STORE_CONDITION, Frame, Kind
+from kvorum.node.links.requests import Op
+from kvorum.node.links.stats import MetricValues
+from kvorum.node.raft import changes, start
+from kvorum.node.raft.core import NO_MEMBER, RawNode
+from kvorum.node.raft.core.messages import TYPE, EntryType
+from kvorum.node.raft.forwarding import OUTVOTED, REPAIR_REQUEST, REPAIR_RESPONSE
+from kvorum.node.raft.host import HostRuntime, JoinHost
+from kvorum.node.raft.reconfiguration import Reconfiguration
+from kvorum.node.raft.transport import Transport
+from kvorum.node.raft.wal.log import WriteAheadLog
+from kvorum.pb.internal_pb2 import Cause, MemberChange
+from kvorum.pb.join_pb2 import JoinRequest, JoinResponse, JoinStatus
+from kvorum.pb.rpc_pb2 import Member
+
+CHECK_INTERVAL_S: Final = 0.5
+
+KEEP_UP_S: Final = 3.0
+"""A learner is promoted after it has stayed within one check of the commit index for this long."""
+
+DEAD_LEARNER_S: Final = 10.0
+"""A learner without a connection for this long no longer counts toward --max-learners."""
+
+HAND_OVER_S: Final = 3.0
+"""A damaged leader transfers leadership at this interval. It waits that long after its election too, in which time the
+other damaged members report to it, so that two of them do not hand leadership back and forth."""
+
+DIVERGED: Final = "its hash differs from the one that a majority of the voters share"
+
+_STEPS: Final = {
+    (Op.MEMBER_ADD, Cause.JOINED): ("added", "join.Add", "added a joining member as a learner"),
+    (Op.MEMBER_PROMOTE, Cause.JOINED): ("promoted", "join.Promote", "promoted a joining member"),
+    (Op.MEMBER_REMOVE, Cause.REPLACED): ("replaced", "join.Replace", "removed a member that has lost its data"),
+    (Op.MEMBER_REMOVE, Cause.DAMAGED): ("damaged", "join.Remove", "removed a member whose data is damaged"),
+}
+"""The metric's label, the audit log's method and the log message of each automatic change."""
+
+
+class Joining:
+    def __init__(
+        self,
+        member_id: int,
+        config: Config,
+        reconfiguration: Reconfiguration,
+        transport: Transport,
+        log: WriteAheadLog,
+        runtime: HostRuntime,
+        host: JoinHost,
+    ) -> None:
+        assert config.join is not None
+        self._id = member_id
+        self._config = config
+        self._settings = config.join
+        self._reconfiguration = reconfiguration
+        self._transport = transport
+        self._log = log
+        self._now: Callable[[], float] = runtime.now
+        self._logger = runtime.logger
+        self._host = host
+        self.damage = ""
+        """The damage that this member has found in its data, or empty."""
+        self._auth_enabled: bool | None = None  # unknown until apply has caught up
+        self._next_check_at = 0.0
+        self._hand_over_at = 0.0
+        self._logged_reason = ""
+        self._counts: Counter[str] = Counter()
+        self._outvoted: set[int] = set()  # peers that this member's corruption check has found to differ
+        self._damaged: set[int] = set()  # peers that have requested a repair
+        self._seen_at: dict[int, float] = {}  # on the leader: when each member was last connected
+        self._keeping_up: dict[int, tuple[float, int]] = {}  # learner -> since when, the index that it must reach next
+        reconfiguration.on_change = self._on_change
+
+    # inputs
+
+    def on_control(self, frame: Frame) -> None:
+        if frame.kind == Kind.STORE_CONDITION:
+            (self._auth_enabled,) = STORE_CONDITION.unpack_from(frame.data, HEADER_BYTES)
+            if damage := frame.data[HEADER_BYTES + STORE_CONDITION.size :].decode():
+                self._on_damage(damage)
+        elif (member_id := frames.OUTVOTED.unpack_from(frame.data, HEADER_BYTES)[0]) == self._id:
+            self._on_damage(DIVERGED)
+        else:
+            self._outvoted.add(member_id)
+
+    def _on_damage(self, damage: str) -> None:
+        if not self.damage:
+            self.damage = damage
+            self._logger.error("this member's data is damaged; requesting a repair", damage=damage)
+
+    def on_forward(self, node: RawNode, sender: int, kind: bytes, body: bytes) -> None:
+        if kind == OUTVOTED:
+            self._on_damage(DIVERGED)
+        elif kind == REPAIR_REQUEST and self._reconfiguration.membership.get(sender) is not None:
+            self._damaged.add(sender)
+            request = JoinRequest(id=sender, has_data=True, damage="reported by the running member")
+            response = self._serve(node, request, ())
+            self._transport.forward(sender, REPAIR_RESPONSE + response.SerializeToString())
+        elif kind == REPAIR_RESPONSE and self.damage:
+            try:
+                self._log_waiting(JoinResponse.FromString(body).reason)
+            except DecodeError:
+                self._logger.warn("dropped an invalid message from a peer", sender=f"{sender:x}", kind=kind.hex())
+
+    def on_request(self, node: RawNode | None, request: JoinRequest, reached_urls: Collection[str]) -> JoinResponse:
+        """Serves a waiting member, which the transport has just reached at `reached_urls`."""
+        if request.cluster_id != self._host.cluster_id:
+            return rules.wait(f"the leader belongs to cluster {self._host.cluster_id:x}")
+        if node is None:
+            return rules.wait("the leader is restarting")
+        return self._serve(node, request, reached_urls)
+
+    def tick(self, node: RawNode) -> None:
+        now = self._now()
+        if now < self._next_check_at:
+            return
+        self._next_check_at = now + CHECK_INTERVAL_S
+        membership = self._reconfiguration.membership
+        self._outvoted = {member for member in self._outvoted if membership.get(member) is not None}
+        for member in sorted(self._outvoted - self._lacking()):  # repeated, because the member may restart
+            self._transport.forward(member, OUTVOTED)
+        if node.is_leader:
+            self._track_members(now)
+            self._promote(node, now)
+        else:
+            self._seen_at, self._keeping_up, self._hand_over_at = {}, {}, now + HAND_OVER_S
+        if self.damage:
+            self._request_repair(node, now)
+
+    def _lacking(self) -> set[int]:
+        return {member.ID for member in self._reconfiguration.membership.lacking(JOIN)}
+
+    # the leader
+
+    def _serve(self, node: RawNode, request: JoinRequest, reached_urls: Collection[str]) -> JoinResponse:
+        if not node.is_leader:
+            return rules.wait("the leader has changed")
+        if not self._reconfiguration.is_idle(node):
+            return rules.wait("a membership change is in progress")
+        view = self._view(node)
+        decision: Decision = (
+            rules.allow_discard(request, view) if request.has_data else rules.admit(request, reached_urls, view)
+        )
+        if isinstance(decision, JoinResponse):
+            return decision
+        self._propose(node, decision)
+        return rules.wait("a membership change is in progress")
+
+    def _view(self, node: RawNode) -> LeaderView:
+        now = self._now()
+        self._track_members(now)
+        connected_since = self._reconfiguration.connected_since()
+        healthy = [member for member, since in connected_since.items() if since < now - changes.HEALTHY_S]
+        return LeaderView(
+            membership=self._reconfiguration.membership,
+            connected={self._id, *connected_since},
+            healthy={self._id, *healthy},
+            recently_seen=[member for member, seen_at in self._seen_at.items() if now < seen_at + DEAD_LEARNER_S],
+            matches={member: progress.match for member, progress in node.progress.items()},
+            last_change_index=self._reconfiguration.last_change_index,
+            max_learners=self._config.max_learners,
+            unix_s=int(self._host.unix_s()),
+            repair_interval_s=self._settings.repair_interval_s,
+            obstacle=self._obstacle(),
+        )
+
+    def _obstacle(self) -> str:
+        """A member is not removed for damage either while it could not rejoin afterwards."""
+        if self.damage:
+            return "the leader's own data is damaged"
+        if self._auth_enabled is None:
+            return "the leader has not caught up yet"
+        return self._host.trust_obstacle() if self._auth_enabled else ""
+
+    def _track_members(self, now: float) -> None:
+        connected = self._reconfiguration.connected_since()
+        self._seen_at = {
+            member.ID: now if member.ID in connected else self._seen_at.get(member.ID, now)
+            for member in self._reconfiguration.membership.members()
+        }
+
+    def _promote(self, node: RawNode, now: float) -> None:
+        """A learner publishes its version only after it has applied the log, so that covers its store too."""
+        membership = self._reconfiguration.membership
+        previous, self._keeping_up = self._keeping_up, {}
+        for learner in (member.ID for member in membership.joining()):
+            is_running = membership.version_of(learner) and self._transport.connected_since(learner) is not None
+            if not is_running or learner in self._damaged | self._outvoted:
+                continue
+            since, target = previous.get(learner, (now, 0))
+            if node.progress[learner].match < target:
+                since = now
+            self._keeping_up[learner] = (since, node.commit)
+            if now >= since + KEEP_UP_S and self._reconfiguration.is_idle(node) and not self._lacking():
+                self._propose(node, Change(Op.MEMBER_PROMOTE, MemberChange(ID=learner, cause=Cause.JOINED)))
+
+    def _propose(self, node: RawNode, decision: Change) -> None:
+        """A dropped proposal needs no handling: the member repeats its request, and the next check its promotion."""
+        assert node.is_leader and decision.change.ID != self._id, "a leader would change its own membership"
+        self._reconfiguration.propose_change(node, start.internal_change(self._id, 1, *decision))
+
+    def _on_change(self, node: RawNode, op: int, change: MemberChange, member: Member) -> None:
+        step = _STEPS.get((Op(op), change.cause))
+        if step is not None and node.is_leader:
+            label, method, text = step
+            self._counts[label] += 1
+            self._host.steps.report(method, text, self._host.cluster_id, member.ID, member.peerURLs)
+
+    # a damaged member
+
+    def _request_repair(self, node: RawNode, now: float) -> None:
+        if node.is_leader:
+            self._hand_over(node, now)
+        elif obstacle := self._host.discard_obstacle() or rules.upgrade_obstacle(self._reconfiguration.membership):
+            self._log_waiting(obstacle)
+        elif node.lead != NO_MEMBER:
+            self._transport.forward(node.lead, REPAIR_REQUEST)
+
+    def _hand_over(self, node: RawNode, now: float) -> None:
+        if now < self._hand_over_at or node.lead_transferee != NO_MEMBER:
+            return
+        self._hand_over_at = now + HAND_OVER_S
+        transferee = self._reconfiguration.best_transferee(node, node.progress.keys() - self._damaged - self._outvoted)
+        if transferee is None:
+            self._log_waiting("no other voter that is connected and intact can take over leadership")
+        else:
+            self._reconfiguration.transfer(node, transferee)
+
+    def _log_waiting(self, reason: str) -> None:
+        if reason != self._logged_reason:
+            self._logged_reason = reason
+            self._logger.warn("waiting for the repair of this member", reason=reason)
+
+    # status
+
+    def status(self, node: RawNode | None) -> JoinStatus:
+        config, membership = self._config, self._reconfiguration.membership
+        status = JoinStatus(
+            id=self._id,
+            name=config.name,
+            peer_urls=map(str, config.initial_advertise_peer_urls),
+            listed_urls=self._settings.peer_urls,
+            cluster_id=self._host.cluster_id,
+        )
+        if node is not None:
+            state = membership.state()
+            status.leader = node.lead
+            status.members.extend(state.members)
+            status.removed.extend(state.removed)
+            unstarted = (member.ID for member in state.members if not membership.version_of(member.ID))
+            status.unstarted.extend(member for member in unstarted if member not in state.join.joining)
+            status.lacks_second_voter = self._lacks_second_voter(node)
+        return status
+
+    def _lacks_second_voter(self, node: RawNode) -> bool:
+        """Whether this member is one of exactly two voters, without a leader. Any later membership change would have
+        needed its acknowledgement, so it is enough that its own log has none."""
+        voters = [member.ID for member in self._reconfiguration.membership.voters()]
+        if node.lead != NO_MEMBER or len(voters) != 2 or self._id not in voters or node.has_ready():
+            return False
+        return all(entry[TYPE] == EntryType.NORMAL for entry in start.entries_from(self._log, node.commit + 1))
+
+    def metrics(self) -> MetricValues:
+        membership = self._reconfiguration.membership
+        departures = [departure for departure in membership.join.departures if departure.cause == Cause.DAMAGED]
+        repairs = [[departure.peer_urls[0], "discarding"] for departure in departures]
+        repairs += [[member.peerURLs[0], "joining"] for member in membership.joining()]
+        return {
+            "kvorum_join_changes_total": [[[label], self._counts[label]] for label, _, _ in _STEPS.values()],
+            "kvorum_repairs_in_progress": [[labels, 1] for labels in repairs],
+            "kvorum_repair_needed": int(bool(self.damage)),
+        }

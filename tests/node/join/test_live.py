@@ -1,0 +1,209 @@
+"""Real members with --join: creating a cluster, joining it, and the repairs that need no command."""
+
+import json
+import shutil
+import subprocess
+
+import pytest
+
+from tests import commands
+from tests.damage.faults import fingerprint, flip_bit
+from tests.node.corruption import corrupt_a_value
+from tests.node.join.machines import checked_writes, flags_of, machines
+from tests.waiting import DEADLINE_S, wait_for
+
+pytestmark = pytest.mark.live
+
+NO_CLUSTER = "run `kvorumctl cluster init`"
+
+
+def test_members_wait_for_init_and_a_wiped_member_rejoins_under_a_new_id(tmp_path):
+    with machines(tmp_path) as cluster:
+        first, second, third = cluster.members
+        first.launch()
+        second.launch()
+        first.wait_until_waiting(NO_CLUSTER)
+        assert first.get("/livez")[0] == 200 and "kvorum_member_waiting 1" in first.get("/metrics")[1]
+        assert third.peer_url in cluster.ctl("cluster init --wait=0s", first, status=1)
+        as_tenant = [*cluster.command("cluster init", first), *flags_of(cluster.issue("tenant"))]
+        assert "common name root" in commands.output(as_tenant, status=1)
+        third.launch()
+        created = json.loads(cluster.ctl("cluster init --wait=60s -w json", second))
+        assert created["created"] and created["members"] == sorted(member.name for member in cluster.members)
+        assert f"Cluster {created['cluster_id']} of" in cluster.ctl("cluster init --wait=60s", third)
+        with checked_writes(cluster.client):
+            cluster.wait_until_voter(first)
+            old_id = cluster.id_of(first)
+            first.restart_empty()
+            cluster.wait_until_voter(first, old_id)
+        assert len(cluster.client.members()) == 3 and not first.discarded
+        cluster.assert_hashes_equal()
+
+
+@pytest.mark.full
+def test_wrong_secret_and_different_list_are_named_and_change_nothing(tmp_path):
+    with machines(tmp_path, 2) as cluster:
+        first, second = cluster.members
+        flags = dict(second.flags)
+        second.flags["cluster-secret"] = str(tmp_path / "other.pem")
+        cluster.ctl(f"secret create {tmp_path}/other.pem")
+        first.launch()
+        second.launch()
+        for member in cluster.members:
+            member.wait_until_waiting("the same --cluster-secret")
+        assert "the same --cluster-secret" in cluster.ctl("cluster init --wait=0s", first, status=1)
+        second.stop()
+        second.flags = flags | {"join": second.address}
+        second.launch()
+        assert "the --join lists differ" in cluster.ctl("cluster init --wait=60s", first, status=1)
+        assert not list(tmp_path.rglob("identity"))
+
+
+def damage_wal(member):
+    segment = min(member.data_dir.glob("member/wal/*.wal"))
+    flip_bit(segment, segment.read_bytes().index(b"<50>"))
+
+
+def damage_file(suffix, text):
+    def damage(member):
+        file = next(file for file in member.data_dir.glob(f"member/db/*.{suffix}") if text in file.read_bytes())
+        flip_bit(file, file.read_bytes().index(text))
+
+    return damage
+
+
+DAMAGES = {
+    "table": damage_file("sst", b"<50>"),
+    "blob file": damage_file("blob", b"[50]"),
+    "WAL": damage_wal,
+    "missing WAL": lambda member: shutil.rmtree(member.data_dir / "member/wal"),
+    "missing table": lambda member: next(member.data_dir.glob("member/db/*.sst")).unlink(),
+}
+
+
+def fill(client):
+    for number in range(100):
+        client.put("small", b"<%d>" % number * 200)
+        client.put("large", b"[%d]" % number * 1000)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_damaged_member_moves_its_data_aside_and_rejoins(tmp_path, damage):
+    with machines(tmp_path, secure=False) as cluster:
+        cluster.create()
+        fill(cluster.client)
+        member = cluster.leader()
+        old_id = cluster.id_of(member)
+        with checked_writes(cluster.client):
+            member.stop()
+            DAMAGES[damage](member)
+            member.launch()
+            cluster.wait_until_voter(member, old_id)
+        assert member.discarded == [f"discarded-{old_id:x}"]
+        assert (member.data_dir / member.discarded[0] / "member/identity").exists()
+        cluster.assert_hashes_equal()
+
+
+@pytest.mark.full
+def test_diverged_leader_is_repaired_and_a_second_repair_waits_for_the_interval(tmp_path):
+    with machines(tmp_path, secure=False) as cluster:
+        cluster.create()
+        cluster.client.put("key", "value")
+        first, second, third = cluster.members
+        ids = cluster.voters()
+        wait_for(lambda: cluster.client.status(first.endpoint).revision == 2)
+        first.stop()
+        corrupt_a_value(first)
+        first.flags["corrupt-check-time"] = "500ms"  # only this member checks, so it does that as leader
+        first.start(DEADLINE_S)
+        if cluster.leader() is not first:
+            cluster.ctl(f"move-leader {ids[first.name]:x}")
+        cluster.wait_until_voter(first, ids[first.name])
+        wait_for(lambda: not cluster.client.alarms())
+        cluster.assert_hashes_equal()
+        assert [len(member.discarded) for member in cluster.members] == [1, 0, 0]
+        second.stop()
+        shutil.rmtree(second.data_dir / "member/wal")
+        before = fingerprint(second.data_dir / "member/db")
+        second.launch()
+        second.wait_until_waiting("--repair-interval")
+        assert fingerprint(second.data_dir / "member/db") == before
+        assert {name: cluster.voters()[name] for name in (second.name, third.name)}.items() <= ids.items()
+
+
+@pytest.mark.full
+def test_cluster_that_lost_its_quorum_waits_for_the_operator(tmp_path):
+    with machines(tmp_path, secure=False) as cluster:
+        cluster.create()
+        first, second, third = cluster.members
+        cluster.client.put("key", "kept")
+        wait_for(lambda: cluster.client.status(first.endpoint).revision == 2)
+        second.kill()
+        third.restart_empty()
+        third.wait_until_waiting("the cluster has no leader")
+        assert "has data of cluster" in cluster.ctl("cluster init", third, status=1)
+        first.stop()
+        first.flags["force-new-cluster"] = "true"
+        first.start(DEADLINE_S)
+        cluster.wait_until_voter(third)
+        second.launch()
+        second.wait_until_waiting("may have writes that the cluster lacks")
+        assert not second.discarded
+        wait_for(lambda: try_add(cluster, second))
+        cluster.wait_until_voter(second)
+        assert len(second.discarded) == 1 and cluster.client.get("key").value == b"kept"
+        old_disk = tmp_path / "old"
+        for member in cluster.members:
+            member.kill()
+        first.wipe()
+        second.wipe()
+        third.data_dir.rename(old_disk)
+        for member in cluster.members:
+            member.launch()
+        for member in cluster.members:
+            member.wait_until_waiting(NO_CLUSTER)
+        cluster.ctl("cluster init --wait=60s", first)
+        assert cluster.client.get("key") is None
+        third.kill()
+        third.wipe()
+        old_disk.rename(third.data_dir)
+        third.launch()
+        wait_for(lambda: any("belongs to cluster" in record.get("error", "") for record in third.log_records()))
+        newcomer = cluster.new_machine()
+        newcomer.launch()
+        newcomer.wait_until_waiting("members of different clusters")
+
+
+def try_add(cluster, member):
+    """The cluster rejects a new voter until its members have been connected for some seconds."""
+    command = cluster.command(f"member add {member.name} --peer-urls={member.peer_url}", cluster.members[0])
+    return subprocess.run(command, capture_output=True, timeout=2 * DEADLINE_S).returncode == 0
+
+
+@pytest.mark.full
+def test_removed_member_rejoins_only_as_the_operator_allows(tmp_path):
+    with machines(tmp_path, 1, secure=False) as cluster:
+        cluster.create()
+        other = cluster.new_machine()
+        other.launch()
+        cluster.wait_until_voter(other)
+        released_id = cluster.id_of(other)
+        wait_for(lambda: try_remove(cluster, f"--may-rejoin {released_id:x}"))
+        other.wait_until_waiting("it rejoins at its next start")
+        other.stop()
+        other.launch()
+        cluster.wait_until_voter(other, released_id)
+        barred_id = cluster.id_of(other)
+        wait_for(lambda: try_remove(cluster, f"{barred_id:x}"))
+        other.wait_until_waiting("an operator has removed this member")
+        assert other.discarded == [f"discarded-{released_id:x}"]
+        other.restart_empty()
+        other.wait_until_waiting("an operator has removed the member at this address")
+        assert try_add(cluster, other)  # as the second voter, which costs the cluster its leader until it starts
+        cluster.wait_until_voter(other)
+
+
+def try_remove(cluster, arguments):
+    command = cluster.command(f"member remove {arguments}", cluster.members[0])
+    return subprocess.run(command, capture_output=True, timeout=2 * DEADLINE_S).returncode == 0
