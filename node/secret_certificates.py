@@ -124,7 +124,8 @@ class SecretCertificates:
             _split_bundle(files["peer-ca.pem"]),
         )
         try:
-            self._directory.mkdir(0o700, parents=True, exist_ok=True)
+            for directory in (self._directory.parent, self._directory):  # but never a data directory that has vanished
+                directory.mkdir(0o700, exist_ok=True)
         except OSError as error:
             raise DataDirError(f"cannot write to data directory: {error}") from None
         for name in FILES:

@@ -26,7 +26,7 @@ class Member:
     """A member's certificates, with its clock and its log."""
 
     def __init__(self, directory: Path, secret: ClusterSecret = SECRET, *flags: str) -> None:
-        directory.mkdir(exist_ok=True)
+        (directory / "data").mkdir(parents=True, exist_ok=True)
         self.secret_file = directory / "cluster.pem"
         self.secret_file.write_text(secret.encode())
         settings = ["--address=a.example.com", "--join=a.example.com", f"--cluster-secret={self.secret_file}"]
@@ -140,6 +140,12 @@ def test_damaged_or_deleted_files_are_issued_again(member: Member, name: str) ->
         shutil.rmtree(member.directory.parent)
     member.certificates.renew()
     assert member.issued == 2 and peers_connect(member, member)
+
+
+def test_deleted_data_directory_is_not_created_again(member: Member) -> None:
+    shutil.rmtree(member.config.data_dir)
+    member.certificates.renew()
+    assert len(member.warnings) == 1 and not Path(member.config.data_dir).exists()
 
 
 def test_members_one_stage_apart_connect_and_the_old_secret_ends_up_rejected(tmp_path: Path) -> None:

@@ -126,7 +126,7 @@ def member_files(data: bytes, hosts: Sequence[str], now_s: float, validity_s: fl
     for host in hosts:
         if not is_valid_host(host):
             raise BadSecret(f'a certificate cannot name "{host}", which is not a host name or an IP address')
-    files = {}
+    files: dict[str, str] = {}
     for port, cas in (("client", secret.client_cas), ("peer", secret.peer_cas)):
         pair = issue(cas, "", hosts, now_s, validity_s)
         files |= {f"{port}-ca.pem": ca_bundle(cas), f"{port}.pem": pair.certificate_pem + pair.key_pem}
