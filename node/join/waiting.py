@@ -109,6 +109,9 @@ class WaitingMember:
         self._new_id = new_id
         self._log = log
         self._state = state or self._new_candidate()
+        self._urls = set(settings.listed_urls)
+        if isinstance(state, OldData):
+            self._urls.update(url for member in state.identity.members for url in member.peer_urls)
         self.identity: MemberIdentity | None = None
         """Set, and durable, once the member may start."""
         self.reason = "it has not queried the other members yet"
@@ -140,10 +143,7 @@ class WaitingMember:
     def poll(self) -> Steps[None]:
         """Queries the other members, and takes the next step if one is possible."""
         state = self._state
-        urls = set(self._settings.listed_urls)
-        if isinstance(state, OldData):
-            urls.update(url for member in state.identity.members for url in member.peer_urls)
-        statuses, failures = yield from _query(sorted(urls.difference(self._settings.peer_urls)))
+        statuses, failures = yield from _query(sorted(self._urls.difference(self._settings.peer_urls)))
         if self.identity is not None:  # committed meanwhile
             return
         if isinstance(state, OldData):
@@ -165,6 +165,7 @@ class WaitingMember:
             if response.result != JoinResponse.DISCARD:
                 return response.reason
         self._disk.discard(member_id)
+        self._urls = {*self._settings.listed_urls, *statuses}  # an initial member's address may have a new owner
         self._report("join.Discard", "moved this member's data aside", cluster_id, member_id)
         self._state = self._new_candidate()
         return ""

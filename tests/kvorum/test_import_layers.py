@@ -38,7 +38,7 @@ LAYERS = (
     ("kvorum.node.flags", "kvorum.node.processes"),
     ("kvorum.node.apply",),
     ("kvorum.node.start",),
-    ("kvorum.node.raft",),
+    ("kvorum.node.raft", "kvorum.node.join"),
     ("kvorum.node.watch",),
     ("kvorum.node.front",),
     ("kvorum.node.v2proxy",),

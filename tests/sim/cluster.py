@@ -98,6 +98,9 @@ class Cluster:
         self.note(listed.ID, "joins")
         self.scheduler.call_after(self.scheduler.random.uniform(0.0, 2.0), lambda: self._restart(member))
 
+    def begin_round(self) -> None:
+        """The cluster is settled, and faults are about to begin."""
+
     def provision_all(self) -> None:
         """Also covers members whose MemberAdd response was lost."""
         for member in self.membership().values():

@@ -174,6 +174,12 @@ class SimulatedDatabase(Database):
         if self._disk is not None:
             self._disk.after_write()
 
+    def plant_row(self, row: bytes, value: bytes) -> None:
+        """Changes the files behind the member's back."""
+        self.files.flushed = {**self.files.flushed, row: value}
+        self._view, self._shared = _View(self._view.keys[:], dict(self._view.rows)), False
+        self._apply_to_view([(row, value)])
+
     def _apply_to_view(self, write: _Write) -> None:
         view = self._view
         for row, value in write:
@@ -185,6 +191,9 @@ class SimulatedDatabase(Database):
             elif known:
                 del view.rows[row]
                 del view.keys[bisect_left(view.keys, row)]
+
+    def add_corrupt_file_name(self, message: str) -> str:
+        return message
 
     def check_writable(self) -> None:
         assert not self.closed

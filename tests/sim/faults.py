@@ -24,6 +24,8 @@ class Theme(Enum):
     """A single member with a fast disk applies requests during their WAL sync, and loses power before it returns."""
     TENANTS = 5
     """Named keyspaces too. Each member slices and parks requests at random, while alarms come and go."""
+    JOIN = 6
+    """Members run with --join. Disks are wiped, stores are damaged or diverge, and machines are added."""
 
 
 class FaultInjector:

@@ -23,7 +23,7 @@ from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.membership import TABLE, Membership
 from kvorum.node.processes.child import ChildContext, Role
 from kvorum.node.raft.driver import Driver
-from kvorum.node.raft.host import HostRuntime, HostStorage
+from kvorum.node.raft.host import HostRuntime, HostStorage, JoinHost
 from kvorum.node.raft.lifecycle import Lifecycle
 from kvorum.node.raft.start import METADATA, write_bootstrap_entry
 from kvorum.node.raft.wal.log import WriteAheadLog, contains_wal
@@ -154,6 +154,7 @@ class SimulatedMember:
         self.generations = 0
         self.generation: Generation | None = None
         self.exit_reason: str | None = None
+        self.join_host: JoinHost | None = None
 
     @property
     def alive(self) -> bool:
@@ -319,7 +320,7 @@ class Generation:
         links = self._links.links_of(Process.APPLY, [Process.RAFT, Process.WATCH, *FRONTS])
         components = ApplyComponents(child, links, self.logger, SimulatedHost(self, worker))
         process = Apply(components)
-        self.store, self.machine = components.store, components.machine
+        self.store, self.machine, self.health = components.store, components.machine, components.health
         self._close_apply = process.close
         components.backups.files = self.member.disk.databases
         components.backups.start_export = partial(SimulatedBackup, self.member.disk.databases)
@@ -445,6 +446,7 @@ class Generation:
                 is_cpu_saturated=lambda: self.incarnation % 2 == 0,
             ),
             lifecycle=Lifecycle(self._finish, self._restart),
+            join_host=member.join_host,
         )
         endpoint.handlers = driver
         snapshots.driver = driver

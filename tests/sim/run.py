@@ -22,6 +22,7 @@ from tests.sim.isolation import check_isolation
 from tests.sim.lease_clients import LeaseClient
 from tests.sim.limits import small_limits
 from tests.sim.liveness import check_one_bad_disk
+from tests.sim.machines import JoinCluster
 from tests.sim.member import CLOCK_ERROR, Settings, SimulatedMember, base_config
 from tests.sim.network import VotedTwice
 from tests.sim.tenants import AlarmRaiser, BulkClient, CatalogClient, Tenant, disarm_shared_alarms
@@ -86,6 +87,8 @@ def run(seed: int, *, traced: bool = False, theme: Theme | None = None, v2: bool
             theme = Theme.POWER
         elif draw > 0.7:
             theme = Theme.TENANTS
+        elif draw > 0.6:
+            theme = Theme.JOIN
     settings = replace(random_settings(scenario_rng), lease_checkpoints=seed % 2 == 0, v2=v2)
     settings = replace(settings, slices_randomly=theme is Theme.TENANTS)
     size = scenario_rng.choice((1, 2, 3, 3, 3, 3, 5))
@@ -97,7 +100,7 @@ def run(seed: int, *, traced: bool = False, theme: Theme | None = None, v2: bool
         size = 2
     elif theme is Theme.POWER:
         size = 1
-    cluster = Cluster(seed, settings, base_config(), size, traced=traced)
+    cluster = (JoinCluster if theme is Theme.JOIN else Cluster)(seed, settings, base_config(), size, traced=traced)
     clients, watchers = _create_clients(cluster, scenario_rng, theme)
     if seed % 4 == 3 and theme is not Theme.ELECTIONS:
         clients += [BackupClient(cluster, 700), BackupClient(cluster, 701)]
@@ -163,7 +166,7 @@ def _create_clients(cluster: Cluster, scenario_rng: Random, theme: Theme) -> tup
         administrator = Administrator(cluster, 300, max_members=scenario_rng.choice((2, 3)))
         administrator.think_time_s = 0.2
         clients.append(administrator)
-    elif not is_minimal and scenario_rng.random() < 0.4:
+    elif not is_minimal and theme is not Theme.JOIN and scenario_rng.random() < 0.4:
         clients.append(Administrator(cluster, 300))
     clients.append(AlarmDisarmer(cluster, 400))
     if not is_minimal and scenario_rng.random() < 0.3:
@@ -200,6 +203,7 @@ def _run_scenario(
                 client.think_time_s = 0.2 if theme is Theme.ELECTIONS else scenario_rng.choice((0.01, 0.05, 0.2))
             client.schedule_next()
         faults = FaultInjector(cluster, scenario_rng, theme)
+        cluster.begin_round()
         faults.start()
         scheduler.run_until(scheduler.now_s + scenario_rng.uniform(3.0, 9.0))
         faults.stop()

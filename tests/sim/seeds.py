@@ -16,9 +16,12 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
+from tests.sim.faults import Theme
 from tests.sim.run import RunResult, run
 
 REPOSITORY = Path(__file__).parents[2]
+THEME = Theme[name.upper()] if (name := os.environ.get("KVORUM_SIM_THEME")) else None
+"""The theme of all seeds. By default each seed decides."""
 CLASSES = 4
 TRACE_LINES = 150
 GC_THRESHOLD = 50_000
@@ -123,7 +126,7 @@ def _read(process: subprocess.Popen[str], lines: SimpleQueue[str | None]) -> Non
 
 def replay(seed: int, lines: int = TRACE_LINES) -> RunResult:
     """Runs a seed again, and prints the end of its trace and what is wrong."""
-    outcome = run(seed, traced=True)
+    outcome = run(seed, traced=True, theme=THEME)
     print(describe(outcome, lines))
     return outcome
 
@@ -147,8 +150,8 @@ def _run_class(seeds: Sequence[int]) -> None:
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
     for seed in seeds:
-        outcome = run(seed)
-        failure = describe(run(seed, traced=True)) if outcome.problems else ""
+        outcome = run(seed, theme=THEME)
+        failure = describe(run(seed, traced=True, theme=THEME)) if outcome.problems else ""
         if outcome.problems and failure.endswith("no problem"):
             failure += f"\nseed {seed} does not replay: {outcome.problems}"
         line = {

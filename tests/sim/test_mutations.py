@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from kvorum.node import corruption
 from kvorum.node.apply import read_index
 from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.apply.keyspaces.quotas import KeyspaceQuotas
@@ -28,11 +29,14 @@ from kvorum.node.apply.writes import flusher
 from kvorum.node.apply.writes.speculative import Speculation
 from kvorum.node.front.v2 import calls as v2_calls
 from kvorum.node.front.v2.watches import Watches
+from kvorum.node.join import waiting
+from kvorum.node.join.waiting import WaitingMember
 from kvorum.node.links import ops
 from kvorum.node.raft.core import follower
 from kvorum.node.raft.core.log import RaftLog
 from kvorum.node.raft.core.messages import HardState
 from kvorum.node.raft.delivery import Delivery
+from kvorum.node.raft.joining import Joining
 from kvorum.node.raft.stalls import StallDetector
 from kvorum.node.raft.wal import log
 from kvorum.node.raft.wal.log import WriteAheadLog
@@ -51,6 +55,7 @@ SEEDS = {
     Theme.DISKS: 30,
     Theme.POWER: 3,
     Theme.TENANTS: 30,
+    Theme.JOIN: 40,
 }
 """The number of seeds to try. Most faults need few, which shows that the seeds of `make test` are useful."""
 
@@ -247,6 +252,64 @@ def operator_waits_for_every_parked_request(patch: Patch) -> None:
     patch.setattr(state_machine, "holds_of", lambda *_: ((ops.AUTH_MODE, None), (ops.ENTRY, None)))
 
 
+def rejoins_under_the_old_id(patch: Patch) -> None:
+    join = WaitingMember._join
+
+    def take_predecessor(self: WaitingMember, cluster_id: int, statuses: Any, failures: str) -> Any:
+        for status in statuses.values():
+            status.lacks_second_voter = True
+            status.unstarted[:] = [member.ID for member in status.members if member.clientURLs]
+        return join(self, cluster_id, statuses, failures)
+
+    patch.setattr(WaitingMember, "_join", take_predecessor)
+
+
+def creates_cluster_while_a_listed_member_is_silent(patch: Patch) -> None:
+    """Each member takes those that respond to it for the whole list."""
+
+    def check_init(self: WaitingMember, statuses: Any, failures: str) -> None:
+        if not statuses or any(status.cluster_id for status in statuses.values()):
+            raise waiting._reject("a member has data")
+
+    agree = WaitingMember.agree
+
+    def agree_to_any_size(self: WaitingMember, request: Any) -> Any:
+        settings = self._settings
+        self._settings = settings._replace(listed_urls=settings.listed_urls[: len(request.members)])
+        try:
+            return agree(self, request)
+        finally:
+            self._settings = settings
+
+    patch.setattr(WaitingMember, "_check_init", check_init)
+    patch.setattr(WaitingMember, "agree", agree_to_any_size)
+
+
+def discards_data_before_the_removal_is_committed(patch: Patch) -> None:
+    """The leader permits it as soon as it has proposed the removal."""
+    serve = Joining._serve
+
+    def permit_early(self: Joining, node: Any, request: Any, reached_urls: Any) -> Any:
+        was_idle = self._reconfiguration.is_idle(node)
+        response = serve(self, node, request, reached_urls)
+        has_proposed = was_idle and not self._reconfiguration.is_idle(node)
+        if request.has_data and has_proposed:
+            response.result = response.DISCARD
+        return response
+
+    patch.setattr(Joining, "_serve", permit_early)
+
+
+def reseeds_from_a_corrupt_leader(patch: Patch) -> None:
+    """The members that differ from the leader are repaired."""
+
+    def blame_others(leader: int, local: Any, responses: Any, _voters: Any) -> Any:
+        others = tuple(member for member, response in responses.items() if response.store_hash != local)
+        return corruption.CheckResult(others, ())
+
+    patch.setattr(corruption, "compare_with_majority", blame_others)
+
+
 PLANTED = [
     (acks_before_wal_sync, Theme.ANYTHING, 39),
     (responds_before_wal_sync, Theme.POWER, 1),
@@ -278,6 +341,10 @@ PLANTED = [
     (expires_leases_behind_a_waiting_keep_alive, Theme.TENANTS, 1),
     (only_the_leader_enforces_quotas, Theme.TENANTS, 17),
     (operator_waits_for_every_parked_request, Theme.TENANTS, 1),
+    (rejoins_under_the_old_id, Theme.JOIN, 1),
+    (creates_cluster_while_a_listed_member_is_silent, Theme.JOIN, 1),
+    (discards_data_before_the_removal_is_committed, Theme.JOIN, 1),
+    (reseeds_from_a_corrupt_leader, Theme.JOIN, 1),
 ]
 IN_MAKE_TEST = (
     responds_before_wal_sync,

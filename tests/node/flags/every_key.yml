@@ -36,6 +36,11 @@ advertise-client-urls: http://localhost:2379
 initial-cluster:
 initial-cluster-token: 'etcd-cluster'
 initial-cluster-state: 'new'
+join: []
+address: ''
+cluster-secret: ''
+certificate-hosts: []
+repair-interval: 24h
 strict-reconfig-check: true
 max-learners: 1
 discovery-srv:

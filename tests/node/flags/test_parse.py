@@ -255,6 +255,11 @@ PAIR = ("x", "y")
 TWO_VALUES: dict[str, tuple[str, ...]] = {
     "audit-log-reads": ("false", "true", "--audit-log-path=audit.log"),
     "listen-client-urls": ("http://127.0.0.1:7", "http://127.0.0.1:8", "--advertise-client-urls=http://a:1"),
+    "join": (*PAIR, "--address=a"),
+    "address": (*PAIR, "--join=a"),
+    "cluster-secret": (*PAIR, "--join=a", "--address=a"),
+    "certificate-hosts": (*PAIR, "--join=a", "--address=a", "--cluster-secret=s"),
+    "repair-interval": ("1h", "2h", "--join=a", "--address=a"),
     "initial-cluster": ("a=http://a:1", "a=http://a:2"),
     "initial-cluster-state": ("new", "existing"),
     "discovery-endpoints": (*PAIR, "--discovery-token=t"),
