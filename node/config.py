@@ -178,6 +178,8 @@ class Join:
     secret_file: str
     """The cluster secret from which the member issues the files of `client_tls` and `peer_tls`; "" for none."""
     repair_interval_s: float
+    certificate_hosts: tuple[str, ...] = ()
+    """Hosts that the certificates from the cluster secret name besides those of the member's URLs."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,7 +61,7 @@ class SecretCertificates:
         assert config.join is not None and config.join.secret_file
         self._secret_file = Path(config.join.secret_file)
         self._directory = Path(config.peer_tls.cert_file).parent
-        self._hosts = _hosts_of(config)
+        self._hosts = _hosts_of(config, config.join.certificate_hosts)
         self._log = log
         self._now = now
         self._issue = issue
@@ -164,7 +164,7 @@ class SecretCertificates:
         self._failure = str(error)
 
 
-def _hosts_of(config: Config) -> list[str]:
+def _hosts_of(config: Config, more_hosts: Sequence[str]) -> list[str]:
     """The names and addresses at which clients and peers may reach this member."""
     urls: tuple[Url, ...] = (
         *config.advertise_client_urls,
@@ -174,8 +174,8 @@ def _hosts_of(config: Config) -> list[str]:
         *config.listen_peer_urls,
         *config.listen_metrics_urls,
     )
-    hosts = {url.address[0].removesuffix(".") for url in urls if not url.is_unix}
-    return sorted((hosts | {"localhost", "127.0.0.1", "::1"}) - {"", "0.0.0.0", "::"})
+    hosts = [*(url.address[0] for url in urls if not url.is_unix), *more_hosts, "localhost", "127.0.0.1", "::1"]
+    return sorted({host.removesuffix(".") for host in hosts} - {"", "0.0.0.0", "::"})
 
 
 def _split_bundle(bundle: str) -> list[str]:

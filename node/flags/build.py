@@ -366,7 +366,8 @@ def _build_join(values: FlagValues, advertised: tuple[Url, ...]) -> Join | None:
     if not values.explicit.get("join"):
         return None
     peer_urls = listed_peer_urls(values.texts("join"), advertised[0].is_secure)
-    return Join(peer_urls, values.text("cluster-secret"), max(values.duration_s("repair-interval"), 0.0))
+    hosts = tuple(filter(None, map(str.strip, values.texts("certificate-hosts"))))
+    return Join(peer_urls, values.text("cluster-secret"), max(values.duration_s("repair-interval"), 0.0), hosts)
 
 
 def _build_tracing(values: FlagValues) -> Tracing | None:

@@ -124,6 +124,13 @@ CLUSTERING: Final = (
         "requires mTLS on the client and peer ports (kvorum only).",
     ),
     Flag(
+        "certificate-hosts",
+        LIST,
+        "",
+        "With --cluster-secret, more host names and IP addresses for the member's certificates, such as a load "
+        "balancer's (kvorum only).",
+    ),
+    Flag(
         "repair-interval",
         D,
         "24h",

@@ -102,6 +102,14 @@ def test_certificates_name_the_members_hosts_and_no_user(tmp_path: Path) -> None
         assert (member.directory / name).stat().st_mode & 0o777 == 0o600
 
 
+def test_certificate_hosts_are_added_and_validated(tmp_path: Path) -> None:
+    member = started(tmp_path, SECRET, "--certificate-hosts=kvorum.default.svc., *.example.com,10.0.0.9")
+    names = member.certificate().extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert {str(each.value) for each in names} > {"kvorum.default.svc", "*.example.com", "10.0.0.9"}
+    with pytest.raises(UnusableFile, match='cannot name "kvorum:2379"'):
+        started(tmp_path, SECRET, "--certificate-hosts=kvorum:2379")
+
+
 def test_client_port_certificate_is_rejected_on_the_peer_port(member: Member) -> None:
     peer_port = tls.server_context(member.config.peer_tls)
     for name, is_accepted in (("peer.pem", True), ("client.pem", False)):
