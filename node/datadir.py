@@ -7,7 +7,7 @@ member/lock      locked while any process of the member is running
 member/identity  member and cluster IDs, assigned at bootstrap (`kvorum.node.identity`)
 member/run       link to the run directory
 
---join adds two more (`kvorum.node.join.files`). A v2 proxy has `proxy/lock` and `proxy/cluster`
+--join adds further files (`kvorum.node.join.files`). A v2 proxy has `proxy/lock` and `proxy/cluster`
 (`kvorum.node.v2proxy.state`) instead.
 """
 

@@ -2,6 +2,7 @@
 
 member/candidate     The ID of a member that has never voted. The raft process deletes it once it has created the WAL,
                      so an identity with neither this file nor a WAL means that the WAL was lost.
+member/peers         The peer URLs of the cluster, through which the member finds it again after a discard.
 discarded-ID/member  The data that the member discarded last. With --wal-dir, the WAL is in WAL_DIR/discarded-ID.
 
 A discard first creates `discarded-ID`, and moves the identity last. A member that finds that directory for its own ID
@@ -10,6 +11,7 @@ was interrupted, and completes the discard.
 
 import os
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -19,8 +21,10 @@ from kvorum.node import datadir
 from kvorum.node.config import Config
 from kvorum.node.datadir import CANDIDATE, DISCARDED, DataDirError
 from kvorum.node.identity import InitialMember, MemberIdentity, read_identity, write_identity
-from kvorum.node.join.waiting import Candidate
+from kvorum.node.join.waiting import Candidate, KnownPeers
 from kvorum.node.raft.wal.disk import sync_directory_tree
+from kvorum.node.raft.wal.newest import find_newest
+from kvorum.node.raft.wal.segment import NEXT_SEGMENT_NAME, parse_segment_name
 
 NEW_WAL_BYTES: Final = 128 << 20
 """A new WAL allocates two segments."""
@@ -33,6 +37,7 @@ class JoinFiles:
         self._config = config
         self._data_dir = Path(config.data_dir)
         self._candidate = self._data_dir / CANDIDATE
+        self._peers = self._data_dir / "member" / "peers"
 
     def load_candidate(self) -> Candidate | None:
         try:
@@ -49,6 +54,19 @@ class JoinFiles:
     def save_candidate(self, candidate: Candidate) -> None:
         agreed = [(f"{member.id:x}", member.name, member.peer_urls) for member in candidate.agreed]
         datadir.write_durably(self._candidate, orjson.dumps({"id": f"{candidate.id:x}", "agreed": agreed}) + b"\n")
+
+    def load_peers(self) -> KnownPeers:
+        """They only add to the --join list, so a damaged file must not prevent a repair."""
+        try:
+            fields = orjson.loads(self._peers.read_bytes())
+            return KnownPeers(int(fields["cluster-id"], 16), tuple(map(str, fields["urls"])))
+        except (FileNotFoundError, ValueError, KeyError, TypeError):
+            return KnownPeers()
+
+    def save_peers(self, peers: KnownPeers) -> None:
+        if peers != self.load_peers():
+            fields = {"cluster-id": f"{peers.cluster_id:x}", "urls": peers.urls}
+            datadir.write_durably(self._peers, orjson.dumps(fields) + b"\n")
 
     def save_identity(self, identity: MemberIdentity) -> None:
         write_identity(self._config.data_dir, identity)
@@ -82,7 +100,7 @@ class JoinFiles:
             if copy.name != name:
                 shutil.rmtree(copy)
         # The directories stay, because any of them may be a mount point or a link.
-        _move_contents(Path(config.wal_path), wal_target)
+        _move_contents(Path(config.wal_path), wal_target, _is_wal_file)
         _move_contents(Path(config.db_path), target / "db")
         _move_contents(Path(config.snap_path), target / "snap")
         self._candidate.unlink(missing_ok=True)
@@ -97,12 +115,16 @@ class JoinFiles:
         return [path for parent in sorted(parents) for path in parent.iterdir() if datadir.is_discarded_copy(path.name)]
 
 
-def _move_contents(source: Path, target: Path) -> None:
+def _is_wal_file(name: str) -> bool:
+    """--wal-dir may hold other files, which must not end up in a copy that is deleted later."""
+    return name == NEXT_SEGMENT_NAME or parse_segment_name(name) is not None or find_newest([name]) is not None
+
+
+def _move_contents(source: Path, target: Path, is_selected: Callable[[str], bool] = lambda _name: True) -> None:
     if not source.is_dir():
         return
     for path in source.iterdir():
-        is_foreign = path.name in (datadir.LOST_AND_FOUND, "member", "fixtures")  # --wal-dir may be the data directory
-        if not is_foreign and not datadir.is_discarded_copy(path.name):
+        if is_selected(path.name) and path.name != datadir.LOST_AND_FOUND:
             shutil.move(path, target / path.name)
     for directory in (target, source):
         sync_directory_tree(directory)

@@ -73,7 +73,9 @@ def wait_for_identity(
     else:
         state = OldData(identity, f"the WAL {config.wal_path} is missing", has_served=False)
     assert config.join is not None
-    settings = Settings(config.name, tuple(map(str, config.initial_advertise_peer_urls)), config.join.peer_urls)
+    settings = Settings(
+        config.name, tuple(map(str, config.initial_advertise_peer_urls)), config.join.peer_urls, files.load_peers()
+    )
     steps = StepLog.open(config, log)
     try:
         member = WaitingMember(settings, state, files, lambda: secrets.randbelow((1 << 64) - 1) + 1, steps)

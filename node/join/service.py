@@ -11,7 +11,7 @@ from kvorum.node.join import calls
 from kvorum.node.join.files import JoinFiles
 from kvorum.node.join.steps import StepLog
 from kvorum.node.join.trust import trust_obstacle
-from kvorum.node.join.waiting import JOIN_AGREE, JOIN_COMMIT, JOIN_REQUEST, JOIN_STATUS, Call
+from kvorum.node.join.waiting import JOIN_AGREE, JOIN_COMMIT, JOIN_REQUEST, JOIN_STATUS, Call, KnownPeers
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.raft.driver import Driver
 from kvorum.node.raft.host import JoinHost
@@ -32,7 +32,12 @@ class JoinService:
         self._handlers = handlers = calls.Handlers(fail)
         steps = StepLog.open(config, logger)
         self.host = JoinHost(
-            child.cluster_id, time.time, partial(trust_obstacle, config), self._discard_obstacle, steps
+            child.cluster_id,
+            time.time,
+            partial(trust_obstacle, config),
+            self._discard_obstacle,
+            lambda urls: self._files.save_peers(KnownPeers(child.cluster_id, urls)),
+            steps,
         )
         self.unary = {
             JOIN_STATUS: handlers.unary(JoinStatusRequest, self._status),

@@ -59,10 +59,18 @@ Statuses = Mapping[str, JoinStatus]
 """By the peer URL that responded."""
 
 
+class KnownPeers(NamedTuple):
+    """The members' peer URLs as this member saw them last. The --join list may be much older."""
+
+    cluster_id: int = 0
+    urls: tuple[str, ...] = ()
+
+
 class Settings(NamedTuple):
     name: str
     peer_urls: tuple[str, ...]
     listed_urls: tuple[str, ...]
+    known: KnownPeers = KnownPeers()
 
 
 class Candidate(NamedTuple):
@@ -109,9 +117,6 @@ class WaitingMember:
         self._new_id = new_id
         self._log = log
         self._state = state or self._new_candidate()
-        self._urls = set(settings.listed_urls)
-        if isinstance(state, OldData):
-            self._urls.update(url for member in state.identity.members for url in member.peer_urls)
         self.identity: MemberIdentity | None = None
         """Set, and durable, once the member may start."""
         self.reason = "it has not queried the other members yet"
@@ -142,8 +147,12 @@ class WaitingMember:
 
     def poll(self) -> Steps[None]:
         """Queries the other members, and takes the next step if one is possible."""
-        state = self._state
-        statuses, failures = yield from _query(sorted(self._urls.difference(self._settings.peer_urls)))
+        state, (_, own_urls, listed_urls, known) = self._state, self._settings
+        statuses, failures = yield from _query(sorted({*listed_urls, *known.urls}.difference(own_urls)))
+        # An address that is not listed may have a new owner.
+        statuses = {
+            url: found for url, found in statuses.items() if url in listed_urls or found.cluster_id == known.cluster_id
+        }
         if self.identity is not None:  # committed meanwhile
             return
         if isinstance(state, OldData):
@@ -165,7 +174,6 @@ class WaitingMember:
             if response.result != JoinResponse.DISCARD:
                 return response.reason
         self._disk.discard(member_id)
-        self._urls = {*self._settings.listed_urls, *statuses}  # an initial member's address may have a new owner
         self._report("join.Discard", "moved this member's data aside", cluster_id, member_id)
         self._state = self._new_candidate()
         return ""

@@ -109,7 +109,9 @@ class Driver:
         self._retention = Retention(config, links, storage, writer, transport, reconfiguration, now, logger)
         self._joining: Joining | None = None
         if join_host is not None:
-            joining = self._joining = Joining(member_id, config, reconfiguration, transport, log, runtime, join_host)
+            joining = self._joining = Joining(
+                member_id, config, reconfiguration, transport, storage, runtime, join_host
+            )
             self._retention.is_store_damaged = lambda: bool(joining.damage)
         self._is_processing = False
         self._is_scheduled = False

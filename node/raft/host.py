@@ -56,4 +56,6 @@ class JoinHost(NamedTuple):
     """Why a connection to the peer port does not prove that its client is a member."""
     discard_obstacle: Callable[[], str]
     """Why this member could not discard its data."""
+    save_peers: Callable[[tuple[str, ...]], None]
+    """Stores the members' peer URLs. It blocks, so it runs in the background."""
     steps: StepLog

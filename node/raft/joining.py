@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -25,10 +26,9 @@ from kvorum.node.raft import changes, start
 from kvorum.node.raft.core import NO_MEMBER, RawNode
 from kvorum.node.raft.core.messages import TYPE, EntryType
 from kvorum.node.raft.forwarding import OUTVOTED, REPAIR_REQUEST, REPAIR_RESPONSE
-from kvorum.node.raft.host import HostRuntime, JoinHost
+from kvorum.node.raft.host import HostRuntime, HostStorage, JoinHost
 from kvorum.node.raft.reconfiguration import Reconfiguration
 from kvorum.node.raft.transport import Transport
-from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.pb.internal_pb2 import Cause, MemberChange
 from kvorum.pb.join_pb2 import JoinRequest, JoinResponse, JoinStatus
 from kvorum.pb.rpc_pb2 import Member
@@ -63,7 +63,7 @@ class Joining:
         config: Config,
         reconfiguration: Reconfiguration,
         transport: Transport,
-        log: WriteAheadLog,
+        storage: HostStorage,
         runtime: HostRuntime,
         host: JoinHost,
     ) -> None:
@@ -73,7 +73,7 @@ class Joining:
         self._settings = config.join
         self._reconfiguration = reconfiguration
         self._transport = transport
-        self._log = log
+        self._storage = storage
         self._now: Callable[[], float] = runtime.now
         self._logger = runtime.logger
         self._host = host
@@ -83,6 +83,7 @@ class Joining:
         self._next_check_at = 0.0
         self._hand_over_at = 0.0
         self._logged_reason = ""
+        self._saved_urls: tuple[str, ...] = ()
         self._counts: Counter[str] = Counter()
         self._outvoted: set[int] = set()  # peers that this member's corruption check has found to differ
         self._damaged: set[int] = set()  # peers that have requested a repair
@@ -135,6 +136,10 @@ class Joining:
             return
         self._next_check_at = now + CHECK_INTERVAL_S
         membership = self._reconfiguration.membership
+        urls = tuple(sorted(url for member in membership.members() for url in member.peerURLs))
+        if urls != self._saved_urls:
+            self._saved_urls = urls
+            self._storage.disk.run(partial(self._host.save_peers, urls))
         self._outvoted = {member for member in self._outvoted if membership.get(member) is not None}
         for member in sorted(self._outvoted - self._lacking()):  # repeated, because the member may restart
             self._transport.forward(member, OUTVOTED)
@@ -277,7 +282,7 @@ class Joining:
         voters = [member.ID for member in self._reconfiguration.membership.voters()]
         if node.lead != NO_MEMBER or len(voters) != 2 or self._id not in voters or node.has_ready():
             return False
-        return all(entry[TYPE] == EntryType.NORMAL for entry in start.entries_from(self._log, node.commit + 1))
+        return all(entry[TYPE] == EntryType.NORMAL for entry in start.entries_from(self._storage.log, node.commit + 1))
 
     def metrics(self) -> MetricValues:
         membership = self._reconfiguration.membership

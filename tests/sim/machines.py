@@ -39,6 +39,7 @@ class Machine:
         self.cluster, self.scheduler = cluster, cluster.scheduler
         self.name, self.url, self.listed_urls = f"m{number}", url_of(number), listed_urls
         self.candidate = self.identity = self.member = self.waiting = None
+        self.known = waiting.KnownPeers()
         self.damage = ""
         """`fatal` keeps the member from starting, whereas it keeps running with `latent`."""
         self.may_diverge = False
@@ -54,6 +55,9 @@ class Machine:
     def save_identity(self, identity):
         self.cluster.on_identity(identity)
         self.identity, self.candidate = identity, None
+
+    def save_peers(self, urls):
+        self.known = waiting.KnownPeers(self.cluster.cluster_id, urls)
 
     def discard_obstacle(self):
         return ""
@@ -78,6 +82,8 @@ class Machine:
         self.cluster.note(0, f"{self.name} loses its disk")
         self._stop("wiped")
         self._erase()
+        # Without its disk it has only its list, which the operator has kept current.
+        self.known, self.listed_urls = waiting.KnownPeers(), tuple(self.cluster.machines)
         self.scheduler.call_after(self.scheduler.random.uniform(0.0, 3.0), self.start)
 
     def damage_fatally(self):
@@ -121,7 +127,7 @@ class Machine:
             self._run_member()
 
     def wait(self, state):
-        settings = waiting.Settings(self.name, (self.url,), self.listed_urls)
+        settings = waiting.Settings(self.name, (self.url,), self.listed_urls, self.known)
         self.waiting = WaitingMember(settings, state, self, lambda: self.scheduler.random.getrandbits(63), self.steps)
         self._poll(self.waiting)
 
@@ -207,7 +213,9 @@ class JoinCluster(Cluster):
         remotes = {other.id: other.peer_urls for other in identity.members if other.id != identity.member_id}
         bootstrap = encode_bootstrap_entry(identity)
         member = SimulatedMember(self, config, identity.member_id, bootstrap, remotes, [machine.url])
-        member.join_host = JoinHost(self.cluster_id, lambda: 1.7e9 + self.scheduler.now_s, str, str, machine.steps)
+        member.join_host = JoinHost(
+            self.cluster_id, lambda: 1.7e9 + self.scheduler.now_s, str, str, machine.save_peers, machine.steps
+        )
         self.members[member.id] = member
         return member
 

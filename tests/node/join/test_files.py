@@ -15,6 +15,7 @@ from kvorum.node.join.files import NEW_WAL_BYTES, JoinFiles
 from kvorum.node.join.server import wait_for_identity
 from kvorum.node.join.trust import trust_obstacle
 from kvorum.node.join.waiting import Candidate
+from kvorum.node.raft.wal.segment import segment_name
 from ops.certificates import CertificateSpec, Validity, ensure_certificates
 from tests.node.apply.fakes import LogCapture
 from tests.node.flags.parsing import config
@@ -30,8 +31,8 @@ def member_with_data(directory, member_id, wal_dir=""):
     JoinFiles(found).save_identity(MemberIdentity(member_id, 7, False, ()))
     Path(found.db_path).mkdir(exist_ok=True)
     for path in (
-        f"{found.wal_path}/0.wal",
-        f"{found.wal_path}/1.wal",
+        f"{found.wal_path}/{segment_name(0, 0)}",
+        f"{found.wal_path}/{segment_name(1, 5)}",
         f"{found.db_path}/1.sst",
         f"{found.snap_path}/s",
     ):
@@ -64,7 +65,8 @@ def test_discard_resumes_after_a_crash_at_any_step_and_keeps_one_whole_copy(tmp_
         paths = root / "data", 0xB, wal_dir and root / wal_dir
         JoinFiles(member_with_data(root / "data", 0xA, paths[2])).discard(0xA)
         found = member_with_data(*paths)
-        (root / "data/discarded-by-hand").mkdir()
+        foreign = Path(found.wal_path, "discarded-by-hand")
+        foreign.mkdir()
         expected = [file for file in contents(root) if "data of 10" not in file[1] and '"a"' not in file[1]]
         steps_left = crash_at
         try:
@@ -73,7 +75,7 @@ def test_discard_resumes_after_a_crash_at_any_step_and_keeps_one_whole_copy(tmp_
             if read_identity(found.data_dir) is not None:
                 assert JoinFiles(found).was_discarding(0xB)
                 JoinFiles(found).discard(0xB)
-        assert contents(root) == expected and len(expected) == 5 and (root / "data/discarded-by-hand").exists()
+        assert contents(root) == expected and len(expected) == 5 and foreign.exists()
         assert not (datadir.has_wal(found.wal_path) or datadir.has_database(found.db_path))
         assert read_identity(found.data_dir) is None and read_identity(f"{root}/data/discarded-b").member_id == 0xB
         if steps_left > 0:
