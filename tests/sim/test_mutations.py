@@ -341,10 +341,10 @@ PLANTED = [
     (expires_leases_behind_a_waiting_keep_alive, Theme.TENANTS, 1),
     (only_the_leader_enforces_quotas, Theme.TENANTS, 17),
     (operator_waits_for_every_parked_request, Theme.TENANTS, 1),
-    (rejoins_under_the_old_id, Theme.JOIN, 1),
-    (creates_cluster_while_a_listed_member_is_silent, Theme.JOIN, 1),
-    (discards_data_before_the_removal_is_committed, Theme.JOIN, 1),
-    (reseeds_from_a_corrupt_leader, Theme.JOIN, 1),
+    (rejoins_under_the_old_id, Theme.JOIN, 5),
+    (creates_cluster_while_a_listed_member_is_silent, Theme.JOIN, 4),
+    (discards_data_before_the_removal_is_committed, Theme.JOIN, 4),
+    (reseeds_from_a_corrupt_leader, Theme.JOIN, 9),
 ]
 IN_MAKE_TEST = (
     responds_before_wal_sync,

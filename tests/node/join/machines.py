@@ -14,6 +14,8 @@ from tests import commands
 from tests.servers import COMMON_FLAGS, FAST_ELECTIONS
 from tests.waiting import DEADLINE_S, wait_for
 
+JOIN_FLAGS = ("join", "address")
+
 
 class Machine(Server):
     """A member with only the flags that the manual gives it, and those in `flags`."""
@@ -23,13 +25,18 @@ class Machine(Server):
         self._ports = [port, port + 1]
         self.metrics_url = f"http://127.0.0.1:{metrics_port}"
         self.tls = None
+        self.is_static = False
+        """It runs with etcd's flags instead of --join."""
 
     def _scheme(self, side):
         return "https" if self.tls else "http"
 
     def _all_flags(self):
         own = {"address": self.address, "data-dir": str(self.data_dir), "listen-metrics-urls": self.metrics_url}
-        return own | self.flags
+        flags = own | self.flags
+        if self.is_static:
+            return {name: value for name, value in (super()._all_flags() | flags).items() if name not in JOIN_FLAGS}
+        return flags
 
     def get(self, path):
         """The status and body of a response from the metrics port; status 0 if there is none."""

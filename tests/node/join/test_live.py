@@ -7,8 +7,9 @@ import subprocess
 import pytest
 
 from tests import commands
-from tests.damage.faults import fingerprint, flip_bit
+from tests.damage.faults import fingerprint
 from tests.node.corruption import corrupt_a_value
+from tests.node.join.damage import DAMAGES, fill
 from tests.node.join.machines import checked_writes, flags_of, machines
 from tests.waiting import DEADLINE_S, wait_for
 
@@ -57,34 +58,6 @@ def test_wrong_secret_and_different_list_are_named_and_change_nothing(tmp_path):
         second.launch()
         assert "the --join lists differ" in cluster.ctl("cluster init --wait=60s", first, status=1)
         assert not list(tmp_path.rglob("identity"))
-
-
-def damage_wal(member):
-    segment = min(member.data_dir.glob("member/wal/*.wal"))
-    flip_bit(segment, segment.read_bytes().index(b"<50>"))
-
-
-def damage_file(suffix, text):
-    def damage(member):
-        file = next(file for file in member.data_dir.glob(f"member/db/*.{suffix}") if text in file.read_bytes())
-        flip_bit(file, file.read_bytes().index(text))
-
-    return damage
-
-
-DAMAGES = {
-    "table": damage_file("sst", b"<50>"),
-    "blob file": damage_file("blob", b"[50]"),
-    "WAL": damage_wal,
-    "missing WAL": lambda member: shutil.rmtree(member.data_dir / "member/wal"),
-    "missing table": lambda member: next(member.data_dir.glob("member/db/*.sst")).unlink(),
-}
-
-
-def fill(client):
-    for number in range(100):
-        client.put("small", b"<%d>" % number * 200)
-        client.put("large", b"[%d]" % number * 1000)
 
 
 @pytest.mark.full

@@ -1,0 +1,133 @@
+"""Repairs beside the other features, during an upgrade, and the faults that must not start one."""
+
+import json
+import shutil
+from contextlib import closing
+
+import pytest
+
+from kvorum import Client
+from loadtest.harness.replicas import tool_path
+from tests import commands
+from tests.kvorum.tools.backup.live import following, offline, wait_for_revision
+from tests.node.join.damage import DAMAGES, fill
+from tests.node.join.machines import checked_writes, flags_of, machines
+from tests.servers import start_proxy
+from tests.upgrade.releases import WITH_PARKING, export_source_tree, use_source_tree
+from tests.v2 import V2
+from tests.waiting import DEADLINE_S, wait_for
+
+pytestmark = [pytest.mark.live, pytest.mark.full]
+
+
+def test_repairs_keep_users_keyspaces_and_v2_keys_beside_a_proxy_and_a_backup(tmp_path):
+    audit_log, backup = tmp_path / "audit.log", tmp_path / "backup"
+    flags = {"enable-v2": "true", "repair-interval": "0s", "audit-log-path": str(audit_log)}
+    with machines(tmp_path, flags=flags) as cluster:
+        cluster.create()
+        for line in ("user add root:secret", "auth enable", "keyspace create shop", "--keyspace=shop put cart 2"):
+            cluster.ctl(line)
+        with closing(V2(cluster.members[0].address, cluster.tls)) as v2:
+            assert v2.set("/old", "kept").status == 201
+        upstream = cluster.issue("proxy", "--host=127.0.0.1")
+        proxy_flags = {"cacert": str(upstream.ca), "cert": str(upstream.certificate), "key": str(upstream.key)}
+        with (
+            start_proxy(cluster.addresses.split(","), proxy_flags) as proxy,
+            Client(proxy.address, user="root", password="secret", timeout=DEADLINE_S) as through_proxy,
+            following(backup, f"--endpoints={cluster.addresses}", *flags_of(cluster.tls)),
+        ):
+            with checked_writes(through_proxy):
+                leader = cluster.leader()
+                for member in sorted(cluster.members, key=lambda member: member is not leader):
+                    old_id = cluster.id_of(member)
+                    member.restart_empty()
+                    cluster.wait_until_voter(member, old_id)
+                for member, damage in zip(cluster.members, ("table", "blob file", "WAL"), strict=True):
+                    old_id = cluster.id_of(member)
+                    fill(cluster.client)
+                    cluster.assert_hashes_equal()
+                    member.stop()
+                    DAMAGES[damage](member)
+                    member.launch()
+                    cluster.wait_until_voter(member, old_id)
+            cluster.assert_hashes_equal()
+            wait_for_revision(backup, cluster.client.put("end", "").revision)
+        for member in cluster.members:
+            assert cluster.ctl("--keyspace=shop get cart --consistency=s", member) == "cart\n2\n"
+            with closing(V2(member.address, cluster.tls)) as v2:
+                assert v2.call("GET", "/keys/old").json["node"]["value"] == "kept"
+        for member in cluster.members:
+            member.stop()
+        report = commands.output([tool_path("kvorumctl"), "audit", str(audit_log), "-w", "json"])
+        methods = [json.loads(line)["method"] for line in report.splitlines()]
+        for step, count in {"Init": 3, "Replace": 3, "Remove": 3, "Discard": 3, "Add": 6, "Promote": 6}.items():
+            assert methods.count(f"join.{step}") >= count, step
+
+        # One member is restored from the backup, and the others join it.
+        offline(f"export --from={backup} {tmp_path}/backup.db")
+        first = cluster.members[0]
+        for member in cluster.members:
+            member.wipe()
+        restore = f"snapshot restore {tmp_path}/backup.db --data-dir={first.data_dir} --name={first.name}"
+        restore += f" --initial-cluster={first.name}={first.peer_url} --initial-advertise-peer-urls={first.peer_url}"
+        commands.run([tool_path("kvorumutl"), *restore.split()])
+        for member in cluster.members:
+            member.launch()
+        for member in cluster.members:
+            cluster.wait_until_voter(member)
+        assert cluster.client.get("end") is not None
+        cluster.assert_hashes_equal()
+
+
+def test_earlier_release_adopts_join_with_a_rolling_restart(tmp_path):
+    tree = export_source_tree(WITH_PARKING, tmp_path)
+    with machines(tmp_path, secure=False) as cluster:
+        initial = ",".join(f"{member.name}={member.peer_url}" for member in cluster.members)
+        for member in cluster.members:
+            member.is_static, member.flags["initial-cluster"] = True, initial
+            use_source_tree(member, tree)
+            member.launch()
+        for member in cluster.members:
+            member.wait_ready(DEADLINE_S)
+        ids = cluster.voters()
+        newcomer = cluster.new_machine()
+        with checked_writes(cluster.client):
+            newcomer.launch()
+            newcomer.wait_until_waiting("does not run with --join")
+            for member in cluster.members:
+                if member is cluster.members[-1]:
+                    if cluster.leader() is member:
+                        cluster.ctl(f"move-leader {ids[cluster.members[0].name]:x}")
+                    newcomer.wait_until_waiting(f"requires an upgrade of member {ids[member.name]:x}")
+                member.is_static = False
+                use_source_tree(member, None)
+                member.restart(DEADLINE_S)
+            cluster.wait_until_voter(newcomer)
+        assert ids.items() < cluster.voters().items()
+
+
+def test_with_authentication_a_plaintext_peer_port_admits_nobody(tmp_path):
+    with machines(tmp_path, 1, secure=False) as cluster:
+        cluster.create()
+        cluster.ctl("user add root:secret")
+        cluster.ctl("auth enable")
+        newcomer = cluster.new_machine()
+        newcomer.launch()
+        newcomer.wait_until_waiting("requires peer mTLS with a CA that the client port does not trust")
+        assert len(cluster.ctl("--user=root:secret member list").splitlines()) == 1
+
+
+def test_foreign_wal_is_not_repaired(tmp_path):
+    with machines(tmp_path, secure=False) as cluster:
+        cluster.create()
+        first, second, third = cluster.members
+        ids = cluster.voters()
+        for member in (second, third):
+            member.stop()
+        shutil.rmtree(third.data_dir / "member/wal")
+        shutil.copytree(second.data_dir / "member/wal", third.data_dir / "member/wal")
+        second.start(DEADLINE_S)
+        third.launch()
+        assert third.wait_exited(DEADLINE_S) == 1 and "belongs to member" in third.log_tail(1)
+        wait_for(lambda: cluster.voters() == ids)
+        assert not third.discarded and not first.discarded
