@@ -55,7 +55,7 @@ def test_repairs_keep_users_keyspaces_and_v2_keys_beside_a_proxy_and_a_backup(tm
         for member in cluster.members:
             assert cluster.ctl("--keyspace=shop get cart --consistency=s", member) == "cart\n2\n"
             with closing(V2(member.address, cluster.tls)) as v2:
-                assert v2.call("GET", "/keys/old").json["node"]["value"] == "kept"
+                assert v2.get("/old").json["node"]["value"] == "kept"
         for member in cluster.members:
             member.stop()
         report = commands.output([tool_path("kvorumctl"), "audit", str(audit_log), "-w", "json"])
