@@ -3,7 +3,7 @@
 from typing import Final
 
 from kvorum.base.cli.commands import Command
-from kvorum.base.cli.flags import duration
+from kvorum.base.cli.flags import duration, text
 
 CLUSTER: Final = Command(
     "cluster",
@@ -17,6 +17,17 @@ CLUSTER: Final = Command(
             long_help=(
                 "It succeeds only if every member in the --join list runs and has no data. If the cluster exists\n"
                 "already, it changes nothing. With mTLS, it requires the certificate of root."
+            ),
+            formats=("simple", "json"),
+        ),
+        Command(
+            "status",
+            "Show whether all is well, and the next step for each problem.",
+            "kvorum.ctl.subcommands.cluster.status:status",
+            flags=(text("can-stop", "Only check whether the member with this name or ID may be stopped now."),),
+            long_help=(
+                "It queries every member at its client URL, and works without a quorum. It exits with 0 only if there\n"
+                "is no problem or, with --can-stop, if a quorum of healthy voters remains without that member."
             ),
             formats=("simple", "json"),
         ),

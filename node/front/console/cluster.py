@@ -6,6 +6,7 @@ the page is open, and all open pages share the result.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -14,14 +15,15 @@ from typing import Any, Final, Protocol
 import orjson
 
 from kvorum import API_VERSION, __version__
+from kvorum.base.telemetry.series import MetricValues
 from kvorum.base.timers import CallLater, Timer
 from kvorum.errors import Code
 from kvorum.node.front.console.history import MAX_SAMPLES, History, round_trips_ms
+from kvorum.node.front.console.summary import reported_samples, summarize
 from kvorum.node.links.frames import Process
+from kvorum.node.links.state import storage_errors
 from kvorum.pb.rpc_pb2 import Member as MemberMessage
-
-REPORT: Final = "/kvorum.Console/Report"
-"""The member-to-member RPC for a `report`. The request is the time of the last known sample, as JSON."""
+from kvorum.server.status.facts import REPORT as REPORT
 
 CACHE_TTL_S: Final = 2.0
 
@@ -42,7 +44,9 @@ class MemberTransport(Protocol):
     def close_except(self, keep: Sequence[Sequence[str]]) -> None: ...
 
 
-def report(member_id: int, name: str, states: States, samples: list[dict[str, Any]]) -> dict[str, Any] | str:
+def report(
+    member_id: int, name: str, states: States, samples: list[dict[str, Any]], certificates: MetricValues | None = None
+) -> dict[str, Any] | str:
     """This member's report, or an error text if raft or apply did not respond."""
     raft, apply = states.get(Process.RAFT), states.get(Process.APPLY)
     if raft is None or apply is None:
@@ -66,6 +70,8 @@ def report(member_id: int, name: str, states: States, samples: list[dict[str, An
         "backup": apply.get("backup"),
         "cluster_version": apply["cluster_version"],
         "round_trips_ms": round_trips_ms(raft["metrics"]),
+        "storage_errors": list(filter(None, storage_errors(dict(raft), dict(apply)))),
+        "metrics": reported_samples([raft["metrics"], apply["metrics"], certificates or {}]),
         "samples": samples,
     }
 
@@ -181,11 +187,9 @@ class ClusterView:
             on_done(self._render_page(since))
 
     def _render_page(self, since: float) -> bytes:
+        members = [self._member_json(member, since) for member in self._members]
         return orjson.dumps(
-            {
-                "self": f"{self.member_id:x}",
-                "members": [self._member_json(member, since) for member in self._members],
-            }
+            {"self": f"{self.member_id:x}", "members": members, "summary": summarize(members, time.time())}
         )
 
     def _member_json(self, member: MemberMessage, since: float) -> dict[str, Any]:
@@ -217,7 +221,14 @@ def parse_report_response(code: int, text: str, message: bytes) -> dict[str, Any
 
 
 class Reporter:
-    def __init__(self, member_id: int, name: str, gather: Callable[[Callable[[States], None]], None]) -> None:
+    def __init__(
+        self,
+        member_id: int,
+        name: str,
+        gather: Callable[[Callable[[States], None]], None],
+        certificates: Callable[[], MetricValues] = dict,
+    ) -> None:
+        self._certificates = certificates
         self._member_id = member_id
         self._name = name
         self._gather = gather
@@ -232,4 +243,9 @@ class Reporter:
         self._gather(on_states)
 
     def report(self, since: float, on_done: ReportDone) -> None:
-        self._gather(lambda states: on_done(report(self._member_id, self._name, states, self._history.since(since))))
+        certificates = self._certificates()
+
+        def on_states(states: States) -> None:
+            on_done(report(self._member_id, self._name, states, self._history.since(since), certificates))
+
+        self._gather(on_states)

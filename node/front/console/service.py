@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import orjson
 
+from kvorum.base.runtime.side_thread import SideThread
 from kvorum.base.timers import CallLater
 from kvorum.base.wire.routes import Sink
 from kvorum.errors import Code, Status
 from kvorum.node.config import Config
 from kvorum.node.front.auth.tokens import CallbackSink
+from kvorum.node.front.console.certificates import CertificateExpiries
 from kvorum.node.front.console.cluster import REPORT, ClusterView, ReportDone, Reporter
 from kvorum.node.front.console.history import INTERVAL_S
 from kvorum.node.front.console.keyspaces import serve_keyspaces
 from kvorum.node.front.console.routes import Console
-from kvorum.node.front.http.interfaces import MemberView
+from kvorum.node.front.http.member_probes import LocalMemberView
 from kvorum.node.front.member import (
     ANONYMOUS,
     BEARER,
@@ -37,10 +40,11 @@ from kvorum.pb.rpc_pb2 import MemberListResponse
 class ConsoleService:
     """A member's console backend. `pages` serves browsers, and `unary` serves other members."""
 
-    def __init__(self, config: Config, member: Member, view: MemberView, call_later: CallLater) -> None:
+    def __init__(self, config: Config, member: Member, view: LocalMemberView, call_later: CallLater) -> None:
         self._member = member
         self._call_later = call_later
-        self._reporter = Reporter(member.member_id, config.name, view.gather_states)
+        expiries = CertificateExpiries(view.tls_files(), SideThread(asyncio.get_running_loop()).run, member.calls.now)
+        self._reporter = Reporter(member.member_id, config.name, view.gather_states, expiries.latest)
         self._config = config
         self._member_clients: Any = None
         self.pages = Console(

@@ -1,26 +1,15 @@
-// The Cluster page: leader, member health, alarms and metrics.
+// The Cluster page: the summary with its problems, the members and their metrics.
 
 import * as api from "/console/api.js";
 import { count, rate, size } from "/console/bytes.js";
 import { ask, button, fill, h, say } from "/console/dom.js";
-import { backupBanner, banner } from "/console/keyspace.js";
+import { backupBanner, banner, duration } from "/console/keyspace.js";
 import { plot } from "/console/plots.js";
 
 const EVERY_MS = 5000;
 const SOON_MS = 1000; // until every member has responded or failed once
 const KEPT = 180;
-
-const REMEDIES = {
-  NOSPACE:
-    "The storage quota is exceeded: only reads and deletes succeed. Compact old revisions, defragment each member or raise --quota-backend-bytes, then disarm the alarm.",
-  CORRUPT: "This member's data differs from that of the other members. Stop it, remove it from the cluster, and add it again with an empty data directory.",
-};
-
-/** The leader according to the members with the highest term, or "" if they know none. */
-function leaderOf(answering) {
-  const term = Math.max(...answering.map((one) => one.term));
-  return answering.find((one) => one.term === term && one.leader)?.leader ?? "";
-}
+const SEVERE = ["no_leader", "alarm", "storage", "state"]; // the problems that make client calls fail
 
 export async function open(main, signal) {
   const samples = new Map();
@@ -46,30 +35,15 @@ export async function open(main, signal) {
   function draw(cluster) {
     const members = cluster.members;
     const answering = members.filter((one) => one.error === "");
-    const leader = leaderOf(answering);
-    const voters = members.filter((one) => !one.learner);
+    const leader = cluster.summary.members.find((one) => one.role === "leader")?.id ?? "";
     const names = new Map(members.map((one) => [one.id, one.name || one.id]));
-    const alarms = new Set(answering.flatMap((one) => one.alarms));
     const line = (name) =>
       members.map((one) => ({ name: names.get(one.id), points: samples.get(one.id).map((sample) => [sample.at, sample[name]]), isDown: !!one.error }));
-    const silent = voters.filter((one) => one.error).length;
-    const spare = voters.length - silent - (Math.floor(voters.length / 2) + 1); // further failures that the quorum tolerates
     const focused = place.contains(document.activeElement) ? document.activeElement.dataset.act : "";
     fill(
       place,
+      members.every((one) => one.error !== null) && summary(cluster.summary),
       banner(answering),
-      [...alarms].map((alarm) => warning(alarm, names)),
-      !leader && (answering.length > 0 || members.every((one) => one.error !== null)) && h("p", { className: "alarm" }, "No leader: writes fail until a quorum of members is connected."),
-      silent > 0 &&
-        leader &&
-        h(
-          "p",
-          { className: "alarm mild" },
-          `${silent} of ${voters.length} voting members ${silent === 1 ? "is" : "are"} not responding. ` +
-            (spare > 0 ? "The cluster can tolerate another failure."
-              : spare === 0 ? "One more failure loses quorum and stops writes."
-              : `If ${silent === 1 ? "it is" : "they are"} down, quorum is lost and writes fail.`),
-        ),
       backupBanner(answering),
       h(
         "div",
@@ -77,7 +51,7 @@ export async function open(main, signal) {
         h(
           "table",
           {},
-          h("thead", {}, h("tr", {}, ["Member", "State", "Version", "Round trip", "Applied index", "DB in use", "Watchers", "Requests/s", ""].map((one) => h("th", { scope: "col" }, one)))),
+          h("thead", {}, h("tr", {}, ["Member", "State", "Version", "Round trip", "WAL fsync", "Applied index", "DB in use", "Watchers", "Requests/s", ""].map((one) => h("th", { scope: "col" }, one)))),
           h("tbody", {}, members.map((one) => row(one, leader, cluster, names))),
         ),
       ),
@@ -100,12 +74,13 @@ export async function open(main, signal) {
   function row(member, leader, cluster, names) {
     const last = (member.error ? undefined : samples.get(member.id).at(-1)) ?? {};
     const isLeader = member.id === leader;
+    const judged = cluster.summary.members.find((one) => one.id === member.id);
     const here = cluster.members.find((one) => one.id === cluster.self);
     // Only the member that opened the peer connection measures its round-trip time.
     const trip = member.error ? undefined : (here?.round_trips_ms?.[member.id] ?? member.round_trips_ms?.[here?.id]);
     const [stateName, kind] =
       member.error === null ? ["querying …", ""]
-      : member.error ? ["unreachable", "bad"]
+      : member.error ? [judged.role, "bad"]
       : isLeader ? ["leader", "lead"]
       : [member.learner ? "learner" : "follower", ""];
     const state = h("span", { className: `state ${kind}` }, stateName);
@@ -114,10 +89,11 @@ export async function open(main, signal) {
       "tr",
       {},
       h("th", { scope: "row" }, h("span", { className: `dot dot-${cluster.members.indexOf(member) % 8}` }), member.name || "(not started)", member.id === cluster.self && h("small", {}, " this member"), h("small", { className: "id" }, member.id), h("small", { className: "id" }, member.client_urls.join(" "))),
-      h("td", {}, state, member.error && h("small", { className: "id" }, member.error)),
+      h("td", {}, state, member.error && judged.role !== "waiting" && h("small", { className: "id" }, member.error)),
       h("td", {}, member.release ? `${member.release} (API ${member.version})` : member.version ? `API ${member.version}` : ""),
       h("td", { className: "number" }, trip === undefined ? "" : `${trip.toFixed(1)} ms`),
-      h("td", { className: "number" }, member.applied === undefined ? "" : count(member.applied), member.committed > member.applied && h("small", { className: "id" }, `${count(member.committed - member.applied)} behind`)),
+      h("td", { className: "number" }, judged.fsync_ms === null ? "" : `${judged.fsync_ms.toFixed(1)} ms`),
+      h("td", { className: "number" }, member.applied === undefined ? "" : count(member.applied), judged.lag_entries > 0 && h("small", { className: "id" }, `${count(judged.lag_entries)} behind`)),
       h("td", { className: "number" }, member.db_in_use === undefined ? "" : size(member.db_in_use), member.quota > 0 && h("meter", { min: 0, max: 1, low: 0.8, high: 0.95, optimum: 0, value: full, "aria-label": `${Math.round(full * 100)} % of the quota`, title: `${Math.round(full * 100)} % of ${size(member.quota)}` }), member.db_size > 0 && h("small", { className: "id" }, `${size(member.db_size)} on disk`)),
       h("td", { className: "number" }, last.watchers === undefined ? "" : count(last.watchers)),
       h("td", { className: "number" }, last.requests === undefined ? "" : rate(last.requests)),
@@ -125,19 +101,24 @@ export async function open(main, signal) {
     );
   }
 
-  function warning(text, names) {
-    const [, type = text] = /alarm:(\w+)/.exec(text) ?? [];
-    const [, id = ""] = /memberID:(\d+)/.exec(text) ?? [];
-    const name = id && names.get(BigInt(id).toString(16));
+  /** The member computes the summary, with the same code as `kvorumctl cluster status`. */
+  function summary({ healthy, headline, problems, certificates_expire_in_s: expiry }) {
+    const certificates = expiry > 0 ? ` The first certificate expires in ${duration(expiry)}.` : "";
+    return [h("p", { className: "notice" }, healthy && h("strong", {}, "All is well. "), headline, certificates), ...problems.map(problem)];
+  }
+
+  function problem({ kind, text, next_step: nextStep, member_id: id, alarm }) {
+    const disarm = async () => {
+      await api.call("maintenance/alarm", { action: "DEACTIVATE", member_id: BigInt(`0x${id}`).toString(), alarm });
+      await refresh();
+    };
     return h(
       "div",
-      { className: "alarm" },
-      h("strong", {}, `${type}${name ? ` on ${name}` : ""}`),
-      ` ${REMEDIES[type] ?? text} `,
-      button("Disarm", async () => {
-        await api.call("maintenance/alarm", { action: "DEACTIVATE", member_id: id, alarm: type });
-        await refresh();
-      }, { "data-act": `alarm-${type}` }),
+      { className: SEVERE.includes(kind) ? "alarm" : "alarm mild" },
+      h("strong", {}, `${text}.`),
+      " ",
+      nextStep.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part)),
+      alarm && [" ", button("Disarm", disarm, { "data-act": `alarm-${alarm}` })],
     );
   }
 

@@ -1,9 +1,7 @@
-// Describes a cluster's replication and its continuous backup.
+// Describes a cluster's replication and its continuous backup. The summary reports their problems.
 
 import { count } from "/console/bytes.js";
 import { h } from "/console/dom.js";
-
-const STALE_S = 60;
 
 const STATES = {
   active: "This cluster has taken over from its source and serves clients.",
@@ -16,8 +14,8 @@ const age = (at) => Math.max(0, Date.now() / 1000 - at);
 
 const ago = (at) => (at ? `${duration(age(at))} ago` : "never");
 
-function duration(seconds) {
-  const [unit, length] = seconds < 120 ? ["s", 1] : seconds < 5400 ? ["min", 60] : ["h", 3600];
+export function duration(seconds) {
+  const [unit, length] = seconds < 120 ? ["s", 1] : seconds < 5400 ? ["min", 60] : seconds < 172800 ? ["h", 3600] : ["days", 86400];
   return `${count(Math.round(seconds / length))} ${unit}`;
 }
 
@@ -26,14 +24,13 @@ export function banner(members) {
   const keyspace = [...members].sort((one, other) => other.applied - one.applied)[0]?.keyspace;
   if (!keyspace || (keyspace.state === "active" && !keyspace.epoch)) return null;
   const { state, epoch, error, lag_revisions: lag, caught_up_at: caughtUp, verified_at: verified } = keyspace;
-  const isStale = state === "replica" && age(caughtUp) > STALE_S;
   return h(
     "div",
-    { className: error || state === "frozen" ? "alarm" : isStale ? "alarm mild" : "notice" },
+    { className: "notice" },
     h("strong", {}, `${state[0].toUpperCase()}${state.slice(1)}, epoch ${epoch}.`),
     ` ${STATES[state]}`,
     state === "replica" && h("div", {}, `Lag: ${caughtUp || lag ? `${count(lag)} revision${lag === 1 ? "" : "s"}` : "unknown"}. Last caught up: ${ago(caughtUp)}. Hash verified: ${ago(verified)}.`),
-    error ? h("div", {}, `Replication has stopped: ${error}`) : isStale && h("div", {}, "Check that ", h("code", {}, "kvorumctl replica follow"), " is running."),
+    error && h("div", {}, `Replication has stopped: ${error}`),
   );
 }
 
@@ -41,13 +38,11 @@ export function banner(members) {
 export function backupBanner(members) {
   const [backup] = members.flatMap((one) => one.backup ?? []).sort((one, other) => one.reported_s_ago - other.reported_s_ago);
   if (!backup) return members.length > 0 && h("p", { className: "notice" }, "No continuous backup has reported to the responding members since they started.");
-  const hasStopped = backup.reported_s_ago > STALE_S;
   return h(
     "div",
-    { className: hasStopped || backup.age_s > STALE_S ? "alarm mild" : "notice" },
+    { className: "notice" },
     h("strong", {}, "Continuous backup."),
     backup.age_s === null ? " Nothing is restorable until the first base snapshot is uploaded." : ` The newest restorable moment is ${duration(backup.age_s)} old.`,
-    hasStopped && h("div", {}, `Last report: ${duration(backup.reported_s_ago)} ago. Check that `, h("code", {}, "kvorumctl backup follow"), " is running."),
   );
 }
 

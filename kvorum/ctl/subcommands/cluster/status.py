@@ -1,0 +1,92 @@
+"""`kvorumctl cluster status`: whether all is well, and whether a member may be stopped."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+import time
+from shutil import get_terminal_size
+from typing import Any, Final
+
+from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, CommandFailed, Invocation
+from kvorum.base.cli.tables import format_size
+from kvorum.base.cli.terminal import format_columns
+from kvorum.ctl.session import Session
+from kvorum.ctl.subcommands.cluster.survey import Survey, survey
+from kvorum.server.status.facts import Facts
+from kvorum.server.status.summary import Cluster, format_age
+
+HEADINGS: Final = ("member", "ID", "endpoint", "role", "lag", "release", "fsync", "quota use")
+
+
+def status(invocation: Invocation) -> int:
+    session = Session(invocation)
+    session.check_format()
+    name = invocation.flags["can-stop"]
+    if "can-stop" in invocation.flags.changed and not name:  # an unset shell variable must not read as a yes
+        raise CommandFailed("--can-stop needs the name or ID of a member", EXIT_BAD_ARGUMENTS)
+    if session.keyspace:
+        raise CommandFailed("this command describes the whole cluster: omit --keyspace", EXIT_BAD_ARGUMENTS)
+    found = asyncio.run(survey(session))
+    cluster = Cluster(found.members, time.time(), found.membership_error)
+    summary = {**cluster.summary(), "missing": found.missing}
+    if name:
+        is_ok, reason = cluster.can_stop(_find_member(found, name))
+        summary["can_stop"] = {"member": name, "allowed": is_ok, "reason": reason}
+        text = f"{name} {'may' if is_ok else 'must not'} be stopped now: {reason}.\n{_format_problems(summary)}"
+    else:
+        is_ok = summary["healthy"]
+        text = format_summary(summary, get_terminal_size().columns if sys.stdout.isatty() else 1000, session)
+    session.write(json.dumps(summary) + "\n" if session.format == "json" else text)
+    return 0 if is_ok else EXIT_FAILED
+
+
+def _find_member(found: Survey, name: str) -> Facts:
+    if found.membership_error:
+        return Facts(name=name)  # no member may be stopped, so the name does not matter
+    matches = [member for member in found.members if name in (member.name, member.id)]
+    if len(matches) != 1:
+        known = ", ".join(f"{member.name} ({member.id})" for member in found.members if member.id)
+        text = f"{len(matches) or 'no'} members have the name or ID {name}; the members are {known}"
+        raise CommandFailed(text, EXIT_BAD_ARGUMENTS)
+    return matches[0]
+
+
+def format_summary(summary: dict[str, Any], width: int, session: Session) -> str:
+    table = format_columns(HEADINGS, [_row(member) for member in summary["members"]], width, session.style.colours)
+    lines = [summary["headline"]]
+    if summary["state"]:  # otherwise no member has responded
+        expiry_s, backup = summary["certificates_expire_in_s"], summary["backup"]
+        lines += [
+            f"State: {summary['state']}",
+            f"Repairs: {', '.join('{peer_url} ({step})'.format(**repair) for repair in summary['repairs']) or 'none'}",
+            f"Alarms: {', '.join(sorted({alarm['type'] for alarm in summary['alarms']})) or 'none'}",
+            f"Certificates: {'none reported' if expiry_s is None else _format_expiry(expiry_s)}",
+            f"Backup: {_format_backup(backup) if backup else 'none reported'}",
+        ]
+    lines += [f"Not available: {fact}" for fact in summary["missing"]]
+    return "\n".join([table, *lines, _format_problems(summary) or "\nAll is well.\n"])
+
+
+def _row(member: dict[str, Any]) -> tuple[str, ...]:
+    used, quota = member["used_bytes"], member["quota_bytes"]
+    return (
+        *(member["name"], member["id"], member["endpoint"], member["role"]),
+        "" if member["lag_entries"] is None else str(member["lag_entries"]),
+        member["release"] or "",
+        "" if member["fsync_ms"] is None else f"{member['fsync_ms']:.1f} ms",
+        "" if used is None else f"{used / quota:.0%} of {format_size(quota)}" if quota else format_size(used),
+    )
+
+
+def _format_expiry(expiry_s: float) -> str:
+    return f"the first expires in {format_age(expiry_s)}" if expiry_s > 0 else "one has expired or is unusable"
+
+
+def _format_backup(backup: dict[str, Any]) -> str:
+    return "nothing is restorable yet" if backup["age_s"] is None else f"{format_age(backup['age_s'])} old"
+
+
+def _format_problems(summary: dict[str, Any]) -> str:
+    return "".join(f"\nProblem: {each['text']}\n   Next: {each['next_step']}\n" for each in summary["problems"])

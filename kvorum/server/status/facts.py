@@ -1,0 +1,138 @@
+"""The facts about one member from which a summary is made, and the metrics that supply them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+from kvorum.errors import NO_LEADER
+
+REPORT: Final = "/kvorum.Console/Report"
+"""The RPC for a member's report to the console. The request is the time of the last known sample, as JSON."""
+
+WAITING_PREFIX: Final = "kvorum: the member is waiting: "
+"""A member with --join that is in no cluster fails every call with this text, followed by the reason."""
+
+FSYNC: Final = "etcd_disk_wal_fsync_duration_seconds"
+CERTIFICATE_EXPIRY: Final = "kvorum_certificate_expiry_timestamp_seconds"
+
+REPORTED_SERIES: Final = (
+    *(FSYNC, CERTIFICATE_EXPIRY, "etcd_network_active_peers"),
+    *("kvorum_repair_needed", "kvorum_repairs_in_progress"),
+)
+"""The metrics that a member adds to its report for the console, whose other fields supply the remaining facts."""
+
+_NUMBERS: Final = {
+    "etcd_server_has_leader": ("has_leader", bool),
+    "etcd_server_is_leader": ("is_leader", bool),
+    "etcd_server_is_learner": ("is_learner", bool),
+    "etcd_server_proposals_committed_total": ("committed", int),
+    "etcd_server_proposals_applied_total": ("applied", int),
+    "etcd_mvcc_db_total_size_in_use_in_bytes": ("used_bytes", int),
+    "etcd_mvcc_db_total_size_in_bytes": ("file_bytes", int),
+    "etcd_server_quota_backend_bytes": ("quota_bytes", int),
+    f"{FSYNC}_sum": ("fsync_total_s", float),
+    f"{FSYNC}_count": ("fsyncs", int),
+    "kvorum_store_failing": ("is_store_failing", bool),
+    "kvorum_repair_needed": ("needs_repair", bool),
+    "kvorum_replica_caught_up_timestamp_seconds": ("caught_up_at", float),
+    "kvorum_replica_failed": ("has_replica_failed", bool),
+}
+"""The field of `Facts`, and its type, for each metric without labels."""
+
+_ALARM: Final = re.compile(r"(?:memberID:(\d+) +)?alarm:(\w+)")
+"""An alarm among the errors of Status (MA3). etcd omits a member ID of 0."""
+
+
+class Alarm(NamedTuple):
+    member_id: str
+    type: str
+
+
+@dataclass
+class Facts:
+    """A fact that is not available keeps its default. IDs are hexadecimal."""
+
+    id: str = ""
+    """Empty for an endpoint that is not known to be a member."""
+    name: str = ""
+    endpoint: str = ""
+    is_learner: bool = False
+    error: str = ""
+    """The reason why the member has supplied no facts."""
+    read_error: str = ""
+    """The reason why a linearizable read has failed at this member."""
+
+    release: str = ""
+    """Empty for etcd."""
+    api_version: str = ""
+    has_leader: bool = False
+    is_leader: bool = False
+    term: int = 0
+    committed: int = 0
+    applied: int = 0
+    disconnected: set[str] = field(default_factory=set)
+    """The IDs of the peers to which it has no connection."""
+
+    fsyncs: int = 0
+    fsync_total_s: float = 0.0
+    used_bytes: int = 0
+    file_bytes: int = 0
+    quota_bytes: int = 0
+    alarms: set[Alarm] = field(default_factory=set)
+    is_store_failing: bool = False
+    storage_error: str = ""
+    needs_repair: bool = False
+    repairs: dict[str, str] = field(default_factory=dict)
+    """The step of each repair in the cluster, by peer URL."""
+    certificates: dict[str, float] = field(default_factory=dict)
+    """The Unix time at which each TLS file expires; 0 if the file is unusable."""
+
+    state: str = "active"
+    caught_up_at: float = 0.0
+    has_replica_failed: bool = False
+    backup: Mapping[str, Any] | None = None
+    """The continuous backup's last report to this member: `age_s` and `reported_s_ago`."""
+
+    @property
+    def label(self) -> str:
+        return self.name or self.id or self.endpoint
+
+    @property
+    def is_waiting(self) -> bool:
+        return self.error.startswith(WAITING_PREFIX)
+
+    def add_metrics(self, samples: Iterable[tuple[str, Mapping[str, str], float]]) -> None:
+        """Metrics need neither a login nor a quorum, so they also supply most of the facts that Status has."""
+        for name, labels, value in samples:
+            if name in _NUMBERS:
+                attribute, kind = _NUMBERS[name]
+                setattr(self, attribute, kind(value))
+            elif name == CERTIFICATE_EXPIRY:
+                self.certificates[labels["file"]] = value
+            elif name == "etcd_network_active_peers" and not value:
+                self.disconnected.add(labels["Remote"])
+            elif not value:
+                continue
+            elif name == "etcd_server_id":
+                self.id = labels["server_id"]
+            elif name == "kvorum_version":
+                self.release = labels["version"]
+            elif name == "etcd_server_version":
+                self.api_version = labels["server_version"]
+            elif name == "etcd_debugging_server_alarms":
+                self.alarms.add(Alarm(labels["server_id"], labels["alarm_type"]))
+            elif name == "kvorum_repairs_in_progress":
+                self.repairs[labels["peer_url"]] = labels["step"]
+            elif name == "kvorum_keyspace_state":
+                self.state = labels["state"]
+
+    def add_errors(self, errors: Iterable[str]) -> None:
+        """Sorts the errors of a Status response into alarms and storage errors."""
+        for error in errors:
+            if alarm := _ALARM.fullmatch(error.strip()):
+                self.alarms.add(Alarm(f"{int(alarm[1] or 0):x}", alarm[2]))
+            elif error != NO_LEADER.message:
+                self.is_store_failing, self.storage_error = True, error

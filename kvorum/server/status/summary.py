@@ -1,0 +1,248 @@
+"""Judges the facts about all members: the failures that the cluster tolerates, its problems and their next steps."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any, Final
+
+from kvorum.base.cli.tables import format_size
+from kvorum.server.status.facts import WAITING_PREFIX, Facts
+
+MAX_LAG_ENTRIES: Final = 1000
+"""Members are not sampled at the same instant, so under load each seems to trail by some entries."""
+MAX_QUOTA_USE: Final = 0.8
+MAX_MEAN_FSYNC_S: Final = 0.1
+MIN_FSYNCS: Final = 100
+"""The first fsyncs after a start create files, and say little about the disk."""
+STALE_S: Final = 60
+"""The age from which a replica or the continuous backup is behind."""
+
+DAY_S: Final = 86400
+EXPIRY_WARNING_S: Final = 14 * DAY_S
+RENEWED_EXPIRY_WARNING_S: Final = 2 * DAY_S
+_RENEWED_FILE: Final = re.compile(r".*fixtures/secret/(client|peer)\.pem")
+"""A member issues these from the cluster secret for 7 days, and renews them well before the last two."""
+
+_ALARM_STEPS: Final = {
+    "NOSPACE": "Delete keys and compact, or raise --quota-backend-bytes. Then run `kvorumctl alarm disarm`.",
+    "CORRUPT": "Compare `kvorumctl endpoint hashkv --cluster`. Replace the member that differs, and disarm the alarm.",
+}
+_STATE_STEPS: Final = {
+    "frozen": "Run `kvorumctl replica cutover` again to finish the cutover, or `kvorumctl replica abort`.",
+    "retired": "Use the cluster that has taken over. If there is none, run `kvorumctl replica promote --force`.",
+}
+
+
+@dataclass(frozen=True)
+class Problem:
+    kind: str
+    """A stable name for scripts."""
+    text: str
+    next_step: str
+    member_id: str = ""
+    alarm: str = ""
+
+
+class Cluster:
+    """The facts about all members, and about waiting endpoints that are not members.
+
+    `membership_error` is the reason why the members are unknown; `members` then holds only the endpoints queried.
+    """
+
+    def __init__(self, members: Sequence[Facts], now_unix_s: float, membership_error: str = "") -> None:
+        self._members = members
+        self._now_unix_s = now_unix_s
+        self._membership_error = membership_error
+        self._responding = responding = [member for member in members if not member.error]
+        self._voters = [member for member in members if member.id and not member.is_learner]
+        self._quorum = len(self._voters) // 2 + 1
+        self._term = max((member.term for member in responding), default=0)
+        self._committed = max((member.committed for member in responding), default=0)
+        self._has_leader = any(self._follows_leader(member) for member in responding)
+        # Replicated facts come from the most up-to-date member, so that one that is cut off cannot revive old ones.
+        self._newest = max(responding, key=lambda member: member.applied, default=Facts())
+        self._healthy_voters = [voter for voter in self._voters if self._fault(voter) is None]
+        reports = [member.backup for member in responding if member.backup]
+        self._backup = min(reports, key=lambda report: report["reported_s_ago"], default=None)
+
+    def summary(self) -> dict[str, Any]:
+        """The summary as JSON values. An unknown fact is None."""
+        problems = [asdict(problem) for problem in self._problems()]
+        is_known = not self._membership_error
+        expiries = [expiry for member in self._responding for expiry in member.certificates.values()]
+        spare_voters = len(self._healthy_voters) - self._quorum
+        return {
+            "healthy": not problems,
+            "headline": self._headline(spare_voters),
+            "state": self._newest.state if self._responding else None,
+            "voters": len(self._voters) if is_known else None,
+            "healthy_voters": len(self._healthy_voters) if is_known else None,
+            "failures_tolerated": max(0, spare_voters) if is_known else None,
+            "members": [self._member_summary(member) for member in self._members],
+            "repairs": [{"peer_url": url, "step": step} for url, step in sorted(self._newest.repairs.items())],
+            "alarms": [alarm._asdict() for alarm in sorted(self._newest.alarms)],
+            "certificates_expire_in_s": round(min(expiries) - self._now_unix_s) if expiries else None,
+            "backup": self._backup,
+            "problems": problems,
+        }
+
+    def can_stop(self, member: Facts) -> tuple[bool, str]:
+        """Whether a quorum of healthy, connected voters remains without this member, and the reason."""
+        if self._membership_error:
+            return False, f"the members are unknown ({self._membership_error})"
+        others = {voter.id: voter for voter in self._healthy_voters if voter is not member}
+        # One of them must be able to win an election, even if the stopped member was the only link between them.
+        connected = max((len(others.keys() - voter.disconnected) for voter in others.values()), default=0)
+        return connected >= self._quorum, (
+            f"the quorum is {self._quorum} of {len(self._voters)} voters, "
+            f"and {connected} would remain healthy and connected"
+        )
+
+    def _headline(self, spare_voters: int) -> str:
+        if self._membership_error:
+            return f"{len(self._responding)} of {len(self._members)} endpoints report their state."
+        outlook = f"{spare_voters} more may fail" if spare_voters > 0 else "one more failure stops writes"
+        if spare_voters < 0:
+            outlook = f"a quorum needs {self._quorum}"
+        return f"{len(self._healthy_voters)} of {len(self._voters)} voters are healthy: {outlook}."
+
+    def _follows_leader(self, member: Facts) -> bool:
+        # The term is 0 if the facts come only from metrics.
+        return member.has_leader and member.term in (0, self._term)
+
+    def _lag(self, member: Facts) -> int:
+        return max(0, self._committed - member.applied)
+
+    def _member_summary(self, member: Facts) -> dict[str, Any]:
+        if member.error:
+            role = "waiting" if member.is_waiting else "unreachable"
+        elif member.is_leader and self._follows_leader(member):
+            role = "leader"
+        else:
+            role = "learner" if member.is_learner else "follower"
+        return {
+            "id": member.id,
+            "name": member.name,
+            "endpoint": member.endpoint,
+            "role": role,
+            "healthy": self._fault(member) is None,
+            "lag_entries": None if member.error else self._lag(member),
+            "release": member.release or (f"API {member.api_version}" if member.api_version else None),
+            "fsync_ms": round(1000 * member.fsync_total_s / member.fsyncs, 2) if member.fsyncs else None,
+            "used_bytes": None if member.error else _counted_bytes(member),
+            "quota_bytes": member.quota_bytes if member.quota_bytes > 0 else None,
+        }
+
+    def _fault(self, member: Facts) -> Problem | None:
+        """The reason why the quorum cannot rely on this member, if there is one."""
+
+        def problem(kind: str, text: str, next_step: str) -> Problem:
+            return Problem(kind, f"{member.label} {text}", next_step, member.id)
+
+        if member.is_waiting:
+            return problem("waiting", "is waiting", member.error.removeprefix(WAITING_PREFIX))
+        if member.error:
+            step = f"Start it, or read its log. If it is lost for good, run `kvorumctl member remove {member.id}`."
+            if self._membership_error:
+                step = "Check that it runs and has a quorum, and check --endpoints and the TLS flags."
+            elif not self._has_leader:  # a removal needs a quorum
+                step = "Start it, or read its log."
+            return problem("unreachable", f"is not responding: {member.error}", step)
+        if member.needs_repair:
+            step = "Its log names the damage, and the reason if the repair cannot start yet."
+            return problem("repair_needed", "has damaged data and waits for its repair", step)
+        if member.is_store_failing:
+            step = "After an I/O error, free space or repair the disk. After corruption, replace the member."
+            return problem("storage", f"has a failing store: {member.storage_error or 'see its log'}", step)
+        if any(alarm.type == "CORRUPT" and alarm.member_id in (member.id, "0") for alarm in self._newest.alarms):
+            return problem("corrupt", "may have data that differs from the others'", "Resolve the CORRUPT alarm.")
+        if not self._follows_leader(member):
+            return problem("cut_off", "has no current leader", "Check its peer connections; its log names them.")
+        if self._lag(member) > MAX_LAG_ENTRIES:
+            step = "Wait for it to catch up. If it does not, check its disk, CPU and network."
+            return problem("lag", f"is {self._lag(member)} entries behind", step)
+        if member.read_error:
+            step = "Check its disk, CPU and peer connections."
+            return problem("no_reads", f"serves no linearizable reads: {member.read_error}", step)
+        return None
+
+    def _problems(self) -> Iterator[Problem]:
+        """The most urgent come first."""
+        if self._responding and not self._has_leader:
+            step = "Start or reconnect the missing voters. If they are lost, recover from quorum loss (see the manual)."
+            yield Problem("no_leader", "there is no leader, so writes fail", step)
+        if self._membership_error and self._responding:
+            step = (
+                "List every member in --endpoints. With authentication, pass --user or a client certificate; "
+                "only a certificate works without a quorum."
+            )
+            yield Problem("members_unknown", f"the members cannot be listed: {self._membership_error}", step)
+        names = {member.id: member.label for member in self._members}
+        for member_id, alarm in sorted(self._newest.alarms):
+            step = _ALARM_STEPS.get(alarm, "Run `kvorumctl alarm disarm`.")
+            subject = "the cluster" if member_id == "0" else names.get(member_id, member_id)
+            yield Problem("alarm", f"{subject} has a {alarm} alarm", step, member_id, alarm)
+        for member in self._members:
+            fault = self._fault(member)
+            if fault is not None and (self._has_leader or fault.kind != "cut_off"):
+                yield fault
+        for url, repair_step in sorted(self._newest.repairs.items()):
+            step = "Wait. If this lasts longer than a snapshot transfer, check that it runs, and read its log."
+            doing = "discards its damaged data" if repair_step == "discarding" else "joins and catches up"
+            yield Problem("repair", f"the member at {url} {doing}", step)
+        for member in self._responding:
+            yield from self._member_warnings(member)
+        yield from self._replication_problems()
+
+    def _member_warnings(self, member: Facts) -> Iterator[Problem]:
+        """The problems despite which a member counts as healthy."""
+        for peer in self._responding:
+            if peer.id in member.disconnected and (member.id < peer.id or member.id not in peer.disconnected):
+                step = "Check the network and the peer certificates; their logs have the error."
+                yield Problem("disconnected", f"{member.label} is not connected to {peer.label}", step, member.id)
+        if 0 < member.quota_bytes * MAX_QUOTA_USE < _counted_bytes(member):
+            text = f"{member.label} uses {format_size(_counted_bytes(member))} of {format_size(member.quota_bytes)}"
+            step = "Delete keys and compact (with etcd, also defragment), or raise --quota-backend-bytes."
+            yield Problem("quota", text, step, member.id)
+        if member.fsyncs >= MIN_FSYNCS and member.fsync_total_s / member.fsyncs > MAX_MEAN_FSYNC_S:
+            text = f"{member.label} takes {1000 * member.fsync_total_s / member.fsyncs:.0f} ms per WAL fsync"
+            yield Problem("slow_disk", text, "Put its WAL on a faster or dedicated disk (--wal-dir).", member.id)
+        for path, expiry in sorted(member.certificates.items()):
+            left_s = expiry - self._now_unix_s
+            is_renewed = _RENEWED_FILE.fullmatch(path) is not None
+            if left_s < (RENEWED_EXPIRY_WARNING_S if is_renewed else EXPIRY_WARNING_S):
+                state = f"expires in {format_age(left_s)}" if left_s > 0 else "has expired" if expiry else "is unusable"
+                step = "Replace the file, or rotate the cluster secret that supplies it. No restart is needed."
+                if is_renewed:
+                    step = "The member has failed to renew it. Read its log, and check --cluster-secret."
+                yield Problem("certificate", f"{path} of {member.label} {state}", step, member.id)
+
+    def _replication_problems(self) -> Iterator[Problem]:
+        newest, backup = self._newest, self._backup
+        if newest.state in _STATE_STEPS:
+            yield Problem("state", f"the cluster is {newest.state} and rejects clients", _STATE_STEPS[newest.state])
+        elif newest.has_replica_failed:
+            step = "`kvorumctl replica status` shows the reason. Seed the replica again."
+            yield Problem("replica", "replication has stopped", step)
+        elif newest.state == "replica" and (behind_s := self._now_unix_s - newest.caught_up_at) > STALE_S:
+            text = f"is {format_age(behind_s)} behind its source" if newest.caught_up_at else "has never caught up"
+            yield Problem("replica", f"the replica {text}", "Check that `kvorumctl replica follow` is running.")
+        step = "Check that `kvorumctl backup follow` is running, and read its log."
+        if backup and backup["reported_s_ago"] > STALE_S:
+            yield Problem("backup", f"the backup last reported {format_age(backup['reported_s_ago'])} ago", step)
+        elif backup and (backup["age_s"] or 0) > STALE_S:
+            yield Problem("backup", f"the backup is {format_age(backup['age_s'])} behind", step)
+
+
+def _counted_bytes(member: Facts) -> int:
+    """The size to which the quota applies: kvorum counts the data in use, and etcd its whole file."""
+    return member.used_bytes if member.release else member.file_bytes
+
+
+def format_age(seconds: float) -> str:
+    for unit, unit_s in (("days", DAY_S), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * unit_s:
+            return f"{seconds / unit_s:.0f} {unit}"
+    return f"{seconds:.0f} s"

@@ -1,0 +1,59 @@
+"""Turns the members' reports into the summary that `kvorumctl cluster status` also shows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from kvorum.base.telemetry.series import MetricValues
+from kvorum.node.links.stats import SERIES
+from kvorum.server.status.facts import REPORTED_SERIES, Facts
+from kvorum.server.status.summary import Cluster
+
+
+def reported_samples(parts: Iterable[MetricValues]) -> list[tuple[str, dict[str, str], float]]:
+    """The metrics that the summary needs, as a scrape would return them."""
+    samples: list[tuple[str, dict[str, str], float]] = []
+    for name, value in [(name, part[name]) for part in parts for name in REPORTED_SERIES if name in part]:
+        if isinstance(value, dict):
+            samples += [(f"{name}_{field}", {}, value[field]) for field in ("sum", "count")]
+        elif isinstance(value, list):
+            samples += [(name, dict(zip(SERIES[name].labels, labels, strict=True)), each) for labels, each in value]
+        else:
+            samples.append((name, {}, value))
+    return samples
+
+
+def summarize(members: Sequence[Mapping[str, Any]], now_unix_s: float) -> dict[str, Any]:
+    """`members` are those of the Cluster page, each with its report or error."""
+    membership_error = "" if members else "the member's store is not responding"
+    return Cluster([_facts(member) for member in members], now_unix_s, membership_error).summary()
+
+
+def _facts(member: Mapping[str, Any]) -> Facts:
+    """The report of an earlier release lacks some fields."""
+    keyspace = member.get("keyspace") or {}
+    facts = Facts(
+        id=member["id"],
+        name=member["name"],
+        endpoint=next(iter(member["client_urls"]), ""),
+        is_learner=member["learner"],
+        error="no response yet" if member["error"] is None else member["error"],
+        release=member.get("release", ""),
+        api_version=member.get("version", ""),
+        has_leader=bool(member.get("leader")),
+        is_leader=member.get("leader") == member["id"],
+        term=member.get("term", 0),
+        committed=member.get("committed", 0),
+        applied=member.get("applied", 0),
+        used_bytes=member.get("db_in_use", 0),
+        file_bytes=member.get("db_size", 0),
+        quota_bytes=member.get("quota", 0),
+        state=keyspace.get("state", "active"),
+        caught_up_at=keyspace.get("caught_up_at", 0),
+        has_replica_failed=bool(keyspace.get("error")),
+        backup=member.get("backup"),
+    )
+    facts.add_metrics(member.get("metrics", ()))
+    facts.add_errors([*member.get("alarms", ()), *member.get("storage_errors", ())])
+    return facts
