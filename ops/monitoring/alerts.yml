@@ -10,8 +10,11 @@ groups:
           summary: '{{ $labels.cluster }}: {{ $labels.job }} {{ $labels.instance }} is not responding'
           description: Check its log and restart it. Replace a member that has lost its data.
 
+      # A member that waits responds to scrapes, but does not vote.
       - alert: KvorumNoMajority
-        expr: 2 * sum by (cluster) (up{job="etcd"}) <= count by (cluster) (up{job="etcd"})
+        expr: >-
+          2 * sum by (cluster) (0 * kvorum_member_waiting{job="etcd"} or on (cluster, instance) up{job="etcd"})
+          <= count by (cluster) (up{job="etcd"})
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -49,6 +52,40 @@ groups:
           summary: '{{ $labels.cluster }}: the store of {{ $labels.instance }} is corrupt or has I/O errors'
           description: >-
             `etcdctl endpoint status` names the file. Replace a corrupt member; otherwise free space or repair the disk.
+
+      - alert: KvorumMemberWaiting
+        expr: kvorum_member_waiting{job="etcd"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: {{ $labels.instance }} waits to enter a cluster'
+          description: '`kvorumctl cluster status` and its log have the reason and the next step.'
+
+      - alert: KvorumRepairBlocked
+        expr: kvorum_repair_needed{job="etcd"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: {{ $labels.instance }} has damaged data, and its repair does not start'
+          description: Its log has the reason, such as another repair, the daily limit or too few healthy voters.
+
+      # A repair can finish between two scrapes, so the alert uses the leader's counter instead of the progress.
+      - alert: KvorumMemberRepaired
+        expr: >-
+          sum by (cluster, step) (increase(kvorum_join_changes_total{job="etcd", step=~"damaged|replaced"}[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: a member was removed to be repaired in the last hour ({{ $labels.step }})'
+          description: >-
+            Its data was damaged, or it was replaced after it had lost its data. The leader's log names it. Check its disk.
+
+      - alert: KvorumRepairStuck
+        expr: max by (cluster, peer_url) (kvorum_repairs_in_progress{job="etcd"}) == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: the member at {{ $labels.peer_url }} has not become a voter in 30 minutes'
+          description: The cluster tolerates fewer failures meanwhile. Check that the member runs, and read its log.
 
       - alert: KvorumSpaceLow
         expr: >-
@@ -269,12 +306,25 @@ groups:
 
       # The delay covers a rotation, during which a certificate and its key may not match.
       - alert: KvorumCertificateExpiring
-        expr: kvorum_certificate_expiry_timestamp_seconds{job=~"etcd|kvorum-proxy"} - time() < 14 * 86400
+        expr: >-
+          kvorum_certificate_expiry_timestamp_seconds{job=~"etcd|kvorum-proxy",
+          file!~".*/fixtures/secret/(client|peer)[.]pem"} - time() < 14 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.cluster }}: {{ $labels.file }} of {{ $labels.instance }} expires within 14 days, or is unusable'
           description: Replace the file; no restart is needed. Remove a CA that is no longer in use from its bundle.
+
+      # A member issues these from the cluster secret for 7 days, and renews them when 4.7 days are left.
+      - alert: KvorumCertificateNotRenewed
+        expr: >-
+          kvorum_certificate_expiry_timestamp_seconds{job="etcd",
+          file=~".*/fixtures/secret/(client|peer)[.]pem"} - time() < 4 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: {{ $labels.instance }} fails to renew {{ $labels.file }}, which expires within 4 days'
+          description: Its log has the reason, usually an unreadable cluster secret or a full disk.
 
       # The first term is for the systemd timer, through node_exporter. The second is for the CronJob, through
       # kube-state-metrics: its last run has not succeeded. A CronJob that never has, has no series for that.

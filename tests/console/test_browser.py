@@ -6,8 +6,18 @@ import time
 import pytest
 
 from kvorum.client.exceptions import TOKEN_REJECTED
+from kvorum.node.front.console.summary import summarize
 from kvorum.pb.operator_pb2 import Changes, DescribeRequest, Progress, ReplicateRequest
-from kvorum.pb.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
+from kvorum.pb.rpc_pb2 import (
+    NOSPACE,
+    AlarmRequest,
+    DeleteRangeRequest,
+    LeaseGrantRequest,
+    PutRequest,
+    RangeRequest,
+    RequestOp,
+    TxnRequest,
+)
 from loadtest.harness.cluster import running_cluster
 from loadtest.harness.deployment import running_deployment
 from loadtest.harness.launcher import Kind, wait_until
@@ -388,7 +398,7 @@ def test_lock_hold_time_counts_from_previous_holders_release(page, api):
     api(PutRequest(key=b"between"))
     samples = [{"at": 1000 + 60 * index, "revision": freed + index - 3} for index in range(11)]
     members = [member("a", samples=samples[::2]), member("b", samples=samples[1::2])]
-    page.route("**/console/api/cluster?*", lambda route: route.fulfill(json={"self": "a", "members": members}))
+    serve_cluster(page, "a", members)
     page.goto("#/leases")
     held = page.get_by_role("row").filter(has_text="turns").get_by_title(f"since revision {freed}")
     held.wait_for()
@@ -401,7 +411,7 @@ def test_unresponsive_member_is_flagged(page, cluster):
     page.locator(".state.lead").wait_for()
     cluster.members[2].kill()
     try:
-        page.get_by_text("1 of 3 voting members is not responding").wait_for()
+        page.get_by_text("2 of 3 voters are healthy: one more failure stops writes.").wait_for()
         assert page.locator(".state.bad").count() == 1
     finally:
         cluster.members[2].start()
@@ -414,42 +424,62 @@ def member(name, error="", **overrides):
     return defaults | ({} if error != "" else {"alarms": [], "term": 3, "leader": ""}) | overrides
 
 
+def serve_cluster(page, own_id, members):
+    cluster = {"self": own_id, "members": members, "summary": summarize(members, time.time())}
+    page.route("**/console/api/cluster?*", lambda route: route.fulfill(json=cluster))
+
+
 @pytest.mark.parametrize(
-    ("members", "leader", "text"),
+    ("members", "leader", "headline", "problems"),
     [
         (
-            [member("a", "timed out", term=3, leader="a"), member("b", term=4, leader="b"), member("c", term=4)],
+            [member("a", "timed out"), member("b", term=4, leader="b"), member("c", term=4, leader="b")],
             ["b"],
-            "One more failure loses quorum and stops writes.",
+            "2 of 3 voters are healthy: one more failure stops writes.",
+            ["a is not responding: timed out"],
         ),
         (
             [member("a", term=3, leader="a"), member("b", term=4, leader="b"), member("c", term=4, leader="b")],
             ["b"],
-            "",
+            "2 of 3 voters are healthy",
+            ["a has no current leader"],
         ),
         (
-            [member("a", "timed out", term=3, leader="a"), member("b", "timed out"), member("c")],
+            [member("a", "timed out"), member("b", "timed out"), member("c")],
             [],
-            "No leader: writes fail",
+            "0 of 3 voters are healthy",
+            ["there is no leader, so writes fail", "a is not responding: timed out", "b is not responding: timed out"],
         ),
         (
             [member("a", "timed out"), member("b", "timed out"), member("c", leader="c")],
             ["c"],
-            "2 of 3 voting members are not responding. If they are down, quorum is lost and writes fail.",
+            "1 of 3 voters are healthy: a quorum needs 2.",
+            ["a is not responding: timed out", "b is not responding: timed out"],
         ),
-        ([member("a", None), member("b", None), member("c", None)], [], ""),
+        ([member("a", None), member("b", None), member("c", None)], [], "", []),
     ],
     ids=["after the leader's death", "one is behind", "quorum is lost", "quorum is unresponsive", "no response yet"],
 )
 @pytest.mark.full
-def test_leader_and_quorum_warning_derive_from_responding_members(page, members, leader, text):
-    page.route("**/console/api/cluster?*", lambda route: route.fulfill(json={"self": "c", "members": members}))
+def test_leader_and_summary_derive_from_responding_members(page, members, leader, headline, problems):
+    serve_cluster(page, "c", members)
     page.goto("#/cluster")
     page.get_by_role("row").nth(3).wait_for()
     rows = page.get_by_role("row").filter(has=page.locator(".state.lead")).get_by_role("rowheader")
     assert [name.split()[0] for name in rows.all_inner_texts()] == leader
-    assert text in " ".join(page.locator(".alarm").all_inner_texts())
-    assert page.locator(".alarm").count() == bool(text)
+    assert headline in " ".join(page.locator(".notice").all_inner_texts())
+    assert page.locator(".alarm strong").all_inner_texts() == [f"{problem}." for problem in problems]
+
+
+@pytest.mark.full
+def test_alarm_in_the_summary_can_be_disarmed(page):
+    with start_kvorum() as server, Api(server.address) as api:
+        api(AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=2**64 - 3, alarm=NOSPACE))
+        page.goto(f"http://{server.address}/console/#/cluster")
+        page.get_by_role("button", name="Disarm").click()
+        page.get_by_text("All is well.").wait_for()
+        assert not api(AlarmRequest()).alarms
+        page.goto("about:blank")
 
 
 @pytest.mark.full
@@ -460,15 +490,15 @@ def test_leader_and_quorum_warning_derive_from_responding_members(page, members,
         ([(None, 2), None], "Nothing is restorable until", False),
         ([(900, 899), (3, 2)], "The newest restorable moment is 3 s old.", False),
         ([(30, 29), (600, 2)], "The newest restorable moment is 10 min old.", True),
-        ([(7201, 7200), None], "Last report: 2 h ago.", True),
-        ([(None, 300), None], "Last report: 5 min ago.", True),
+        ([(7201, 7200), None], "the backup last reported 2 h ago.", True),
+        ([(None, 300), None], "the backup last reported 5 min ago.", True),
     ],
     ids=["no backup", "no base", "changed member", "behind", "stopped", "stopped without a base"],
 )
 def test_backup_age_comes_from_the_latest_report(page, reports, text, is_alarm):
     backups = [report and {"age_s": report[0], "reported_s_ago": report[1]} for report in reports]
     members = [member(name, leader="a", backup=backup) for name, backup in zip("ab", backups, strict=True)]
-    page.route("**/console/api/cluster?*", lambda route: route.fulfill(json={"self": "a", "members": members}))
+    serve_cluster(page, "a", members)
     page.goto("#/cluster")
     page.get_by_text(text).wait_for()
     assert page.locator(".alarm").count() == is_alarm
@@ -478,7 +508,7 @@ def test_backup_age_comes_from_the_latest_report(page, reports, text, is_alarm):
 def test_members_are_sorted_by_name_and_show_quota_usage(page):
     half = {"db_in_use": 1 << 30, "db_size": 3 << 30, "quota": 2 << 30}
     members = [member(name, **half) for name in ("m10", "", "m2", "m1")]
-    page.route("**/console/api/cluster?*", lambda route: route.fulfill(json={"self": "m1", "members": members}))
+    serve_cluster(page, "m1", members)
     page.goto("#/cluster")
     page.get_by_role("row").nth(4).wait_for()
     names = page.get_by_role("table").get_by_role("rowheader").all_inner_texts()
@@ -490,7 +520,7 @@ def test_members_are_sorted_by_name_and_show_quota_usage(page):
 def test_plots_have_axes_current_values_and_values_on_hover(page):
     samples = [{"at": 5000 + 10 * index, "keys": keys} for index, keys in enumerate((11, 35, 23))]
     members = [member("a", samples=samples), member("b", "timed out", samples=[{"at": 1000, "keys": 900}])]
-    page.route("**/console/api/cluster?*", lambda route: route.fulfill(json={"self": "a", "members": members}))
+    serve_cluster(page, "a", members)
     page.goto("#/cluster")
     plot = page.get_by_role("figure").filter(has_text="Keys")
     plot.get_by_text("a 23").wait_for()

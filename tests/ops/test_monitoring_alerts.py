@@ -22,6 +22,9 @@ ROUND_TRIP = 'etcd_network_peer_round_trip_time_seconds_bucket{job="etcd",cluste
 REJECTED = 'kvorum_grpc_proxy_tenant_refused_total{job="kvorum-proxy",cluster="c",tenant="t",limit="keys"'
 BACKUP = '{job="kvorum-backup",cluster="c",instance="a"}'
 RESTORABLE = "kvorum_backup_restorable_timestamp_seconds"
+MEMBER = 'job="etcd",cluster="c",instance="a"'
+EXPIRY = "kvorum_certificate_expiry_timestamp_seconds"
+ISSUED = "/data/fixtures/secret"
 CRON_JOB = '{cronjob="kvorum-snapshot",namespace="n"}'
 CALLS = 'grpc_server_handled_total{job="etcd",cluster="c",instance="a",grpc_type="unary",grpc_method="Put"'
 
@@ -59,6 +62,17 @@ CASES = (
         "c: too few members are up for a quorum",
     ),
     Case(
+        "KvorumNoMajority",  # all respond, but first one and then two of them wait
+        {
+            **{f'up{{job="etcd",cluster="c",instance="{name}"}}': "1x9" for name in "abd"},
+            'kvorum_member_waiting{job="etcd",cluster="c",instance="a"}': "1x9",
+            'kvorum_member_waiting{job="etcd",cluster="c",instance="b"}': "_x5 1x4",
+        },
+        *(5, 6),
+        {"cluster": "c"},
+        "c: too few members are up for a quorum",
+    ),
+    Case(
         "KvorumNoLeader",
         {'etcd_server_has_leader{job="etcd",cluster="c",instance="a"}': "1x4 0x4"},
         *(5, 6),
@@ -89,6 +103,43 @@ CASES = (
         *(4, 5),
         {"job": "etcd", "cluster": "c", "instance": "a"},
         "c: the store of a is corrupt or has I/O errors",
+    ),
+    Case(
+        "KvorumMemberWaiting",
+        {f"kvorum_member_waiting{{{MEMBER}}}": "_x2 1x9"},
+        *(6, 7),
+        {"job": "etcd", "cluster": "c", "instance": "a"},
+        "c: a waits to enter a cluster",
+    ),
+    Case(
+        "KvorumRepairBlocked",
+        {f"kvorum_repair_needed{{{MEMBER}}}": "0x4 1x9"},
+        *(9, 10),
+        {"job": "etcd", "cluster": "c", "instance": "a"},
+        "c: a has damaged data, and its repair does not start",
+    ),
+    *(
+        Case(
+            "KvorumMemberRepaired",  # a member that merely joins is no repair
+            {
+                f'kvorum_join_changes_total{{{MEMBER},step="added"}}': "0 1x9",
+                f'kvorum_join_changes_total{{{MEMBER},step="{step}"}}': "0x4 1x4",
+            },
+            *(4, 5),
+            {"cluster": "c", "step": step},
+            f"c: a member was removed to be repaired in the last hour ({step})",
+        )
+        for step in ("damaged", "replaced")
+    ),
+    Case(
+        "KvorumRepairStuck",  # the time counts across both steps
+        {
+            f'kvorum_repairs_in_progress{{{MEMBER},peer_url="u",step="discarding"}}': "1x9 stale",
+            f'kvorum_repairs_in_progress{{{MEMBER},peer_url="u",step="joining"}}': "_x10 1x30",
+        },
+        *(29, 30),
+        {"cluster": "c", "peer_url": "u"},
+        "c: the member at u has not become a voter in 30 minutes",
     ),
     Case(
         "KvorumSpaceLow",  # b has no quota
@@ -338,6 +389,20 @@ CASES = (
         *(15, 16),
         {"job": "etcd", "cluster": "c", "instance": "a", "file": "f"},
         "c: f of a expires within 14 days, or is unusable",
+    ),
+    Case(
+        "KvorumCertificateExpiring",  # of the files from a cluster secret, only the CAs have this threshold
+        {f'{EXPIRY}{{{MEMBER},file="{ISSUED}/{name}.pem"}}': "1209900x20" for name in ("client", "peer", "peer-ca")},
+        *(15, 16),
+        {"job": "etcd", "cluster": "c", "instance": "a", "file": f"{ISSUED}/peer-ca.pem"},
+        f"c: {ISSUED}/peer-ca.pem of a expires within 14 days, or is unusable",
+    ),
+    Case(
+        "KvorumCertificateNotRenewed",  # it has 4 days left after 5 minutes
+        {f'{EXPIRY}{{{MEMBER},file="{ISSUED}/{name}.pem"}}': "345900x20" for name in ("peer", "peer-ca")},
+        *(15, 16),
+        {"job": "etcd", "cluster": "c", "instance": "a", "file": f"{ISSUED}/peer.pem"},
+        f"c: a fails to renew {ISSUED}/peer.pem, which expires within 4 days",
     ),
     Case(
         "KvorumSnapshotFailed",

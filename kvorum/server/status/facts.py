@@ -7,13 +7,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from kvorum.errors import NO_LEADER
+from kvorum.errors import MEMBER_WAITING, NO_LEADER
 
 REPORT: Final = "/kvorum.Console/Report"
 """The RPC for a member's report to the console. The request is the time of the last known sample, as JSON."""
-
-WAITING_PREFIX: Final = "kvorum: the member is waiting: "
-"""A member with --join that is in no cluster fails every call with this text, followed by the reason."""
 
 FSYNC: Final = "etcd_disk_wal_fsync_duration_seconds"
 CERTIFICATE_EXPIRY: Final = "kvorum_certificate_expiry_timestamp_seconds"
@@ -102,7 +99,7 @@ class Facts:
 
     @property
     def is_waiting(self) -> bool:
-        return self.error.startswith(WAITING_PREFIX)
+        return self.error.startswith(MEMBER_WAITING)
 
     def add_metrics(self, samples: Iterable[tuple[str, Mapping[str, str], float]]) -> None:
         """Metrics need neither a login nor a quorum, so they also supply most of the facts that Status has."""

@@ -8,7 +8,8 @@ from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from kvorum.base.cli.tables import format_size
-from kvorum.server.status.facts import WAITING_PREFIX, Facts
+from kvorum.errors import MEMBER_WAITING
+from kvorum.server.status.facts import Facts
 
 MAX_LAG_ENTRIES: Final = 1000
 """Members are not sampled at the same instant, so under load each seems to trail by some entries."""
@@ -21,9 +22,9 @@ STALE_S: Final = 60
 
 DAY_S: Final = 86400
 EXPIRY_WARNING_S: Final = 14 * DAY_S
-RENEWED_EXPIRY_WARNING_S: Final = 2 * DAY_S
-_RENEWED_FILE: Final = re.compile(r".*fixtures/secret/(client|peer)\.pem")
-"""A member issues these from the cluster secret for 7 days, and renews them well before the last two."""
+RENEWED_EXPIRY_WARNING_S: Final = 4 * DAY_S
+_RENEWED_FILE: Final = re.compile(r".*/fixtures/secret/(client|peer)\.pem")
+"""A member issues these from the cluster secret for 7 days, and renews them when 4.7 days are left."""
 
 _ALARM_STEPS: Final = {
     "NOSPACE": "Delete keys and compact, or raise --quota-backend-bytes. Then run `kvorumctl alarm disarm`.",
@@ -58,9 +59,10 @@ class Cluster:
         self._responding = responding = [member for member in members if not member.error]
         self._voters = [member for member in members if member.id and not member.is_learner]
         self._quorum = len(self._voters) // 2 + 1
-        self._term = max((member.term for member in responding), default=0)
+        # Without pre-vote, a member that is cut off raises its term, so only terms that have a leader count.
+        self._term = max((member.term for member in responding if member.has_leader), default=0)
         self._committed = max((member.committed for member in responding), default=0)
-        self._has_leader = any(self._follows_leader(member) for member in responding)
+        self._has_leader = any(member.has_leader for member in responding)
         # Replicated facts come from the most up-to-date member, so that one that is cut off cannot revive old ones.
         self._newest = max(responding, key=lambda member: member.applied, default=Facts())
         self._healthy_voters = [voter for voter in self._voters if self._fault(voter) is None]
@@ -142,7 +144,7 @@ class Cluster:
             return Problem(kind, f"{member.label} {text}", next_step, member.id)
 
         if member.is_waiting:
-            return problem("waiting", "is waiting", member.error.removeprefix(WAITING_PREFIX))
+            return problem("waiting", "is waiting", member.error.removeprefix(MEMBER_WAITING))
         if member.error:
             step = f"Start it, or read its log. If it is lost for good, run `kvorumctl member remove {member.id}`."
             if self._membership_error:

@@ -4,6 +4,7 @@ import orjson
 import pytest
 
 from kvorum.errors import Code
+from kvorum.node.front.console.certificates import MAX_AGE_S, CertificateExpiries
 from kvorum.node.front.console.cluster import (
     CACHE_TTL_S,
     MAX_WAIT_S,
@@ -87,6 +88,44 @@ def test_cluster_view_shows_each_members_report_or_error(world):
         ("a3", NOT_STARTED),
     ]
     assert page["members"][0]["revision"] == "9"
+
+
+def test_summary_uses_the_metrics_of_this_release_and_accepts_reports_of_earlier_ones(world):
+    del world.members[2]
+    metrics = {
+        "etcd_disk_wal_fsync_duration_seconds": {"buckets": [], "sum": 0.5, "count": 250},
+        "kvorum_repair_needed": 1,
+        "kvorum_repairs_in_progress": [[["http://c:2380", "joining"], 1]],
+    }
+    states = {Process.RAFT: RAFT | {"metrics": metrics}, Process.APPLY: APPLY}
+    certificates = {"kvorum_certificate_expiry_timestamp_seconds": [[["server.pem"], 0]]}
+    world.view.local_report = lambda _since, done: done(report(0xA1, "a", states, [], certificates))
+    pages = world.show()
+    world.others.requests[0][2]({"id": "a2", "leader": "a1", "term": 3, "committed": 9, "applied": 9, "alarms": []})
+    summary = pages[0]["summary"]
+    assert [(each["role"], each["lag_entries"], each["fsync_ms"]) for each in summary["members"]] == [
+        ("leader", 1, 2.0),
+        ("follower", 3, None),
+    ]
+    assert [problem["kind"] for problem in summary["problems"]] == ["repair_needed", "repair", "certificate"]
+
+
+def test_summary_shows_the_storage_error_of_a_report(world):
+    states = {Process.RAFT: RAFT, Process.APPLY: APPLY | {"storage_damage": "bad block in 7.sst"}}
+    world.view.local_report = lambda _since, done: done(report(0xA1, "a", states, []))
+    del world.members[1:]
+    assert world.show()[0]["summary"]["problems"][0]["text"] == "a has a failing store: bad block in 7.sst"
+
+
+def test_certificates_are_read_by_one_job_at_a_time_and_old_results_are_withheld(tmp_path):
+    clock, jobs, path = Clock(), [], str(tmp_path / "missing.pem")
+    expiries = CertificateExpiries([(path, "")], lambda *job: jobs.append(job), clock.time)
+    assert [expiries.latest(), expiries.latest()] == [{}, {}]
+    ((work, on_done),) = jobs
+    on_done(work())
+    assert (expiries.latest(), len(jobs)) == ({"kvorum_certificate_expiry_timestamp_seconds": [[[path], 0]]}, 1)
+    clock.advance(MAX_AGE_S + 1)
+    assert (expiries.latest(), len(jobs)) == ({}, 2)
 
 
 def test_concurrent_page_loads_share_one_poll(world):

@@ -1,0 +1,150 @@
+"""The core of `kvorumctl cluster status` and of the console's summary: facts in, problems out."""
+
+import pytest
+
+from kvorum.errors import MEMBER_WAITING, NO_LEADER
+from kvorum.node.links.stats import SERIES
+from kvorum.server.status.facts import REPORTED_SERIES, Alarm, Facts
+from kvorum.server.status.summary import DAY_S, MAX_LAG_ENTRIES, Cluster
+
+NOW = 1_800_000_000
+ISSUED = "/data/fixtures/secret"
+
+
+def members(names="abc", **overrides):
+    """Healthy voters, of which `a` leads. A keyword has the facts in which that member differs."""
+    healthy = {"has_leader": True, "term": 2, "committed": 5000, "applied": 5000, "release": "1.0"}
+    return [
+        Facts(**{"id": name, "name": name, "is_leader": name == "a", **healthy, **overrides.get(name, {})})
+        for name in names
+    ]
+
+
+def summary(facts):
+    return Cluster(facts, NOW).summary()
+
+
+def kinds(facts):
+    return [problem["kind"] for problem in summary(facts)["problems"]]
+
+
+def stoppable(facts):
+    return "".join(member.name for member in facts if Cluster(facts, NOW).can_stop(member)[0])
+
+
+@pytest.mark.parametrize(("names", "tolerated"), [("a", 0), ("ab", 0), ("abc", 1), ("abcd", 1), ("abcde", 2)])
+def test_healthy_cluster_tolerates_the_failure_of_a_minority(names, tolerated):
+    found = summary(members(names))
+    assert (found["healthy"], found["failures_tolerated"], found["problems"]) == (True, tolerated, [])
+    assert stoppable(members(names)) == (names if tolerated else "")
+
+
+@pytest.mark.parametrize(
+    ("fault", "kind"),
+    [
+        ({"error": "timed out"}, "unreachable"),
+        ({"error": f"{MEMBER_WAITING}it has no data"}, "waiting"),
+        ({"needs_repair": True}, "repair_needed"),
+        ({"is_store_failing": True}, "storage"),
+        ({"has_leader": False}, "cut_off"),
+        ({"has_leader": False, "term": 90}, "cut_off"),
+        ({"is_leader": True, "term": 1}, "cut_off"),
+        ({"applied": 4999 - MAX_LAG_ENTRIES}, "lag"),
+        ({"read_error": "timed out"}, "no_reads"),
+    ],
+)
+def test_faulty_voter_is_the_only_one_that_may_be_stopped(fault, kind):
+    facts = members(c=fault)
+    found = summary(facts)
+    assert [(problem["kind"], problem["member_id"]) for problem in found["problems"]] == [(kind, "c")]
+    assert (found["healthy"], found["failures_tolerated"], stoppable(facts)) == (False, 0, "c")
+    assert [member["name"] for member in found["members"] if member["role"] == "leader"] == ["a"]
+
+
+@pytest.mark.parametrize(("member_id", "may_stop"), [("c", "c"), ("0", ""), ("dead", "abc")])
+def test_corrupt_alarm_discounts_its_member_or_without_one_all(member_id, may_stop):
+    facts = members(a={"alarms": {Alarm(member_id, "CORRUPT")}})
+    assert (kinds(facts)[0], stoppable(facts)) == ("alarm", may_stop)
+
+
+def test_learner_does_not_count_towards_the_quorum():
+    facts = members("abcd", c={"error": "timed out"}, d={"is_learner": True})
+    assert (summary(facts)["voters"], stoppable(facts)) == (3, "cd")
+
+
+def test_only_link_between_two_voters_must_not_be_stopped():
+    facts = members(b={"disconnected": {"c"}}, c={"disconnected": {"b"}})
+    assert (kinds(facts), stoppable(facts)) == (["disconnected"], "bc")
+
+
+def test_lost_quorum_is_the_first_problem_and_no_member_may_be_stopped():
+    facts = members(a={"error": "timed out"}, b={"error": "timed out"}, c={"has_leader": False})
+    assert (kinds(facts), stoppable(facts)) == (["no_leader", "unreachable", "unreachable"], "")
+    assert "member remove" not in str(summary(facts)), "a removal needs a quorum"
+
+
+def test_unknown_membership_is_a_problem_and_no_member_may_be_stopped():
+    facts = members()
+    cluster = Cluster(facts, NOW, "user name is empty")
+    assert [problem["kind"] for problem in cluster.summary()["problems"]] == ["members_unknown"]
+    assert (cluster.summary()["failures_tolerated"], cluster.can_stop(facts[0])[0]) == (None, False)
+
+
+def test_waiting_endpoint_outside_the_cluster_shows_its_reason_and_is_no_voter():
+    facts = [*members(), Facts(endpoint="d:1", error=f"{MEMBER_WAITING}run member add")]
+    (problem,) = summary(facts)["problems"]
+    assert (problem["text"], problem["next_step"]) == ("d:1 is waiting", "run member add")
+    assert (summary(facts)["voters"], stoppable(facts)) == (3, "abc")
+
+
+@pytest.mark.parametrize(
+    ("facts", "text"),
+    [
+        ({"repairs": {"u": "discarding"}}, "the member at u discards its damaged data"),
+        ({"alarms": {Alarm("b", "NOSPACE")}}, "b has a NOSPACE alarm"),
+        ({"quota_bytes": 1000, "used_bytes": 900}, "a uses 900 B of 1.0 kB"),
+        ({"quota_bytes": 1000, "file_bytes": 900}, None),
+        ({"quota_bytes": 1000, "file_bytes": 900, "release": ""}, "a uses 900 B of 1.0 kB"),
+        ({"quota_bytes": -1, "used_bytes": 900}, None),
+        ({"fsyncs": 100, "fsync_total_s": 20}, "a takes 200 ms per WAL fsync"),
+        ({"fsyncs": 3, "fsync_total_s": 2}, None),
+        ({"certificates": {"f": NOW + 15 * DAY_S}}, None),
+        ({"certificates": {"f": NOW + 5 * DAY_S}}, "f of a expires in 5 days"),
+        ({"certificates": {"f": NOW - 1}}, "f of a has expired"),
+        ({"certificates": {"f": 0}}, "f of a is unusable"),
+        ({"certificates": {f"{ISSUED}/peer.pem": NOW + 4.6 * DAY_S}}, None),
+        ({"certificates": {f"{ISSUED}/peer.pem": NOW + 3 * DAY_S}}, f"{ISSUED}/peer.pem of a expires in 3 days"),
+        ({"certificates": {f"{ISSUED}/peer-ca.pem": NOW + 5 * DAY_S}}, f"{ISSUED}/peer-ca.pem of a expires in 5 days"),
+        ({"state": "replica", "caught_up_at": NOW - 5}, None),
+        ({"state": "replica", "caught_up_at": NOW - 600}, "the replica is 10 min behind its source"),
+        ({"state": "replica"}, "the replica has never caught up"),
+        ({"state": "replica", "has_replica_failed": True}, "replication has stopped"),
+        ({"state": "frozen"}, "the cluster is frozen and rejects clients"),
+        ({"state": "retired"}, "the cluster is retired and rejects clients"),
+        ({"backup": {"age_s": None, "reported_s_ago": 2}}, None),
+        ({"backup": {"age_s": 600, "reported_s_ago": 2}}, "the backup is 10 min behind"),
+        ({"backup": {"age_s": None, "reported_s_ago": 90}}, "the backup last reported 90 s ago"),
+    ],
+)
+def test_problem_that_leaves_the_quorum_intact_is_reported_and_does_not_forbid_a_stop(facts, text):
+    found = summary(members(a=facts))
+    assert [problem["text"] for problem in found["problems"]] == ([text] if text else [])
+    assert all(problem["next_step"] for problem in found["problems"])
+    assert (found["healthy"], stoppable(members(a=facts))) == (not text, "abc")
+
+
+def test_member_that_is_behind_does_not_revive_a_finished_repair_or_an_old_backup_report():
+    old = {"applied": 4990, "repairs": {"u": "joining"}, "backup": {"age_s": 900, "reported_s_ago": 899}}
+    assert kinds(members(a=old, b={"backup": {"age_s": 3, "reported_s_ago": 2}})) == []
+
+
+def test_status_errors_are_sorted_into_alarms_and_storage_errors():
+    facts = Facts()
+    facts.add_errors([NO_LEADER.message, "memberID:255 alarm:NOSPACE ", "alarm:CORRUPT "])
+    assert (facts.alarms, facts.is_store_failing) == ({("ff", "NOSPACE"), ("0", "CORRUPT")}, False)
+    facts.add_errors(["bad block"])
+    assert (facts.is_store_failing, facts.storage_error) == (True, "bad block")
+
+
+def test_reported_series_exist():
+    assert set(REPORTED_SERIES) <= set(SERIES)
