@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -56,6 +56,7 @@ class Facts:
     """Empty for an endpoint that is not known to be a member."""
     name: str = ""
     endpoint: str = ""
+    peer_urls: Sequence[str] = ()
     is_learner: bool = False
     error: str = ""
     """The reason why the member has supplied no facts."""

@@ -188,7 +188,11 @@ class Cluster:
             yield Problem("alarm", f"{subject} has a {alarm} alarm", step, member_id, alarm)
         for member in self._members:
             fault = self._fault(member)
-            if fault is not None and (self._has_leader or fault.kind != "cut_off"):
+            if fault is None or (fault.kind == "cut_off" and not self._has_leader):
+                continue
+            # A joining member is expected to be absent or behind, and an operator's removal would bar its address.
+            is_joining = any(url in self._newest.repairs for url in member.peer_urls)
+            if not (is_joining and fault.kind in ("unreachable", "cut_off", "lag")):
                 yield fault
         for url, repair_step in sorted(self._newest.repairs.items()):
             step = "Wait. If this lasts longer than a snapshot transfer, check that it runs, and read its log."

@@ -37,6 +37,7 @@ def _facts(member: Mapping[str, Any]) -> Facts:
         id=member["id"],
         name=member["name"],
         endpoint=next(iter(member["client_urls"]), ""),
+        peer_urls=member.get("peer_urls", ()),
         is_learner=member["learner"],
         error="no response yet" if member["error"] is None else member["error"],
         release=member.get("release", ""),

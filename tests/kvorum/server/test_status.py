@@ -72,6 +72,12 @@ def test_learner_does_not_count_towards_the_quorum():
     assert (summary(facts)["voters"], stoppable(facts)) == (3, "cd")
 
 
+def test_joining_member_that_has_not_started_is_reported_as_a_repair_and_not_for_removal():
+    joining = {"is_learner": True, "peer_urls": ["u"], "error": "the member has not started yet"}
+    facts = members(a={"repairs": {"u": "joining"}}, c=joining)
+    assert (kinds(facts), stoppable(facts)) == (["repair"], "c")
+
+
 def test_only_link_between_two_voters_must_not_be_stopped():
     facts = members(b={"disconnected": {"c"}}, c={"disconnected": {"b"}})
     assert (kinds(facts), stoppable(facts)) == (["disconnected"], "bc")

@@ -72,7 +72,7 @@ def format_summary(summary: dict[str, Any], width: int, session: Session) -> str
 def _row(member: dict[str, Any]) -> tuple[str, ...]:
     used, quota = member["used_bytes"], member["quota_bytes"]
     return (
-        *(member["name"], member["id"], member["endpoint"], member["role"]),
+        *(member["name"], member["id"], member["endpoint"].rpartition("://")[2], member["role"]),
         "" if member["lag_entries"] is None else str(member["lag_entries"]),
         member["release"] or "",
         "" if member["fsync_ms"] is None else f"{member['fsync_ms']:.1f} ms",

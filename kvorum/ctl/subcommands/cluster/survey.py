@@ -118,7 +118,7 @@ def _member_facts(member: Member, found: Sequence[Facts]) -> Facts:
         other = at_its_urls[0]
         facts = Facts(endpoint=other.endpoint, error=other.error or f"member {other.id} responds at its URL")
     facts = facts or Facts(error="too many URLs to query" if addresses else "the member has not started yet")
-    return replace(facts, id=member_id, name=member.name, is_learner=member.isLearner)
+    return replace(facts, id=member_id, name=member.name, peer_urls=member.peerURLs, is_learner=member.isLearner)
 
 
 def _order(facts: Facts) -> tuple[bool, str, str]:
@@ -200,7 +200,8 @@ class _Poll:
             )
         except OSError as error:
             cause = error.reason if isinstance(error, URLError) else error
-            endpoint.samples = f"{cause}. {tls_hint(str(cause))}".rstrip(". ")
+            text = _NO_RESPONSE if isinstance(cause, TimeoutError) else str(cause)
+            endpoint.samples = f"{text}. {tls_hint(text)}".rstrip(". ")
             if isinstance(cause, ConnectionRefusedError):  # the calls would reconnect until their timeout
                 for call in calls:
                     call.cancel()

@@ -109,7 +109,7 @@ export async function open(main, signal) {
 
   function problem({ kind, text, next_step: nextStep, member_id: id, alarm }) {
     const disarm = async () => {
-      await api.call("maintenance/alarm", { action: "DEACTIVATE", member_id: BigInt(`0x${id}`).toString(), alarm });
+      await api.call("maintenance/alarm", { action: "DEACTIVATE", memberID: BigInt(`0x${id}`).toString(), alarm });
       await refresh();
     };
     return h(
