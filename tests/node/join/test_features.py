@@ -29,6 +29,15 @@ def test_repairs_keep_users_keyspaces_and_v2_keys_beside_a_proxy_and_a_backup(tm
             cluster.ctl(line)
         with closing(V2(cluster.members[0].address, cluster.tls)) as v2:
             assert v2.set("/old", "kept").status == 201
+
+        def wait_for_repair(member, old_id):
+            cluster.wait_until_voter(member, old_id)
+            # The next fault may kill the leader, which would lose the audit lines that it has not written yet.
+            new_id = f"{cluster.id_of(member):016x}"
+            wait_for(
+                lambda: any("join.Promote" in line and new_id in line for line in audit_log.read_text().split("\n"))
+            )
+
         upstream = cluster.issue("proxy", "--host=127.0.0.1")
         proxy_flags = {"cacert": str(upstream.ca), "cert": str(upstream.certificate), "key": str(upstream.key)}
         with (
@@ -41,7 +50,7 @@ def test_repairs_keep_users_keyspaces_and_v2_keys_beside_a_proxy_and_a_backup(tm
                 for member in sorted(cluster.members, key=lambda member: member is not leader):
                     old_id = cluster.id_of(member)
                     member.restart_empty()
-                    cluster.wait_until_voter(member, old_id)
+                    wait_for_repair(member, old_id)
                 for member, damage in zip(cluster.members, ("table", "blob file", "WAL"), strict=True):
                     old_id = cluster.id_of(member)
                     fill(cluster.client)
@@ -49,7 +58,7 @@ def test_repairs_keep_users_keyspaces_and_v2_keys_beside_a_proxy_and_a_backup(tm
                     member.stop()
                     DAMAGES[damage](member)
                     member.launch()
-                    cluster.wait_until_voter(member, old_id)
+                    wait_for_repair(member, old_id)
             cluster.assert_hashes_equal()
             wait_for_revision(backup, cluster.client.put("end", "").revision)
         for member in cluster.members:
