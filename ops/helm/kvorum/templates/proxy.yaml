@@ -1,0 +1,59 @@
+{{- if .Values.proxy.replicas }}
+{{- $name := printf "%s-proxy" .Release.Name }}
+{{- $labels := include "kvorum.labels" (list . "proxy") }}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  labels: {{ $labels }}
+spec:
+  selector: {{ $labels }}
+  ports:
+    - {name: client, port: 2379}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}
+  labels: {{ $labels }}
+spec:
+  replicas: {{ .Values.proxy.replicas }}
+  selector: {matchLabels: {{ $labels }}}
+  template:
+    metadata:
+      labels: {{ $labels }}
+    spec:
+      {{- include "kvorum.pod" . | nindent 6 }}
+      containers:
+        - name: proxy
+          {{- include "kvorum.container" . | nindent 10 }}
+          resources: {{ toJson .Values.proxy.resources }}
+          args:
+            - grpc-proxy
+            - start
+            - --endpoints=https://{{ .Release.Name }}:2379
+            - --listen-addr=0.0.0.0:2379
+            - --advertise-client-url=https://{{ $name }}.{{ .Release.Namespace }}.svc:2379
+            - --metrics-addr=http://0.0.0.0:2381
+            # Without pings, a connection to a member whose node has lost power would stay open.
+            - --dial-keepalive-time=10s
+            - --dial-keepalive-timeout=5s
+            - --cacert=/proxy/ca.crt
+            - --cert=/proxy/tls.crt
+            - --key=/proxy/tls.key
+            - --trusted-ca-file=/proxy/ca.crt
+            - --cert-file=/proxy/tls.crt
+            - --key-file=/proxy/tls.key
+            {{- range .Values.proxy.args }}
+            - {{ quote . }}
+            {{- end }}
+          ports:
+            - {name: client, containerPort: 2379}
+            - {name: metrics, containerPort: 2381}
+          readinessProbe:
+            httpGet: {path: /health, port: metrics}
+            periodSeconds: 3
+            timeoutSeconds: 5
+          volumeMounts: [{name: proxy, mountPath: /proxy}, {name: temporary, mountPath: /tmp}]
+      volumes: [{{ include "kvorum.certificate" (list . "proxy") }}, {name: temporary, emptyDir: {}}]
+{{- end }}

@@ -1,0 +1,67 @@
+# The manual is docs/operations/kubernetes.md. NAME is the name of the release.
+
+image: "" # required; built from ops/container/Containerfile
+replicas: 3
+args: [--auto-compaction-retention=8] # more flags for the members
+resources:
+  requests: {cpu: "1", memory: 1Gi}
+storage:
+  size: 16Gi
+  className: "" # the cluster's default
+affinity: {} # replaces the members' default, which prefers separate nodes
+pod: {} # more fields for every pod's spec, such as imagePullSecrets, nodeSelector or tolerations
+clusterDomain: cluster.local
+timeoutSeconds: 270 # how long a job of the chart waits for the cluster; keep it below helm's --timeout
+
+auth:
+  enabled: false # creates the user root and enables authentication; the chart never disables it
+
+tls:
+  # clusterSecret: members issue their certificates from the Secret NAME-cluster, which the install creates if missing.
+  # certManager:   cert-manager issues all certificates, from two CAs of this release.
+  # existing:      you supply the Secrets below, each with ca.crt, tls.crt and tls.key.
+  source: clusterSecret
+  secrets: # NAME-member and so on by default
+    member: "" # the client port: server and client usage, no common name
+    peer: "" # the peer port, from a CA of its own
+    admin: "" # a client with the common name root
+    proxy: "" # server and client usage, no common name
+
+proxy:
+  replicas: 0
+  args: []
+  resources:
+    requests: {cpu: 500m, memory: 256Mi}
+
+backup:
+  url: "" # enables the continuous backup: s3://BUCKET/PREFIX, or a directory below /backup
+  claim: "" # an existing PersistentVolumeClaim, mounted at /backup
+  envSecret: "" # a Secret with the AWS_… variables
+  keySecret: "" # a Secret whose entry `keys` encrypts the backup
+  args: [] # more flags for `kvorumctl backup follow`
+  resources:
+    requests: {cpu: 200m, memory: 300Mi}
+
+snapshots:
+  schedule: "" # enables snapshots into the claim NAME-snapshots, such as "17 * * * *"
+  retention: 48 # a count, or a period such as 7d
+  size: 16Gi
+
+prometheus: # both need the Prometheus Operator
+  scrape: false
+  alerts: false # the rules cover all releases, so enable them in one
+  labels: {} # those by which your Prometheus selects PodMonitors and PrometheusRules
+
+# The source of the cluster's data. Only `helm install` reads these.
+bootstrap:
+  # empty:    a new cluster, unless the members' volumes already hold one.
+  # backup:   the continuous backup at backup.url.
+  # snapshot: a file in a PersistentVolumeClaim.
+  # survivor: the volume of one member of a cluster that has lost its quorum.
+  # none:     the members' volumes; set it after the first sync if a tool applies the output of `helm template`.
+  from: empty
+  time: "" # backup: the moment to restore, the newest by default
+  claim: "" # snapshot: NAME-snapshots by default
+  file: "" # snapshot: the path within the claim, the newest scheduled snapshot by default
+  survivor: 0 # survivor: the number of its pod
+  bumpRevision: 1000000000 # keeps clients from seeing the revision fall
