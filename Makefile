@@ -19,7 +19,7 @@ endef
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: docs reference run cluster tenants moves test test-full test-extra test-fast test-pauses lint types types-portable compiled-tests proto bench backup neighbours fleet soak loadtest crash damage restarts cutover standby sim upgrade test-lowest clean help
+.PHONY: docs reference run cluster tenants moves test test-full test-extra test-fast test-pauses test-kubernetes lint types types-portable compiled-tests proto bench backup neighbours fleet soak loadtest crash damage restarts cutover standby sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -68,6 +68,10 @@ test-fast: lint types  ## lint, types and the tests without real processes or lo
 
 test-pauses: $(VENV)/installed-test  ## the live tests, while their processes are paused at random for 2 s
 	KVORUM_PAUSE_S=2 $(BIN)/python -m pytest $(PARALLEL) -m 'live and not timed' $(ARGS)
+
+test-kubernetes: $(VENV)/installed-test  ## the Helm chart on a real cluster: KUBECONFIG=FILE IMAGE=NAME [POWER_OFF=COMMAND POWER_ON=COMMAND]
+	$(if $(and $(filter command,$(origin KUBECONFIG)),$(IMAGE)),,$(error give KUBECONFIG=FILE and IMAGE=NAME on the command line))
+	KVORUM_TEST_IMAGE=$(IMAGE) $(BIN)/python -m pytest tests/kubernetes --exitfirst --verbose --verbose --durations=0 $(ARGS)
 
 lint: $(VENV)/installed-test  ## ruff: lint and format check
 	$(BIN)/ruff check .

@@ -5,8 +5,7 @@
 #     kubectl --namespace kvorum create secret generic kvorum-backup --from-env-file=backup.env
 #     kubectl --namespace kvorum apply --filename backup.yaml
 #
-# backup.env has BACKUP_URL=s3://BUCKET/PREFIX and the AWS_… variables. With authentication, the backup logs in with
-# the Secret kvorum-root.
+# backup.env has BACKUP_URL=s3://BUCKET/PREFIX and the AWS_… variables.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -49,8 +48,6 @@ spec:
             - {name: ETCDCTL_CACERT, value: /certificates/ca.crt}
             - {name: ETCDCTL_CERT, value: /certificates/tls.crt}
             - {name: ETCDCTL_KEY, value: /certificates/tls.key}
-            - name: KVORUMCTL_USER # root:PASSWORD, once authentication is enabled
-              valueFrom: {secretKeyRef: {name: kvorum-root, key: user, optional: true}}
             - {name: TMPDIR, value: /var/tmp}
           ports:
             - {name: metrics, containerPort: 2383}
@@ -73,4 +70,4 @@ spec:
         - name: keys
           secret: {secretName: kvorum-backup-keys, defaultMode: 0440}
         - name: certificates
-          secret: {secretName: kvorum-client, defaultMode: 0440}
+          secret: {secretName: kvorum-admin, defaultMode: 0440}

@@ -1,13 +1,12 @@
 # Three members in the namespace `kvorum`, served at https://kvorum.kvorum.svc:2379, with certificates from cert-manager.
 #
 #     kubectl create namespace kvorum
-#     kubectl --namespace kvorum create configmap kvorum-founds --from-literal=founds=yes
 #     kubectl --namespace kvorum apply --filename kvorum.yaml
-#     kubectl --namespace kvorum rollout status statefulset/kvorum
-#     kubectl --namespace kvorum delete configmap kvorum-founds     # prevents a second bootstrap
+#     kubectl --namespace kvorum wait pod/kvorum-0 --for=jsonpath={.status.phase}=Running --timeout=5m
+#     kubectl --namespace kvorum exec kvorum-0 -- kvorumctl cluster init --wait=5m     # only for a new cluster
 #
-# A pod that loses its volume rejoins automatically. Set the size, image and storage in the StatefulSet.
-# Before `kvorumctl auth enable`, create the Secret kvorum-root, as docs/operations/kubernetes.md describes.
+# A pod whose volume is lost or damaged rejoins automatically. Set the size, image and storage in the StatefulSet.
+# The chart in ops/helm/kvorum also scales down and restores; see docs/operations/kubernetes.md.
 apiVersion: v1
 kind: Service
 metadata:
@@ -91,17 +90,20 @@ spec:
       containers:
         - name: kvorum
           image: kvorum
-          command:
-            - sh
-            - -c
-            - >-
-              exec python /opt/kvorum/bin/start_member.py --pod "$POD" --size 3 --host "{pod}.kvorum-peers.$NAMESPACE.svc"
-              --data-dir /var/lib/kvorum/data --tls /certificates --peer-tls /peer-certificates
-              ${FOUNDS:+--founds} -- "$@"
-            - start
           args:
-            - --listen-client-urls=https://0.0.0.0:2379
-            - --listen-peer-urls=https://0.0.0.0:2380
+            - --name=$(POD)
+            - --address=$(POD).kvorum-peers.$(NAMESPACE).svc
+            # Further pods join through these three. `cluster init` needs every listed pod to run.
+            - --join=kvorum-0.kvorum-peers.$(NAMESPACE).svc,kvorum-1.kvorum-peers.$(NAMESPACE).svc,kvorum-2.kvorum-peers.$(NAMESPACE).svc
+            - --data-dir=/var/lib/kvorum/data
+            - --cert-file=/certificates/tls.crt
+            - --key-file=/certificates/tls.key
+            - --trusted-ca-file=/certificates/ca.crt
+            - --client-cert-auth
+            - --peer-cert-file=/peer-certificates/tls.crt
+            - --peer-key-file=/peer-certificates/tls.key
+            - --peer-trusted-ca-file=/peer-certificates/ca.crt
+            - --peer-client-cert-auth
             - --listen-metrics-urls=http://0.0.0.0:2381
             - --peer-skip-client-san-verification
             - --auto-compaction-retention=8
@@ -110,15 +112,11 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            - name: FOUNDS # allows bootstrap while the ConfigMap exists; reapplying this file does not recreate it
-              valueFrom: {configMapKeyRef: {name: kvorum-founds, key: founds, optional: true}}
-            - name: KVORUMCTL_USER # root:PASSWORD, once authentication is enabled
-              valueFrom: {secretKeyRef: {name: kvorum-root, key: user, optional: true}}
             # For `kubectl exec kvorum-0 -- kvorumctl …`.
             - {name: KVORUMCTL_ENDPOINTS, value: "https://localhost:2379"}
-            - {name: KVORUMCTL_CACERT, value: /certificates/ca.crt}
-            - {name: KVORUMCTL_CERT, value: /certificates/tls.crt}
-            - {name: KVORUMCTL_KEY, value: /certificates/tls.key}
+            - {name: KVORUMCTL_CACERT, value: /admin/ca.crt}
+            - {name: KVORUMCTL_CERT, value: /admin/tls.crt}
+            - {name: KVORUMCTL_KEY, value: /admin/tls.key}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -130,7 +128,7 @@ spec:
             httpGet: {path: /livez, port: metrics}
             timeoutSeconds: 10
             failureThreshold: 6
-          startupProbe: # a pod may wait for its peers or for a snapshot
+          startupProbe: # a member may first replay a long WAL
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 5
             failureThreshold: 720
@@ -144,7 +142,10 @@ spec:
             - {name: data, mountPath: /var/lib/kvorum}
             - {name: certificates, mountPath: /certificates, readOnly: true}
             - {name: peer-certificates, mountPath: /peer-certificates, readOnly: true}
+            - {name: admin, mountPath: /admin, readOnly: true}
       volumes:
+        - name: admin
+          secret: {secretName: kvorum-admin, defaultMode: 0440}
         - name: certificates
           secret: {secretName: kvorum-member, defaultMode: 0440}
         - name: peer-certificates
@@ -184,7 +185,7 @@ metadata:
 spec:
   ca: {secretName: kvorum-authority}
 ---
-# The certificate of the client port, shared by all members. A joining pod also uses it as a client certificate.
+# The certificate of the client port, shared by all members.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
@@ -212,6 +213,18 @@ metadata:
 spec:
   secretName: kvorum-client
   commonName: client
+  usages: [client auth]
+  privateKey: {algorithm: ECDSA, size: 256}
+  issuerRef: {name: kvorum, kind: Issuer}
+---
+# Root's certificate, for `cluster init`, the snapshot job and the backup.
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: kvorum-admin
+spec:
+  secretName: kvorum-admin
+  commonName: root
   usages: [client auth]
   privateKey: {algorithm: ECDSA, size: 256}
   issuerRef: {name: kvorum, kind: Issuer}

@@ -41,8 +41,6 @@ spec:
                 - {name: ETCDCTL_CACERT, value: /certificates/ca.crt}
                 - {name: ETCDCTL_CERT, value: /certificates/tls.crt}
                 - {name: ETCDCTL_KEY, value: /certificates/tls.key}
-                - name: KVORUMCTL_USER # root:PASSWORD, once authentication is enabled
-                  valueFrom: {secretKeyRef: {name: kvorum-root, key: user, optional: true}}
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true
@@ -54,4 +52,4 @@ spec:
             - name: snapshots
               persistentVolumeClaim: {claimName: kvorum-snapshots}
             - name: certificates
-              secret: {secretName: kvorum-client, defaultMode: 0440}
+              secret: {secretName: kvorum-admin, defaultMode: 0440}

@@ -1,5 +1,7 @@
 """Starts the member of a StatefulSet pod, which either bootstraps the cluster with the other pods or joins it.
 
+The manifests and the chart use `kvorum --join` instead. This script serves StatefulSets from earlier manifests.
+
     start_member.py --pod kvorum-1 --size 3 --host '{pod}.kvorum-peers' --data-dir /data [--founds] -- FLAGS…
 
 The pod name must end in its ordinal. A pod with data starts normally. A pod without data queries the others. If they

@@ -1,9 +1,6 @@
-# Configuration of a single member on localhost, for /etc/kvorum. The keys are etcd's flag names.
-name: infra0
+# A member's configuration, for /etc/kvorum. The keys are the names of its flags. Only `address` differs between members.
+address: 10.0.0.10
+join: 10.0.0.10,10.0.0.11,10.0.0.12
+cluster-secret: /etc/kvorum/cluster.pem
 data-dir: /var/lib/kvorum
-listen-client-urls: http://localhost:2379
-advertise-client-urls: http://localhost:2379
-listen-peer-urls: http://localhost:2380
-initial-advertise-peer-urls: http://localhost:2380
-initial-cluster: infra0=http://localhost:2380
 auto-compaction-retention: "8" # hours of history, or a period such as 7d

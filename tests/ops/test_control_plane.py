@@ -100,15 +100,16 @@ def test_manifests_apply_cleanly_and_schedule_one_pod_per_node(plane: ControlPla
     """Runs the kubectl commands in the manifest's header: all objects are accepted without a warning, and pods are
     created.
 
-    There is no kubelet, so the test marks the pods as ready.
+    There is no kubelet, so the test marks the pods as ready, and runs no command in them.
     """
     plane.apply([*CERT_MANAGER, *nodes_and_volumes(SIZE + 1)])
     for kind in ("certificates", "issuers"):
         plane.kubectl("wait", "--for=condition=Established", f"crd/{kind}.cert-manager.io")
     for command in documented_commands(MANIFESTS):
-        if "rollout" in command:
+        if "wait" in command:
             mark_pods_ready(plane)
-        run_documented_command(plane, MANIFESTS, command)
+        if "exec" not in command:
+            run_documented_command(plane, MANIFESTS, command)
 
     def disruptions_allowed() -> int:
         budget = plane.get("--namespace=kvorum", "poddisruptionbudget", "kvorum")

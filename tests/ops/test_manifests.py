@@ -6,6 +6,9 @@ from typing import Any
 import pytest
 import yaml
 
+from kvorum.node.config import Config
+from kvorum.node.flags import Start, parse
+
 kubernetes_validate = pytest.importorskip("kubernetes_validate")
 
 MANIFESTS = Path(__file__).parents[2] / "ops" / "kubernetes" / "kvorum.yaml"
@@ -79,21 +82,29 @@ def test_backup_deployment_has_one_writer_that_connects_like_the_snapshot_job() 
     assert f"--listen-metrics=0.0.0.0:{container['ports'][0]['containerPort']}" in container["command"]
 
 
-def test_reapplying_manifests_does_not_enable_bootstrap() -> None:
-    """Bootstrap is enabled by a ConfigMap that is created by hand, and deleted once the cluster is up."""
+def member_config() -> Config:
+    """The settings of the pod kvorum-1."""
     (container,) = objects_of_kind("StatefulSet")["kvorum"]["spec"]["template"]["spec"]["containers"]
-    (bootstrap_variable,) = (item for item in container["env"] if item["name"] == "FOUNDS")
-    source = bootstrap_variable["valueFrom"]["configMapKeyRef"]
-    assert source["optional"]
-    assert source["name"] not in objects_of_kind("ConfigMap")
-    assert f"create configmap {source['name']} --from-literal={source['key']}=" in MANIFESTS.read_text()
+    flags = [flag.replace("$(POD)", "kvorum-1").replace("$(NAMESPACE)", "kvorum") for flag in container["args"]]
+    started = parse(["kvorum", *flags], {}, read_file=lambda name: Path(name).read_bytes())
+    assert isinstance(started, Start), started
+    return started.config
+
+
+def test_members_join_with_the_names_urls_and_data_that_start_member_gave_them() -> None:
+    """A StatefulSet from an earlier manifest must upgrade in place."""
+    config = member_config()
+    assert (config.name, config.data_dir) == ("kvorum-1", "/var/lib/kvorum/data")
+    urls = [str(url) for url in (*config.advertise_client_urls, *config.initial_advertise_peer_urls)]
+    assert urls == [f"https://kvorum-1.kvorum-peers.kvorum.svc:{port}" for port in (2379, 2380)]
+    assert config.join.peer_urls == tuple(f"https://kvorum-{n}.kvorum-peers.kvorum.svc:2380" for n in range(3))
 
 
 def test_the_peer_ca_signs_no_other_certificate() -> None:
     pod = objects_of_kind("StatefulSet")["kvorum"]["spec"]["template"]["spec"]
     (container,) = pod["containers"]
-    words = container["command"][2].split()
-    (mount,) = (item for item in container["volumeMounts"] if item["mountPath"] == words[words.index("--peer-tls") + 1])
+    folder = str(Path(member_config().peer_tls.trusted_ca_file).parent)
+    (mount,) = (item for item in container["volumeMounts"] if item["mountPath"] == folder)
     (secret,) = (item["secret"]["secretName"] for item in pod["volumes"] if item["name"] == mount["name"])
     signers = {
         item["spec"]["secretName"]: objects_of_kind("Issuer")[item["spec"]["issuerRef"]["name"]]["spec"]
@@ -113,14 +124,17 @@ def test_network_policy_limits_peer_port_to_members() -> None:
     assert sources == [("peer", [{"podSelector": members}]), ("client", None), ("metrics", None)]
 
 
-def test_every_pod_that_needs_root_reads_the_secret_that_the_manual_creates() -> None:
-    job = SNAPSHOTS[1]["spec"]["jobTemplate"]
-    source = {"secretKeyRef": {"name": "kvorum-root", "key": "user", "optional": True}}
-    for workload in (objects_of_kind("StatefulSet")["kvorum"], job, BACKUP):
-        (container,) = workload["spec"]["template"]["spec"]["containers"]
-        assert {"name": "KVORUMCTL_USER", "valueFrom": source} in container["env"]
-    manual = (MANIFESTS.parents[2] / "docs" / "operations" / "kubernetes.md").read_text()
-    assert "create secret generic kvorum-root --from-literal=user=" in manual
+def test_every_pod_that_needs_root_presents_its_certificate() -> None:
+    root = objects_of_kind("Certificate")["kvorum-admin"]["spec"]
+    assert root["commonName"] == "root"
+    for workload in (objects_of_kind("StatefulSet")["kvorum"], SNAPSHOTS[1]["spec"]["jobTemplate"], BACKUP):
+        pod = workload["spec"]["template"]["spec"]
+        (container,) = pod["containers"]
+        (file,) = (Path(item["value"]) for item in container["env"] if item["name"].endswith("CTL_CERT"))
+        (mount,) = (item["name"] for item in container["volumeMounts"] if item["mountPath"] == str(file.parent))
+        assert [item["secret"]["secretName"] for item in pod["volumes"] if item["name"] == mount] == [
+            root["secretName"]
+        ]
 
 
 def test_backup_pod_has_a_readiness_probe() -> None:

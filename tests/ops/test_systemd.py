@@ -176,3 +176,5 @@ def test_bundled_member_config_parses_without_warnings() -> None:
     assert isinstance(started, Start), started
     assert [note for note in started.log_records if note.level is not Level.INFO] == []
     assert started.config.data_dir == "/var/lib/kvorum"
+    assert started.config.join.secret_file == "/etc/kvorum/cluster.pem"
+    assert str(started.config.initial_advertise_peer_urls[0]) in started.config.join.peer_urls
