@@ -1,4 +1,4 @@
-"""A release of the chart in a namespace of its own, on the cluster in KUBECONFIG, with a writer that checks its writes."""
+"""A release of the chart in its own namespace, on the cluster in KUBECONFIG, and a writer that checks its writes."""
 
 import json
 import os
@@ -127,7 +127,7 @@ class Release:
         self._forgiven |= self.acknowledged() - acknowledged
 
     def assert_healthy(self, replaced=()):
-        """Waits until exactly the pods are the voters, and none has an ID in `replaced`. Then checks that writes succeed,
+        """Waits until exactly the pods are the voters, with no ID in `replaced`. Then checks that writes succeed,
         and that every member has every acknowledged write. Returns the members' IDs."""
         names = {f"db-{number}" for number in range(self.values.get("replicas", 3))}
 
