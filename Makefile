@@ -69,9 +69,10 @@ test-fast: lint types  ## lint, types and the tests without real processes or lo
 test-pauses: $(VENV)/installed-test  ## the live tests, while their processes are paused at random for 2 s
 	KVORUM_PAUSE_S=2 $(BIN)/python -m pytest $(PARALLEL) -m 'live and not timed' $(ARGS)
 
-test-kubernetes: $(VENV)/installed-test  ## the Helm chart on a real cluster: KUBECONFIG=FILE IMAGE=NAME [POWER_OFF=COMMAND POWER_ON=COMMAND]
-	$(if $(and $(filter command,$(origin KUBECONFIG)),$(IMAGE)),,$(error give KUBECONFIG=FILE and IMAGE=NAME on the command line))
-	KVORUM_TEST_IMAGE=$(IMAGE) $(BIN)/python -m pytest tests/kubernetes --exitfirst --verbose --verbose --durations=0 $(ARGS)
+# KUBECONFIG is not taken from the environment, where it may name a production cluster.
+test-kubernetes: $(VENV)/installed-test  ## the Helm chart on a real cluster: KUBECONFIG=FILE [IMAGE=localhost/kvorum:lab] [POWER_OFF=COMMAND POWER_ON=COMMAND]
+	$(if $(filter command,$(origin KUBECONFIG)),,$(error give KUBECONFIG=FILE on the command line))
+	KVORUM_TEST_IMAGE=$(or $(IMAGE),localhost/kvorum:lab) $(BIN)/python -m pytest tests/kubernetes --exitfirst --verbose --verbose --durations=0 $(ARGS)
 
 lint: $(VENV)/installed-test  ## ruff: lint and format check
 	$(BIN)/ruff check .

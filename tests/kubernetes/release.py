@@ -156,7 +156,7 @@ class Release:
 
 
 @contextmanager
-def namespace(has_failed):
+def namespace(has_failed=lambda: False):
     """Yields a release that is not installed yet. After a failure the namespace stays, for inspection."""
     release = Release(f"kvorum-test-{secrets.token_hex(3)}")
     run("kubectl", "create", "namespace", release.namespace)

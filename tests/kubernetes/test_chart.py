@@ -1,15 +1,15 @@
-"""The life of one release on a real cluster: `make test-kubernetes`. Each test leaves three healthy members.
+"""The life of one release on a real cluster: `make test-kubernetes`. Each test leaves it three healthy members.
 
-The cluster needs a default StorageClass. POWER_OFF and POWER_ON are shell commands that cut and restore the power of
-the node that is named in their variable NODE.
+The cluster needs a default StorageClass. POWER_OFF and POWER_ON are commands that cut and restore a node's power. They
+get its name as their last argument.
 """
 
 import os
-import subprocess
+import shlex
 
 import pytest
 
-from tests.kubernetes.release import IMAGE, MEMBERS, TIMEOUT_S, CommandFailed, eventually, namespace
+from tests.kubernetes.release import IMAGE, MEMBERS, CommandFailed, eventually, namespace, run
 
 pytestmark = [pytest.mark.live, pytest.mark.skipif(not IMAGE, reason="run by `make test-kubernetes`")]
 
@@ -136,14 +136,14 @@ def test_member_whose_node_loses_power_is_not_replaced(release):
     candidates = [node for node in nodes if node != spared and nodes.count(node) == 1]
     assert candidates, "no member has a node to itself"
     leaders_node = release.pods()[release.leader()]["spec"]["nodeName"]
-    environment = os.environ | {"NODE": leaders_node if leaders_node in candidates else candidates[0]}
-    subprocess.run(os.environ["POWER_OFF"], shell=True, env=environment, timeout=TIMEOUT_S, check=True)
+    node = leaders_node if leaders_node in candidates else candidates[0]
+    run(*shlex.split(os.environ["POWER_OFF"]), node)
     try:
-        release.kubectl("wait", f"node/{environment['NODE']}", "--for=condition=Ready=Unknown", "--timeout=5m")
+        release.kubectl("wait", f"node/{node}", "--for=condition=Ready=Unknown", "--timeout=5m")
         release.wait_for_write()
         assert eventually(release.member_ids) == ids
     finally:
-        subprocess.run(os.environ["POWER_ON"], shell=True, env=environment, timeout=TIMEOUT_S, check=True)
+        run(*shlex.split(os.environ["POWER_ON"]), node)
     assert release.assert_healthy() == ids
 
 
@@ -191,8 +191,27 @@ def test_members_that_all_lose_their_volumes_wait_for_a_restore_from_the_backup(
     assert_backup_is_current(release)
 
 
+def test_reinstall_keeps_the_members_and_their_data(release):
+    ids = release.member_ids()
+    release.uninstall()
+    release.install()
+    assert release.assert_healthy() == ids
+
+
+def test_single_member_that_is_installed_with_authentication_grows():
+    with namespace() as release:
+        release.values |= {"replicas": 1, "auth": {"enabled": True}}
+        release.install()
+        release.start_writer()
+        assert "Authentication Status: true" in release.ctl("auth", "status")
+        release.upgrade("--wait", replicas=3)
+        old_id = release.assert_healthy()["db-0"]
+        release.wipe("db-0")  # its first --join list named only itself
+        release.assert_healthy(replaced=[old_id])
+
+
 def test_neither_upgrade_nor_rollback_creates_a_cluster():
-    with namespace(lambda: False) as release:
+    with namespace() as release:
         release.values |= {"replicas": 1, "timeoutSeconds": 40}
         release.install()
         release.wipe("db-0")
