@@ -5,7 +5,6 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -164,9 +163,6 @@ def _serve(
             from kvorum.node.join.server import wait_for_identity  # lazy: only --join needs it
 
             identity = wait_for_identity(config, bound, last_run, log, partial(notify_status, environ, log))
-            if config.force_new_cluster and not datadir.has_wal(config.wal_path):
-                log.warn("--force-new-cluster is ignored by a member that joins; remove it before the next start")
-                config = replace(config, force_new_cluster=False)
         listeners.listen(bound)
         _log_start(config, identity, log)
         log.info(

@@ -103,3 +103,13 @@ class InitResponse(_message.Message):
     cluster_id: int
     members: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.Member]
     def __init__(self, cluster_id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ...) -> None: ...
+
+class StoreCondition(_message.Message):
+    __slots__ = ("auth_enabled", "damage", "corrupt")
+    AUTH_ENABLED_FIELD_NUMBER: _ClassVar[int]
+    DAMAGE_FIELD_NUMBER: _ClassVar[int]
+    CORRUPT_FIELD_NUMBER: _ClassVar[int]
+    auth_enabled: bool
+    damage: str
+    corrupt: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, auth_enabled: _Optional[bool] = ..., damage: _Optional[str] = ..., corrupt: _Optional[_Iterable[int]] = ...) -> None: ...

@@ -5,8 +5,8 @@ member/candidate     The ID of a member that has never voted. The raft process d
 member/peers         The peer URLs of the cluster, through which the member finds it again after a discard.
 discarded-ID/member  The data that the member discarded last. With --wal-dir, the WAL is in WAL_DIR/discarded-ID.
 
-A discard first creates `discarded-ID`, and moves the identity last. A member that finds that directory for its own ID
-was interrupted, and completes the discard.
+A discard first creates `discarded-ID/member`, and moves the identity last. A member that finds that directory for its
+own ID, without an identity, was interrupted and completes the discard. With one, an operator has copied the data back.
 """
 
 import os
@@ -73,7 +73,9 @@ class JoinFiles:
 
     def discard_obstacle(self) -> str:
         """The new data is assumed to be as large as the old. The previous copy is deleted, so its space counts."""
-        config = self._config
+        config, identity = self._config, read_identity(self._config.data_dir)
+        if identity is not None and ((target := self._target(identity.member_id)) / "identity").exists():
+            return f"{target.parent} already has a copy of this member's data; move it away"
         needs = [(self._data_dir, _size_bytes(Path(config.db_path))), (Path(config.wal_path), NEW_WAL_BYTES)]
         copies = [(copy.stat().st_dev, _size_bytes(copy)) for copy in self._copies()]
         for directory, _ in needs:
@@ -84,17 +86,24 @@ class JoinFiles:
                 return f"a repair needs {needed >> 20} MiB of free disk space in {directory}, beside the old data"
         return ""
 
+    def _target(self, member_id: int) -> Path:
+        return self._data_dir / f"{DISCARDED}{member_id:x}" / "member"
+
     def was_discarding(self, member_id: int) -> bool:
-        return (self._data_dir / f"{DISCARDED}{member_id:x}").exists()
+        target = self._target(member_id)
+        return target.exists() and not (target / "identity").exists()
 
     def discard(self, member_id: int) -> None:
         config, name = self._config, f"{DISCARDED}{member_id:x}"
         identity = read_identity(config.data_dir)
         assert identity is not None and identity.member_id == member_id, "the data belongs to another member"
-        member, target = self._data_dir / "member", self._data_dir / name / "member"
+        member, target = self._data_dir / "member", self._target(member_id)
+        assert not (target / "identity").exists(), "an earlier copy would be overwritten"
         wal_target = Path(config.wal_dir, name) if config.wal_dir else target / "wal"
-        for directory in (target.parent, target, wal_target, target / "db", target / "snap"):
+        directories = (target.parent, target, wal_target, target / "db", target / "snap")
+        for directory in directories:
             directory.mkdir(datadir.DIRECTORY_MODE, exist_ok=True)
+        for directory in directories:
             sync_directory_tree(directory)
         for copy in self._copies():
             if copy.name != name:

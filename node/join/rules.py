@@ -24,6 +24,8 @@ from kvorum.pb.rpc_pb2 import Member
 MAX_MEMBERS: Final = 64
 """The leader adds no newcomer beyond this, since any machine that reaches the peer port can request it."""
 
+_SUSPECT: Final = "a CORRUPT alarm is active, and the leader's data may be at fault; find its cause and disarm it"
+
 
 class Change(NamedTuple):
     op: Op
@@ -50,6 +52,8 @@ class LeaderView(NamedTuple):
     repair_interval_s: float
     obstacle: str
     """The reason why this leader must not admit members, or empty."""
+    is_suspect: bool = False
+    """A CORRUPT alarm leaves it open whether the leader's data is intact, so no new member may copy it."""
 
 
 def wait(reason: str) -> JoinResponse:
@@ -91,18 +95,31 @@ def _replace(predecessor: Member, reached_urls: Collection[str], view: LeaderVie
 
 def _add(request: JoinRequest, view: LeaderView) -> Decision:
     membership = view.membership
-    for departure in membership.join.departures:
-        if departure.cause == Cause.BARRED and not set(request.peer_urls).isdisjoint(departure.peer_urls):
-            return wait(f"an operator has removed the member at this address; {readmit_hint(request)}")
+    urls = set(request.peer_urls)
+    causes = {departure.cause for departure in membership.join.departures if not urls.isdisjoint(departure.peer_urls)}
+    if Cause.BARRED in causes:
+        return wait(f"an operator has removed the member at this address; {readmit_hint(request)}")
+    if view.is_suspect:
+        return wait(_SUSPECT)
     members = membership.members()
     if len(members) >= MAX_MEMBERS:
         return wait(f"the cluster has {len(members)} members, which is the limit")
-    # A learner that is down does not count, or it would block every repair until an operator removed it.
+    # A learner that is down does not count. A repair is exempt: an operator's learner would block it for good.
+    is_repair = not causes.isdisjoint((Cause.DAMAGED, Cause.REPLACED))
     learners = [member for member in members if member.isLearner and member.ID in view.recently_seen]
-    if len(learners) >= max(view.max_learners, 1):
+    if len(learners) >= max(view.max_learners, 1) and not is_repair:
         return wait(f"--max-learners allows no further learner beside {', '.join(map(_describe, learners))}")
     change = MemberChange(ID=request.id, peerURLs=request.peer_urls, isLearner=True, cause=Cause.JOINED)
     return Change(Op.MEMBER_ADD, change)
+
+
+def identity_obstacle(member: Member, reached_urls: Collection[str], connected: Collection[int]) -> str:
+    """Checks a waiting member that reports damage as `member`. It may be a copy of that member's disk."""
+    if member.ID in connected:
+        return f"{_describe(member)} is still connected to the leader"
+    if set(reached_urls).isdisjoint(member.peerURLs):
+        return f"the leader cannot reach this member at {', '.join(member.peerURLs)}; check --address"
+    return ""
 
 
 def allow_discard(request: JoinRequest, view: LeaderView) -> Decision:
@@ -115,6 +132,7 @@ def allow_discard(request: JoinRequest, view: LeaderView) -> Decision:
         return wait("the leader has not applied this member's removal yet")
     reason = (
         view.obstacle
+        or (_SUSPECT if view.is_suspect else "")
         or upgrade_obstacle(membership)
         or _rate_obstacle(request.id, view)
         or _quorum_obstacle(member, view)
@@ -184,7 +202,7 @@ def _quorum_obstacle(member: Member, view: LeaderView) -> str:
     if member.isLearner or others >= _quorum(len(voters)):
         return ""
     if len(voters) < 3:
-        return "a repair needs at least three voters"
+        return "a repair needs at least three voters; recover from quorum loss, or restore a backup"
     return f"a repair needs {_quorum(len(voters))} other voters that are healthy, and there are {others}"
 
 

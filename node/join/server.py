@@ -15,8 +15,10 @@ from typing import Any, Final
 import orjson
 
 from kvorum.base.protocol import methods
+from kvorum.base.runtime.exit import PermanentFailure
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire.exchange import TEXT, Exchange, Request
+from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.server import Server
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls
@@ -31,6 +33,7 @@ from kvorum.node.join.waiting import POLL_INTERVAL_S, Candidate, OldData, Settin
 from kvorum.node.links.stats import SERIES
 from kvorum.node.processes.child import Listener, ListenerKind
 from kvorum.node.processes.supervisor import ExitStatus
+from kvorum.node.raft.peers.identity import StreamRejected, sender_cluster
 from kvorum.node.raft.peers.peer import ENTRIES, FORWARD, MESSAGES
 from kvorum.node.start.bootstrap import stored_identity
 from kvorum.node.start.discovery import interruptible
@@ -55,8 +58,12 @@ def wait_for_identity(
     """Returns once the member may start, which is immediately if it has intact data.
 
     `last_run` ended with its removal or with damage. `notify` receives each new reason for waiting. Raises
-    DataDirError, OSError and Interrupted.
+    DataDirError, OSError, PermanentFailure and Interrupted.
     """
+    if config.force_new_cluster and (last_run is not None or not datadir.has_wal(config.wal_path)):
+        # If it joined with the flag, its next start would split the cluster.
+        damage = f" ({last_run.damage})" if last_run and last_run.damage else ""
+        raise PermanentFailure(f"--force-new-cluster requires intact data{damage}; remove the flag to join a cluster")
     files = JoinFiles(config)
     identity = stored_identity(config)
     state: OldData | Candidate | None
@@ -190,7 +197,7 @@ class _WaitingServer:
             waiting.JOIN_COMMIT: self._handlers.unary(CommitRequest, commit),
             waiting.JOIN_REQUEST: self._reject_call,
         }
-        streams = dict.fromkeys((MESSAGES, ENTRIES, FORWARD), self._reject_stream)
+        streams = dict.fromkeys((MESSAGES, ENTRIES, FORWARD), self._reject_peer_stream)
         return Server(unary=unary, streams=streams, limits=LIMITS)
 
     def _client_server(self) -> Server:
@@ -216,6 +223,14 @@ class _WaitingServer:
 
     def _reject_stream(self, stream: Any, _head: object) -> None:
         stream.end(Code.UNAVAILABLE, self._text)
+
+    def _reject_peer_stream(self, stream: Any, head: Head) -> None:
+        try:
+            self._member.on_peer_connected(sender_cluster(head.metadata))
+        except StreamRejected as rejection:
+            stream.end(rejection.code, rejection.text)
+        else:
+            self._reject_stream(stream, head)
 
     # HTTP
 

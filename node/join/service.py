@@ -7,6 +7,7 @@ from functools import partial
 from kvorum.base.net.urls import parse_url
 from kvorum.base.telemetry.log import Logger
 from kvorum.errors import ApiError, Code, Status
+from kvorum.node.datadir import DataDirError
 from kvorum.node.join import calls
 from kvorum.node.join.files import JoinFiles
 from kvorum.node.join.steps import StepLog
@@ -50,8 +51,8 @@ class JoinService:
     def _discard_obstacle(self) -> str:
         try:
             return self._files.discard_obstacle()
-        except OSError as error:
-            return f"cannot check the free disk space: {error}"
+        except (OSError, DataDirError) as error:
+            return f"cannot check the data directory: {error}"
 
     async def _status(self, _request: object, _caller: str | None) -> JoinStatus:
         return self._driver().join_status()
@@ -59,7 +60,7 @@ class JoinService:
     async def _request(self, request: JoinRequest, _caller: str | None) -> JoinResponse:
         _check_request(request)
         reached_urls: list[str] = []
-        if not request.has_data and self._driver().is_leader:
+        if self._driver().is_leader:
             queries = [Call(url, JOIN_STATUS, JoinStatusRequest()) for url in request.peer_urls]
             statuses = await calls.send_all(queries, self._tls, self._context)
             reached_urls = [

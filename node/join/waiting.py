@@ -39,6 +39,9 @@ T = TypeVar("T")
 
 POLL_INTERVAL_S: Final = 0.5
 
+CALLER_POLLS: Final = 20
+"""A cluster counts as running for this many polls after one of its members has connected."""
+
 JOIN_STATUS: Final = "/kvorum.Peer/JoinStatus"
 JOIN_AGREE: Final = "/kvorum.Peer/Agree"
 JOIN_COMMIT: Final = "/kvorum.Peer/Commit"
@@ -117,6 +120,7 @@ class WaitingMember:
         self._new_id = new_id
         self._log = log
         self._state = state or self._new_candidate()
+        self._calling_cluster = (0, 0)  # its ID, and the polls for which it still counts
         self.identity: MemberIdentity | None = None
         """Set, and durable, once the member may start."""
         self.reason = "it has not queried the other members yet"
@@ -143,6 +147,10 @@ class WaitingMember:
             status.id, status.cluster_id = identity.member_id, identity.cluster_id
         return status
 
+    def on_peer_connected(self, cluster_id: int) -> None:
+        """A running member has tried to open a stream to this one, so its cluster has a member at this address."""
+        self._calling_cluster = (cluster_id, CALLER_POLLS)
+
     # joining and repair
 
     def poll(self) -> Steps[None]:
@@ -153,6 +161,8 @@ class WaitingMember:
         statuses = {
             url: found for url, found in statuses.items() if url in listed_urls or found.cluster_id == known.cluster_id
         }
+        caller, polls = self._calling_cluster
+        self._calling_cluster = (caller, polls - 1) if polls else (0, 0)
         if self.identity is not None:  # committed meanwhile
             return
         if isinstance(state, OldData):
@@ -185,7 +195,7 @@ class WaitingMember:
             if status.cluster_id:
                 urls_by_cluster.setdefault(status.cluster_id, []).append(url)
         if not urls_by_cluster:
-            return (
+            return self._unlisted_cluster() or (
                 "it has no data, and no listed member has any: run `kvorumctl cluster init` to create a cluster, "
                 f"or restore a backup{failures}"
             )
@@ -202,6 +212,13 @@ class WaitingMember:
             (cluster_id,) = urls_by_cluster
             return (yield from self._join(cluster_id, statuses, failures))
         return "it is starting"
+
+    def _unlisted_cluster(self) -> str:
+        """Describes a running cluster that counts this address as a member; empty if none is known."""
+        cluster_id = self._calling_cluster[0]
+        if cluster_id in (0, self._candidate().agreed_cluster_id):
+            return ""
+        return f"a member of cluster {cluster_id:x} connects to this address; add that member to --join, or stop it"
 
     def _join(self, cluster_id: int, statuses: Statuses, failures: str) -> Steps[str]:
         candidate = self._candidate()
@@ -248,7 +265,12 @@ class WaitingMember:
     def init(self) -> Steps[InitResponse]:
         """Coordinates `cluster init`. It calls itself like any other member, which also checks its own address."""
         self._candidate()
-        statuses, failures = yield from _query(self._settings.listed_urls)
+        listed_urls, known = self._settings.listed_urls, self._settings.known
+        if unlisted_urls := sorted(set(known.urls).difference(listed_urls)):
+            for url, status in (yield from _query(unlisted_urls))[0].items():
+                if status.cluster_id == known.cluster_id:
+                    raise _reject(f"the member at {url} has data of cluster {status.cluster_id:x}")
+        statuses, failures = yield from _query(listed_urls)
         self._check_init(statuses, failures)
         candidates = sorted(statuses.values(), key=lambda status: status.id)
         members = [Member(ID=status.id, name=status.name, peerURLs=status.peer_urls) for status in candidates]
@@ -284,6 +306,8 @@ class WaitingMember:
                     f"the --join lists differ: {self._settings.name} has {', '.join(listed_urls)}, "
                     f"and {status.name} has {', '.join(status.listed_urls)}"
                 )
+        if reason := self._unlisted_cluster():
+            raise _retry(reason)  # that member may be about to stop
         if failures:
             raise _retry(f"every listed member must respond{failures}")
         if candidate.id not in [status.id for status in statuses.values()]:

@@ -63,7 +63,7 @@ class Kind(IntEnum):
     BACKUP_REQUEST = 48  # front -> apply: a client wants a snapshot
     BACKUP = 49  # apply -> front: the backup file's path
     KEYSPACE_WATCH_REQUEST = 50  # watch -> apply: WATCH_REQUESTs of named keyspaces, in SECTIONs
-    STORE_CONDITION = 51  # apply -> raft, with --join: whether authentication is enabled, and any damage
+    STORE_CONDITION = 51  # apply -> raft, with --join: a StoreCondition message
     OUTVOTED = 52  # front -> raft, with --join: a member's hash differs from that of a majority of the voters
     DISK_PRESSURE = 58  # apply -> raft: the store needs the WAL's disk space, or no longer does
     FLUSH_REQUEST = 59  # raft -> apply: flush the store, so that WAL segments can be deleted
@@ -99,7 +99,6 @@ def unpack_frame(data: bytes) -> Frame:
 APPLIED: Final = struct.Struct("<QQ")  # raft index and term of the store's cursor; a MembershipState follows
 LEADERSHIP: Final = struct.Struct("<QQQ?")  # term, leader's member id, last index to catch up with, local reads granted
 FLUSHED: Final = struct.Struct("<Q")  # raft index
-STORE_CONDITION: Final = struct.Struct("<?")  # the text of the damage follows
 OUTVOTED: Final = struct.Struct("<Q")  # member ID
 DISK_PRESSURE: Final = struct.Struct("<?")
 FLUSH_REQUEST: Final = struct.Struct("<Q")  # the raft index that the flush must cover

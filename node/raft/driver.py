@@ -284,7 +284,8 @@ class Driver:
 
     def on_removed(self) -> None:
         """A peer reports that this member was removed; the entry itself may never arrive."""
-        self._lifecycle.finish(MEMBER_REMOVED)
+        if self._reconfiguration.confirm_removal() or self._lifecycle.active_node is None:
+            self._lifecycle.finish(MEMBER_REMOVED)
 
     def tick(self) -> None:
         """A heartbeat interval has passed."""
@@ -309,7 +310,7 @@ class Driver:
         self._retention.tick(progress.match for progress in node.progress.values() if node.is_leader)
         self._persist_membership_commit()
         if self._reconfiguration.should_exit:
-            self.on_removed()
+            self._lifecycle.finish(MEMBER_REMOVED)
         self._process_ready()
 
     def _on_applied(self, member: int, index: int) -> None:

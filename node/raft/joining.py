@@ -19,7 +19,7 @@ from kvorum.node.config import Config
 from kvorum.node.join import rules
 from kvorum.node.join.rules import Change, Decision, LeaderView
 from kvorum.node.links import frames
-from kvorum.node.links.frames import HEADER_BYTES, STORE_CONDITION, Frame, Kind
+from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind
 from kvorum.node.links.requests import Op
 from kvorum.node.links.stats import MetricValues
 from kvorum.node.raft import changes, start
@@ -30,7 +30,7 @@ from kvorum.node.raft.host import HostRuntime, HostStorage, JoinHost
 from kvorum.node.raft.reconfiguration import Reconfiguration
 from kvorum.node.raft.transport import Transport
 from kvorum.pb.internal_pb2 import Cause, MemberChange
-from kvorum.pb.join_pb2 import JoinRequest, JoinResponse, JoinStatus
+from kvorum.pb.join_pb2 import JoinRequest, JoinResponse, JoinStatus, StoreCondition
 from kvorum.pb.rpc_pb2 import Member
 
 CHECK_INTERVAL_S: Final = 0.5
@@ -79,7 +79,7 @@ class Joining:
         self._host = host
         self.damage = ""
         """The damage that this member has found in its data, or empty."""
-        self._auth_enabled: bool | None = None  # unknown until apply has caught up
+        self._store: StoreCondition | None = None  # unknown until apply has caught up
         self._next_check_at = 0.0
         self._hand_over_at = 0.0
         self._logged_reason = ""
@@ -95,9 +95,9 @@ class Joining:
 
     def on_control(self, frame: Frame) -> None:
         if frame.kind == Kind.STORE_CONDITION:
-            (self._auth_enabled,) = STORE_CONDITION.unpack_from(frame.data, HEADER_BYTES)
-            if damage := frame.data[HEADER_BYTES + STORE_CONDITION.size :].decode():
-                self._on_damage(damage)
+            self._store = StoreCondition.FromString(frame.data[HEADER_BYTES:])
+            if self._store.damage:
+                self._on_damage(self._store.damage)
         elif (member_id := frames.OUTVOTED.unpack_from(frame.data, HEADER_BYTES)[0]) == self._id:
             self._on_damage(DIVERGED)
         else:
@@ -111,10 +111,10 @@ class Joining:
     def on_forward(self, node: RawNode, sender: int, kind: bytes, body: bytes) -> None:
         if kind == OUTVOTED:
             self._on_damage(DIVERGED)
-        elif kind == REPAIR_REQUEST and self._reconfiguration.membership.get(sender) is not None:
+        elif kind == REPAIR_REQUEST and (member := self._reconfiguration.membership.get(sender)) is not None:
             self._damaged.add(sender)
             request = JoinRequest(id=sender, has_data=True, damage="reported by the running member")
-            response = self._serve(node, request, ())
+            response = self._serve(node, request, member.peerURLs)
             self._transport.forward(sender, REPAIR_RESPONSE + response.SerializeToString())
         elif kind == REPAIR_RESPONSE and self.damage:
             try:
@@ -128,6 +128,10 @@ class Joining:
             return rules.wait(f"the leader belongs to cluster {self._host.cluster_id:x}")
         if node is None:
             return rules.wait("the leader is restarting")
+        if request.damage and (member := self._reconfiguration.membership.get(request.id)) is not None:
+            if reason := rules.identity_obstacle(member, reached_urls, self._reconfiguration.connected_since()):
+                return rules.wait(reason)
+            self._damaged.add(request.id)
         return self._serve(node, request, reached_urls)
 
     def tick(self, node: RawNode) -> None:
@@ -186,15 +190,27 @@ class Joining:
             unix_s=int(self._host.unix_s()),
             repair_interval_s=self._settings.repair_interval_s,
             obstacle=self._obstacle(),
+            is_suspect=self._is_suspect(),
         )
 
     def _obstacle(self) -> str:
         """A member is not removed for damage either while it could not rejoin afterwards."""
         if self.damage:
             return "the leader's own data is damaged"
-        if self._auth_enabled is None:
+        if self._config.force_new_cluster:  # its next start would remove the newcomers, which might carry on alone
+            return "the leader runs with --force-new-cluster; restart it without that flag"
+        if self._store is None:
             return "the leader has not caught up yet"
-        return self._host.trust_obstacle() if self._auth_enabled else ""
+        return self._host.trust_obstacle() if self._store.auth_enabled else ""
+
+    def _is_suspect(self) -> bool:
+        """Whether a CORRUPT alarm may be this leader's fault: no repair accounts for it.
+
+        Without a majority for one hash, the alarm blames whoever differs from the leader. Copies of a diverged leader
+        would then outvote the intact members.
+        """
+        explained = {*self._reconfiguration.membership.join.repaired, *self._damaged, *self._outvoted}
+        return self._store is None or not explained.issuperset(self._store.corrupt)
 
     def _track_members(self, now: float) -> None:
         connected = self._reconfiguration.connected_since()
@@ -209,7 +225,7 @@ class Joining:
         previous, self._keeping_up = self._keeping_up, {}
         for learner in (member.ID for member in membership.joining()):
             is_running = membership.version_of(learner) and self._transport.connected_since(learner) is not None
-            if not is_running or learner in self._damaged | self._outvoted:
+            if not is_running or learner in self._damaged | self._outvoted or self._is_suspect():
                 continue
             since, target = previous.get(learner, (now, 0))
             if node.progress[learner].match < target:
@@ -235,10 +251,17 @@ class Joining:
     def _request_repair(self, node: RawNode, now: float) -> None:
         if node.is_leader:
             self._hand_over(node, now)
-        elif obstacle := self._host.discard_obstacle() or rules.upgrade_obstacle(self._reconfiguration.membership):
+        elif obstacle := self._repair_obstacle():
             self._log_waiting(obstacle)
         elif node.lead != NO_MEMBER:
             self._transport.forward(node.lead, REPAIR_REQUEST)
+
+    def _repair_obstacle(self) -> str:
+        membership = self._reconfiguration.membership
+        member, own_urls = membership.get(self._id), set(map(str, self._config.initial_advertise_peer_urls))
+        if member is not None and own_urls.isdisjoint(member.peerURLs):  # after `member update`
+            return f"it could not rejoin: set --address or --initial-advertise-peer-urls to match {member.peerURLs[0]}"
+        return self._host.discard_obstacle() or rules.upgrade_obstacle(membership)
 
     def _hand_over(self, node: RawNode, now: float) -> None:
         if now < self._hand_over_at or node.lead_transferee != NO_MEMBER:

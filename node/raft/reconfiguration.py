@@ -76,6 +76,7 @@ class Reconfiguration:
         self._queue: deque[tuple[float, Message]] = deque()  # changes queued at the leader
         self._transfers = PendingTransfers()
         self._removed_at: float | None = None
+        self._is_removal_confirmed = False
         self.unsynced_index = 0
         """The index of the last applied change while its commit is not known to be durable; otherwise 0."""
         self._reported_removed: Collection[int] = ()  # last passed to the transport
@@ -170,7 +171,16 @@ class Reconfiguration:
         If several voters remain, they are a quorum of the old configuration. A single remaining voter may need this
         member's vote, so this member runs until that voter confirms the removal.
         """
-        return self._removed_at is not None and self._now() >= self._removed_at and not self._has_single_voter
+        is_needed = self._has_single_voter and not self._is_removal_confirmed
+        return self._removed_at is not None and self._now() >= self._removed_at and not is_needed
+
+    def confirm_removal(self) -> bool:
+        """A peer has reported this member's removal. Returns whether it may exit now.
+
+        A member that has applied the removal keeps its grace period, in which it responds to the client (M19).
+        """
+        self._is_removal_confirmed = True
+        return self._removed_at is None or self.should_exit
 
     def best_transferee(self, node: RawNode, candidates: Collection[int] | None = None) -> int | None:
         """The best transferee: the connected voter with the highest match index, then the oldest connection.

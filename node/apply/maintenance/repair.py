@@ -8,8 +8,9 @@ from kvorum.node.apply.machine.cluster_state import ClusterState
 from kvorum.node.apply.maintenance.internal_proposals import InternalProposals
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.maintenance.store_health import StoreHealth
-from kvorum.node.links.frames import STORE_CONDITION, Kind, Process
+from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.link import Streams
+from kvorum.pb.join_pb2 import StoreCondition
 from kvorum.pb.rpc_pb2 import AlarmType
 
 
@@ -31,11 +32,15 @@ class RepairSupport(BackgroundJob):
         self._proposals = proposals
         self._links = links
         self._logger = logger
-        self._reported = b""
+        self._reported: bytes | None = None
         self._next_clear_at = 0.0
 
     def tick(self, now: float) -> None:
-        condition = STORE_CONDITION.pack(self._machine.users.enabled) + self._health.damage.encode(errors="replace")
+        condition = StoreCondition(
+            auth_enabled=self._machine.users.enabled,
+            damage=self._health.damage.encode(errors="replace").decode(),
+            corrupt=[alarm.memberID for alarm in self._machine.alarms.active(AlarmType.CORRUPT)],
+        ).SerializeToString()
         if condition != self._reported:
             self._reported = condition
             self._links.send_control(Process.RAFT, Kind.STORE_CONDITION, condition)

@@ -75,6 +75,11 @@ def format_urls(urls: Iterable[str]) -> str:
     return ",".join(accepted[:URLS_MAX])
 
 
+def sender_cluster(metadata: Metadata) -> int:
+    """Raises StreamRejected."""
+    return _required_id(metadata, CLUSTER)
+
+
 def sender_urls(metadata: Metadata) -> tuple[str, ...]:
     """The sender's peer URLs; empty if absent. Raises StreamRejected."""
     if URLS not in metadata:

@@ -179,6 +179,7 @@ KVORUM_SERIES: Final = {
     "kvorum_audit_log_dropped_records_total",
     "kvorum_audit_log_write_errors_total",
     "kvorum_certificate_expiry_timestamp_seconds",
+    *("kvorum_join_changes_total", "kvorum_member_waiting", "kvorum_repair_needed", "kvorum_repairs_in_progress"),
     "kvorum_log_dropped_lines_total",
     "kvorum_process_up",
     "kvorum_store_failing",

@@ -20,6 +20,13 @@ from tests.waiting import DEADLINE_S, wait_for
 pytestmark = [pytest.mark.live, pytest.mark.full]
 
 
+def restore(member, snapshot, *flags):
+    """Makes `member` a cluster of one, which the others join."""
+    own = [f"--data-dir={member.data_dir}", f"--name={member.name}"]
+    urls = [f"--initial-cluster={member.name}={member.peer_url}", f"--initial-advertise-peer-urls={member.peer_url}"]
+    commands.run([tool_path("kvorumutl"), "snapshot", "restore", str(snapshot), *own, *urls, *flags])
+
+
 def test_repairs_keep_users_keyspaces_and_v2_keys_beside_a_proxy_and_a_backup(tmp_path):
     audit_log, backup = tmp_path / "audit.log", tmp_path / "backup"
     flags = {"enable-v2": "true", "repair-interval": "0s", "audit-log-path": str(audit_log)}
@@ -77,15 +84,45 @@ def test_repairs_keep_users_keyspaces_and_v2_keys_beside_a_proxy_and_a_backup(tm
         first = cluster.members[0]
         for member in cluster.members:
             member.wipe()
-        restore = f"snapshot restore {tmp_path}/backup.db --data-dir={first.data_dir} --name={first.name}"
-        restore += f" --initial-cluster={first.name}={first.peer_url} --initial-advertise-peer-urls={first.peer_url}"
-        commands.run([tool_path("kvorumutl"), *restore.split()])
+        restore(first, tmp_path / "backup.db")
         for member in cluster.members:
             member.launch()
         for member in cluster.members:
             cluster.wait_until_voter(member)
         assert cluster.client.get("end") is not None
         cluster.assert_hashes_equal()
+
+
+def test_repaired_standby_takes_over_in_a_cutover_and_a_keyspace_moves_from_it(tmp_path):
+    with machines(tmp_path / "source", 1, secure=False) as source, machines(tmp_path, secure=False) as standby:
+        source.create()
+        source.client.put("key", "kept")
+        source.ctl(f"snapshot save {tmp_path}/seed.db")
+        first = standby.members[0]
+        restore(first, tmp_path / "seed.db", "--replica")
+        for member in standby.members:
+            member.launch()
+        with commands.running(standby.command(f"replica follow --source={source.addresses}")):
+
+            def voter_ids():
+                listed = json.loads(standby.ctl("member list -w json", standby.members[1]))["members"]
+                return {member["ID"] for member in listed if not member.get("isLearner")}
+
+            wait_for(lambda: "is waiting" not in (found := standby.members[1].get("/readyz"))[1] and found[0])
+            wait_for(lambda: len(voter_ids()) == 3)
+            old_ids = voter_ids()
+            first.restart_empty()
+            source.client.put("later", "kept")
+            wait_for(lambda: len(ids := voter_ids()) == 3 and ids != old_ids)
+            standby.ctl(f"replica cutover --source={source.addresses}")
+        assert standby.client.get("later").value == b"kept"
+        standby.assert_hashes_equal()
+        for line in ("keyspace create shop", "--keyspace=shop put cart 2"):
+            standby.ctl(line)
+        with machines(tmp_path / "target", 1, secure=False) as target:
+            target.create()
+            standby.ctl(f"keyspace move shop --to={target.addresses}")
+            assert target.ctl("--keyspace=shop get cart") == "cart\n2\n"
 
 
 def test_earlier_release_adopts_join_with_a_rolling_restart(tmp_path):

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvorum.base.runtime.exit import PermanentFailure
 from kvorum.node import datadir
 from kvorum.node.datadir import DataDirError
 from kvorum.node.identity import InitialMember, MemberIdentity, read_identity
@@ -134,3 +135,16 @@ def test_peer_port_proves_membership_only_with_mtls_and_a_ca_of_its_own(tmp_path
     assert "does not verify" in trust_obstacle(config("--address=a", "--join=a"))
     assert "does not verify" in trust_obstacle(config("--address=a", "--join=a", "--peer-auto-tls"))
     assert "cannot read" in obstacle("clients/ca.pem", "missing.pem")
+
+
+def test_copy_that_an_operator_has_put_back_is_not_overwritten(tmp_path):
+    files = JoinFiles(member_with_data(tmp_path, 1))
+    files.discard(1)
+    shutil.copytree(tmp_path / "discarded-1/member", tmp_path / "member", dirs_exist_ok=True)
+    assert not files.was_discarding(1) and "already has a copy" in files.discard_obstacle()
+
+
+def test_member_without_data_rejects_force_new_cluster(tmp_path):
+    found = config("--address=a", "--join=a", f"--data-dir={tmp_path}", "--force-new-cluster")
+    with pytest.raises(PermanentFailure, match="remove the flag to join"):
+        wait_for_identity(found, [], None, LogCapture().logger, pytest.fail)

@@ -119,6 +119,9 @@ def test_cluster_that_lost_its_quorum_waits_for_the_operator(tmp_path):
         first.stop()
         first.flags["force-new-cluster"] = "true"
         first.start(DEADLINE_S)
+        third.wait_until_waiting("restart it without that flag")
+        del first.flags["force-new-cluster"]
+        first.restart(DEADLINE_S)
         cluster.wait_until_voter(third)
         second.launch()
         second.wait_until_waiting("may have writes that the cluster lacks")
@@ -180,3 +183,52 @@ def test_removed_member_rejoins_only_as_the_operator_allows(tmp_path):
 def try_remove(cluster, arguments):
     command = cluster.command(f"member remove {arguments}", cluster.members[0])
     return subprocess.run(command, capture_output=True, timeout=2 * DEADLINE_S).returncode == 0
+
+
+@pytest.mark.full
+def test_two_wiped_members_of_three_wait(tmp_path):
+    with machines(tmp_path, secure=False) as cluster:
+        cluster.create()
+        first, *others = cluster.members
+        cluster.client.put("key", "kept")
+        wait_for(lambda: cluster.client.status(first.endpoint).revision == 2)
+        for member in others:
+            member.kill()
+        for member in others:
+            member.restart_empty()
+        for member in others:
+            member.wait_until_waiting("the cluster has no leader")
+            assert "has data of cluster" in cluster.ctl("cluster init", member, status=1)
+        assert cluster.ctl("get key --consistency=s", first) == "key\nkept\n"
+
+
+@pytest.mark.full
+def test_diverged_leader_without_a_majority_against_it_is_not_copied(tmp_path):
+    with machines(tmp_path, 2, secure=False) as cluster:
+        cluster.create()
+        cluster.client.put("key", "value")
+        first, ids = cluster.members[0], cluster.voters()
+        wait_for(lambda: cluster.client.status(first.endpoint).revision == 2)
+        first.stop()
+        corrupt_a_value(first)
+        first.flags["corrupt-check-time"] = "500ms"
+        first.start(DEADLINE_S)
+        if cluster.leader() is not first:
+            cluster.ctl(f"move-leader {ids[first.name]:x}")
+        wait_for(cluster.client.alarms)
+        newcomer = cluster.new_machine()
+        newcomer.launch()
+        newcomer.wait_until_waiting("a CORRUPT alarm is active")
+        assert len(cluster.client.members()) == 2
+
+
+@pytest.mark.full
+def test_wiped_member_that_lists_only_itself_creates_no_second_cluster(tmp_path):
+    with machines(tmp_path, 1, secure=False) as cluster:
+        cluster.create()
+        first, other = cluster.members[0], cluster.new_machine()
+        other.launch()
+        cluster.wait_until_voter(other)
+        first.restart_empty()
+        first.wait_until_waiting("add that member to --join")
+        assert "add that member to --join" in cluster.ctl("cluster init --wait=0s", first, status=1)

@@ -205,3 +205,24 @@ def test_only_a_majority_of_all_voters_outvotes_a_member(hashes, voters, outvote
     responses = {n + 1: "down" if hashes[n] == "-" else PeerHash(found[n], 9) for n in range(1, len(hashes))}
     result = compare_with_majority(1, found[0], responses, range(1, voters + 1))
     assert (result and result.corrupt_members) == outvoted
+
+
+def test_suspect_leader_is_not_copied_but_a_lost_member_is_still_removed():
+    leader = Leader()
+    leader.down, leader.options = {3}, {"is_suspect": True}
+    assert "a CORRUPT alarm is active" in leader.admit(4) == leader.discard(3)
+    assert leader.admit(3) == "REPLACED" and "a CORRUPT alarm is active" in leader.admit(3)
+
+
+def test_repair_is_exempt_from_max_learners():
+    leader = Leader()
+    leader.apply(Op.MEMBER_ADD, ID=4, peerURLs=[url(4)], isLearner=True)
+    assert leader.discard(3) == "DAMAGED"
+    leader.complete_repair(3, NEW)
+
+
+def test_damage_report_counts_only_from_the_disconnected_member_at_its_own_url():
+    member = Member(ID=3, peerURLs=[url(3)])
+    assert rules.identity_obstacle(member, [url(3)], {2}) == ""
+    assert "still connected" in rules.identity_obstacle(member, [url(3)], {2, 3})
+    assert "check --address" in rules.identity_obstacle(member, [url(4)], {2})

@@ -6,7 +6,7 @@ import pytest
 
 from kvorum.errors import ApiError, Code
 from kvorum.node.join.steps import StepLog
-from kvorum.node.join.waiting import JOIN_AGREE, JOIN_COMMIT, Settings, WaitingMember
+from kvorum.node.join.waiting import CALLER_POLLS, JOIN_AGREE, JOIN_COMMIT, KnownPeers, Settings, WaitingMember
 from kvorum.pb.join_pb2 import AgreeRequest, CommitRequest
 from kvorum.pb.rpc_pb2 import Member
 from tests.node.apply.fakes import LogCapture
@@ -149,3 +149,20 @@ def test_malformed_proposal_is_rejected(others):
     member = Members().members[A]
     with pytest.raises(ApiError, match="the proposal"):
         member.agree(AgreeRequest(members=[Member(ID=1, name="a", peerURLs=[A]), *others]))
+
+
+def test_init_is_rejected_while_a_remembered_member_has_data():
+    members = Members()
+    cluster_id = members.init().cluster_id
+    members.wipe(A, listed_urls=(A,), known=KnownPeers(cluster_id, URLS))
+    assert f"the member at {B} has data of cluster {cluster_id:x}" in members.init().message
+
+
+def test_init_is_rejected_until_an_unlisted_member_stops_connecting():
+    members = Members()
+    members.members[A].on_peer_connected(0xC1)
+    members.poll_all()
+    assert "cluster c1 connects" in members.members[A].reason and "cluster c1 connects" in members.init().message
+    for _ in range(CALLER_POLLS):
+        members.poll_all()
+    assert members.init().cluster_id

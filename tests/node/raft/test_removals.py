@@ -127,6 +127,17 @@ def test_removed_voter_of_two_exits_only_when_survivor_confirms(two: Group) -> N
     assert "permanently removed" in leader.exit_reasons[0]
 
 
+def test_removed_member_keeps_its_grace_period_when_a_peer_reports_the_removal(two: Group) -> None:
+    """Otherwise it could exit before it has responded to the request that removed it."""
+    leader = two.elect(A)
+    remove(two, A, A)
+    until_removed(two, A, A)
+    leader.driver.on_removed()
+    assert leader.exit_reasons == []
+    two.tick(30)
+    assert "permanently removed" in leader.exit_reasons[0]
+
+
 @pytest.mark.parametrize(("survivor_term", "committed"), [(1, 2), (2, 1)])
 def test_removed_member_with_a_longer_log_reports_its_commit_index(survivor_term, committed):
     """The survivor of two voters has crashed and lost its commit index. It commits only an entry that matches."""
