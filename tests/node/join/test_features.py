@@ -9,7 +9,7 @@ import pytest
 from kvorum import Client
 from loadtest.harness.replicas import tool_path
 from tests import commands
-from tests.kvorum.tools.backup.live import following, offline, wait_for_revision
+from tests.kvorum.tools.backup.live import following, offline, running, wait_for_revision
 from tests.node.join.damage import DAMAGES, fill
 from tests.node.join.machines import checked_writes, flags_of, machines
 from tests.servers import start_proxy
@@ -102,7 +102,7 @@ def test_repaired_standby_takes_over_in_a_cutover_and_a_keyspace_moves_from_it(t
         restore(first, tmp_path / "seed.db", "--replica")
         for member in standby.members:
             member.launch()
-        with commands.running(standby.command(f"replica follow --source={source.addresses}")):
+        with running(standby.command(f"replica follow --source={source.addresses}")):
 
             def voter_ids():
                 listed = json.loads(standby.ctl("member list -w json", standby.members[1]))["members"]

@@ -45,10 +45,13 @@ def wait_for_revision(directory, revision, name=""):
 
 
 @contextmanager
-def following(directory, *flags):
-    command = [tool_path("kvorumctl"), "backup", "follow", f"--to={directory}", *TIMEOUTS, *flags]
+def running(command):
     with subprocess.Popen(command, env=server_environment()) as process:
         try:
             yield process
         finally:
             process.kill()
+
+
+def following(directory, *flags):
+    return running([tool_path("kvorumctl"), "backup", "follow", f"--to={directory}", *TIMEOUTS, *flags])
