@@ -195,7 +195,8 @@ def test_two_wiped_members_of_three_wait(tmp_path):
         for member in others:
             member.kill()
         for member in others:
-            member.restart_empty()
+            member.wipe()
+            member.launch()
         for member in others:
             member.wait_until_waiting("the cluster has no leader")
             assert "has data of cluster" in cluster.ctl("cluster init", member, status=1)
