@@ -180,6 +180,8 @@ class Join:
     repair_interval_s: float
     certificate_hosts: tuple[str, ...] = ()
     """Hosts that the certificates from the cluster secret name besides those of the member's URLs."""
+    started_with_force: bool = False
+    """Whether --force-new-cluster is set. The supervisor clears `Config.force_new_cluster` once that is done."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -163,6 +163,8 @@ class WaitingMember:
         }
         caller, polls = self._calling_cluster
         self._calling_cluster = (caller, polls - 1) if polls else (0, 0)
+        if any(url not in listed_urls for url in statuses):  # the coordinator of an `init` would not query that member
+            self.on_peer_connected(known.cluster_id)
         if self.identity is not None:  # committed meanwhile
             return
         if isinstance(state, OldData):
@@ -324,6 +326,8 @@ class WaitingMember:
 
     def agree(self, request: AgreeRequest) -> JoinStatus:
         candidate = self._candidate()
+        if reason := self._unlisted_cluster():
+            raise _retry(reason)
         try:
             members = _initial_members(request.members)
             for url in (url for member in members for url in member.peer_urls):

@@ -197,7 +197,7 @@ class Joining:
         """A member is not removed for damage either while it could not rejoin afterwards."""
         if self.damage:
             return "the leader's own data is damaged"
-        if self._config.force_new_cluster:  # its next start would remove the newcomers, which might carry on alone
+        if self._settings.started_with_force:  # its next start would remove the newcomers, which might carry on alone
             return "the leader runs with --force-new-cluster; restart it without that flag"
         if self._store is None:
             return "the leader has not caught up yet"

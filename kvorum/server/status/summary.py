@@ -146,7 +146,10 @@ class Cluster:
         if member.is_waiting:
             return problem("waiting", "is waiting", member.error.removeprefix(MEMBER_WAITING))
         if member.error:
-            step = f"Start it, or read its log. If it is lost for good, run `kvorumctl member remove {member.id}`."
+            step = (
+                "Start it, or read its log. With --join, it also starts from an empty disk. "
+                f"If it will never return, run `kvorumctl member remove {member.id}`."
+            )
             if self._membership_error:
                 step = "Check that it runs and has a quorum, and check --endpoints and the TLS flags."
             elif not self._has_leader:  # a removal needs a quorum

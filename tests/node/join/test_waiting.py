@@ -163,6 +163,7 @@ def test_init_is_rejected_until_an_unlisted_member_stops_connecting():
     members.members[A].on_peer_connected(0xC1)
     members.poll_all()
     assert "cluster c1 connects" in members.members[A].reason and "cluster c1 connects" in members.init().message
+    assert "cluster c1 connects" in members.init(B).message
     for _ in range(CALLER_POLLS):
         members.poll_all()
     assert members.init().cluster_id

@@ -40,7 +40,8 @@ def init(invocation: Invocation) -> None:
                 raise CommandFailed(error.message) from None
             if time.monotonic() >= deadline:
                 failure = to_command_error(error)
-                failure.hint = f"{failure.hint} It is safe to repeat this command.".lstrip()
+                hint = "" if error.maybe_applied else failure.hint  # it need not be checked before a retry
+                failure.hint = f"{hint} It is safe to repeat this command.".lstrip()
                 raise failure from None
             if created is None and error.message != reported:
                 reported = error.message
