@@ -64,6 +64,17 @@ class DiskFile:
     def size(self) -> int:
         return os.fstat(self._fd).st_size
 
+    def data_end(self) -> int:
+        end = 0
+        try:
+            while True:
+                begin = self._call(os.lseek, self._fd, end, os.SEEK_DATA)
+                end = self._call(os.lseek, self._fd, begin, os.SEEK_HOLE)
+                if end <= begin:  # the file system does not implement these
+                    return self.size()
+        except OSError as error:
+            return end if error.errno == errno.ENXIO else self.size()
+
     def read(self, offset: int, length: int) -> bytes:
         data = self._call(os.pread, self._fd, length, offset)
         if len(data) == length or not data:

@@ -13,6 +13,9 @@ class File(Protocol):
     def size(self) -> int:
         """The length in bytes."""
 
+    def data_end(self) -> int:
+        """An offset from which the file was never written; its length if the file system cannot tell."""
+
     def read(self, offset: int, length: int) -> bytes:
         """Up to `length` bytes from `offset`, fewer only at the file's end."""
 

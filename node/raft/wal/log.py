@@ -34,6 +34,9 @@ from kvorum.node.raft.wal.segment import NEXT_SEGMENT_NAME, SEGMENT_BYTES, encod
 CACHE_BYTES: Final = 64 << 20
 BLOCK_BYTES: Final = 4096
 """The file system's block size. Truncating within a block writes zeros, which can fail too."""
+HOLE_CHECK_BYTES: Final = 2 << 20
+"""How much of a segment's unwritten end is read all the same. It exceeds the default size limit of a request, whose
+value may be all zeros."""
 
 
 class TornTail(NamedTuple):
@@ -155,11 +158,13 @@ class WriteAheadLog:
                 segment = _Segment(name, sequence, first_index, 0, file.size(), file)
                 segments.append(segment)
                 try:
-                    data = file.read(0, segment.capacity)
+                    data = _read_written(file, segment.capacity)
                 except OSError as error:
                     raise OSError(error.errno, error.strerror, name) from None
                 is_last = sequence == listed_segments[-1][0]
-                segment.head_end, end = replay.replay_segment(name, sequence, first_index, data, is_last=is_last)
+                segment.head_end, end = replay.replay_segment(
+                    name, sequence, first_index, data, is_last=is_last, hole_bytes=segment.capacity - len(data)
+                )
             replay.finish()
             before_write(replay)
             last = segments[-1]
@@ -520,6 +525,16 @@ def _truncate(directory: Directory, segment: _Segment, size_bytes: int, fsync: b
     """Withdraws the recorded size first, so that the shorter file does not look like damage after a crash."""
     record_newest(directory, NewestSegment(segment.name, 0), fsync)
     segment.file.truncate(size_bytes)
+
+
+def _read_written(file: File, size_bytes: int) -> bytes:
+    """Reads a segment without most of its preallocated end, which would take a tenth of a second.
+
+    File systems have reported data as a hole, and a log cut short there would look valid. So the hole's start is read.
+    """
+    length = min(file.data_end() + HOLE_CHECK_BYTES, size_bytes)
+    data = file.read(0, length)
+    return data if length == size_bytes or data.endswith(bytes(HOLE_CHECK_BYTES)) else file.read(0, size_bytes)
 
 
 def _rewrite_durably(file: File, data: bytes, begin: int, end: int, capacity: int) -> None:

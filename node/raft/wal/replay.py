@@ -51,9 +51,10 @@ class Replay:
         self._head_types: list[int] = []
 
     def replay_segment(
-        self, name: str, sequence: int, first_index: int, data: bytes, *, is_last: bool
+        self, name: str, sequence: int, first_index: int, data: bytes, *, is_last: bool, hole_bytes: int = 0
     ) -> tuple[int, int]:
-        """Replays one segment; `sequence` and `first_index` come from its name.
+        """Replays one segment; `sequence` and `first_index` come from its name. The file may end in
+        `hole_bytes` of zeros that `data` omits, if `data` itself ends in a few sectors of zeros.
 
         Returns the end offsets of its header and of its last valid record. Sets `is_torn` for a torn tail, which only
         the last segment may have. Raises LogDamaged.
@@ -84,8 +85,9 @@ class Replay:
         self.is_torn = verdict is TailEnd.TORN
         newest = self._newest
         ends_in_zeros = not self.is_torn and reader.offset < len(data)
-        if newest is not None and newest.segment == name and len(data) < newest.size_bytes and not ends_in_zeros:
-            raise LogDamaged(name, len(data), f"the file was truncated: it had {newest.size_bytes} bytes")
+        size_bytes = len(data) + hole_bytes
+        if newest is not None and newest.segment == name and size_bytes < newest.size_bytes and not ends_in_zeros:
+            raise LogDamaged(name, size_bytes, f"the file was truncated: it had {newest.size_bytes} bytes")
         self.chain = reader.chain
         self.synced_offset = synced_before(data, last_offset) if head_end else reader.offset
         return head_end or reader.offset, reader.offset

@@ -175,6 +175,9 @@ class SimulatedFile:
     def size(self) -> int:
         return len(self._inode.content)
 
+    def data_end(self) -> int:
+        return self.size()
+
     def read(self, offset: int, length: int) -> bytes:
         self._before("read")
         return bytes(self._inode.content[offset : offset + length])

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum.node.raft.core.messages import Entry, HardState
-from kvorum.node.raft.wal.disk import DiskDirectory
+from kvorum.node.raft.wal.disk import DiskDirectory, DiskFile
 from kvorum.node.raft.wal.errors import Compacted, LogDamaged, LogError, LogFull, LogLocked
 from kvorum.node.raft.wal.log import TornTail, WriteAheadLog, contains_wal
 from kvorum.node.raft.wal.record import SnapshotRecord, record_size
@@ -65,6 +65,28 @@ class TestOnTheRealDisk:
             assert (log.metadata, log.hard_state, log.snapshot) == (METADATA, HardState(1, 7, 90), NO_SNAPSHOT)
             assert (log.first_index, log.last_index, log.torn_tail, log.ignored_files) == (1, 100, None, ())
             assert all_entries(log) == entries
+
+    @pytest.mark.parametrize("reported_end", [None, 0, 4096], ids=["real", "all a hole", "data in a hole"])
+    def test_open_skips_the_unwritten_end_but_no_entry(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reported_end: int | None
+    ) -> None:
+        entries = [(1, index, 0, bytes(1 << 20)) for index in range(1, 4)]
+        with WriteAheadLog.create(DiskDirectory(tmp_path), METADATA) as log:
+            log.append(entries)
+        if reported_end is not None:
+            monkeypatch.setattr(DiskFile, "data_end", lambda _file: reported_end)
+        with WriteAheadLog.open(DiskDirectory(tmp_path), cache_bytes=0) as log:
+            assert (all_entries(log), log.torn_tail) == (entries, None)
+
+    def test_write_beyond_a_hole_is_a_torn_tail(self, tmp_path: Path) -> None:
+        with WriteAheadLog.create(DiskDirectory(tmp_path), METADATA) as log:
+            log.append([entry(1)])
+        (segment,) = tmp_path.glob("*.wal")
+        with segment.open("r+b") as file:
+            file.seek(30_000_000)
+            file.write(b"x")
+        with WriteAheadLog.open(DiskDirectory(tmp_path)) as log:
+            assert log.last_index == 1 and log.torn_tail is not None
 
     def test_append_with_more_buffers_than_iov_max_is_written_completely(self, tmp_path: Path) -> None:
         entries = [entry(index, size=9) for index in range(1, 1001)]
