@@ -145,10 +145,11 @@ def _fork(module, request, streams):
 
 
 def _preload(module):
-    from kvorum.base.runtime.lazy_imports import defer_unused_imports
+    from kvorum.base.runtime.lazy_imports import defer_dataclass_methods, defer_unused_imports
 
     gc.disable()
     defer_unused_imports()
+    defer_dataclass_methods()
     for name in PRELOADED[module]:
         package = import_module(name.removesuffix(".*"))
         for child in pkgutil.walk_packages(package.__path__, name[:-1]) if name.endswith(".*") else ():
