@@ -255,6 +255,7 @@ class Config:
     host_whitelist: frozenset[str]
     enable_grpc_gateway: bool
     enable_console: bool
+    enable_pprof: bool
     enable_v2: bool
     v2_proxy: V2Proxy
 

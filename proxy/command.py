@@ -90,7 +90,7 @@ FLAGS: Final = (
     switch("audit-log-reads", "Also write reads and new watches to the audit log."),
     switch("enable-log-rotation", "Rotate the audit log by size."),
     text("log-rotation-config-json", "Rotation settings as JSON: maxsize, maxage, maxbackups, localtime, compress."),
-    switch("enable-pprof", "Ignored; accepted for compatibility with etcd."),
+    switch("enable-pprof", "Serve CPU profiles for go tool pprof at /debug/pprof/profile on --metrics-addr."),
     switch("debug", "Log at debug level."),
 )
 START: Final = Command("start", "Start the proxy.", "kvorum.proxy.command:start", flags=FLAGS)
@@ -113,8 +113,8 @@ def start(call: Invocation) -> int:
             sys.stdout.write(f"{config.namespaces_file or 'the configuration'} is valid\n")
             return 0
         logger = Logger.open(LogSettings(level=Level.DEBUG if config.debug else Level.INFO))
-        if flags["enable-pprof"]:
-            logger.warn("flag has no effect in kvorum and is ignored", flag="--enable-pprof")
+        if flags["enable-pprof"] and not config.enable_pprof:
+            logger.warn("--enable-pprof has no effect: profiles are served only at --metrics-addr")
         return serve(config, logger)
     except StartFailed as error:
         sys.stderr.write(f"{error}\n")
@@ -168,6 +168,7 @@ def read_config(flags: ParsedFlags) -> ProxyConfig:
         leasing_prefix=flags["experimental-leasing-prefix"],
         workers=flags["workers"],
         enable_console=flags["enable-console"],
+        enable_pprof=flags["enable-pprof"] and bool(flags["metrics-addr"]),
         log_calls=flags["experimental-enable-grpc-logging"],
         debug=flags["debug"],
         audit=_audit_settings(flags),

@@ -83,6 +83,7 @@ class ProxyConfig:
     leasing_prefix: str
     workers: int
     enable_console: bool
+    enable_pprof: bool
     log_calls: bool
     debug: bool
     audit: AuditSettings | None = None

@@ -76,8 +76,15 @@ class Proxy:
 
         self.services = Services(worker, self.upstream, self.spawn, logger)
         self._worker_metrics = WorkerMetrics(worker.run_dir, worker.index, config.workers, self.metrics)
+        self._profiles = None
+        if worker.profile_dir is not None:
+            from kvorum.server.profiling.routes import ProfileRoutes
+
+            workers = [f"proxy{index}" for index in range(config.workers)]
+            self._profiles = ProfileRoutes(worker.profile_dir, workers, SideThread(self._loop), logger)
+        keyspaces = self.services.keyspaces
         routes = partial(
-            HttpRoutes, self.upstream, self.services.keyspaces, self.spawn, self._render_metrics, self._tls_of
+            HttpRoutes, self.upstream, keyspaces, self.spawn, self._render_metrics, self._tls_of, self._profiles
         )
         pages, operator_pages = routes(is_client_port=True), routes(is_client_port=False)
         self._pages = (pages, operator_pages)
@@ -140,6 +147,8 @@ class Proxy:
         if self._sync is not None:
             self._sync.close()
         self._worker_metrics.close()
+        if self._profiles is not None:
+            self._profiles.finish_early()
         await self.server.stop_accepting()
         released = asyncio.Event()
         self.services.stop(released.set)
@@ -150,12 +159,16 @@ class Proxy:
             await asyncio.wait(self._tasks)
         await self.upstream.close()
         self._side_thread.close()
+        if self._profiles is not None:
+            self._profiles.close()
         self.services.close()
 
     def abort(self) -> None:
         """Drops all client connections after a failure, which the process may outlive."""
         for listener in self._listeners.values():
             listener.abort()
+        if self._profiles is not None:
+            self._profiles.close()
 
     def metrics(self) -> MetricValues:
         parts = [self._connection_metrics(), self.services.metrics(), metrics.grpc_metrics(self.server.routes)]

@@ -92,7 +92,8 @@ def _serve(config: ProxyConfig, namespaces: NamespacesFile | None, logger: Logge
     logger.info("listening for gRPC proxy client requests", address=config.listen_addr)
     try:
         if config.workers == 1:
-            return _serve_single(WorkerContext(config, 0, None, sockets[0], metrics, namespaces), logger)
+            worker = WorkerContext(config, 0, None, sockets[0], metrics, namespaces)
+            return (_serve_single_with_profiles if config.enable_pprof else _serve_single)(worker, logger)
         return Supervisor(config, sockets, metrics, namespaces, logger).run()
     finally:
         for bound in (*sockets, *([metrics] if metrics is not None else [])):
@@ -138,6 +139,14 @@ def _provide_certificate(config: ProxyConfig, logger: Logger) -> None:
         urls = [] if config.listen_addr.startswith("unix:") else [parse_url(f"https://{config.listen_addr}")]
         ensure_certificate(tls.cert_file, tls.key_file, urls, config.self_signed_cert_validity_years, logger)
     except (CertificateFailed, ValueError) as error:
+        raise StartFailed(str(error)) from None
+
+
+def _make_run_dir(config: ProxyConfig) -> SocketDir:
+    """The directory that workers share. The proxy is stateless, so its data directory is the last choice."""
+    try:
+        return make_socket_dir([*safe_temp_dirs(os.environ), Path(config.data_dir)])
+    except OSError as error:
         raise StartFailed(str(error)) from None
 
 
@@ -218,6 +227,17 @@ def _serve_single(worker: WorkerContext, logger: Logger) -> int:
         time.sleep(RESTART_WAIT_S)
 
 
+def _serve_single_with_profiles(worker: WorkerContext, logger: Logger) -> int:
+    from kvorum.server.profiling.agent import start_agent
+
+    directory = _make_run_dir(worker.config)
+    try:
+        start_agent(directory.address, "proxy0")
+        return _serve_single(replace(worker, profile_dir=directory.address), logger)
+    finally:
+        directory.remove()
+
+
 # Multiple workers.
 
 
@@ -255,6 +275,10 @@ def run_worker(worker: WorkerContext, lifeline: Lifeline, parent_pid: int) -> No
     config = worker.config
     logger = Logger.open(LogSettings(level=Level.DEBUG if config.debug else Level.INFO))
     try:
+        if worker.profile_dir is not None:
+            from kvorum.server.profiling.agent import start_agent
+
+            start_agent(worker.profile_dir, f"proxy{worker.index}", parent_pid if worker.index == 0 else None)
         run(worker, logger, _ParentControl(lifeline, logger))
     except Exception as error:
         lifeline.report_failure(f"{type(error).__name__}: {error}")
@@ -294,7 +318,7 @@ class Supervisor:
 
     def run(self) -> int:
         """Returns an exit code or a negated signal number. Raises StartFailed."""
-        run_dir = self._make_run_dir()
+        run_dir = _make_run_dir(self._config)
         with self._children.supervising((*STOP_SIGNALS, signal.SIGHUP)):
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])
             try:
@@ -302,13 +326,6 @@ class Supervisor:
             finally:
                 self._children.kill_all()
                 run_dir.remove()
-
-    def _make_run_dir(self) -> SocketDir:
-        """The directory that workers share. The proxy is stateless, so its data directory is the last choice."""
-        try:
-            return make_socket_dir([*safe_temp_dirs(os.environ), Path(self._config.data_dir)])
-        except OSError as error:
-            raise StartFailed(str(error)) from None
 
     def _run(self, run_dir: SocketDir) -> int:
         for index in range(self._config.workers):
@@ -333,8 +350,9 @@ class Supervisor:
 
     def _start(self, index: int, run_dir: SocketDir) -> None:
         def create(lifeline_fd: int) -> ChildProcess:
+            profile_dir = run_dir.address if self._config.enable_pprof else None
             worker = WorkerContext(
-                self._config, index, run_dir.address, self._sockets[index], self._metrics, self._namespaces
+                self._config, index, run_dir.address, self._sockets[index], self._metrics, self._namespaces, profile_dir
             )
             arguments = (worker, Lifeline(lifeline_fd, HEARTBEAT_INTERVAL_S), os.getpid())
             return ChildProcess(run_worker, arguments, f"kvorum-proxy{index}", run_dir.inherited_fds)

@@ -21,6 +21,8 @@ class WorkerContext:
     metrics: BoundSocket | None
     namespaces: NamespacesFile | None = None
     """The last valid contents of the namespaces file."""
+    profile_dir: str | None = None
+    """With --enable-pprof, the directory of the profiling sockets."""
 
 
 def requires_client_cert(config: ProxyConfig) -> bool:

@@ -247,6 +247,7 @@ def build_config(
         host_whitelist=frozenset(values.texts("host-whitelist")),
         enable_grpc_gateway=values.switch("enable-grpc-gateway"),
         enable_console=values.switch("enable-console"),
+        enable_pprof=values.switch("enable-pprof"),
         enable_v2=values.switch("enable-v2"),
         v2_proxy=v2_proxy(values, client_tls, peer_tls, auto_tls),
         auth_tokens=read_auth_token(values.text("auth-token"), values.number("auth-token-ttl"), log_records),

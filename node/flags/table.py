@@ -357,7 +357,7 @@ SERVICE: Final = (
 
 MONITORING: Final = (
     Flag("metrics", S, "basic", "Prometheus metrics: basic, or extensive to add gRPC latency histograms."),
-    Flag("enable-pprof", B, "false", "Enables etcd's Go profiling endpoints (pprof).", NO_EFFECT),
+    Flag("enable-pprof", B, "false", "Serve CPU profiles for go tool pprof at /debug/pprof/profile on client URLs."),
     Flag("enable-distributed-tracing", B, "false", "Export request traces to an OpenTelemetry collector."),
     Flag("distributed-tracing-address", S, "localhost:4317", "OpenTelemetry collector address (OTLP over gRPC)."),
     Flag("distributed-tracing-service-name", S, "etcd", "Service name in OpenTelemetry traces."),

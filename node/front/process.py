@@ -245,6 +245,13 @@ class FrontProcess:
             if console is not None:
                 console.pages.json_api = gateway.dispatch
                 console.pages.keyspace_api = KeyspaceApi(new_gateway, *console_handlers).serve
+        self._profiles = None
+        serve_profiles: Callable[[Request], None] | None = None
+        if config.enable_pprof:
+            from kvorum.node.front.http.profiles import profile_routes, require_root
+
+            self._profiles = profile_routes(child, logger)
+            serve_profiles = partial(self._profiles.serve, authorize=partial(require_root, member))
 
         def http_for(listener: Listener) -> MetricsHttp | ClientHttp | None:
             if listener.serves is ListenerKind.METRICS:
@@ -252,7 +259,8 @@ class FrontProcess:
             if listener.serves is ListenerKind.GRPC:
                 return None
             access = HttpAccess(cors=config.cors, hosts=config.host_whitelist, tls=listener.is_secure)
-            return ClientHttp(access, self._http_routes, gateway, console.pages if console else None, serve_v2)
+            pages = console.pages if console else None
+            return ClientHttp(access, self._http_routes, gateway, pages, serve_v2, serve_profiles)
 
         self._listeners = Listeners(child, logger, handlers, http_for, request_context, lambda: self.calls.has_tenants)
         self._servers = self._listeners.servers
@@ -499,6 +507,8 @@ class FrontProcess:
         disconnect would only slow every shutdown.
         """
         await self._listeners.stop_accepting()
+        if self._profiles is not None:
+            self._profiles.finish_early()
         closing = self._loop.create_task(self._close_streams())
         self._loop.call_later(DRAIN_S * 0.9, self._fail_pending_calls)
         await asyncio.gather(*(server.shutdown(DRAIN_S) for server in self._servers))
@@ -507,6 +517,8 @@ class FrontProcess:
             self.calls.fail_all()  # writes whose clients have left may still commit
             self._auditor.log.close()
         self._side_thread.close()
+        if self._profiles is not None:
+            self._profiles.close()
         self._password_process.close()
         if self._traces is not None:
             await self._traces.close()

@@ -98,6 +98,11 @@ def run_child(child: ChildContext, entry: str) -> None:
     for fd in (child.lock.fd, child.lifeline.fileno(), *(listener.fd for listener in child.listeners)):
         os.set_inheritable(fd, False)  # programs that the child executes must not inherit it
     try:
+        if child.config.enable_pprof and child.run_dir:
+            from kvorum.server.profiling.agent import start_agent
+
+            supervisor_pid = child.parent_pid if child.role is Role.WATCH else None
+            start_agent(child.run_dir, child.title.removeprefix("kvorum-"), supervisor_pid)
         module_name, _, function_name = entry.partition(":")
         __import__(module_name)
         getattr(sys.modules[module_name], function_name)(child)

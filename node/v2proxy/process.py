@@ -114,6 +114,8 @@ async def _serve(
         peer_urls=[str(url) for url in peers],
         listen_urls=[str(listener.url) for listener in bound],
     )
+    if config.enable_pprof:
+        log.warn("--enable-pprof has no effect: a v2 proxy serves no profiles")
 
     def on_ready() -> None:
         log.info("ready to serve client requests")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import ssl
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 import orjson
@@ -14,10 +14,13 @@ from kvorum.base.net.http_paths import redirect
 from kvorum.base.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.base.upstream.endpoints import Endpoint
 from kvorum.base.upstream.upstream import Upstream
-from kvorum.base.wire.exchange import JSON, NO_SNIFF, TEXT, Exchange
+from kvorum.base.wire.exchange import JSON, NO_SNIFF, TEXT, Exchange, Request
 from kvorum.proxy.http import health
 from kvorum.proxy.http.fetch import FetchFailed, fetch
 from kvorum.proxy.keyspaces.service import KeyspaceService
+
+if TYPE_CHECKING:
+    from kvorum.server.profiling.routes import ProfileRoutes, Rejection
 
 METRICS_CONTENT_TYPE: Final = (b"Content-Type", b"text/plain; version=0.0.4")
 HEALTHY: Final = b'{"health":"true","reason":""}'
@@ -33,6 +36,7 @@ class HttpRoutes:
         spawn: Callable[[Awaitable[None]], object],
         own_metrics: Callable[[], Awaitable[bytes]],
         tls: Callable[[Endpoint], ssl.SSLContext | None],
+        profiles: ProfileRoutes | None = None,
         *,
         is_client_port: bool,
     ) -> None:
@@ -42,6 +46,7 @@ class HttpRoutes:
         self._spawn = spawn
         self._own_metrics = own_metrics
         self._tls = tls
+        self._profiles = profiles
         self.is_draining = False
 
     def handle(self, exchange: Exchange) -> None:
@@ -54,7 +59,9 @@ class HttpRoutes:
         except ValueError:
             path = ""
         keyspaces = self._keyspaces if self._keyspaces is not None and self._keyspaces.is_used else None
-        if path not in ("/metrics", "/health", "/proxy/metrics", "/proxy/health"):
+        if self._profiles is not None and f"{path}/".startswith("/debug/pprof/"):
+            self._profiles.serve(Request(exchange), self._authorize_profile)
+        elif path not in ("/metrics", "/health", "/proxy/metrics", "/proxy/health"):
             exchange.respond(404, (TEXT, NO_SNIFF), b"404 page not found\n")
         elif exchange.method not in ("GET", "HEAD"):
             headers = (TEXT, NO_SNIFF, (b"Allow", b"GET"))
@@ -77,6 +84,15 @@ class HttpRoutes:
             self._spawn(self._send_own_metrics(exchange))
         else:
             self._spawn(self._send_member_metrics(exchange))
+
+    def _authorize_profile(self, request: Request, on_done: Callable[[Rejection | None], None]) -> None:
+        """The proxy has no users of its own, so the listener distinguishes the operator from clients."""
+        if self._is_client_port:
+            on_done((403, "profiles are served only at --metrics-addr"))
+        elif self._keyspaces is not None and self._keyspaces.catalog.is_tenant(request.exchange):
+            on_done((403, "profiles are not served to a tenant's certificate"))
+        else:
+            on_done(None)
 
     async def _send_own_metrics(self, exchange: Exchange) -> None:
         try:

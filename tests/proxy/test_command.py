@@ -41,6 +41,7 @@ DEFAULTS = {
     "leasing_prefix": "",
     "workers": 1,
     "enable_console": True,
+    "enable_pprof": False,
     "debug": False,
 }
 
@@ -139,11 +140,11 @@ def test_non_positive_keepalive_times_disable_and_tiny_ones_are_clamped(
     assert dataclasses.astuple(config.keepalive) == keepalive
 
 
-def test_enable_pprof_is_ignored_with_warning(
+def test_enable_pprof_without_metrics_addr_warns(
     started_configs: list[ProxyConfig], capfd: pytest.CaptureFixture[str]
 ) -> None:
     config_of(started_configs, "--enable-pprof")
-    assert '"flag has no effect in kvorum and is ignored","flag":"--enable-pprof"' in capfd.readouterr().err
+    assert "profiles are served only at --metrics-addr" in capfd.readouterr().err
 
 
 def test_flags_may_come_before_the_command(started_configs: list[ProxyConfig]) -> None:

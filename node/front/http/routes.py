@@ -205,6 +205,7 @@ class ClientHttp:
     gateway: JsonGateway | None
     console: Console | None = None
     v2: Callable[[Request], None] | None = None
+    profiles: Callable[[Request], None] | None = None
 
     def __post_init__(self) -> None:
         self._subtrees = [
@@ -222,6 +223,8 @@ class ClientHttp:
             self.gateway.handle(request)
         elif self.console is not None and request.path.startswith(f"{CONSOLE_ROOT}/"):
             self.console.serve(request)
+        elif self.profiles is not None and f"{request.path}/".startswith("/debug/pprof/"):
+            self.profiles(request)
         elif self.console is None or not redirect_browser(request):
             self.routes.serve(request)
 

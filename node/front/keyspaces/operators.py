@@ -108,13 +108,18 @@ def credential_of(sink: GrpcPeer, head: Head, is_operator: bool) -> Credential:
 
 
 def may_list_keyspaces(member: Member, request: Request, on_done: Callable[[bool], None]) -> None:
-    """Whether a scraper is an operator. The check is local, because metrics matter most without a quorum."""
-    if not member.calls.auth_enabled:
+    """Whether a scraper is an operator."""
+    if member.calls.auth_enabled:
+        check_root(member, request, lambda status: on_done(status is None))
+    else:
         on_done(request.exchange.peer_certificate is None)  # nothing distinguishes a tenant's certificate
-        return
+
+
+def check_root(member: Member, request: Request, on_done: CheckCallback) -> None:
+    """Checks an HTTP client for the root role. It is local, because diagnostics matter most without a quorum."""
     token = request.header(b"authorization")
     caller = (
         Caller(token=token.removeprefix(BEARER)) if token else Caller(common_name=request.exchange.peer_common_name)
     )
-    sink = CallbackSink(lambda reply: on_done(not isinstance(reply, Status)))
+    sink = CallbackSink(lambda reply: on_done(reply if isinstance(reply, Status) else None))
     resolve_user(member, caller, lambda user: member.calls.read(sink, 0, Op.IS_ROOT, b"", 0, user))

@@ -1,0 +1,101 @@
+"""The stack sampler, on this process's own CPU time."""
+
+import hashlib
+import signal
+import sys
+import threading
+import time
+from collections import Counter
+
+import pytest
+
+from kvorum.server.profiling.sampler import MAX_DEPTH, PERIOD_NS, SIGNAL, StackSampler
+from kvorum.server.profiling.threads import ThreadTimes
+
+
+@pytest.fixture(autouse=True)
+def restore_handler():
+    previous = signal.getsignal(SIGNAL)
+    yield
+    signal.signal(SIGNAL, previous)
+
+
+def spin(periods):
+    end_ns = time.thread_time_ns() + periods * PERIOD_NS
+    while time.thread_time_ns() < end_ns:
+        sum(range(1000))
+
+
+def by_function(samples):
+    totals = Counter()
+    for stack, cpu_ns in samples:
+        totals[stack[0][0].rpartition(".")[2] if stack else ""] += cpu_ns
+    return totals
+
+
+def test_time_goes_to_the_function_that_computes_and_not_to_one_that_waits():
+    def wait():
+        time.sleep(0.1)
+
+    with StackSampler(sys._getframe()).sampling() as samples:
+        spin(10)
+        wait()
+    totals = by_function(samples)
+    assert totals["spin"] > 0.6 * totals.total()
+    assert totals.total() >= 10 * PERIOD_NS
+    assert [(f"{__name__}.spin", __file__)] in [[frame[:2] for frame in stack] for stack, _ in samples]
+
+
+def test_long_native_call_counts_in_full():
+    def native():
+        hashlib.pbkdf2_hmac("sha256", b"password", b"salt", 300_000)
+
+    with StackSampler(sys._getframe()).sampling() as samples:
+        before_ns = time.thread_time_ns()
+        native()
+        used_ns = time.thread_time_ns() - before_ns
+    assert by_function(samples)["native"] > 0.9 * used_ns
+
+
+def test_native_time_before_a_callback_goes_to_the_caller():
+    """An event loop's own work would otherwise appear in the first line of its callbacks."""
+
+    def callback(_result):
+        pass
+
+    def loop():
+        list(map(callback, map(sum, [range(200_000)] * 50)))
+
+    with StackSampler(sys._getframe()).sampling() as samples:
+        loop()
+    totals = by_function(samples)
+    assert totals["loop"] > 4 * totals["callback"]
+
+
+def test_deep_stack_is_truncated():
+    def descend(depth):
+        return descend(depth - 1) if depth else spin(3)
+
+    with StackSampler(sys._getframe()).sampling() as samples:
+        descend(2 * MAX_DEPTH)
+    assert max(len(stack) for stack, _ in samples) == MAX_DEPTH
+
+
+def test_no_signal_arrives_after_sampling():
+    with StackSampler(None).sampling():
+        spin(2)
+    received = []
+    signal.signal(SIGNAL, lambda *_: received.append(True))
+    spin(3)
+    assert not received
+
+
+def test_thread_that_has_exited_keeps_its_name_and_polled_time():
+    times = ThreadTimes("test", None)
+    thread = threading.Thread(target=lambda: (spin(8), times.poll()), name="worker")
+    thread.start()
+    thread.join()
+    times.poll()
+    (used,) = [used for used in times.used() if used.thread == "worker"]
+    assert used.process == "test"
+    assert used.cpu_ns >= 5 * PERIOD_NS
