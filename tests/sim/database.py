@@ -58,8 +58,8 @@ class _Seeker:
     def valid(self) -> bool:
         return 0 <= self._index < len(self._view.keys)
 
-    def key(self) -> bytes:
-        return self._view.keys[self._index]
+    def key(self) -> bytes | None:
+        return self._view.keys[self._index] if self.valid() else None
 
     def value(self) -> bytes:
         return self._view.rows[self._view.keys[self._index]]

@@ -13,13 +13,14 @@ from kvorum.node.apply.host.checkpoint_info import CheckpointInfo
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.host.snapshot_install import install_snapshot, remove_outgoing
 from kvorum.node.apply.machine.lessor import Lessor
-from kvorum.node.apply.mvcc.database import Cursor
+from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.state import Event as StoreEvent
 from kvorum.node.apply.mvcc.steps import Reply
 from kvorum.node.apply.mvcc.store import NamedStore, Store
 from kvorum.node.apply.mvcc.txn import WriteTxn
 from kvorum.node.apply.snapshots.etcd_export import write_store
+from kvorum.node.apply.snapshots.thread_export import DatabaseView
 from kvorum.node.membership import TABLE, Membership
 from tests.sim.clock import Scheduler
 from tests.sim.database import SimulatedDatabase
@@ -175,15 +176,17 @@ class SimulatedHost:
 class SimulatedBackup:
     """`WriteTxn` of apply: a file for a client."""
 
-    def __init__(self, files: Directories, checkpoint: str, path: str, keyspace_id: str = "0") -> None:
+    def __init__(self, files: Directories, source: str | Database, path: str, keyspace_id: str | int = 0) -> None:
+        """`source` is the path of a checkpoint, or the open database."""
         self._keyspace_id = int(keyspace_id)
         self._files = files
-        self._checkpoint = checkpoint
+        self._source = source
         self._path = path
 
     def result(self) -> bytes:
-        file = BytesIO()
-        write_store(file, SimulatedDatabase(self._files.open(self._checkpoint)), self._keyspace_id)
+        file, source = BytesIO(), self._source
+        database = SimulatedDatabase(self._files.open(source)) if isinstance(source, str) else DatabaseView(source)
+        write_store(file, database, self._keyspace_id)
         self._files.write(self._path, file.getvalue())
         return b""
 

@@ -323,7 +323,10 @@ class Generation:
         self.store, self.machine, self.health = components.store, components.machine, components.health
         self._close_apply = process.close
         components.backups.files = self.member.disk.databases
-        components.backups.start_export = partial(SimulatedBackup, self.member.disk.databases)
+        export = partial(SimulatedBackup, self.member.disk.databases)
+        components.backups.start_export = components.backups.start_thread_export = export
+        if self.member.id % 2:  # simulated stores are small, but both kinds of export must run
+            components.backups.max_thread_bytes = -1
         if self.world.settings.v2:
             self._observe_v2(components.machine.load_v2().tree)
         process.start()

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import accumulate
+from operator import lt, sub
+from struct import pack
 from typing import BinaryIO, Final
 
 from kvorum.base.etcd_files.page import (
@@ -14,7 +17,6 @@ from kvorum.base.etcd_files.page import (
     HEADER,
     KEY_MAX_BYTES,
     LEAF,
-    LEAF_ELEMENT,
     NO_FREELIST,
     PAGE_BYTES,
     VALUE_MAX_BYTES,
@@ -23,6 +25,13 @@ from kvorum.base.etcd_files.page import (
 )
 
 Row = tuple[bytes, bytes]
+
+LEAF_BYTES: Final = 16 * PAGE_BYTES
+"""A leaf may span several pages, and bbolt splits it when it first changes it. Leaves of one page would take longer to
+write, and their padding would nearly double a file whose values are a little larger than a page."""
+
+_SLACK_BYTES: Final = 1024
+"""A leaf with less free space is full, so that a small row rarely begins another page."""
 
 _EMPTY_BUCKET: Final = BUCKET_HEADER.pack(0, 0) + HEADER.pack(0, LEAF, 0, 0)
 
@@ -33,13 +42,13 @@ def write_database(file: BinaryIO, buckets: Iterable[tuple[bytes, Iterable[Row]]
     `file` must be empty and seekable. Raises ValueError for unsorted or oversized names and keys.
     """
     pages = _PageWriter(file)
-    top: list[tuple[int, bytes, bytes]] = []
+    top: list[bytes] = []
     for name, rows in buckets:
-        if top and name <= top[-1][1]:
-            raise ValueError(f"bucket {name!r} does not come after {top[-1][1]!r}")
+        if top and name <= top[-2]:
+            raise ValueError(f"bucket {name!r} does not come after {top[-2]!r}")
         root = _write_tree(pages, rows)
-        top.append((BUCKET, name, _EMPTY_BUCKET if root is None else BUCKET_HEADER.pack(root, 0)))
-    root = pages.write_leaf(top)
+        top += name, _EMPTY_BUCKET if root is None else BUCKET_HEADER.pack(root, 0)
+    root = pages.write_leaf(top, list(map(len, top)), BUCKET)
     for number in (0, 1):  # two transaction IDs: the higher valid one wins
         file.seek(number * PAGE_BYTES)
         file.write(encode_meta(number, Meta(PAGE_BYTES, root, NO_FREELIST, pages.next_page, 1 - number)))
@@ -52,25 +61,28 @@ class _PageWriter:
         self.next_page = 2
         file.seek(self.next_page * PAGE_BYTES)
 
-    def _write(self, flags: int, count: int, parts: list[bytes]) -> int:
+    def _write(self, flags: int, count: int, elements: bytes, data: list[bytes], data_bytes: int) -> int:
         number = self.next_page
-        size = HEADER.size + sum(map(len, parts))
+        size = HEADER.size + len(elements) + data_bytes
         page_count = -(-size // PAGE_BYTES)
         padding = bytes(page_count * PAGE_BYTES - size)
-        self._file.write(b"".join([HEADER.pack(number, flags, count, page_count - 1), *parts, padding]))
+        self._file.write(b"".join([HEADER.pack(number, flags, count, page_count - 1), elements, *data, padding]))
         self.next_page += page_count
         return number
 
-    def write_leaf(self, rows: list[tuple[int, bytes, bytes]]) -> int:
-        """Rows as (flags, key, value)."""
-        heads: list[bytes] = []
-        data: list[bytes] = []
-        distance = len(rows) * ELEMENT_BYTES
-        for flags, key, value in rows:
-            heads.append(LEAF_ELEMENT.pack(flags, distance, len(key), len(value)))
-            data += (key, value)
-            distance += len(key) + len(value) - ELEMENT_BYTES
-        return self._write(LEAF, len(rows), heads + data)
+    def write_leaf(self, data: list[bytes], sizes: list[int], flags: int = 0) -> int:
+        """`data` has keys and values in turn, and `sizes` their lengths.
+
+        The fields of `LEAF_ELEMENT` are computed in columns, so that no Python code runs for each row.
+        """
+        count = len(data) // 2
+        elements_bytes = count * ELEMENT_BYTES
+        offsets = list(accumulate(sizes, initial=elements_bytes))
+        fields = [flags] * (4 * count)
+        fields[1::4] = map(sub, offsets[::2], range(0, elements_bytes, ELEMENT_BYTES))
+        fields[2::4] = sizes[::2]
+        fields[3::4] = sizes[1::2]
+        return self._write(LEAF, count, pack(f"<{len(fields)}I", *fields), data, offsets[-1] - elements_bytes)
 
     def write_branch(self, children: list[tuple[bytes, int]]) -> int:
         """Children as (first key, page)."""
@@ -79,7 +91,8 @@ class _PageWriter:
         for key, page in children:
             heads.append(BRANCH_ELEMENT.pack(distance, len(key), page))
             distance += len(key) - ELEMENT_BYTES
-        return self._write(BRANCH, len(children), heads + [key for key, _ in children])
+        keys = [key for key, _ in children]
+        return self._write(BRANCH, len(children), b"".join(heads), keys, sum(map(len, keys)))
 
 
 class _Level:
@@ -114,24 +127,15 @@ def _write_tree(pages: _PageWriter, rows: Iterable[Row]) -> int | None:
         if full is not None:
             add(height + 1, full[0][0], pages.write_branch(full))
 
-    leaf: list[tuple[int, bytes, bytes]] = []
-    size = HEADER.size
     last = b""
-    for key, value in rows:
-        if key <= last:
-            raise ValueError(f"key {key!r} does not come after {last!r}" if last else "an empty key")
-        if len(key) > KEY_MAX_BYTES or len(value) > VALUE_MAX_BYTES:
-            raise ValueError(f"a row of {len(key)} and {len(value)} bytes is too large")
-        last = key
-        row_bytes = ELEMENT_BYTES + len(key) + len(value)
-        if leaf and size + row_bytes > PAGE_BYTES:
-            add(0, leaf[0][1], pages.write_leaf(leaf))
-            leaf, size = [], HEADER.size
-        leaf.append((0, key, value))
-        size += row_bytes
-    if not leaf:
+    for data, sizes in _leaves(rows):
+        keys = data[::2]
+        if not all(map(lt, [last, *keys], keys)) or max(sizes[::2]) > KEY_MAX_BYTES or sizes[-1] > VALUE_MAX_BYTES:
+            _reject_leaf(last, data)
+        last = keys[-1]
+        add(0, keys[0], pages.write_leaf(data, sizes))
+    if not levels:
         return None
-    add(0, leaf[0][1], pages.write_leaf(leaf))
     height = 0
     while True:
         children = levels[height].children
@@ -139,3 +143,31 @@ def _write_tree(pages: _PageWriter, rows: Iterable[Row]) -> int | None:
             return children[0][1]
         add(height + 1, children[0][0], pages.write_branch(children))
         height += 1
+
+
+def _leaves(rows: Iterable[Row]) -> Iterator[tuple[list[bytes], list[int]]]:
+    """Groups rows into arguments for `write_leaf`. A leaf ends with the row that fills it."""
+    data: list[bytes] = []
+    sizes: list[int] = []
+    free_bytes = LEAF_BYTES
+    for key, value in rows:
+        data.append(key)
+        data.append(value)
+        sizes.append(key_bytes := len(key))
+        sizes.append(value_bytes := len(value))
+        free_bytes -= ELEMENT_BYTES + key_bytes + value_bytes
+        if free_bytes < _SLACK_BYTES:
+            yield data, sizes
+            data, sizes, free_bytes = [], [], LEAF_BYTES
+    if data:
+        yield data, sizes
+
+
+def _reject_leaf(last: bytes, data: list[bytes]) -> None:
+    """Raises ValueError for the first invalid row. `last` is the key before the leaf."""
+    for key, value in zip(data[::2], data[1::2], strict=True):
+        if key <= last:
+            raise ValueError(f"key {key!r} does not come after {last!r}" if last else "an empty key")
+        if len(key) > KEY_MAX_BYTES or len(value) > VALUE_MAX_BYTES:
+            raise ValueError(f"a row of {len(key)} and {len(value)} bytes is too large")
+        last = key

@@ -1,4 +1,6 @@
-"""Creates backup files for the Snapshot RPC: a subprocess of apply exports a checkpoint, and a front streams it.
+"""Creates backup files for the Snapshot RPC: apply exports the store, and a front streams the file.
+
+A thread exports a small store from a view of the open database. A subprocess exports a large one from a checkpoint.
 
 A backup contains every committed write that the member had received before the request. So a request first waits for
 parked writes, which other members may have acknowledged, and then for the next export: only one runs at a time.
@@ -7,35 +9,33 @@ Requests for one keyspace share the file, each under a name that the front unlin
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import Final, Protocol
 
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.apply.host.checkpoint_worker import CheckpointError, CheckpointWorker
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.host.quota import RESERVE_BYTES
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.errors import ReadFailed, describe_store_error
-from kvorum.node.apply.snapshots.checkpoint import CheckpointSource, make_checkpoint
+from kvorum.node.apply.snapshots.checkpoint import make_checkpoint
 from kvorum.node.apply.snapshots.etcd_export import write_backup
+from kvorum.node.apply.snapshots.thread_export import ThreadExport
 from kvorum.node.links.frames import BACKUP
 from kvorum.node.snapshot_files import BACKUP as BACKUP_PREFIX
 from kvorum.node.snapshot_files import OUTGOING, Files
 
+MAX_THREAD_BYTES: Final = 256 * MIB
+"""The largest store or keyspace that a thread exports. A flush and a subprocess cost tenths of a second before the
+first row, but the subprocess neither shares the event loop's GIL nor keeps memtables in memory."""
+
 BackupRequest = tuple[int, int]
 """(front, request number)."""
-
-
-class SizedDatabase(CheckpointSource, Protocol):
-    @property
-    def pending(self) -> Mapping[bytes, bytes | None]: ...
-
-    @property
-    def size_bytes(self) -> int:
-        """Files plus memtables: an upper bound on the backup, which stores each version once."""
 
 
 class ExportJob(Protocol):
@@ -53,7 +53,7 @@ def export_in_subprocess(checkpoint: str, path: str, *keyspace_id: str) -> Expor
 class Backups:
     """The backup request queue. `run_in_thread`, `now` and `free_bytes` come from `Host`."""
 
-    database: SizedDatabase
+    database: Database
     snap_path: str
     logger: Logger
     _: KW_ONLY
@@ -62,6 +62,8 @@ class Backups:
     free_bytes: Callable[[], int]
     on_duration: Callable[[float], None]
     start_export: Callable[..., ExportJob] = export_in_subprocess
+    start_thread_export: Callable[[Database, str, int], ExportJob] = ThreadExport
+    max_thread_bytes: int = MAX_THREAD_BYTES
     files: Files = field(default_factory=Files)
     on_corruption: Callable[[ReadFailed], None] = lambda _error: None
     keyspace_size: Callable[[int], int | None] = lambda _keyspace_id: None
@@ -145,9 +147,14 @@ class Backups:
         try:
             if has_uncommitted:
                 raise CheckpointError("no disk space to commit the latest writes")
-            self._check_capacity(size_bytes or self.database.size_bytes)
-            make_checkpoint(self.database, checkpoint, self.free_bytes())
-            self._export_job = self.start_export(checkpoint, path, *([str(keyspace_id)] if keyspace_id else []))
+            # The files and memtables are an upper bound on the backup, which stores each version once.
+            size_bytes = self.database.size_bytes if size_bytes is None else size_bytes
+            self._check_capacity(size_bytes)
+            if size_bytes <= self.max_thread_bytes:
+                self._export_job = self.start_thread_export(self.database, path, keyspace_id)
+            else:
+                make_checkpoint(self.database, checkpoint, self.free_bytes())
+                self._export_job = self.start_export(checkpoint, path, *([str(keyspace_id)] if keyspace_id else []))
             if self._closed:  # closed just before the line above
                 self._export_job.kill()
             self._export_job.result()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from io import BufferedRandom, FileIO
 from typing import BinaryIO, Final
 
 from kvorum.base.etcd_files.checksum import append_checksum
@@ -36,8 +37,6 @@ _REPLICA_TTL: Final = (60).to_bytes(8)
 _LEASE_TAGS: Final = (b"\x08", b"\x10", b"\x18")
 """Fields 1 to 3 of the message StoredLease."""
 
-_READ_BYTES: Final = 1 << 20
-
 
 def write_backup(checkpoint: str, path: str, keyspace_id: str = "") -> bytes:
     """Exports the store at `checkpoint` to a new file at `path` and appends its SHA-256. The result is empty.
@@ -45,11 +44,14 @@ def write_backup(checkpoint: str, path: str, keyspace_id: str = "") -> bytes:
     With a decimal `keyspace_id`, the file holds only that keyspace. Raises OSError and database errors.
     """
     database = Database(checkpoint, read_only=True)
-    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
-    with os.fdopen(fd, "w+b", buffering=_READ_BYTES) as file:
+    with BufferedRandom(create_file(path)) as file:
         write_store(file, database, int(keyspace_id or 0))
     database.close()
     return b""
+
+
+def create_file(path: str) -> FileIO:
+    return FileIO(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE), "r+")
 
 
 def write_store(file: BinaryIO, database: Database, keyspace_id: int = 0) -> None:

@@ -223,15 +223,17 @@ class SnapshotCall:
 def _read_chunks(fd: int, offset: int, size: int) -> list[bytes] | OSError:
     """The messages of the piece that begins at `offset`; after the last of the data comes the checksum."""
     data_bytes = size - CHECKSUM_BYTES
-    messages = []
     try:
-        for start in range(offset, min(offset + PIECE_BYTES, data_bytes), BLOB_BYTES):
-            end = min(start + BLOB_BYTES, data_bytes)
-            messages.append(_encode_chunk(os.pread(fd, end - start, start), data_bytes - end))
-        if offset + PIECE_BYTES >= data_bytes:
-            messages.append(_encode_chunk(os.pread(fd, CHECKSUM_BYTES, data_bytes), 0))
+        piece = os.pread(fd, PIECE_BYTES + CHECKSUM_BYTES, offset)
     except OSError as error:
         return error
+    piece_bytes = min(PIECE_BYTES, data_bytes - offset)
+    messages = []
+    for start in range(0, piece_bytes, BLOB_BYTES):
+        end = min(start + BLOB_BYTES, piece_bytes)
+        messages.append(_encode_chunk(piece[start:end], data_bytes - offset - end))
+    if offset + PIECE_BYTES >= data_bytes:
+        messages.append(_encode_chunk(piece[piece_bytes:], 0))
     return messages
 
 

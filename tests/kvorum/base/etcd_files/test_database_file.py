@@ -3,11 +3,13 @@
 import io
 import json
 import subprocess
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvorum.base.etcd_files import writer
 from kvorum.base.etcd_files.page import PAGE_BYTES, CorruptFile
 from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.base.etcd_files.writer import write_database
@@ -52,17 +54,22 @@ def test_written_buckets_read_back_unchanged(tmp_path_factory, buckets):
 
 @pytest.mark.parametrize("rows", [0, 1, 2, 120, 121, 20_000, 60_000])
 def test_etcdutl_snapshot_status_accepts_written_file(tmp_path_factory, rows):
-    """20,000 rows take a tree of three levels."""
+    """60,000 rows take a tree of three levels."""
     keys = {b"%016d_%08d" % (number, 0): b"v" * (number % 200) for number in range(rows)}
     path = write_file(tmp_path_factory, {b"meta": {}, b"other": keys})
     assert etcdutl_status(path)["totalKey"] == rows
     assert contents(path)[b"other"] == list(keys.items())
 
 
+def test_values_slightly_larger_than_a_page_need_little_padding(tmp_path_factory):
+    path = write_file(tmp_path_factory, {b"key": {b"%08d" % number: bytes(4400) for number in range(300)}})
+    assert path.stat().st_size < 1.1 * 300 * 4400
+
+
 def test_file_with_page_sized_keys_is_valid(tmp_path_factory):
-    keys = {b"%04d" % number + bytes(3500): b"" for number in range(50)}
+    keys = {b"%04d" % number + bytes(3500): b"" for number in range(500)}
     path = write_file(tmp_path_factory, {b"meta": {}, b"other": keys})
-    assert etcdutl_status(path)["totalKey"] == 50
+    assert etcdutl_status(path)["totalKey"] == 500
     assert contents(path)[b"other"] == list(keys.items())
 
 
@@ -71,6 +78,7 @@ def test_file_with_page_sized_keys_is_valid(tmp_path_factory):
     [
         ([(b"b", []), (b"a", [])], "bucket b'a' does not come after b'b'"),
         ([(b"a", [(b"2", b""), (b"1", b"")])], "key b'1' does not come after b'2'"),
+        ([(b"a", [(b"1", bytes(writer.LEAF_BYTES)), (b"1", b"")])], "key b'1' does not come after b'1'"),
         ([(b"a", [(b"", b"")])], "an empty key"),
         ([(b"a", [(bytes(32769), b"")])], "a row of 32769 and 0 bytes is too large"),
     ],
@@ -112,7 +120,8 @@ def test_one_valid_meta_page_is_enough(large):
 def test_corrupted_file_is_read_or_rejected_without_looping(tmp_path_factory, data):
     """No cycle and no crash: the read returns rows or raises `CorruptFile`."""
     rows = {b"%08d" % number: bytes(50) for number in range(300)}
-    path = write_file(tmp_path_factory, {b"key": rows, b"meta": {}})
+    with patch.object(writer, "LEAF_BYTES", PAGE_BYTES):  # so that every page has a header to damage
+        path = write_file(tmp_path_factory, {b"key": rows, b"meta": {}})
     content = bytearray(path.read_bytes())
     for _ in range(data.draw(st.integers(1, 4))):
         page = data.draw(st.integers(0, len(content) // PAGE_BYTES - 1))

@@ -12,8 +12,10 @@ from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.base.etcd_files.summary import Summary, summarize
 from kvorum.node.apply.host.checkpoint_worker import CheckpointError
 from kvorum.node.apply.host.snapshot_install import remove_outgoing
-from kvorum.node.apply.snapshots.backups import Backups, ExportJob, export_in_subprocess
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.snapshots.backups import MAX_THREAD_BYTES, Backups, ExportJob, export_in_subprocess
 from kvorum.node.apply.snapshots.etcd_export import write_backup
+from kvorum.node.apply.snapshots.thread_export import DatabaseView, ThreadExport
 from kvorum.node.links.frames import BACKUP
 from kvorum.node.snapshot_files import Files
 from kvorum.pb.rpc_pb2 import PutRequest
@@ -60,6 +62,7 @@ class BackupsUnderTest:
             free_bytes=lambda: self.free_bytes,
             on_duration=lambda _seconds: None,
             start_export=write,
+            max_thread_bytes=-1,
         )
 
     def wait_for_results(self) -> list[tuple[int, int, bool, str]]:
@@ -103,6 +106,49 @@ def test_snapshot_file_has_current_store_revision(machine: MachineUnderTest, tmp
     assert read(path).revision == machine.store.revision
     assert names(under_test.snap) == [Path(path).name]
     assert not under_test.backups.is_busy
+
+
+def test_thread_and_subprocess_export_the_same_file(machine: MachineUnderTest, tmp_path: Path) -> None:
+    machine.execute(normal_entry(puts(1)))
+    under_test = BackupsUnderTest(machine, tmp_path / "snap", export_in_subprocess)
+    files = []
+    for number, max_thread_bytes in enumerate((MAX_THREAD_BYTES, -1)):
+        under_test.backups.max_thread_bytes = max_thread_bytes
+        under_test.backups.request(16, number)
+        ((*_, path),) = under_test.wait_for_results()
+        files.append(Path(path).read_bytes())
+        assert bool(machine.database.table_bytes) == (max_thread_bytes < 0), "only a checkpoint flushes"
+    assert files[0] == files[1]
+    assert sorted(names(under_test.snap)) == ["backup-16-0", "backup-16-1"]
+
+
+def test_view_ignores_later_writes_and_interleaves_its_reads(machine: MachineUnderTest) -> None:
+    database = machine.database
+    rows = [(b"x%d" % number, b"%d" % number) for number in range(5)]
+    database.write_unbatched(rows)
+    view, position = DatabaseView(database), database.position
+    database.write_unbatched([(b"x1", None), (b"x2", b"changed"), (b"x9", b"new")])
+    machine.execute(normal_entry(puts(1)))
+    database.flush()
+    assert list(zip(view.scan_table(b"x"), view.scan_table(b"x"), strict=True)) == [(row, row) for row in rows]
+    assert [view.get(row) for row in (b"x", b"x1", b"x9")] == [None, b"1", None]
+    assert view.position == position != database.position
+
+
+def test_shutdown_stops_thread_export_and_removes_its_file(machine: MachineUnderTest, tmp_path: Path) -> None:
+    under_test = BackupsUnderTest(machine, tmp_path / "snap", export_in_subprocess)
+
+    def start_during_shutdown(database: Database, path: str, keyspace_id: int) -> ExportJob:
+        job = ThreadExport(database, path, keyspace_id)
+        job.kill()
+        return job
+
+    under_test.backups.max_thread_bytes = MAX_THREAD_BYTES
+    under_test.backups.start_thread_export = start_during_shutdown
+    under_test.backups.request(16, 1)
+    ((*_, is_created, reason),) = under_test.wait_for_results()
+    assert (is_created, reason) == (False, "cannot create a snapshot: the member is stopping")
+    assert names(under_test.snap) == []
 
 
 def test_snapshot_requests_during_export_share_the_next_file(machine: MachineUnderTest, tmp_path: Path) -> None:

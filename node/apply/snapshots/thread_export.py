@@ -1,0 +1,90 @@
+"""Exports the open store in a thread of the apply process, without a flush, a checkpoint or a subprocess."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from io import BufferedRandom
+from typing import TYPE_CHECKING, Final
+
+from kvorum.node.apply.host.checkpoint_worker import CheckpointError
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.snapshots.etcd_export import create_file, write_store
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
+
+PAUSE_FACTOR: Final = 3
+MAX_PAUSE_S: Final = 0.001
+"""After each leaf, the thread pauses for a multiple of the CPU time that the event loop has used since the last one. A
+busy loop would otherwise wait for the GIL after each of its system calls."""
+
+
+class DatabaseView(Database):
+    """The committed rows of `root` as of now, for `get` and `scan_committed`, while `root` continues to change.
+
+    All reads share one iterator, which is what makes them consistent. It pins memtables and files: release it soon.
+    """
+
+    def __init__(self, root: Database) -> None:
+        self._rows = root.seeker()
+        self._seeks = 0
+        self.pending = {}
+        self.position = self._load_position()
+
+    def get(self, row: bytes) -> bytes | None:
+        return next((value for _, value in self.scan_committed(row, row + b"\0")), None)
+
+    def scan_committed(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        key, value, advance = self._rows.key, self._rows.value, self._rows.next
+        seeks = self._seek(start)
+        while (row := key()) is not None and row < end:
+            yield row, value()
+            if seeks != self._seeks:  # another read has moved the iterator
+                seeks = self._seek(row)
+            advance()
+        self._rows.valid()  # raises if an error has ended the scan
+
+    def _seek(self, row: bytes) -> int:
+        self._rows.seek(row)
+        self._rows.valid()
+        self._seeks += 1
+        return self._seeks
+
+
+class _PacedFile(BufferedRandom):
+    def __init__(self, path: str, before_write: Callable[[], None]) -> None:
+        super().__init__(create_file(path))
+        self._before_write = before_write
+
+    def write(self, data: ReadableBuffer, /) -> int:
+        self._before_write()
+        return super().write(data)
+
+
+class ThreadExport:
+    """An `ExportJob` that does its work in the thread that calls `result`."""
+
+    def __init__(self, database: Database, path: str, keyspace_id: int) -> None:
+        self._database = database
+        self._path = path
+        self._keyspace_id = keyspace_id
+        self._is_killed = False
+        self._loop_clock = time.pthread_getcpuclockid(threading.main_thread().ident or 0)
+        self._loop_cpu_s = time.clock_gettime(self._loop_clock)
+
+    def result(self) -> bytes:
+        with _PacedFile(self._path, self._pause) as file:
+            write_store(file, DatabaseView(self._database), self._keyspace_id)
+        return b""
+
+    def kill(self) -> None:
+        self._is_killed = True
+
+    def _pause(self) -> None:
+        if self._is_killed:
+            raise CheckpointError("the member is stopping")
+        before, self._loop_cpu_s = self._loop_cpu_s, time.clock_gettime(self._loop_clock)
+        if self._loop_cpu_s > before:
+            time.sleep(min(MAX_PAUSE_S, PAUSE_FACTOR * (self._loop_cpu_s - before)))
