@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import hashlib
 import os
-from collections.abc import AsyncIterator
+import sys
+from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Final
 
 from kvorum.client.exceptions import Corrupt
 from kvorum.client.values import Snapshot
@@ -19,44 +19,87 @@ HASH_BYTES: Final = hashlib.sha256().digest_size
 PAGE_BYTES: Final = 512
 """A database's size is a multiple of this; the remainder is its SHA-256."""
 
+BATCH_BYTES: Final = 1 << 20
+"""This much is hashed and written at a time."""
+
+
+class SnapshotWriter:
+    """Writes a temporary file, which `finish` renames to `path`; after any error, call `discard`.
+
+    Raises OSError, also if `path` is a device or similar, which the rename would replace.
+    """
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        self._path = str(Path(path))
+        target = self._target = Path(path).resolve()
+        if target.exists() and not target.is_file():
+            raise FileExistsError(errno.EEXIST, "Not a regular file", str(path))
+        self._part = target.with_name(f"{target.name}.part")
+        # Only the owner may read the file, since it holds every key.
+        self._file = os.fdopen(os.open(self._part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb")
+        self._version = ""
+        self._digest = hashlib.sha256()
+        self._unwritten = bytearray()
+        self._written_bytes = 0
+
+    def add(self, reply: rpc.SnapshotResponse) -> bool:
+        """Buffers a response without blocking. Returns whether `write_batch` is due."""
+        self._version = reply.version or self._version
+        self._unwritten += reply.blob
+        return len(self._unwritten) >= BATCH_BYTES
+
+    def write_batch(self) -> None:
+        """Writes all but the last bytes, which may be the checksum."""
+        with memoryview(self._unwritten)[:-HASH_BYTES] as data:
+            self._digest.update(data)
+            size = self._file.write(data)
+        self._unwritten = self._unwritten[size:]
+        if sys.platform == "linux":  # starts writing to the disk now, which leaves little for the final sync
+            os.posix_fadvise(self._file.fileno(), self._written_bytes, size, os.POSIX_FADV_DONTNEED)
+        self._written_bytes += size
+
+    def finish(self) -> Snapshot:
+        """Raises Corrupt for a wrong checksum."""
+        self.write_batch()
+        size = self._written_bytes + self._file.write(self._unwritten)
+        if size % PAGE_BYTES != HASH_BYTES or self._unwritten != self._digest.digest():
+            raise Corrupt(f"the snapshot is corrupt or truncated: {size} bytes", Code.DATA_LOSS)
+        self._file.flush()
+        os.fsync(self._file.fileno())
+        self._file.close()
+        self._part.replace(self._target)
+        return Snapshot(self._path, size, self._version)
+
+    def discard(self) -> None:
+        try:
+            self._file.close()
+        finally:  # closing fails on a full disk
+            self._part.unlink(missing_ok=True)
+
+
+def save_blocking(replies: Iterable[rpc.SnapshotResponse], path: str | os.PathLike[str]) -> Snapshot:
+    """Raises as `SnapshotWriter`."""
+    writer = SnapshotWriter(path)
+    try:
+        for reply in replies:
+            if writer.add(reply):
+                writer.write_batch()
+        return writer.finish()
+    except BaseException:
+        writer.discard()
+        raise
+
 
 async def save(replies: AsyncIterator[rpc.SnapshotResponse], path: str | os.PathLike[str]) -> Snapshot:
-    """Write a temporary file, then rename it to `path`. Raises Corrupt for a wrong checksum, and OSError, also if
-    `path` is a device or similar, which the rename would replace."""
-    target = Path(path).resolve()
-    if target.exists() and not target.is_file():
-        raise FileExistsError(errno.EEXIST, "Not a regular file", str(path))
-    part = target.with_name(f"{target.name}.part")
-    version = ""
-    size = 0
-    digest = hashlib.sha256()
-    tail = b""
-    file = await asyncio.to_thread(_create_private_file, part)
+    """Raises as `SnapshotWriter`."""
+    from asyncio import to_thread
+
+    writer = await to_thread(SnapshotWriter, path)
     try:
         async for reply in replies:
-            version = reply.version or version
-            size += len(reply.blob)
-            tail += reply.blob
-            digest.update(tail[:-HASH_BYTES])
-            tail = tail[-HASH_BYTES:]
-            await asyncio.to_thread(file.write, reply.blob)
-        if size % PAGE_BYTES != HASH_BYTES or tail != digest.digest():
-            raise Corrupt(f"the snapshot is corrupt or truncated: {size} bytes", Code.DATA_LOSS)
-        await asyncio.to_thread(_sync_and_rename, file, part, target)
+            if writer.add(reply):
+                await to_thread(writer.write_batch)
+        return await to_thread(writer.finish)
     except BaseException:
-        file.close()
-        part.unlink(missing_ok=True)
+        writer.discard()
         raise
-    return Snapshot(str(Path(path)), size, version)
-
-
-def _create_private_file(path: Path) -> BinaryIO:
-    """Only the owner may read the file, since it holds every key."""
-    return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb")
-
-
-def _sync_and_rename(file: BinaryIO, part: Path, target: Path) -> None:
-    file.flush()
-    os.fsync(file.fileno())
-    file.close()
-    part.replace(target)

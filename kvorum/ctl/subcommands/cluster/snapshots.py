@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import Iterable, Iterator
+from contextlib import closing
 from pathlib import Path
 
-from kvorum import AsyncClient, EtcdError
+from kvorum import Client, EtcdError
 from kvorum.base.cli.commands import CommandFailed, Invocation, format_os_error
 from kvorum.base.cli.progress_bar import ProgressBar
+from kvorum.base.etcd_files.page import CorruptFile
+from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.client import api
-from kvorum.client.calls.snapshot import save as write
+from kvorum.client.blocking.download import download
+from kvorum.client.calls.snapshot import save_blocking
 from kvorum.client.values import Snapshot
 from kvorum.ctl.session import Session, create_client, to_command_error
-from kvorum.ctl.subcommands.tenants.as_operator import snapshot_method
 from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 
 EXIT_NOT_SAVED = 5
@@ -31,7 +33,7 @@ def save(invocation: Invocation) -> None:
             f"snapshot must be requested to one selected node, not multiple [{endpoint_list}]", EXIT_NOT_SAVED
         )
     try:
-        saved = asyncio.run(_save(session, path))
+        saved = _save(session, path)
     except EtcdError as error:
         failure = to_command_error(error)
         raise CommandFailed(failure.text, EXIT_NOT_SAVED, failure.hint) from None
@@ -44,12 +46,22 @@ def save(invocation: Invocation) -> None:
         print(f"The snapshot also holds {extras}, which etcd does not restore", file=sys.stderr)
 
 
+def _has_only_etcd_buckets(path: str) -> bool:
+    try:
+        with Path(path).open("rb") as opened:
+            buckets = BackupDatabase(opened.fileno()).buckets
+    except (OSError, CorruptFile):  # the caller reads the file again, and reports the error
+        return False
+    return b"key" in buckets and not any(name.startswith(b"kvorum") for name in buckets)
+
+
 def _ignored_by_etcd(path: str) -> str:
+    if not hasattr(os, "pread") or _has_only_etcd_buckets(path):  # Windows lacks `pread`
+        return ""
+    # These imports take longer than a small snapshot.
     from kvorum.tools.source.interfaces import ReplicationError
     from kvorum.tools.source.snapshot_file import SnapshotFile, snapshot_errors
 
-    if not hasattr(os, "pread"):  # Windows
-        return ""
     try:
         with snapshot_errors(path), Path(path).open("rb") as opened:
             file = SnapshotFile(opened.fileno())
@@ -70,26 +82,25 @@ def moved(invocation: Invocation) -> None:
     raise CommandFailed(f"this command has moved: use `kvorumutl snapshot {name}`, with the same arguments")
 
 
-async def _save(session: Session, path: str) -> Snapshot:
+def _save(session: Session, path: str) -> Snapshot:
     operator_keyspace = None if session.flags["keyspace-user"] else session.keyspace
-    async with create_client(
-        AsyncClient, session.cluster_client_kwargs if operator_keyspace else session.client_kwargs
-    ) as client:
-        await client.log_in(timeout=session.login_timeout_s)
-        method = (
-            await snapshot_method(client, operator_keyspace, session.login_timeout_s)
-            if operator_keyspace
-            else api.SNAPSHOT
-        )
-        with ProgressBar("saving", 0) as progress:
-            replies = client.replies(method, SnapshotRequest(), timeout=session.timeout_s)
-            return await write(_with_progress(replies, progress), path)
+    with create_client(Client, session.cluster_client_kwargs if operator_keyspace else session.client_kwargs) as client:
+        client.log_in(timeout=session.login_timeout_s)
+        method = api.SNAPSHOT
+        if operator_keyspace:
+            from kvorum.ctl.subcommands.tenants.as_operator import snapshot_method
+
+            method = snapshot_method(client, operator_keyspace, session.login_timeout_s)
+        with (
+            ProgressBar("saving", 0) as progress,
+            closing(download(client, method, SnapshotRequest(), session.timeout_s)) as replies,
+        ):
+            return save_blocking(_with_progress(replies, progress), path)
 
 
-async def _with_progress(
-    replies: AsyncIterator[SnapshotResponse], progress: ProgressBar
-) -> AsyncIterator[SnapshotResponse]:
-    async for reply in replies:
-        progress.total = progress.total or len(reply.blob) + reply.remaining_bytes
-        progress.advance(len(reply.blob))
+def _with_progress(replies: Iterable[SnapshotResponse], progress: ProgressBar) -> Iterator[SnapshotResponse]:
+    for reply in replies:
+        size_bytes = len(reply.blob)
+        progress.total = progress.total or size_bytes + reply.remaining_bytes
+        progress.advance(size_bytes)
         yield reply

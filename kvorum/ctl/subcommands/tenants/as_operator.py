@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvorum import AsyncClient, Client, EtcdError, errors
+from kvorum import Client, EtcdError, errors
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.keyspaces import ANY_EPOCH, UNSUPPORTED, path_prefix
@@ -23,12 +23,12 @@ def _path_prefix_of(catalog: Catalog, name: str) -> str:
     raise EtcdError(f'kvorum: keyspace "{name}" {problem}', errors.Code.FAILED_PRECONDITION)
 
 
-async def snapshot_method(
-    client: AsyncClient, name: str, timeout_s: float
+def snapshot_method(
+    client: Client, name: str, timeout_s: float
 ) -> api.StreamingMethod[SnapshotRequest, SnapshotResponse]:
     """The method that saves this keyspace, for a client of the default keyspace. Raises EtcdError."""
     try:
-        catalog = await client.call(LIST, ListRequest(names=[name]), timeout=timeout_s)
+        catalog = client.call(LIST, ListRequest(names=[name]), timeout=timeout_s)
     except EtcdError as error:
         raise EtcdError(UNSUPPORTED, error.code) if error.code == errors.Code.UNIMPLEMENTED else error from None
     return api.StreamingMethod(
