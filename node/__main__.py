@@ -10,11 +10,13 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NoReturn
 
+from kvorum.base.runtime.importer import install_importer
 from kvorum.base.runtime.lazy_imports import defer_dataclass_methods, defer_unused_imports
 from kvorum.base.runtime.platforms import exit_unless_linux
 
 if __name__ == "__main__":
     exit_unless_linux()
+    install_importer()
     defer_unused_imports()
     defer_dataclass_methods()
     gc.disable()  # collections during the imports take 20 ms and free nothing; the supervisor enables it again
