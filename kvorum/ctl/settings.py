@@ -1,7 +1,5 @@
 """Resolves kvorumctl's global flags and environment variables into credentials and TLS settings."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 A call takes a third of the time. After an error, or while the socket is in use, calls fall back to the event loop.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading
@@ -72,7 +70,7 @@ class BlockingConnection:
     def __init__(
         self,
         endpoint: Endpoint,
-        tls: ssl.SSLContext | None,
+        tls: "ssl.SSLContext | None",
         server_name: str | None,
         limits: ClientLimits,
         timeout_s: float | None,
@@ -225,7 +223,7 @@ class ConnectionPool:
     def __init__(
         self,
         endpoints: Sequence[Endpoint],
-        tls: ssl.SSLContext | None,
+        tls: "ssl.SSLContext | None",
         server_name: str | None,
         limits: ClientLimits,
     ) -> None:
@@ -245,7 +243,7 @@ class ConnectionPool:
         self.on_unresponsive: Callable[[str], object] = ignore
         """Called with the address of an unresponsive member."""
 
-    def pool_for(self, endpoint: Endpoint) -> ConnectionPool | None:
+    def pool_for(self, endpoint: Endpoint) -> "ConnectionPool | None":
         if endpoint.secure and self._tls is None:
             return None
         pool = self._pools_by_endpoint.get(endpoint)
@@ -270,7 +268,7 @@ class ConnectionPool:
         return list(self._endpoints)
 
     def call(
-        self, path: str, message: bytes, fields: Fields, timeout_s: float | None, *, idempotent: bool
+        self, path: str, message: bytes, fields: "Fields", timeout_s: float | None, *, idempotent: bool
     ) -> CallResult | None:
         """The call's result, or None if it can safely be retried in the event loop."""
         if not self._lock.acquire(blocking=False):
@@ -313,7 +311,7 @@ class ConnectionPool:
         self._drop_connection()
 
     def _call_locked(
-        self, path: str, message: bytes, fields: Fields, timeout_s: float | None, idempotent: bool
+        self, path: str, message: bytes, fields: "Fields", timeout_s: float | None, idempotent: bool
     ) -> CallResult | None:
         now = time.monotonic()
         if self._new_endpoints:
