@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import time
 from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
-from decimal import Decimal
 from typing import Final
 
 from kvorum.base.durations import PARSE_ERROR, parse_duration_ns
@@ -54,6 +53,8 @@ def _part_ns(count: str, unit: str) -> int:
     # Elsewhere `M` is a month, so it must not pass as a minute.
     if unit == "M" or (seconds := _UNIT_SECONDS.get(unit.lower())) is None:
         return parse_duration_ns(count + unit)
+    from decimal import Decimal  # lazy: a member rarely needs it
+
     return int(Decimal(count) * seconds * 10**9)
 
 

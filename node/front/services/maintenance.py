@@ -9,8 +9,6 @@ import re
 from functools import partial
 from typing import Any, Final
 
-from google.protobuf import text_format
-
 from kvorum import API_VERSION, errors
 from kvorum.base.protocol.methods import STATUS
 from kvorum.base.wire.routes import Sink
@@ -23,6 +21,7 @@ from kvorum.node.links.requests import INTERNAL_USER, LINEARIZABLE, Op
 from kvorum.node.links.state import StateQueries, States, storage_errors
 from kvorum.pb.operator_pb2 import Description
 from kvorum.pb.rpc_pb2 import (
+    AlarmMember,
     AlarmRequest,
     AlarmType,
     DefragmentRequest,
@@ -143,10 +142,14 @@ def _respond_with_keyspace_status(sink: Sink, token: int, member_status: bytes, 
     response.dbSize = response.dbSizeInUse = max(1, keyspace.used_bytes)  # etcdctl divides by it
     response.dbSizeQuota = keyspace.quota_bytes or -1
     response.errors[:] = [] if response.leader else [errors.NO_LEADER.message]
-    response.errors.extend(
-        text_format.MessageToString(alarm, as_one_line=True).replace(": ", ":") for alarm in keyspace.alarms
-    )
+    response.errors.extend(map(_alarm_text, keyspace.alarms))
     sink.reply(token, response.SerializeToString())
+
+
+def _alarm_text(alarm: AlarmMember) -> str:
+    """Protobuf's text format, which omits fields that are 0. Its library would slow down every start."""
+    name = AlarmType.Name(alarm.alarm) if alarm.alarm in AlarmType.values() else alarm.alarm
+    return " ".join([f"memberID:{alarm.memberID}"] * bool(alarm.memberID) + [f"alarm:{name}"] * bool(alarm.alarm))
 
 
 def parse_target_version(version: str) -> str | None:
