@@ -26,6 +26,7 @@ ROOT = Path(__file__).parents[1]
 PRELOADED = {
     "kvorum.node": (
         "kvorum.node.__main__",
+        "kvorum.node.processes.shared_code",
         "kvorum.node.apply.main",
         "kvorum.node.raft.process",
         "kvorum.node.watch.process",
@@ -35,7 +36,7 @@ PRELOADED = {
         "kvorum.node.apply.v2.machine",
         "encodings.idna",
     ),
-    "tests.node.member": ("kvorum.node.__main__", "tests.node.children"),
+    "tests.node.member": ("kvorum.node.__main__", "kvorum.node.processes.shared_code", "tests.node.children"),
     "kvorum.proxy": ("kvorum.proxy.command", "kvorum.proxy.supervisor", "kvorum.proxy.process"),
     "kvorum.gateway": ("kvorum.gateway.command", "kvorum.gateway.process"),
     "kvorum.ctl.command": ("kvorum.ctl.command", "kvorum.ctl.session", "kvorum.ctl.subcommands.*", "encodings.idna"),

@@ -1,10 +1,13 @@
 """The context and entry point of the supervisor's child processes."""
 
+import gc
 import os
 import sys
 import traceback
 from dataclasses import dataclass, field
 from enum import StrEnum
+from importlib import import_module
+from types import ModuleType
 from typing import Final
 
 from kvorum.base.net.urls import Url
@@ -89,6 +92,19 @@ class ChildContext:
         return f"kvorum-{self.role}{self.index if self.role is Role.FRONT else ''}"
 
 
+def load_code(name: str) -> ModuleType:
+    """Imports a module, and excludes all objects so far from garbage collection.
+
+    A collection would free nothing, and write to pages that a fork shares.
+    """
+    gc.disable()
+    try:
+        return import_module(name)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 def run_child(child: ChildContext, entry: str) -> None:
     """The child's entry point: ties it to the supervisor, imports `module:function` and calls it with `child`.
 
@@ -104,8 +120,7 @@ def run_child(child: ChildContext, entry: str) -> None:
             supervisor_pid = child.parent_pid if child.role is Role.WATCH else None
             start_agent(child.run_dir, child.title.removeprefix("kvorum-"), supervisor_pid)
         module_name, _, function_name = entry.partition(":")
-        __import__(module_name)
-        getattr(sys.modules[module_name], function_name)(child)
+        getattr(load_code(module_name), function_name)(child)
     except Exception as error:
         text = f"{type(error).__name__}: {error}"
         child.lifeline.report_failure(text)

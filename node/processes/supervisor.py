@@ -3,8 +3,6 @@
 The policy is in `generation.py`, and the mechanics are in `kvorum/base/runtime/children.py`.
 """
 
-import gc
-import importlib
 import os
 import signal
 import socket
@@ -12,8 +10,10 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Final, NamedTuple
 
+import kvorum
 from kvorum.base.runtime.children import Children
 from kvorum.base.runtime.exit import StartFailed, failure_code
 from kvorum.base.runtime.fd_limits import raise_fd_limit
@@ -28,7 +28,7 @@ from kvorum.node.datadir import has_database, has_wal
 from kvorum.node.flags.gates import INITIAL_CORRUPT_CHECK
 from kvorum.node.identity import MEMBER_REMOVED, MemberIdentity, encode_bootstrap_entry
 from kvorum.node.links.shared_indexes import SharedIndexes
-from kvorum.node.processes.child import ChildContext, Listener, ListenerKind, Role, run_child
+from kvorum.node.processes.child import ChildContext, Listener, ListenerKind, Role, load_code, run_child
 from kvorum.node.processes.generation import Generation, GenerationState, RestartPolicy
 from kvorum.node.processes.listeners import release
 from kvorum.node.processes.rundir import make_run_dir, remove_run_dir
@@ -42,11 +42,14 @@ ENTRY_POINTS: Final[Mapping[Role, str]] = {
 }
 """The entry point of each role, in start order: slowest first."""
 
+SHARED_CODE: Final = "kvorum.node.processes.shared_code"
 CHECK_ENTRY: Final = "kvorum.node.start.initial_check:main"
 STOP_ORDER: Final = (Role.FRONT, Role.RAFT, Role.APPLY, Role.WATCH)
 HEARTBEAT_TIMEOUT_S: Final = 10.0
 STOP_TIMEOUT_S: Final = 10.0
 INCARNATION_BYTES: Final = 6
+
+CODE_REPLACED: Final = "kvorum's installation has changed since the member started; start the member again"
 
 
 class ExitStatus(NamedTuple):
@@ -102,6 +105,7 @@ class Supervisor:
         self._has_served = False
         self._renew_certificates = certificate_renewal(config, log)
         self._awake_s = AwakeClock(time.monotonic)
+        self._installation = _installation()
 
     def run(self) -> ExitStatus:
         """Runs the member until it stops or fails permanently. Call it once, in the main thread.
@@ -178,6 +182,8 @@ class Supervisor:
                 return ExitStatus(None, code, f"{generation.failed_child}: {generation.reason}", self._has_served)
             if self._wait_for_signal(wait_s):
                 return ExitStatus(self._signal)
+            if _installation() != self._installation:  # new children would mix the code of two releases
+                return ExitStatus(None, failure_code(permanent=False), CODE_REPLACED, self._has_served)
 
     def _start(self, run_dir: SocketDir, now_s: float) -> Generation:
         incarnation = int.from_bytes(os.urandom(INCARNATION_BYTES), "big")
@@ -200,7 +206,10 @@ class Supervisor:
 
     def _start_child(self, role: Role, index: int, entry: str, run_dir: SocketDir | None, incarnation: int) -> None:
         """Starts and monitors a child. Without a run directory it has no links. Raises OSError."""
-        _preload(entry)
+        with suppress(Exception):  # the child hits the same error and reports it
+            load_code(SHARED_CODE)
+            if role is Role.FRONT and self._config.front_workers > 1:
+                load_code(entry.partition(":")[0])
 
         def create(lifeline_fd: int) -> ForkedProcess:
             child = ChildContext(
@@ -340,17 +349,13 @@ class Supervisor:
             self._start_gate.popitem()[1].close()
 
 
-def _preload(entry: str) -> None:
-    """Imports a child's code so that all its forks inherit it.
-
-    Called just before the fork, so that one child starts while the next one's code loads. The loaded objects are
-    excluded from garbage collection, which would write to their pages and defeat copy-on-write sharing.
-    """
-    gc.disable()
-    with suppress(Exception):  # the child hits the same error and reports it
-        importlib.import_module(entry.partition(":")[0])
-    gc.freeze()
-    gc.enable()
+def _installation() -> tuple[int, int] | None:
+    """Identifies the installed release by the file that holds its version; None if that file is missing."""
+    try:
+        status = Path(kvorum.__file__).stat()
+    except OSError:
+        return None
+    return status.st_ino, status.st_mtime_ns
 
 
 def _child_name(role: Role, index: int) -> str:

@@ -19,7 +19,7 @@ from kvorum.node.identity import MemberIdentity, encode_bootstrap_entry
 from kvorum.node.initial_cluster import parse_initial_cluster
 from kvorum.node.processes import generation
 from kvorum.node.processes.child import Role
-from kvorum.node.processes.supervisor import ExitStatus, Supervisor
+from kvorum.node.processes.supervisor import CODE_REPLACED, ExitStatus, Supervisor
 from kvorum.node.start.first_start import bootstrap_identity
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.processes import is_alive
@@ -358,6 +358,34 @@ def test_sigterm_interrupts_restart_back_off(tmp_path: Path, monkeypatch: pytest
         os.close(lock_fd)
     assert signal.getsignal(signal.SIGTERM) is handler
     assert not (tmp_path / "member" / "run").is_symlink()
+
+
+def test_member_exits_instead_of_restarting_into_a_replaced_installation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    parsed = parse(["kvorum", f"--data-dir={tmp_path}"], {}, lambda path: b"")
+    assert isinstance(parsed, Start)
+    version_file = tmp_path / "__init__.py"
+    version_file.touch()
+    monkeypatch.setattr("kvorum.__file__", str(version_file))
+    log = Logger((), Level.FATAL, LogFormat.JSON)
+    datadir.prepare(str(tmp_path), "", log)
+    lock_fd = datadir.lock(str(tmp_path))
+    supervisor = Supervisor(
+        parsed.config,
+        MemberIdentity(1, 2, True, ()),
+        (),
+        lock_fd,
+        log,
+        on_ready=lambda: None,
+        on_stopping=lambda: None,
+        entries={Role.RAFT: "tests.node.no_such_module:main"},
+    )
+    os.utime(version_file, (1, 1))
+    try:
+        assert supervisor.run() == ExitStatus(None, 1, CODE_REPLACED)
+    finally:
+        os.close(lock_fd)
 
 
 class TestInitialCheck:
