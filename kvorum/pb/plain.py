@@ -3,22 +3,18 @@
 They implement only the part of protobuf's interface that is used. Type checkers see the protobuf classes.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self, TypeVar
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from kvorum.pb.plain_schema import TYPES
 from kvorum.pb.varint import read_varint, varint
 
 if TYPE_CHECKING:
-    from google.protobuf.message import Message
-
     from kvorum.pb.mvcc_pb2 import *  # noqa: F403
     from kvorum.pb.rpc_pb2 import *  # noqa: F403
 
-M = TypeVar("M", bound="Message")
+M = TypeVar("M", bound=Message)
 
 MAX_PLAIN_ITEMS: Final = 300
 """Beyond this many repeated items, importing protobuf and parsing with it is faster."""

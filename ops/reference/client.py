@@ -131,7 +131,13 @@ def _render_item(definition: Definition) -> str:
 
 @cache
 def _source(module: str) -> list[ast.stmt]:
-    return ast.parse(inspect.getsource(sys.modules[module])).body
+    tree = ast.parse(inspect.getsource(sys.modules[module]))
+    for node in ast.walk(tree):  # quoted annotations are shown like the others
+        for field in ("annotation", "returns"):
+            annotation = getattr(node, field, None)
+            if isinstance(annotation, ast.Constant) and isinstance(annotation.value, str):
+                setattr(node, field, ast.parse(annotation.value, mode="eval").body)
+    return tree.body
 
 
 def _class_source(cls: type) -> ast.ClassDef:
