@@ -18,6 +18,8 @@ T = TypeVar("T")
 class FakeExchange:
     """Records the response: `status`, `reply_headers`, `chunks`, and whether it is `finished`."""
 
+    whole_body: bytes | None = None
+
     def __init__(self, method: str, target: str, headers: dict[str, str] | None = None) -> None:
         self.method = method
         self.target = target

@@ -23,7 +23,7 @@ SETTLE_TIMEOUT_S = 20.0
 class SimulatedExchange:
     """One HTTP request. `on_json(index, json)` gets each line of the response, and `on_end` is called once."""
 
-    peer_common_name = None
+    peer_common_name = whole_body = None
 
     def __init__(self, client, call, timeout_s, on_json, on_end, read_s=0.0):
         self.method = call.method

@@ -3,11 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final, Protocol
 from urllib.parse import parse_qs, unquote, urlsplit
 
 Fields = Sequence[tuple[bytes, bytes]]
+
+
+class EncodedFields(Sequence[tuple[bytes, bytes]]):
+    """Response fields as valid HTTP/1.1 lines, none of which concerns the framing. Encoding the fields one by one takes
+    longer than the rest of a small response."""
+
+    __slots__ = ("lines",)
+
+    def __init__(self, lines: bytes) -> None:
+        self.lines = lines
+
+    def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
+        return (line.partition(b": ")[::2] for line in self.lines.splitlines())
+
+    def __getitem__(self, index: Any) -> Any:
+        return list(self)[index]
+
+    def __len__(self) -> int:
+        return self.lines.count(b"\n")
 
 
 class Exchange(Protocol):
@@ -26,6 +45,10 @@ class Exchange(Protocol):
     """Called once if the client disconnects before the response is finished."""
     on_writable: Callable[[], None] | None
     """Called when `writable` turned true again."""
+
+    @property
+    def whole_body(self) -> bytes | None:
+        """The request's body, if it arrived with the headers. It need not be streamed then."""
 
     @property
     def peer(self) -> str:
@@ -96,7 +119,7 @@ class Request:
                 _, _, self.raw_path, self.raw_query, _ = urlsplit(target)
             except ValueError:  # such as an unfinished IPv6 host in an absolute URL
                 self.raw_path = self.raw_query = ""
-        self.path = unquote(self.raw_path)
+        self.path = unquote(self.raw_path) if "%" in self.raw_path else self.raw_path
 
     @property
     def query(self) -> dict[str, list[str]]:

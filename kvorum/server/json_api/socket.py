@@ -143,6 +143,8 @@ class JsonSocket(asyncio.Protocol):
 
     # The `Exchange` interface.
 
+    whole_body = None
+
     @property
     def ended(self) -> bool:
         return self._transport is None

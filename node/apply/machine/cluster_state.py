@@ -150,8 +150,9 @@ class ClusterState(KeyspaceMachine):
         return summary
 
     def _v2_write(self, body: bytes, may_overwrite: bool = False) -> bytes:
-        self.require_format(V2_FORMAT)
-        return self.load_v2().write(body, self.request_index, may_overwrite)
+        if self.store.database.format < V2_FORMAT:
+            self.require_format(V2_FORMAT)
+        return (self.v2 or self.load_v2()).write(body, self.request_index, may_overwrite)
 
     def _retire_all(self, body: bytes) -> bytes:
         self.named.retire_all()

@@ -57,7 +57,7 @@ APPLY: Final = int(Process.APPLY)
 """Plain ints, because they are compared for every request or batch."""
 
 WRITES_V2: Final = ops.having(ops.WRITES_V2)
-GENERAL_OPS: Final = ops.having(ops.CHANGES_CHECKS | ops.CHANGES_CATALOG) | WRITES_V2 | {Op.COMPACT, Op.PUBLISH}
+GENERAL_OPS: Final = ops.having(ops.CHANGES_CHECKS | ops.CHANGES_CATALOG) | {Op.COMPACT, Op.PUBLISH}
 """These need more than the fast path does."""
 
 SLICE_BYTES: Final = 24 << 10
@@ -232,6 +232,8 @@ class StateMachine(ClusterState):
                 if type(outcome) is bytes:
                     if is_ours:
                         replies.append(pack_reply(sequence, len(outcome), 0) + outcome)
+                    if op in WRITES_V2 and self.v2 is not None:
+                        slice_cost += self.v2.cost_bytes
                     sequence += 1
                     self.executed_requests += 1
                     continue

@@ -92,9 +92,10 @@ class V2Machine:
         action = request.action
         if action in _COUNTER_NAMES:
             self._authorize(request, caller, WRITE)
-            is_refresh = request.flags & v2.REFRESH and action not in (Action.CREATE, Action.CREATE_IN_ORDER)
-            may_grow = action not in _REMOVALS and not is_refresh
-            self._check_alarms(grows=may_grow and (not may_overwrite or self.tree.may_grow(request)))
+            if self._alarms.any_active:
+                is_refresh = request.flags & v2.REFRESH and action not in (Action.CREATE, Action.CREATE_IN_ORDER)
+                may_grow = action not in _REMOVALS and not is_refresh
+                self._check_alarms(grows=may_grow and (not may_overwrite or self.tree.may_grow(request)))
             try:
                 status, json = self.tree.write(request)
             except KeysError:

@@ -26,6 +26,14 @@ def node_suffix(node: Node) -> bytes:
 
 
 def node_json(path: bytes, node: Node, now_ns: int) -> bytes:
+    created, modified, deadline_ns, directory, _, value = node
+    if not (deadline_ns or directory):  # most nodes, in one call
+        try:
+            return orjson.dumps(
+                {"key": path.decode(), "value": value.decode(), "modifiedIndex": modified, "createdIndex": created}
+            )
+        except UnicodeDecodeError:
+            pass  # `as_text` replaces the invalid bytes
     return node_prefix(path, node, now_ns) + node_suffix(node)
 
 

@@ -46,6 +46,7 @@ ACTION_NAMES: Final[dict[int, bytes]] = {
 CACHED_NODES: Final = 10_000
 CACHED_NODE_BYTES: Final = 1024
 """A lookup in RocksDB takes 3 us, for each name of a path."""
+CACHED_DIRECTORIES: Final = 1000
 
 _SET: Final = int(Action.SET)  # an enum member lookup costs as much as a call
 _CREATE_IN_ORDER: Final = int(Action.CREATE_IN_ORDER)
@@ -60,6 +61,7 @@ class Tree:
         self.state = TreeState.unpack(database.get(rows.STATE))
         self.window = EventWindow(database, self.state)
         self._cache: dict[bytes, Node] = {}  # by row
+        self._prefixes: dict[bytes, bytes] = {}  # of the children's rows, by the path of a directory that exists
         self.children = ChildrenCache(self._load_existing)
         self.on_expiry: Callable[[bytes, bool, int], None] = lambda _path, _is_directory, _index: None
         self._read_bytes = 0
@@ -80,6 +82,10 @@ class Tree:
 
     def _locate(self, path: bytes) -> tuple[bytes, Node | None, int]:
         """The path's row, node and length, or the row and end of its first missing name. Raises KeysError."""
+        parent_path, _, name = path.rpartition(b"/")
+        if (prefix := self._prefixes.get(parent_path)) is not None and path:
+            row = prefix + name
+            return row, self._cache.get(row) or self._load(row), len(path)
         row, node, end = b"", ROOT, 0
         for name in path.split(b"/")[1:]:
             if not node.directory:
@@ -90,6 +96,10 @@ class Tree:
             if found is None:
                 return row, None, end
             node = found
+        if path and len(parent_path) <= CACHED_NODE_BYTES:
+            if len(self._prefixes) >= CACHED_DIRECTORIES:
+                self._prefixes.clear()
+            self._prefixes[parent_path] = row[:NAME_AT]
         return row, node, end
 
     def _load(self, row: bytes) -> Node | None:
@@ -164,6 +174,8 @@ class Tree:
         if action == _CREATE_IN_ORDER:
             path += b"/%020d" % index
         row, old, end = self._locate(path)
+        if old is not None and action == _SET and not (flags or deadline_ns or old.deadline_ns or old.directory):
+            return 200, self._overwrite(path, row, old, value)
         is_refresh = action == _SET and bool(flags & REFRESH)
         if old is None:
             if is_refresh:
@@ -187,6 +199,19 @@ class Tree:
         )
         self._advance_index(None if is_refresh else 0, path, json)
         return 201 if old is None else 200, json
+
+    def _overwrite(self, path: bytes, row: bytes, old: Node, value: bytes) -> bytes:
+        """The most common set: without a TTL before or after, only the key's own row changes."""
+        state = self.state
+        index = state.index = state.index + 1
+        node = tuple.__new__(Node, (index, index, 0, 0, len(path), value))
+        self._database.pending[row] = rows.pack_node(node)
+        self._cache.pop(row, None)
+        self._cache_node(row, node)
+        state.size_bytes += len(value) - len(old.value)
+        json = _event_json(b"set", render.node_json(path, node, 0), render.node_json(path, old, 0))
+        self.window.add(0, path, json)
+        return json
 
     def _update(self, request: Request, row: bytes, old: Node) -> bytes:
         action, path, flags, now_ns, deadline_ns, _, _, value = request
@@ -242,6 +267,7 @@ class Tree:
         """Deletes a node, and leaves its children to `sweep`."""
         self._delete_rows(row, node)
         if node.directory:
+            self._prefixes.clear()
             self._database.pending[GARBAGE + self.state.garbage_tail.to_bytes(8)] = children_prefix(node.directory)
             self.state.garbage_tail += 1
 

@@ -16,6 +16,9 @@ WINDOW_INDEXES: Final = 1000
 WINDOW_BYTES: Final = 64 << 20
 """The window does not count toward the quota, or deleting keys would free nothing. So its size has a limit."""
 
+_ROWS: Final = tuple(EVENTS + slot.to_bytes(2) for slot in range(WINDOW_INDEXES))
+"""By index modulo the window. Reusing rows lets RocksDB drop most events in its memtable."""
+
 
 class _Entry(NamedTuple):
     number: int
@@ -38,17 +41,19 @@ class EventWindow:
         return max(self._state.window_floor, self._state.index - WINDOW_INDEXES + 1)
 
     def add(self, flags: int, path: bytes, json: bytes) -> None:
-        index = self._state.index
+        state, entries, pending = self._state, self._entries, self._database.pending
+        index = state.index
         event = EVENT.pack(index, flags, len(path)) + path + json
         self.size_bytes += len(event)
-        entries, oldest_index = self._entries, self.oldest_index
+        oldest_index = self.oldest_index
         while entries and (entries[0].number < oldest_index or self.size_bytes > WINDOW_BYTES):
             dropped = entries.popleft()
             self.size_bytes -= dropped.size_bytes
-            self._database.pending[_event_row(dropped.number)] = None
-            self._state.window_floor = max(self._state.window_floor, dropped.number + 1)
-        entries.append(_Entry(index, flags, path, len(event)))
-        self._database.pending[_event_row(index)] = event
+            pending[_ROWS[dropped.number % WINDOW_INDEXES]] = None
+            if dropped.number >= state.window_floor:
+                state.window_floor = dropped.number + 1
+        entries.append(tuple.__new__(_Entry, (index, flags, path, len(event))))
+        pending[_ROWS[index % WINDOW_INDEXES]] = event
 
     def first_match(self, watched: bytes, start: int, *, recursive: bool) -> bytes | None:
         """The first event for a watch from this index on. Raises KeysError."""
@@ -67,15 +72,10 @@ class EventWindow:
         return reversed(list(takewhile(lambda entry: entry.number >= start, reversed(self._entries))))
 
     def _load(self, entry: _Entry) -> bytes:
-        row = _event_row(entry.number)
+        row = _ROWS[entry.number % WINDOW_INDEXES]
         if (event := self._database.get(row)) is None:
             raise self._database.missing_row_error(row)
         return event
-
-
-def _event_row(index: int) -> bytes:
-    """Reusing rows lets RocksDB drop most events in its memtable."""
-    return EVENTS + (index % WINDOW_INDEXES).to_bytes(2)
 
 
 def _parse_entry(event: bytes) -> _Entry:

@@ -18,6 +18,13 @@ The check protects browsers on this network against DNS rebinding: CVE-2018-5702
 
 CROSS_ORIGIN_TEXT: Final = "cross-origin request rejected: the origin is not listed in --cors\n"
 
+_ALLOWED: Final = (
+    (b"Access-Control-Allow-Headers", b"accept, content-type, authorization"),
+    (b"Access-Control-Allow-Methods", b"POST, GET, OPTIONS, PUT, DELETE"),
+)
+_ALLOW_ORIGIN: Final = b"Access-Control-Allow-Origin"
+_ANY_ORIGIN: Final = (*_ALLOWED, (_ALLOW_ORIGIN, ANY.encode()))
+
 
 class HttpAccess:
     """The rules of --cors and --host-whitelist. Empty, or with `*`, each allows everything."""
@@ -33,7 +40,7 @@ class HttpAccess:
             if host not in self._hosts:
                 exchange.respond(421, (TEXT, NO_SNIFF), REBINDING_TEXT.format(host=host).encode())
                 return None
-        cors_headers = self._cors_headers(exchange)
+        cors_headers = _ANY_ORIGIN if self._origins is None else _cors_headers(exchange, self._origins)
         if exchange.method == "OPTIONS":
             exchange.respond(200, cors_headers, b"")
             return None
@@ -45,18 +52,10 @@ class HttpAccess:
             return None
         return request
 
-    def _cors_headers(self, exchange: Exchange) -> Fields:
-        origin = ANY
-        if self._origins is not None:
-            request_origin = field_value(exchange.headers, b"origin")
-            if request_origin is None or request_origin not in self._origins:
-                return ()
-            origin = request_origin
-        return (
-            (b"Access-Control-Allow-Headers", b"accept, content-type, authorization"),
-            (b"Access-Control-Allow-Methods", b"POST, GET, OPTIONS, PUT, DELETE"),
-            (b"Access-Control-Allow-Origin", origin.encode()),
-        )
+
+def _cors_headers(exchange: Exchange, origins: Collection[str]) -> Fields:
+    origin = field_value(exchange.headers, b"origin")
+    return (*_ALLOWED, (_ALLOW_ORIGIN, origin.encode())) if origin is not None and origin in origins else ()
 
 
 def _may_write(request: Request) -> bool:

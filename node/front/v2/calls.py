@@ -5,7 +5,7 @@ from __future__ import annotations
 import binascii
 import os
 from collections.abc import Callable
-from functools import partial
+from functools import lru_cache, partial
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
@@ -71,8 +71,7 @@ class V2Calls:
                 user, password = _parse_basic_auth(value)
                 return Credentials(v2.PASSWORD + self._verified.get(key, v2.NO_PROOF) + user, key, password, user)
         if self.member.client_cert_auth and (common_name := exchange.peer_common_name):
-            user = common_name.encode()
-            return Credentials(v2.CERTIFICATE + user) if len(user) <= MAX_NAME_BYTES else GUEST
+            return _certificate_credentials(common_name)
         return GUEST
 
     def send(
@@ -161,6 +160,12 @@ class _Call:
             self._on_done(401, 0, 0, v2.HttpError(401, v2.NO_CREDENTIALS).body)
         else:
             self._on_done(*error_response(KeysError(v2.UNAUTHORIZED, v2.NO_CREDENTIALS)))
+
+
+@lru_cache(256)
+def _certificate_credentials(common_name: str) -> Credentials:
+    user = common_name.encode()
+    return Credentials(v2.CERTIFICATE + user) if len(user) <= MAX_NAME_BYTES else GUEST
 
 
 def _parse_basic_auth(header: bytes) -> tuple[bytes, bytes]:

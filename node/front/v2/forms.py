@@ -41,6 +41,16 @@ def parse_form(data: bytes) -> Form:
     return form
 
 
+def parse_plain_value(data: bytes) -> bytes | None:
+    """The value of a valid form that has no other field; None for any other form."""
+    if not data.startswith(b"value=") or b"&" in data or b";" in data:
+        return None
+    try:
+        return _unescape(data[len(b"value=") :])
+    except KeysError:  # `parse_form` raises it again
+        return None
+
+
 def _unescape(text: bytes) -> bytes:
     text = text.replace(b"+", b" ")
     if b"%" not in text:

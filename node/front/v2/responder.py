@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import orjson
 
-from kvorum.base.wire.exchange import JSON, Exchange, Fields, Request
+from kvorum.base.wire.exchange import JSON, EncodedFields, Exchange, Fields, Request
+from kvorum.base.wire.http1.simple import encode_lines
 from kvorum.node.front.member import Member
 from kvorum.node.front.v2.bodies import PIECE_BYTES, BodyTransfers
 from kvorum.node.links.v2 import HttpError
+
+_KEY_LINES: Final = b"%bX-Etcd-Index: %d\r\nX-Raft-Index: %d\r\nX-Raft-Term: %d\r\n"
 
 
 class Responder:
@@ -15,12 +20,16 @@ class Responder:
         self._member = member
         self.bodies = BodyTransfers()
         self.cluster_id = (b"X-Etcd-Cluster-Id", b"%x" % member.cluster_id)
+        self._common_headers: Fields | None = None  # of the last response, which `_first_lines` begins with
+        self._first_lines = b""
 
     def key_headers(self, request: Request, status: int, index: int, raft_index: int) -> Fields:
-        headers = (*request.common_headers, JSON, self.cluster_id, (b"X-Etcd-Index", b"%d" % index))
+        if request.common_headers is not self._common_headers:
+            self._common_headers = request.common_headers
+            self._first_lines = encode_lines((*request.common_headers, JSON, self.cluster_id))
         if status >= 400:
-            return headers
-        return (*headers, (b"X-Raft-Index", b"%d" % raft_index), (b"X-Raft-Term", b"%d" % self._member.term))
+            return EncodedFields(b"%bX-Etcd-Index: %d\r\n" % (self._first_lines, index))
+        return EncodedFields(_KEY_LINES % (self._first_lines, index, raft_index, self._member.term))
 
     def send_keys_response(self, request: Request, status: int, index: int, raft_index: int, body: bytes) -> None:
         """Responds to a request to /v2/keys. With `request` bound, it is a `ResponseCallback`."""

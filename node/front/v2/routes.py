@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
@@ -35,6 +36,12 @@ INDEX: Final = b"/v2/kvorum/index"
 ANY_STATE: Final = V2_ANY_STATE_HEADER.lower().encode()
 
 FORM: Final = "application/x-www-form-urlencoded"
+_FORM_TYPE: Final = FORM.encode()
+
+_GET: Final = int(Action.GET)
+_SET: Final = int(Action.SET)
+_is_plain_key: Final = re.compile(r"/v2/keys(?:/[-\w][-.:@\w]{0,127}+){1,16}", re.ASCII).fullmatch
+"""Such a path needs neither decoding nor cleaning, and is within the limits on length and depth."""
 
 
 class V2Routes:
@@ -63,6 +70,8 @@ class V2Routes:
         return {WATCHERS: self.watches.count, "etcd_debugging_store_watch_requests_total": self.watches.requests}
 
     def serve(self, http: Request) -> None:
+        if not http.raw_query and _is_plain_key(http.raw_path) and self._try_plain_request(http):
+            return
         path, query = forms.decode_path(http.raw_path), http.raw_query.encode("latin-1")
         if path is None:
             http.text(400, "400 Bad Request")
@@ -84,6 +93,26 @@ class V2Routes:
                 self._with_form(http, query, partial(self._raise_index, http))
         else:
             http.not_found()
+
+    def _try_plain_request(self, http: Request) -> bool:
+        """Serves a get or set that has no options and is valid, in a third of the steps. Otherwise it has no effect."""
+        exchange = http.exchange
+        body = exchange.whole_body
+        fields = dict(exchange.headers)
+        if body is None or ANY_STATE in fields or len(fields) != len(exchange.headers):
+            return False
+        if http.method == "GET":
+            action, value = _GET, b""
+        elif http.method == "PUT" and fields.get(b"content-type") == _FORM_TYPE and len(body) <= self._max_value_bytes:
+            if (parsed := forms.parse_plain_value(body)) is None:
+                return False
+            action, value = _SET, parsed
+        else:
+            return False
+        path = http.raw_path[len(KEYS) :].encode()
+        request = tuple.__new__(v2.Request, (action, path, 0, self._now_ns(), 0, 0, b"", value))
+        self.calls.send(request, self.calls.credentials(exchange), partial(self._responder.send_keys_response, http))
+        return True
 
     def _with_form(self, http: Request, query: bytes, on_form: Callable[[forms.Form], None]) -> None:
         """`on_form` may raise KeysError."""

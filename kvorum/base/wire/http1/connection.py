@@ -89,7 +89,7 @@ class Http1Connection(asyncio.Protocol):
             if request is not None:
                 self._is_first_request = False
                 self._is_simple, self._simple_body = True, request.body
-                self._exchange = Http1Exchange(self, request.method, request.target, request.headers)
+                self._exchange = Http1Exchange(self, *request)
                 self._handler.handle(self._exchange)
                 return
         self._is_h11_idle = False
@@ -170,6 +170,26 @@ class Http1Connection(asyncio.Protocol):
             self._write(self._h11.send(h11.InformationalResponse(status_code=100, headers=[], reason=REASONS[100])))
         self._waiting_since = self._time()
         self._pump()
+
+    def try_respond_at_once(self, status: int, lines: bytes, body: bytes) -> bool:
+        """Sends a whole response and finishes the exchange, if it is simple and the connection has nothing else to do.
+        Otherwise it has no effect."""
+        if (
+            not (self._is_simple and self._is_h11_idle)
+            or self._draining
+            or self.congested
+            or self._out
+            or self._paused["body"]
+            or len(body) > _COALESCE_BYTES
+            or self._transport.is_closing()
+        ):
+            return False
+        self._is_simple = False
+        self._exchange = self._simple_body = None
+        self._waiting_since = self._time()
+        start = simple.status_and_date_lines(status, int(time.time()))
+        self._transport.write(b"%b%bcontent-length: %d\r\n\r\n%b" % (start, lines, len(body), body))
+        return True
 
     def send_head(self, status: int, headers: Headers, *, is_whole: bool = False) -> None:
         self._is_finishing = is_whole
@@ -309,7 +329,7 @@ class Http1Connection(asyncio.Protocol):
                 return False
             connection.start_next_cycle()
             self._waiting_since = self._time()
-        if exchange is not None and exchange.has_body and not exchange.reads_body and self._is_body_incomplete():
+        if exchange is not None and not exchange.reads_body and self._is_body_incomplete() and exchange.has_body:
             return False
         event = connection.next_event()
         if isinstance(event, h11.Request):

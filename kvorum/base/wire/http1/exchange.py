@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from kvorum.base.wire.exchange import EncodedFields
 from kvorum.base.wire.http1.simple import Headers
 
 if TYPE_CHECKING:
@@ -22,22 +23,28 @@ class Http1Exchange:
         "_on_chunk",
         "_on_end",
         "ended",
-        "has_body",
         "headers",
         "method",
         "on_disconnect",
         "on_writable",
         "started",
         "target",
+        "whole_body",
     )
 
-    def __init__(self, connection: "Http1Connection", method: bytes, target: bytes, headers: Headers) -> None:
+    def __init__(
+        self,
+        connection: "Http1Connection",
+        method: bytes,
+        target: bytes,
+        headers: Headers,
+        whole_body: bytes | None = None,
+    ) -> None:
         self._connection: Http1Connection | None = connection
         self.method = method.decode("ascii")
         self.target = target.decode("latin-1")
         self.headers: list[tuple[bytes, bytes]] = list(headers)
-        names = dict(self.headers)
-        self.has_body = b"transfer-encoding" in names or names.get(b"content-length", b"0") != b"0"
+        self.whole_body = whole_body
         self.on_disconnect: Callable[[], None] | None = None
         self.on_writable: Callable[[], None] | None = None
         self.started = False
@@ -45,6 +52,10 @@ class Http1Exchange:
         """Whether the response is finished or aborted; further output is dropped."""
         self._on_chunk: Callable[[bytes], None] | None = None
         self._on_end: Callable[[], None] | None = None
+
+    @property
+    def has_body(self) -> bool:
+        return self.header(b"transfer-encoding") is not None or self.header(b"content-length") not in (None, b"0")
 
     @property
     def peer(self) -> str:
@@ -83,12 +94,16 @@ class Http1Exchange:
             self._connection.resume(body=True)
 
     def respond(self, status: int, headers: Headers, body: bytes) -> None:
-        if self.ended or self._connection is None:
+        connection = self._connection
+        if self.ended or connection is None:
             return
         assert not self.started
         self.started = True
-        self._connection.send_head(status, [*headers, (b"content-length", b"%d" % len(body))], is_whole=True)
-        self._connection.send_chunk(body)
+        if type(headers) is EncodedFields and connection.try_respond_at_once(status, headers.lines, body):
+            self._release()
+            return
+        connection.send_head(status, [*headers, (b"content-length", b"%d" % len(body))], is_whole=True)
+        connection.send_chunk(body)
         self._finish()
 
     def start(self, status: int, headers: Headers) -> None:

@@ -69,7 +69,7 @@ class ResponseHead(NamedTuple):
 
 def response_head(status: int, headers: Headers, unix_s: float) -> ResponseHead:
     """The body is chunked unless it has a length. Raises ValueError for a field that would split the response."""
-    lines, is_chunked, closes = [_status_and_date_lines(status, int(unix_s))], status not in _NO_BODY, False
+    lines, is_chunked, closes = [status_and_date_lines(status, int(unix_s))], status not in _NO_BODY, False
     for field in headers:
         line, framing_name = _encode_field(*field)
         lines.append(line)
@@ -80,6 +80,11 @@ def response_head(status: int, headers: Headers, unix_s: float) -> ResponseHead:
         lines.append(b"Transfer-Encoding: chunked\r\n")
     lines.append(b"\r\n")
     return tuple.__new__(ResponseHead, (b"".join(lines), is_chunked, closes))
+
+
+def encode_lines(headers: Headers) -> bytes:
+    """The lines for `EncodedFields`. Raises ValueError as `response_head`."""
+    return b"".join(_encode_field(*field)[0] for field in headers)
 
 
 @lru_cache(256)
@@ -93,5 +98,5 @@ def _encode_field(name: bytes, value: bytes) -> tuple[bytes, bytes]:
 
 
 @lru_cache(16)
-def _status_and_date_lines(status: int, unix_s: int) -> bytes:
+def status_and_date_lines(status: int, unix_s: int) -> bytes:
     return b"HTTP/1.1 %d %b\r\ndate: %b\r\n" % (status, REASONS.get(status, b""), http_date(unix_s))

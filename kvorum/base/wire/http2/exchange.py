@@ -60,6 +60,8 @@ class Http2Exchange(Stream):
         "target",
     )
 
+    whole_body = None
+
     def __init__(self, connection: "ServerConnection", stream_id: int, request: HttpRequest) -> None:
         super().__init__(stream_id, connection.peer_initial_window, connection.stream_window)
         self._connection = connection

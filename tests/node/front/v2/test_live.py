@@ -2,8 +2,11 @@
 
 import json
 import os
+import re
+import socket
 import subprocess
 from contextlib import ExitStack, closing, suppress
+from http.client import HTTPResponse
 from math import inf
 
 import pytest
@@ -51,6 +54,25 @@ def test_directory_gets_a_ttl_and_expires_in_one_event(db):
 def test_huge_ttl_does_not_overflow(db, ttl, year):
     assert db.set("/huge", ttl=ttl).json["node"]["expiration"].startswith(year)
     assert db.get("/huge").json["node"]["ttl"] >= 10**10 - 60
+
+
+@pytest.mark.parametrize("form", [b"value=a+%2F%ff", b"value=", b"value=a&dir=x", b"value=a;b", b"value=%z", b"v=1"])
+def test_request_that_arrives_whole_gets_the_same_response_as_any_other(server, form):
+    """An empty field in the query is ignored, but takes a request off the short path."""
+    host, port = server.address.split(":")
+    responses = []
+    with socket.create_connection((host, int(port)), DEADLINE_S) as connection:
+        for query in (b"", b"", b"?&"):
+            for method, body in ((b"PUT", form), (b"GET", b"")):
+                connection.sendall(
+                    b"%b /v2/keys/whole/k%b HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n" % (method, query, len(body))
+                    + b"Content-Type: application/x-www-form-urlencoded\r\n\r\n%b" % body
+                )
+                with HTTPResponse(connection) as response:
+                    response.begin()
+                    without_indexes = re.sub(rb'(ndex":)\d+', rb"\1", response.read())
+                    responses.append((response.status, response.headers.keys(), without_indexes))
+    assert responses[2:4] == responses[4:]
 
 
 def test_watch_history_skips_hidden_nodes_and_unrelated_directories(db):
