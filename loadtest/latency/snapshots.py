@@ -92,7 +92,7 @@ def measure(kind: Kind, args: argparse.Namespace) -> Rows:
         peak = peak_memory_mib([server], lambda: wait_for_success(start_snapshot(server, file)))
         elapsed_s = time.perf_counter() - started
         size_mib = file.stat().st_size / MIB
-        yield f"snapshot of {args.keys} keys", f"{elapsed_s:.1f} s, {size_mib:.0f} MiB, memory +{peak - before} MiB"
+        yield f"snapshot of {args.keys} keys", f"{elapsed_s:.2f} s, {size_mib:.0f} MiB, memory +{peak - before} MiB"
         for _ in range(args.rounds):
             yield "put without a snapshot", send_at_rate(connections[0], messages, args.rate, after(BASELINE_S))
             saving = start_snapshot(server, file)

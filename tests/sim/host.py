@@ -185,7 +185,9 @@ class SimulatedBackup:
 
     def result(self) -> bytes:
         file, source = BytesIO(), self._source
-        database = SimulatedDatabase(self._files.open(source)) if isinstance(source, str) else DatabaseView(source)
+        database = (
+            SimulatedDatabase(self._files.open(source)) if isinstance(source, str) else DatabaseView(source.seeker())
+        )
         write_store(file, database, self._keyspace_id)
         self._files.write(self._path, file.getvalue())
         return b""

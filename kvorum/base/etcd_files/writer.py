@@ -128,8 +128,8 @@ def _write_tree(pages: _PageWriter, rows: Iterable[Row]) -> int | None:
             add(height + 1, full[0][0], pages.write_branch(full))
 
     last = b""
-    for data, sizes in _leaves(rows):
-        keys = data[::2]
+    for data in _leaves(rows):
+        keys, sizes = data[::2], list(map(len, data))
         if not all(map(lt, [last, *keys], keys)) or max(sizes[::2]) > KEY_MAX_BYTES or sizes[-1] > VALUE_MAX_BYTES:
             _reject_leaf(last, data)
         last = keys[-1]
@@ -145,22 +145,18 @@ def _write_tree(pages: _PageWriter, rows: Iterable[Row]) -> int | None:
         height += 1
 
 
-def _leaves(rows: Iterable[Row]) -> Iterator[tuple[list[bytes], list[int]]]:
-    """Groups rows into arguments for `write_leaf`. A leaf ends with the row that fills it."""
+def _leaves(rows: Iterable[Row]) -> Iterator[list[bytes]]:
+    """Groups rows into the `data` of `write_leaf`. A leaf ends with the row that fills it."""
     data: list[bytes] = []
-    sizes: list[int] = []
     free_bytes = LEAF_BYTES
-    for key, value in rows:
-        data.append(key)
-        data.append(value)
-        sizes.append(key_bytes := len(key))
-        sizes.append(value_bytes := len(value))
-        free_bytes -= ELEMENT_BYTES + key_bytes + value_bytes
+    for row in rows:
+        data += row
+        free_bytes -= len(row[0]) + len(row[1]) + ELEMENT_BYTES
         if free_bytes < _SLACK_BYTES:
-            yield data, sizes
-            data, sizes, free_bytes = [], [], LEAF_BYTES
+            yield data
+            data, free_bytes = [], LEAF_BYTES
     if data:
-        yield data, sizes
+        yield data
 
 
 def _reject_leaf(last: bytes, data: list[bytes]) -> None:

@@ -6,10 +6,13 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from io import BufferedRandom
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from rocksdict import ReadOptions
 
 from kvorum.node.apply.host.checkpoint_worker import CheckpointError
 from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.iterators import Seeker
 from kvorum.node.apply.snapshots.etcd_export import create_file, write_store
 
 if TYPE_CHECKING:
@@ -22,16 +25,23 @@ busy loop would otherwise wait for the GIL after each of its system calls."""
 
 
 class DatabaseView(Database):
-    """The committed rows of `root` as of now, for `get` and `scan_committed`, while `root` continues to change.
+    """The rows that an iterator sees, for `get` and `scan_committed`, while its database continues to change.
 
     All reads share one iterator, which is what makes them consistent. It pins memtables and files: release it soon.
     """
 
-    def __init__(self, root: Database) -> None:
-        self._rows = root.seeker()
+    def __init__(self, rows: Seeker) -> None:
+        self._rows = rows
         self._seeks = 0
         self.pending = {}
         self.position = self._load_position()
+
+    @classmethod
+    def of(cls, root: Database) -> DatabaseView:
+        options = ReadOptions()
+        # One pass over all history would evict the blocks that requests need. The stub omits the argument.
+        cast(Any, options).fill_cache(False)
+        return cls(Seeker(root._db.iter(options), root._check_iterator))
 
     def get(self, row: bytes) -> bytes | None:
         return next((value for _, value in self.scan_committed(row, row + b"\0")), None)
@@ -71,12 +81,13 @@ class ThreadExport:
         self._path = path
         self._keyspace_id = keyspace_id
         self._is_killed = False
+        self._used_s = 0.0  # by the event loop, during the last leaf
         self._loop_clock = time.pthread_getcpuclockid(threading.main_thread().ident or 0)
         self._loop_cpu_s = time.clock_gettime(self._loop_clock)
 
     def result(self) -> bytes:
         with _PacedFile(self._path, self._pause) as file:
-            write_store(file, DatabaseView(self._database), self._keyspace_id)
+            write_store(file, DatabaseView.of(self._database), self._keyspace_id)
         return b""
 
     def kill(self) -> None:
@@ -86,5 +97,6 @@ class ThreadExport:
         if self._is_killed:
             raise CheckpointError("the member is stopping")
         before, self._loop_cpu_s = self._loop_cpu_s, time.clock_gettime(self._loop_clock)
-        if self._loop_cpu_s > before:
-            time.sleep(min(MAX_PAUSE_S, PAUSE_FACTOR * (self._loop_cpu_s - before)))
+        used_before_s, self._used_s = self._used_s, self._loop_cpu_s - before
+        if used_before_s and self._used_s:  # an idle loop also runs now and then, for its timers
+            time.sleep(min(MAX_PAUSE_S, PAUSE_FACTOR * self._used_s))

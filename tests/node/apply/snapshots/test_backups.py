@@ -126,7 +126,7 @@ def test_view_ignores_later_writes_and_interleaves_its_reads(machine: MachineUnd
     database = machine.database
     rows = [(b"x%d" % number, b"%d" % number) for number in range(5)]
     database.write_unbatched(rows)
-    view, position = DatabaseView(database), database.position
+    view, position = DatabaseView.of(database), database.position
     database.write_unbatched([(b"x1", None), (b"x2", b"changed"), (b"x9", b"new")])
     machine.execute(normal_entry(puts(1)))
     database.flush()
