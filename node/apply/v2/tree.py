@@ -203,14 +203,14 @@ class Tree:
     def _overwrite(self, path: bytes, row: bytes, old: Node, value: bytes) -> bytes:
         """The most common set: without a TTL before or after, only the key's own row changes."""
         state = self.state
-        index = state.index = state.index + 1
+        index = state.index + 1
         node = tuple.__new__(Node, (index, index, 0, 0, len(path), value))
         self._database.pending[row] = rows.pack_node(node)
         self._cache.pop(row, None)
         self._cache_node(row, node)
         state.size_bytes += len(value) - len(old.value)
         json = _event_json(b"set", render.node_json(path, node, 0), render.node_json(path, old, 0))
-        self.window.add(0, path, json)
+        self._advance_index(0, path, json)
         return json
 
     def _update(self, request: Request, row: bytes, old: Node) -> bytes:
