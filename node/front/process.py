@@ -583,7 +583,7 @@ def main(child: ChildContext) -> None:
     def build(fail: event_loop.Fail) -> FrontProcess:
         fronts = [Process.FRONT + i for i in range(child.config.front_workers)]  # including itself, for metrics
         peers = [Process.RAFT, Process.APPLY, Process.WATCH, *fronts]
-        links = Links(child.run_dir, Process.FRONT + child.index, peers)
+        links = Links(child.run_dir, Process.FRONT + child.index, peers, child.buffers)
         for sender, kind in (
             (Process.RAFT, Kind.REPLIES),
             (Process.APPLY, Kind.REPLIES),

@@ -43,6 +43,8 @@ class Kind(IntEnum):
     KEYSPACE_EVENTS = 17  # apply -> watch: EVENTS of named keyspaces, in SECTIONs; an empty one: no such keyspace
     KEYSPACE_WATCHES = 18  # front -> watch: SECTIONs by scope: a keyspace ID, then WATCHES; an empty one closes it
     KEYSPACE_DELIVERIES = 19  # watch -> front: DELIVERIES in SECTIONs by scope
+    IN_SHARED_MEMORY = 20  # the position of any large data frame, which the inbox returns instead
+
     # control
     CREDIT = 32  # receiver -> sender of a stream: (kind of the stream, bytes granted in total)
     APPLIED = 33  # apply -> raft: the store's position at startup

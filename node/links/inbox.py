@@ -1,4 +1,4 @@
-"""The two transports between a member's processes: Unix datagrams for small frames, ZeroMQ for the rest.
+"""The two transports between a member's processes: Unix datagrams, and ZeroMQ for the frames that they cannot take.
 
 A datagram wakes one thread, whereas a ZeroMQ message also wakes the I/O threads at both ends; wake-ups dominate the
 latency of a single request. But a socket buffers only a few small datagrams, so the overflow goes through ZeroMQ's
@@ -9,15 +9,20 @@ from __future__ import annotations
 
 import select
 import socket
+from collections.abc import Mapping
 from typing import Final, Protocol
 
 import zmq
 
-from kvorum.node.links.frames import Frame, Kind, pack_frame, unpack_frame
+from kvorum.node.links.frames import HEADER, HEADER_BYTES, Frame, Kind, pack_frame, unpack_frame
+from kvorum.node.links.shared_frames import FrameBuffer
 
 DATAGRAM_BYTES: Final = 120 << 10
-"""Larger frames use the queue: for such batches a wake-up is negligible. Each receive allocates this much, so it stays
+"""Larger frames use shared memory (`shared_frames.py`), or the queue. Each receive allocates this much, so it stays
 below glibc's 128 KiB mmap threshold."""
+
+_MAX_PAYLOAD_BYTES: Final = DATAGRAM_BYTES - HEADER_BYTES
+_IN_SHARED_MEMORY: Final = int(Kind.IN_SHARED_MEMORY)
 
 MAX_FRAMES: Final = 256
 """Frames per read, to keep loop iterations short."""
@@ -64,7 +69,10 @@ class DatagramsOut(Protocol):
 class Inbox:
     """A process's receive queue, which delivers each sender's frames in order."""
 
-    def __init__(self, queue: QueueIn, datagrams: DatagramsIn) -> None:
+    def __init__(
+        self, queue: QueueIn, datagrams: DatagramsIn, buffers: Mapping[int, FrameBuffer] | None = None
+    ) -> None:
+        self._buffers = buffers or {}  # by sender
         self._queue = queue
         self._datagrams = datagrams
         self._next_numbers: dict[int, int] = {}  # sender -> next expected frame number
@@ -87,6 +95,8 @@ class Inbox:
             except BlockingIOError:
                 break  # already consumed together with the queue
             frame = unpack_frame(datagram)
+            if frame.kind == _IN_SHARED_MEMORY:
+                frame = unpack_frame(self._buffers[frame.sender].take(datagram, HEADER_BYTES))
             self._accept(frame, frames)
             has_more = frame.kind not in LATENCY_CRITICAL and len(frames) < MAX_FRAMES and datagrams.has_more()
         if read_queue:
@@ -127,7 +137,10 @@ class Inbox:
 
 
 class Sender:
-    def __init__(self, sender: int, queue: QueueOut, datagrams: DatagramsOut) -> None:
+    def __init__(
+        self, sender: int, queue: QueueOut, datagrams: DatagramsOut, buffer: FrameBuffer | None = None
+    ) -> None:
+        self._buffer = buffer
         self._sender = sender
         self._queue = queue
         self._datagrams = datagrams
@@ -135,16 +148,19 @@ class Sender:
 
     def send(self, kind: int, start: int, payload: bytes) -> None:
         """Sends one frame, and never blocks."""
-        frame = pack_frame(self._sender, kind, start, payload, self._number)
+        header = HEADER.pack(self._sender, kind, self._number, start, start + len(payload))
         self._number += 1
-        if len(frame) <= DATAGRAM_BYTES:
-            try:
-                self._datagrams.send(frame)
-            except OSError:
-                pass  # fall back to the queue
-            else:
+        try:
+            if len(payload) <= _MAX_PAYLOAD_BYTES:
+                self._datagrams.send(header + payload)
                 return
-        self._queue.send(frame, zmq.NOBLOCK)
+            if self._buffer is not None and (position := self._buffer.write(header, payload)):
+                self._datagrams.send(pack_frame(self._sender, _IN_SHARED_MEMORY, 0, position))
+                self._buffer.on_sent()
+                return
+        except OSError:
+            pass  # fall back to the queue
+        self._queue.send(header + payload, zmq.NOBLOCK)
 
     def close(self) -> None:
         self._queue.close(0)

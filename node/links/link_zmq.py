@@ -18,6 +18,7 @@ from kvorum.base.runtime.lifeline import Lifeline
 from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind
 from kvorum.node.links.inbox import DatagramReceiver, DatagramSender, Inbox, Sender
 from kvorum.node.links.link import PIECES_WINDOW_BYTES, UNBOUNDED, WINDOW_BYTES, Inlet, Outlet
+from kvorum.node.links.shared_frames import FrameBuffers
 
 CREDIT: Final = struct.Struct("<BxxxxxxxQ")  # kind of the stream, bytes granted in total
 
@@ -61,8 +62,9 @@ class Links:
     input since `receive` or `receive_control` last drained the queue.
     """
 
-    def __init__(self, run_dir: str, process: int, peers: Iterable[int]) -> None:
+    def __init__(self, run_dir: str, process: int, peers: Iterable[int], buffers: FrameBuffers | None = None) -> None:
         self.process = process
+        self._buffers = buffers or {}
         self._context = zmq.Context()
         self._data, self.data_fds = self._bind(run_dir, process, control=False)
         self._control, self.control_fds = self._bind(run_dir, process, control=True)
@@ -90,13 +92,15 @@ class Links:
         queue = self._socket(zmq.PULL)
         queue.bind(f"ipc://{path}")
         datagrams = DatagramReceiver(path + DATAGRAM_SUFFIX)
-        return Inbox(queue, datagrams), Descriptors(datagrams.fileno(), int(queue.getsockopt(zmq.FD)))
+        buffers = {sender: buffer for (sender, to), buffer in self._buffers.items() if to == process}
+        return Inbox(queue, datagrams, buffers), Descriptors(datagrams.fileno(), int(queue.getsockopt(zmq.FD)))
 
     def _connect(self, run_dir: str, peer: int, *, control: bool) -> Sender:
         path = inbox_path(run_dir, peer, control)
         queue = self._socket(zmq.PUSH)
         queue.connect(f"ipc://{path}")
-        return Sender(self.process, queue, DatagramSender(path + DATAGRAM_SUFFIX))
+        buffer = None if control else self._buffers.get((self.process, peer))
+        return Sender(self.process, queue, DatagramSender(path + DATAGRAM_SUFFIX), buffer)
 
     def outlet(self, to: int, kind: int) -> Outlet:
         outlet = self._outlets.get((to, kind))

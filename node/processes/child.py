@@ -15,6 +15,7 @@ from kvorum.base.runtime.lifeline import InheritedFd, Lifeline, tie_to_parent
 from kvorum.base.runtime.socket_dir import SocketDir
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.config import Config
+from kvorum.node.links.shared_frames import FrameBuffers
 from kvorum.node.links.shared_indexes import SharedIndexes
 
 THREAD_SWITCH_S: Final = 0.0002
@@ -80,6 +81,7 @@ class ChildContext:
     bootstrap_entry: bytes = b""
     initial_peers: tuple[tuple[int, tuple[str, ...]], ...] = ()
     indexes: SharedIndexes = field(default_factory=SharedIndexes)  # the same for all processes of a generation
+    buffers: FrameBuffers = field(default_factory=dict)  # likewise
     start_gate: list[int] = field(default_factory=list)
     """In raft and apply, the socket of `start_gate.py`, until the process has passed the gate."""
 

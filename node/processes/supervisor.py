@@ -27,6 +27,7 @@ from kvorum.node.config import Config
 from kvorum.node.datadir import has_database, has_wal
 from kvorum.node.flags.gates import INITIAL_CORRUPT_CHECK
 from kvorum.node.identity import MEMBER_REMOVED, MemberIdentity, encode_bootstrap_entry
+from kvorum.node.links.shared_frames import FrameBuffers, create_frame_buffers
 from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.processes.child import ChildContext, Listener, ListenerKind, Role, load_code, run_child
 from kvorum.node.processes.generation import Generation, GenerationState, RestartPolicy
@@ -99,6 +100,7 @@ class Supervisor:
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._stop_timeout_s = stop_timeout_s
         self._indexes = SharedIndexes()  # of this generation
+        self._buffers: FrameBuffers = {}
         self._start_gate: dict[Role, socket.socket] = {}  # kept open, so that neither side sees the other exit
         self._children: Children[str] = Children()
         self._signal: int | None = None
@@ -188,6 +190,7 @@ class Supervisor:
     def _start(self, run_dir: SocketDir, now_s: float) -> Generation:
         incarnation = int.from_bytes(os.urandom(INCARNATION_BYTES), "big")
         self._indexes = SharedIndexes()
+        self._buffers = create_frame_buffers(self._config.front_workers)
         ends = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._start_gate = {Role.APPLY: ends[0], Role.RAFT: ends[1]}
         slots = [
@@ -227,6 +230,7 @@ class Supervisor:
                 bootstrap_entry=self._bootstrap_entry,
                 initial_peers=self._initial_peers,
                 indexes=self._indexes,
+                buffers=self._buffers,
                 start_gate=[self._start_gate[role].fileno()] if role in self._start_gate else [],
             )
             return ForkedProcess(run_child, (child, entry), child.title, child.fds(run_dir))

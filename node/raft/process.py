@@ -276,7 +276,7 @@ def _run(child: ChildContext, activity: DiskActivity, watchdog: DiskWatchdog) ->
 
     def build(fail: event_loop.Fail) -> RaftProcess:
         fronts = [Process.FRONT + i for i in range(child.config.front_workers)]
-        links = Links(child.run_dir, Process.RAFT, [Process.APPLY, *fronts])
+        links = Links(child.run_dir, Process.RAFT, [Process.APPLY, *fronts], child.buffers)
         raft = RaftProcess(child, links, log, logger, fail, watchdog)
         child.lifeline.report_ready()
         return raft

@@ -90,7 +90,7 @@ class Watch:
 def main(child: ChildContext) -> None:
     malloc.tune_malloc()
     fronts = [Process.FRONT + i for i in range(child.config.front_workers)]
-    links = Links(child.run_dir, Process.WATCH, [Process.APPLY, *fronts])
+    links = Links(child.run_dir, Process.WATCH, [Process.APPLY, *fronts], child.buffers)
     try:
         watch = Watch(fronts, links, time.monotonic)
         watch.start()

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame
 from kvorum.node.links.inbox import DATAGRAM_BYTES, MAX_FRAMES, DatagramReceiver, DatagramSender, Inbox, Sender
+from kvorum.node.links.shared_frames import FrameBuffer
 
 
 class FakeTransport:
@@ -136,3 +137,22 @@ def test_datagram_send_fails_without_receiver_or_when_socket_is_full() -> None:
         assert not inbox.has_more()
         inbox.close()
         datagrams.close()
+
+
+@given(st.lists(st.sampled_from(["small", "large", "queue", "datagrams", "read"])), st.integers(0, 4))
+def test_large_frames_arrive_intact_through_a_shared_buffer_that_may_be_full(steps, max_datagrams):
+    buffer = FrameBuffer(3 * DATAGRAM_BYTES)
+    queue, datagrams = FakeTransport(zmq.Again()), FakeTransport(BlockingIOError(), max_datagrams)
+    inbox, sender = Inbox(queue, datagrams, {Process.RAFT: buffer}), Sender(Process.RAFT, queue, datagrams, buffer)
+    sent, received = [], []
+    for step in (*steps, *["queue", "datagrams", "read"] * len(steps)):
+        if step in ("small", "large"):
+            sent.append(bytes([len(sent) % 256]) * (DATAGRAM_BYTES if step == "large" else 1))
+            sender.send(Kind.ENTRIES, 0, sent[-1])
+        elif step == "read":
+            received += [(frame.kind, frame.data[HEADER_BYTES:]) for frame in inbox.read(read_queue=True)]
+        else:
+            (queue if step == "queue" else datagrams).deliver()
+    assert received == [(Kind.ENTRIES, payload) for payload in sent]
+    sender.send(Kind.ENTRIES, 0, bytes(2 * DATAGRAM_BYTES))
+    assert len(datagrams.sent) == min(max_datagrams, 1), "the buffer was not freed"

@@ -158,9 +158,9 @@ class SocketTransport(asyncio.Transport):
             return
         if self._queue is None:
             self._queue = deque()
-        for piece in list_of_data:
-            self._queue.append(piece)
-            self._queued_bytes += len(piece)
+        pieces = list(list_of_data)
+        self._queue.extend(pieces)
+        self._queued_bytes += sum(map(len, pieces))
         if self._is_direct:
             self._flush()
         else:
