@@ -19,6 +19,7 @@ from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.maintenance.auto_compaction import AutoCompaction, compactor_from_settings
+from kvorum.node.apply.maintenance.blob_indexer import BlobIndexer
 from kvorum.node.apply.maintenance.compactor import Compactions, Compactor
 from kvorum.node.apply.maintenance.internal_proposals import InternalProposals
 from kvorum.node.apply.maintenance.lease_expiry import LeaseExpiry
@@ -180,6 +181,7 @@ class ApplyComponents:
             Purger(named, host.now, logger),
             self.health,
             scrubber,
+            BlobIndexer(store.database, host.now),
             Reclaimer(store, named, self.health, scrubber, host, logger),
             SnapshotResults(self.checkpoints, self.backups, links),
             Periodic(store.mvcc.deltas.evict_idle),

@@ -30,6 +30,7 @@ from kvorum.node.links.events import (
     encode_gap,
     encode_history,
     encode_history_error,
+    encode_history_for_clients,
     encode_marker,
     encode_part,
     encode_revision,
@@ -277,7 +278,14 @@ class EventFeed:
                 raise
             yield encode_history(request.request_id, request.start, 0, compacted, None, request.want_prev)
         else:
-            large = {revision: _split(changes) for revision, changes in revisions if _is_large(changes, True)}
+            large = {
+                revision: _split(changes)
+                for revision, changes in revisions
+                if (len(changes) > 1 or not request.may_encode) and _is_large(changes, True)
+            }
+            if request.may_encode and not large:
+                yield encode_history_for_clients(request.request_id, request.start, last_revision, compacted, revisions)
+                return
             revisions = [(revision, [] if revision in large else changes) for revision, changes in revisions]
             for revision, chunks in large.items():
                 while chunks:

@@ -18,6 +18,8 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from kvorum.pb.varint import varint
+
 Change = tuple[bool, bytes, bytes, bytes | None]
 """One event: whether it is a DELETE, the key, the serialized KeyValue, and the KeyValue before the revision."""
 
@@ -60,6 +62,13 @@ class Marker(NamedTuple):
     """Whether authentication was enabled at this marker."""
 
 
+class EncodedEvents(NamedTuple):
+    """Events as the field `events` of a WatchResponse."""
+
+    events: int
+    field: memoryview
+
+
 class History(NamedTuple):
     """The events of [start, end]; none if `is_compacted`, which means that `start` is compacted."""
 
@@ -71,6 +80,8 @@ class History(NamedTuple):
     revisions: list[RevisionChanges]
     error: str = ""
     """Why the store could not read them."""
+    encoded: EncodedEvents | None = None
+    """If set, it replaces `revisions`."""
 
 
 class Gap(NamedTuple):
@@ -82,12 +93,18 @@ class Gap(NamedTuple):
 
 NO_VALUE: Final = 0xFFFF_FFFF
 
+EVENTS_TAG: Final = b"\x5a"  # WatchResponse.events
+DELETE_TYPE: Final = b"\x08\x01"  # Event.type
+KV_TAG: Final = b"\x12"  # Event.kv
+PREV_TAG: Final = b"\x1a"  # Event.prev_kv
+
 _ITEM: Final = struct.Struct("<BBxxIQ")  # type, flags, length of the body, revision
 _CHANGE: Final = struct.Struct("<BIII")  # is_delete, lengths of key, KeyValue, previous KeyValue (or NO_VALUE)
 _SINGLE_CHANGE_ITEM: Final = struct.Struct("<BBxxIQBIII")  # an item with one change
 _MARKER: Final = struct.Struct("<Qq")  # request ID, compacted revision
 _HISTORY: Final = struct.Struct("<QQq")  # request ID, start, compacted revision
 _PAST_REVISION: Final = struct.Struct("<QI")  # revision, length of its changes
+_EVENT_COUNT: Final = struct.Struct("<I")
 _GAP: Final = struct.Struct("<Q")
 
 _HAS_PREV: Final = 1
@@ -95,6 +112,7 @@ _COMPACTED: Final = 2
 _AUTH_ENABLED: Final = 4
 _FAILED: Final = 8
 _IS_HISTORY: Final = 16
+_ENCODED: Final = 32
 
 
 def encode_revision(revision: int, changes: list[Change], with_prev: bool) -> bytes:
@@ -123,6 +141,21 @@ def encode_part(revision: int, changes: list[Change], with_prev: bool, *, is_his
     return b"".join((_ITEM.pack(Item.PART, _IS_HISTORY if is_history else 0, sum(map(len, parts)), revision), *parts))
 
 
+def encode_event_field(change: Change, with_prev: bool) -> bytes:
+    """One element of the field `events` of a WatchResponse, with its tag and length."""
+    is_delete, _, kv, prev = change
+    kv_size = varint(len(kv))
+    size = 1 + len(kv_size) + len(kv) + (2 if is_delete else 0)
+    if prev is None or not with_prev:
+        if is_delete:
+            return b"".join((EVENTS_TAG, varint(size), DELETE_TYPE, KV_TAG, kv_size, kv))
+        return b"".join((EVENTS_TAG, varint(size), KV_TAG, kv_size, kv))
+    prev_size = varint(len(prev))
+    size += 1 + len(prev_size) + len(prev)
+    kind = DELETE_TYPE if is_delete else b""
+    return b"".join((EVENTS_TAG, varint(size), kind, KV_TAG, kv_size, kv, PREV_TAG, prev_size, prev))
+
+
 def encode_marker(request_id: int, revision: int, compacted: int, auth_enabled: bool = False) -> bytes:
     flags = _AUTH_ENABLED if auth_enabled else 0
     return _ITEM.pack(Item.MARKER, flags, _MARKER.size, revision) + _MARKER.pack(request_id, compacted)
@@ -142,6 +175,15 @@ def encode_history(
         parts += (_PAST_REVISION.pack(revision, sum(map(len, body))), *body)
     flags = _COMPACTED if revisions is None else 0
     return b"".join((_ITEM.pack(Item.HISTORY, flags, sum(map(len, parts)), end), *parts))
+
+
+def encode_history_for_clients(
+    request_id: int, start: int, end: int, compacted: int, revisions: list[RevisionChanges]
+) -> bytes:
+    """A HISTORY item with `EncodedEvents`, which the watch process forwards without decoding them."""
+    events = [encode_event_field(change, True) for _, changes in revisions for change in changes]
+    head = _HISTORY.pack(request_id, start, compacted) + _EVENT_COUNT.pack(len(events))
+    return b"".join((_ITEM.pack(Item.HISTORY, _ENCODED, len(head) + sum(map(len, events)), end), head, *events))
 
 
 def encode_history_error(request_id: int, start: int, compacted: int, error: str) -> bytes:
@@ -199,12 +241,16 @@ def decode_items(data: bytes, offset: int = 0) -> Iterator[DecodedItem]:
             offset += _HISTORY.size
             revisions: list[RevisionChanges] = []
             error = data[offset:end].decode() if flags == _FAILED else ""
-            while offset < end and not error:
+            encoded = None
+            if flags == _ENCODED:
+                (count,) = _EVENT_COUNT.unpack_from(data, offset)
+                encoded = EncodedEvents(count, memoryview(data)[offset + _EVENT_COUNT.size : end])
+            while offset < end and not (error or encoded):
                 past, length = _PAST_REVISION.unpack_from(data, offset)
                 offset += _PAST_REVISION.size
                 revisions.append((past, _decode_changes(data, offset, offset + length)))
                 offset += length
-            yield History(request_id, start, revision, compacted, flags == _COMPACTED, revisions, error)
+            yield History(request_id, start, revision, compacted, flags == _COMPACTED, revisions, error, encoded)
         else:
             assert kind == Item.GAP, f"an item of the event stream has kind {kind}"
             (start,) = _GAP.unpack_from(data, offset)
@@ -229,10 +275,12 @@ class HistoryRequest(NamedTuple):
     max_rows: int
     want_prev: bool
     ranges: tuple[tuple[bytes, bytes], ...] | None
+    may_encode: bool = False
+    """Every watcher gets all of these events, so the response may have them as `EncodedEvents`."""
 
 
 _MARKER_REQUEST: Final = struct.Struct("<BQ??")
-_HISTORY_REQUEST: Final = struct.Struct("<BQQII?H")
+_HISTORY_REQUEST: Final = struct.Struct("<BQQII??H")
 _RANGE: Final = struct.Struct("<II")
 _ALL_KEYS: Final = 0xFFFF
 
@@ -240,8 +288,8 @@ _ALL_KEYS: Final = 0xFFFF
 def encode_request(request: MarkerRequest | HistoryRequest) -> bytes:
     if isinstance(request, MarkerRequest):
         return _MARKER_REQUEST.pack(Item.MARKER, *request)
-    *fields, ranges = request
-    parts = [_HISTORY_REQUEST.pack(Item.HISTORY, *fields, _ALL_KEYS if ranges is None else len(ranges))]
+    *fields, ranges, may_encode = request
+    parts = [_HISTORY_REQUEST.pack(Item.HISTORY, *fields, may_encode, _ALL_KEYS if ranges is None else len(ranges))]
     for key, range_end in ranges or ():
         parts += (_RANGE.pack(len(key), len(range_end)), key, range_end)
     return b"".join(parts)
@@ -251,10 +299,12 @@ def decode_request(data: bytes, offset: int = 0) -> MarkerRequest | HistoryReque
     if data[offset] == Item.MARKER:
         _, request_id, want_events, want_prev = _MARKER_REQUEST.unpack_from(data, offset)
         return MarkerRequest(request_id, want_events, want_prev)
-    kind, request_id, start, max_bytes, max_rows, want_prev, count = _HISTORY_REQUEST.unpack_from(data, offset)
+    kind, request_id, start, max_bytes, max_rows, want_prev, may_encode, count = _HISTORY_REQUEST.unpack_from(
+        data, offset
+    )
     assert kind == Item.HISTORY, f"watch asked for something of kind {kind}"
     if count == _ALL_KEYS:
-        return HistoryRequest(request_id, start, max_bytes, max_rows, want_prev, None)
+        return HistoryRequest(request_id, start, max_bytes, max_rows, want_prev, None, may_encode)
     offset += _HISTORY_REQUEST.size
     ranges: list[tuple[bytes, bytes]] = []
     for _ in range(count):
@@ -262,4 +312,4 @@ def decode_request(data: bytes, offset: int = 0) -> MarkerRequest | HistoryReque
         offset += _RANGE.size
         ranges.append((data[offset : offset + key_bytes], data[offset + key_bytes : offset + key_bytes + end_bytes]))
         offset += key_bytes + end_bytes
-    return HistoryRequest(request_id, start, max_bytes, max_rows, want_prev, tuple(ranges))
+    return HistoryRequest(request_id, start, max_bytes, max_rows, want_prev, tuple(ranges), may_encode)

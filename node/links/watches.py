@@ -128,7 +128,9 @@ def encode_events(revision: int, groups: list[int], event_count: int, events: by
     )
 
 
-def encode_caught_up(served: int, current: int, handles: list[int], event_count: int, *events: bytes) -> bytes:
+def encode_caught_up(
+    served: int, current: int, handles: list[int], event_count: int, *events: bytes | memoryview
+) -> bytes:
     """A CAUGHT_UP item: `events` are of revisions up to `served`, `current` is the store's revision."""
     count = len(handles)
     return b"".join(

@@ -8,17 +8,17 @@ watcher that joins below it waits for the next round, so it cannot starve the ot
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
 from typing import Final
 
 from sortedcontainers import SortedDict
 
-from kvorum.node.links.events import Change, RevisionChanges
+from kvorum.node.links.events import Change, EncodedEvents, RevisionChanges, encode_event_field
 from kvorum.node.links.watches import NODELETE, NOPUT, PREV, encode_caught_up
 from kvorum.node.watch.large import LargeRevision, Steps, is_large
 from kvorum.node.watch.ranges import Range, RangeIndex
-from kvorum.node.watch.watcher import FrontWatches, Phase, Watcher, encode_event_field
+from kvorum.node.watch.watcher import FrontWatches, Phase, Watcher
 
 MAX_REVISIONS: Final = 1000
 """Revisions per response (WE3)."""
@@ -29,6 +29,9 @@ MAX_HITS: Final = 8192
 """Limit on (event, range) matches per slice, which delays live events by about 5 ms."""
 
 _FILTERS: Final = NOPUT | NODELETE | PREV
+
+_Reply = tuple[FrontWatches, list[Watcher], int, Sequence[bytes | memoryview]]
+"""A front, its watchers that get the reply, the number of events, and their encoding."""
 
 
 class _Bucket:
@@ -90,6 +93,13 @@ class Lane:
     def ranges(self, max_ranges: int) -> tuple[Range, ...] | None:
         return self._index.ranges() if len(self._index) <= max_ranges else None
 
+    @property
+    def is_uniform(self) -> bool:
+        """Whether all watchers get the same events, which are all those of one range."""
+        if len(self._buckets) != 1 or len(self._index) != 1 or self.prev_kv_watchers not in (0, self.size):
+            return False
+        return not any(watcher.flags & (NOPUT | NODELETE) for watcher in self._buckets.values()[0].members)
+
     def is_large(self, changes: list[Change]) -> bool:
         return is_large(changes, self._index)
 
@@ -145,19 +155,35 @@ class Lane:
                 if revision < end:
                     end = revision
                 break
+        replies = (
+            (front, watchers, len(events), events)
+            for members, matched in hits.values()
+            for front, watchers, events in _encode_replies(members, matched, start, end, compacted)
+        )
+        return end, self._send(start, end, current, replies)
+
+    def deliver_encoded(self, start: int, end: int, encoded: EncodedEvents, current: int) -> list[Watcher]:
+        """As `deliver`, for a lane that `is_uniform` and positioned at `start`. Returns the watchers without credit."""
+        assert list(self._buckets) == [start], "a watcher has joined the lane during a history request"
+        by_front: dict[FrontWatches, list[Watcher]] = {}
+        for watcher in self._buckets[start].members if encoded.events else ():
+            by_front.setdefault(watcher.front, []).append(watcher)
+        replies = ((front, watchers, encoded.events, [encoded.field]) for front, watchers in by_front.items())
+        return self._send(start, end, current, replies)
+
+    def _send(self, start: int, end: int, current: int, replies: Iterable[_Reply]) -> list[Watcher]:
         blocked: list[Watcher] = []
-        for members, matched in hits.values():
-            for front, watchers, events in _encode_replies(members, matched, start, end, compacted):
-                if front.outbox.has_capacity():
-                    handles = [watcher.handle for watcher in watchers]
-                    front.outbox.push(encode_caught_up(end, current, handles, len(events), *events))
-                else:
-                    blocked += watchers
+        for front, watchers, count, events in replies:
+            if front.outbox.has_capacity():
+                handles = [watcher.handle for watcher in watchers]
+                front.outbox.push(encode_caught_up(end, current, handles, count, *events))
+            else:
+                blocked += watchers
         for watcher in blocked:
             self.remove(watcher)
         self._advance(start, end)
         self._cursor = end + 1
-        return end, blocked
+        return blocked
 
     def deliver_large(self, large: LargeRevision, current: int, compacted: int) -> Steps:
         revision = large.revision

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.node.links.events import Change
+from kvorum.node.links.events import Change, encode_event_field
 from kvorum.node.links.watches import encode_events
 from kvorum.node.watch.large import is_large
 from kvorum.node.watch.ranges import RangeIndex
-from kvorum.node.watch.watcher import FrontWatches, Group, Phase, Watcher, encode_event_field
+from kvorum.node.watch.watcher import FrontWatches, Group, Phase, Watcher
 
 PREV_BIT: Final = 1 << 16  # above any front's number
 

@@ -13,10 +13,10 @@ from operator import itemgetter
 from typing import Any, Final, TypeVar
 
 from kvorum.base.protocol.ranges import FROM_KEY
-from kvorum.node.links.events import Change
+from kvorum.node.links.events import Change, encode_event_field
 from kvorum.node.links.watches import NODELETE, NOPUT, PREV, encode_events_part
 from kvorum.node.watch.ranges import RangeIndex
-from kvorum.node.watch.watcher import FrontWatches, Group, Watcher, encode_event_field
+from kvorum.node.watch.watcher import FrontWatches, Group, Watcher
 
 SLICE_EVENTS: Final = 2048
 """Events or recipients per slice, a few milliseconds. A revision with more events is large."""

@@ -327,6 +327,10 @@ class Registry:
         elif history.error:
             for watcher in lane.take_at(history.start):
                 self._cancel(watcher, encode_failed(watcher.handle, history.error))
+        elif lane and history.encoded is not None:
+            assert history.end <= self.revision, "history is ahead of the events"
+            self._mark_stalled(lane.deliver_encoded(history.start, history.end, history.encoded, self.revision))
+            self._reassign_caught_up(lane, history.end)
         elif lane:
             assert history.end <= self.revision, "history is ahead of the events"
             revisions = [(revision, parts.get(revision, changes)) for revision, changes in history.revisions]
@@ -464,6 +468,7 @@ class Registry:
                     max_rows=MAX_REVISIONS,
                     want_prev=lane.prev_kv_watchers > 0,
                     ranges=lane.ranges(MAX_RANGES),
+                    may_encode=lane.is_uniform,
                 )
             )
         )

@@ -3,18 +3,11 @@
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import Any, Final
+from typing import Any
 
-from kvorum.node.links.events import Change
 from kvorum.node.links.watches import NODELETE, NOPUT, PREV
 from kvorum.node.watch.outbox import Outbox
 from kvorum.node.watch.ranges import Range
-from kvorum.pb.varint import varint
-
-EVENTS_TAG: Final = b"\x5a"  # WatchResponse.events
-DELETE_TYPE: Final = b"\x08\x01"  # Event.type
-KV_TAG: Final = b"\x12"  # Event.kv
-PREV_TAG: Final = b"\x1a"  # Event.prev_kv
 
 
 class Phase(Enum):
@@ -88,18 +81,3 @@ class Group:
     @property
     def is_active(self) -> bool:
         return bool(self.members)
-
-
-def encode_event_field(change: Change, with_prev: bool) -> bytes:
-    """One element of the field `events` of a WatchResponse, with its tag and length."""
-    is_delete, _, kv, prev = change
-    kv_size = varint(len(kv))
-    size = 1 + len(kv_size) + len(kv) + (2 if is_delete else 0)
-    if prev is None or not with_prev:
-        if is_delete:
-            return b"".join((EVENTS_TAG, varint(size), DELETE_TYPE, KV_TAG, kv_size, kv))
-        return b"".join((EVENTS_TAG, varint(size), KV_TAG, kv_size, kv))
-    prev_size = varint(len(prev))
-    size += 1 + len(prev_size) + len(prev)
-    kind = DELETE_TYPE if is_delete else b""
-    return b"".join((EVENTS_TAG, varint(size), kind, KV_TAG, kv_size, kv, PREV_TAG, prev_size, prev))

@@ -14,6 +14,7 @@ from operator import itemgetter
 from random import Random
 from typing import Any, Protocol
 
+from kvorum.node.apply.mvcc.blob_index import BlobIndex
 from kvorum.node.apply.mvcc.database import BlobUsage, Cursor, Database, TableUsage
 from kvorum.node.apply.mvcc.iterators import overlay
 
@@ -120,6 +121,7 @@ class SimulatedDatabase(Database):
         self.pending = {}
         self.before_deletes = []
         self._path = self._opened_path = "db"
+        self.blob_index = BlobIndex("db", tuple)
         self.closed = False
         self.position = self._load_position()
 

@@ -343,7 +343,7 @@ PLANTED = [
     (operator_waits_for_every_parked_request, Theme.TENANTS, 1),
     (rejoins_under_the_old_id, Theme.JOIN, 5),
     (creates_cluster_while_a_listed_member_is_silent, Theme.JOIN, 4),
-    (discards_data_before_the_removal_is_committed, Theme.JOIN, 4),
+    (discards_data_before_the_removal_is_committed, Theme.JOIN, 5),
     (reseeds_from_a_corrupt_leader, Theme.JOIN, 9),
 ]
 IN_MAKE_TEST = (

@@ -11,9 +11,10 @@ import google_crc32c
 
 # RocksDB's blob file: a header, records, a footer. Ours have version 1, and neither compression nor expiry.
 _MAGIC: Final = struct.pack("<I", 2395959)
-_HEADER: Final = _MAGIC + b"\x01".ljust(26, b"\0")
-_RECORD: Final = struct.Struct("<QQ8xII")  # sizes of key and value; checksums of the fields before, and of both
-_FOOTER_BYTES: Final = 32
+HEADER: Final = _MAGIC + b"\x01".ljust(26, b"\0")
+RECORD: Final = struct.Struct("<QQ8xII")  # sizes of key and value; checksums of the fields before, and of both
+FOOTER_BYTES: Final = 32
+_MASK_DELTA: Final = 0xA282EAD8
 
 
 class BlobCheck:
@@ -52,12 +53,12 @@ class BlobCheck:
 
 def _is_intact(path: Path) -> Generator[int, None, bool]:
     with path.open("rb", buffering=128 << 10) as file:
-        remaining_bytes = os.fstat(file.fileno()).st_size - len(_HEADER) - _FOOTER_BYTES
-        if file.read(len(_HEADER)) != _HEADER:
+        remaining_bytes = os.fstat(file.fileno()).st_size - len(HEADER) - FOOTER_BYTES
+        if file.read(len(HEADER)) != HEADER:
             return False
         while remaining_bytes > 0:
-            head = file.read(_RECORD.size)
-            key_bytes, value_bytes, head_sum, blob_sum = _RECORD.unpack(head)
+            head = file.read(RECORD.size)
+            key_bytes, value_bytes, head_sum, blob_sum = RECORD.unpack(head)
             remaining_bytes -= len(head) + key_bytes + value_bytes
             if (
                 remaining_bytes < 0
@@ -73,4 +74,10 @@ def _is_intact(path: Path) -> Generator[int, None, bool]:
 def _checksum(data: bytes) -> int:
     """RocksDB's masked CRC-32C."""
     crc: int = google_crc32c.value(data)
-    return ((crc >> 15 | crc << 17) + 0xA282EAD8) & 0xFFFFFFFF
+    return ((crc >> 15 | crc << 17) + _MASK_DELTA) & 0xFFFFFFFF
+
+
+def unmask(checksum: int) -> int:
+    """The plain CRC-32C of a stored checksum."""
+    rotated = (checksum - _MASK_DELTA) & 0xFFFFFFFF
+    return (rotated >> 17 | rotated << 15) & 0xFFFFFFFF

@@ -32,6 +32,7 @@ from rocksdict import (
 )
 
 from kvorum.node.apply.mvcc.blob_check import BlobCheck
+from kvorum.node.apply.mvcc.blob_index import BlobIndex
 from kvorum.node.apply.mvcc.engine import MIB, check_space, listed_blob_files, margin_bytes, open_rocksdb
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.iterators import Seeker, overlay
@@ -106,7 +107,7 @@ class HistoryView:
         return self._database.get(row) or self._get_deleted(row)
 
     def get_many(self, rows: list[bytes]) -> list[bytes]:
-        values = self._database.get_many(rows)
+        values = self._database.get_history(rows)
         if all(values):
             return cast(list[bytes], values)
         return [value or self._get_deleted(row) for row, value in zip(rows, values, strict=True)]
@@ -167,6 +168,7 @@ class Database:
         cast(Any, self._write_options).disable_wal = True
         self._writes_blobs = False
         self._blob_check: BlobCheck | None = None
+        self.blob_index = BlobIndex(self._opened_path, lambda: listed_blob_files(self._db))
         self._reader = ThreadPoolExecutor(1, "store-read")
         self._is_closing = False
         self._rewrite_lock = threading.Lock()
@@ -233,6 +235,17 @@ class Database:
             pending = self.pending
             return [pending.get(row, value) for row, value in zip(rows, values, strict=True)]
         return values
+
+    def get_history(self, rows: list[bytes]) -> list[bytes | None]:
+        """As `get_many`, but faster for large values. It may still return a row that a compaction has deleted."""
+        values = self._read_blobs(rows)
+        if not all(values):
+            found = iter(self.get_many([row for row, value in zip(rows, values, strict=True) if not value]))
+            values = [value or next(found) for value in values]
+        return values
+
+    def _read_blobs(self, rows: list[bytes]) -> list[bytes | None]:
+        return self.blob_index.read(rows)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The rows of [start, end) in order, as of now: later writes are invisible. 0.4 us per row."""
@@ -538,6 +551,7 @@ class Database:
     def close(self) -> None:
         """Close, and abort a defragmentation. Iterators still referenced keep the lock."""
         self._reader.shutdown()
+        self.blob_index.close_files()
         self._is_closing = True
         is_aborting = self._rewrite_lock.locked()
         if is_aborting:

@@ -5,7 +5,8 @@ with the history row and the size of its KeyValue, followed by the KeyValue with
 KeyValue, and compares, updates and `keys_only` reads never load the value.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from struct import Struct
 from typing import Final
 
@@ -20,7 +21,7 @@ _HEAD_BYTES: Final = _HEAD.size
 
 HISTORY_ROW: Final = slice(2, 3 + MARK_BYTES)
 
-_BATCH_BYTES: Final = 768 << 10
+_BATCH_BYTES: Final = 256 << 10
 
 
 def encode_pointer(history_row: bytes, kv_bytes: int, without_value: bytes) -> bytes:
@@ -42,10 +43,14 @@ def metadata(stored: bytes) -> bytes:
 
 def load_all(rows: Iterator[bytes], view: HistoryView) -> Iterator[bytes]:
     """The KeyValues of stored rows. From a pointer on it reads ahead, since one lookup of many rows is cheaper."""
+    return chain.from_iterable(_load_batches(rows, view))
+
+
+def _load_batches(rows: Iterator[bytes], view: HistoryView) -> Iterator[Iterable[bytes]]:
     unpack = _HEAD.unpack_from
     for stored in rows:
         if stored[0] != POINTER:
-            yield stored
+            yield (stored,)
             continue
         _, _, row, batch_bytes = unpack(stored)
         batch, history_rows = [stored], [row]
@@ -58,6 +63,6 @@ def load_all(rows: Iterator[bytes], view: HistoryView) -> Iterator[bytes]:
             else:
                 batch_bytes += len(stored)
         kvs = iter(view.get_many(history_rows))
-        yield from (
+        yield (
             kvs if len(history_rows) == len(batch) else [next(kvs) if item[0] == POINTER else item for item in batch]
         )

@@ -38,6 +38,9 @@ class PrefixedDatabase(Database):
         values = self._root.get_many(list(map(self._prefix.__add__, rows)))
         return list(map(self.pending.get, rows, values)) if self.pending else values
 
+    def _read_blobs(self, rows: list[bytes]) -> list[bytes | None]:
+        return self._root.blob_index.read(list(map(self._prefix.__add__, rows)))
+
     def scan_values(self, start: bytes, end: bytes) -> Iterator[bytes]:
         if any(start <= row < end for row in self.pending):
             return map(itemgetter(1), self.scan(start, end))

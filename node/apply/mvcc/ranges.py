@@ -14,7 +14,7 @@ from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.message import strip_value
 from kvorum.node.apply.mvcc.past import PastRange, PastVersions, Pinned
-from kvorum.node.apply.mvcc.pointers import has_pointer, load_all, metadata
+from kvorum.node.apply.mvcc.pointers import has_pointer, kv_size, load_all, metadata
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
 from kvorum.node.apply.mvcc.state import MvccState, key_interval
 from kvorum.node.check import has_filters
@@ -83,6 +83,7 @@ class RangeRead(SlicedRead):
         "_output_rows",
         "_parts",
         "_past",
+        "_pointed_bytes",
         "_read_bytes",
         "_read_limit",
         "_read_rows",
@@ -113,6 +114,7 @@ class RangeRead(SlicedRead):
         self._joined: list[bytes] = []
         self._matched_rows = self._read_rows = self._read_bytes = 0
         self._output_rows = self._output_bytes = 0
+        self._pointed_bytes = 0  # an estimate of the reply from the first pointers, before any value is loaded
         self._past: PastRange | None = None
         self._source: Iterator[bytes] = iter(())
         self._view: HistoryView | None = None  # set while the source may yield pointers
@@ -194,15 +196,21 @@ class RangeRead(SlicedRead):
         """See SlicedRead: the size of the reply, but a sort holds all that it reads."""
         if self._past is not None or self._sort_key is not None:
             return self.scanned_bytes
+        if not self._read_rows:
+            return self._pointed_bytes
         rows = min(self._limit, self._output_rows * self.rows // (self._read_rows or 1))
         return self._output_bytes * rows // (self._output_rows or 1)
+
+    @property
+    def is_known_large(self) -> bool:
+        return self._pointed_bytes > LARGE_REPLY_BYTES
 
     @property
     def scanned_bytes(self) -> int:
         """An estimate of all that is read. A scan of the history counts as large: its size is known only at its end."""
         if self._past is not None:
             return ALL_ROWS
-        return self._read_bytes * self.rows // (self._read_rows or 1)
+        return self._read_bytes * self.rows // self._read_rows if self._read_rows else self._pointed_bytes
 
     def step_in_pieces(self, rows: int) -> list[bytes] | None:
         if self._past is not None:
@@ -239,6 +247,10 @@ class RangeRead(SlicedRead):
                 self._source = load_all(chain(kvs, self._source), self._view)
                 self._view = None
                 self._chunk_rows = 0
+                if not (self._read_rows or self._has_filters):
+                    self._pointed_bytes = sum(map(kv_size, kvs)) * self.rows // len(kvs)
+                    if self.is_known_large:
+                        return False  # the caller may defer the read, which would waste the values
                 continue
             rows -= len(kvs)
             chunk_bytes = sum(map(len, kvs))

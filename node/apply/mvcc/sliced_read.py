@@ -18,6 +18,11 @@ class SlicedRead(ABC):
         """An estimate of the memory that the read needs, from the slices so far."""
         return 0
 
+    @property
+    def is_known_large(self) -> bool:
+        """Whether the reply exceeds `LARGE_REPLY_BYTES`, if that is known without another slice."""
+        return False
+
     @abstractmethod
     def step_in_pieces(self, rows: int) -> list[bytes] | None:
         """Processes about `rows` rows (0.3 to 5 us each) or 2 MiB; returns the reply when complete, in pieces, because

@@ -242,6 +242,8 @@ class SlicedReads:
         read = begin()
         if isinstance(read, bytes):  # the range has shrunk meanwhile
             return [read]
+        if request.flags & DEFERRABLE and read.is_known_large:
+            return None
         if key is not None:
             self.lists.encoding.add(key)
         try:

@@ -15,6 +15,7 @@ from kvorum.node.links.events import (
     Revision,
     decode_items,
     decode_request,
+    encode_event_field,
     encode_gap,
     encode_history,
     encode_marker,
@@ -30,7 +31,6 @@ from kvorum.node.links.watches import (
     encode_create,
     encode_events,
 )
-from kvorum.node.watch.watcher import encode_event_field
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.pb.varint import varint
@@ -91,6 +91,7 @@ def test_revision_marker_gap_and_history_items_round_trip(
             st.integers(0, 2**32 - 1),
             st.booleans(),
             st.none() | st.lists(st.tuples(small, small), max_size=5).map(tuple),
+            st.booleans(),
         ),
     )
 )

@@ -1,6 +1,7 @@
 """The watch process: its requests to apply, the order in which watchers are served, and what it buffers."""
 
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 
@@ -9,6 +10,7 @@ from kvorum.node.watch import catchup
 from kvorum.node.watch.outbox import FRAME_BYTES
 from kvorum.node.watch.registry import LINGER_S, MAX_RANGES
 from kvorum.node.watch.watcher import Phase
+from kvorum.pb.rpc_pb2 import WatchCreateRequest
 from tests.node.watch.assembly import Client, World
 
 
@@ -115,6 +117,21 @@ def test_catch_up_reads_store_only_for_revisions_older_than_ring_buffer(behind: 
     world.put()
     world.run()
     assert events_of(client) == list(range(last + 1 - behind, last + 2))
+
+
+@pytest.mark.parametrize("other", [{}, {"prev_kv": True}, {"filters": [WatchCreateRequest.NOPUT]}])
+def test_history_is_forwarded_undecoded_only_to_watchers_that_get_the_same_events(other, monkeypatch) -> None:
+    forward = Mock(wraps=catchup.Lane.deliver_encoded)
+    monkeypatch.setattr(catchup.Lane, "deliver_encoded", lambda *arguments: forward(*arguments))
+    world = World()
+    first, second = world.fronts[0].open(), world.fronts[0].open()
+    revisions = [world.put() for _ in range(3)]
+    first.create(start_revision=revisions[0])
+    second.create(start_revision=revisions[0], **other)
+    world.run()
+    assert forward.called is (not other)
+    assert events_of(first) == revisions and events_of(second) == ([] if "filters" in other else revisions)
+    assert not any(event.HasField("prev_kv") for reply in first.replies for event in reply.events)
 
 
 def test_thousand_resuming_watchers_share_one_history_scan_and_its_bytes() -> None:

@@ -132,6 +132,14 @@ def test_sliced_range_keeps_values_overwritten_and_compacted_meanwhile(migrated,
     assert RangeResponse.FromString(finish(reading, 100)) == expected
 
 
+def test_large_range_knows_its_size_before_it_loads_a_value(migrated):
+    fill(migrated, range(800))
+    migrated.database.get_history = Mock(wraps=migrated.database.get_history)
+    reading = migrated.store.begin_range(RangeRequest(key=b"\0", range_end=b"\0").SerializeToString())
+    assert reading.is_known_large and not migrated.database.get_history.called
+    assert reading.expected_bytes == pytest.approx(len(finish(reading, 100)), rel=0.01)
+
+
 def test_previous_values_are_loaded_on_demand(migrated):
     fill(migrated, [1, 1])
     events = migrated.store.take_events()

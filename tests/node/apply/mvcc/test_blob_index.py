@@ -1,0 +1,103 @@
+"""Large values that are read directly from the blob files, and the reads that must go through RocksDB instead."""
+
+from random import Random
+from unittest.mock import Mock
+
+import pytest
+
+from kvorum.node.apply.maintenance.blob_indexer import BlobIndexer
+from kvorum.node.apply.mvcc import blob_index
+from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Database
+from kvorum.node.apply.mvcc.errors import ReadFailed
+from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase
+from kvorum.node.apply.mvcc.rows import HISTORY, encode_revision_mark
+from tests.damage.faults import flip_bit
+
+
+@pytest.fixture
+def database(tmp_path):
+    opened = Database(str(tmp_path))
+    opened.require_format(POINTERS_FORMAT)
+    yield opened
+    opened.close()
+
+
+def write(database, revisions, size=2000, subs=(0,), seed=0):
+    marks = [encode_revision_mark(main, sub) for main in revisions for sub in subs]
+    rows = {HISTORY + mark: Random(mark + bytes(seed)).randbytes(size) for mark in marks}
+    database.write_unbatched(rows.items())
+    return rows
+
+
+def flush_and_index(database):
+    database.flush()
+    list(database.blob_index.update())
+
+
+def test_flushed_large_values_need_no_lookup_and_all_others_get_one(database, monkeypatch):
+    monkeypatch.setattr(blob_index, "MAX_OPEN_FILES", 1)
+    indexed = write(database, range(2, 300), subs=(0, 2))
+    others = write(database, range(2, 300), size=10, subs=(1,))
+    others |= write(database, [300], subs=(1 << 20,)) | write(database, [1 << 50])
+    database.flush()
+    indexed |= write(database, range(301, 400))
+    flush_and_index(database)
+    others |= write(database, range(400, 450)) | {HISTORY + encode_revision_mark(1, 0): None}
+    expected = indexed | others
+    rows = Random(1).sample(list(expected), len(expected))
+    database.get_many = Mock(wraps=database.get_many)
+    assert database.get_history(rows) == [expected[row] for row in rows]
+    assert set(database.get_many.call_args.args[0]) == others.keys()
+
+
+def test_keyspace_never_gets_the_value_of_another_at_the_same_revision(database):
+    keyspaces = [database, *(PrefixedDatabase(database, number) for number in (1, 2, 3))]
+    counts = (40, 40, blob_index.MIN_RUN_ROWS - 1, 0)
+    written = [write(keyspaces[n], range(2, 2 + count), seed=n) for n, count in enumerate(counts)]
+    flush_and_index(database)
+    rows = list(written[0])
+    for keyspace, expected in zip(keyspaces, written, strict=True):
+        assert keyspace.get_history(rows) == list(map(expected.get, rows))
+
+
+@pytest.mark.parametrize("is_indexed_first", [False, True])
+def test_damage_anywhere_in_a_record_gives_the_value_or_an_error(database, tmp_path, is_indexed_first):
+    rows = write(database, range(2, 40))
+    flush_and_index(database)
+    (file,) = tmp_path.glob("*.blob")
+    errors = 0
+    for offset in (*range(30, 90), 1000):
+        flip_bit(file, offset)
+        if not is_indexed_first:
+            database.blob_index.close_files()
+            database.blob_index = blob_index.BlobIndex(str(tmp_path), lambda: [file.name])
+            list(database.blob_index.update())
+        try:
+            assert database.get_history(list(rows)) == list(rows.values())
+        except ReadFailed:
+            errors += 1
+        flip_bit(file, offset)
+    assert errors >= 11  # the bytes of the value
+
+
+def test_values_survive_the_rewrite_of_their_file_and_the_indexer_follows_it(database):
+    now = Mock(return_value=0.0)
+    indexer = BlobIndexer(database, now)
+
+    def run_indexer():
+        indexer.tick(0.0)
+        while indexer.due_at(0.0) == 0.0:
+            indexer.run_slice()
+
+    rows = write(database, range(2, 600))
+    database.flush()
+    run_indexer()
+    assert not any(database.blob_index.read(list(rows))), "it has indexed a store that had no reader"
+    run_indexer()
+    assert all(database.blob_index.read(list(rows)))
+    database.write_unbatched([(rows.popitem()[0], None)])
+    database.defragment()
+    database.blob_index.close_files()
+    assert database.get_history(list(rows)) == list(rows.values())
+    run_indexer()
+    assert database.blob_index.read(list(rows)) == list(rows.values())
