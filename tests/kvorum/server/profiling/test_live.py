@@ -69,14 +69,14 @@ def cpu_by_process(profile):
 
 
 def test_profile_at_shutdown_has_all_processes_their_functions_and_helpers():
-    flags = {**FLAGS, "bcrypt-cost": "10"}
+    flags = {"enable-pprof": "true", "bcrypt-cost": "10"}  # a second front could exit before it has responded
     with start_kvorum(flags) as server, Api(server.address) as api, profile_in_progress(server, 300) as connection:
         api(rpc.AuthUserAddRequest(name="ann", password="ann"))
         for _ in range(500):
             api(rpc.PutRequest(key=b"k"))
         os.kill(server.pid, signal.SIGTERM)
         profile = decode(connection.getresponse().read())
-    assert {process for process, cpu_ns in cpu_by_process(profile).items() if cpu_ns} >= {*PROCESSES, "password"}
+    assert set(+cpu_by_process(profile)) >= {"front0", "raft", "apply", "watch", "password"}
     assert {"node.apply.main.main", "node.raft.process.main", "node.front.process.main"} <= set(profile.string_table)
     assert not profile.comment
 
