@@ -159,6 +159,8 @@ class Gateway:
                 dialer.on_event(fd)
             elif fd == self._listener_fd:
                 self._accept()
+            elif fd == relay.wake_fd:
+                relay.on_pumps_done()
             elif fd == dialer.wake_fd:
                 dialer.on_lookups()
             elif self._prober is not None and fd == self._prober.wake_fd:

@@ -4,6 +4,8 @@ Each direction belongs to the side that it reads from. Data stays in a pipe only
 then stops, which applies backpressure. Unblocked directions share one pipe, so an idle connection costs only its two
 sockets. At most `pipes_max` directions hold their own pipe; others buffer up to 64 KiB in memory.
 
+A direction with a large read moves to a thread while it stays saturated (`pump.py`).
+
 Half-closes and resets are propagated.
 """
 
@@ -13,6 +15,8 @@ import select
 import socket
 import struct
 from typing import Final, NamedTuple
+
+from kvorum.gateway.pump import SPLICE_FLAGS, Pump
 
 IN: Final = select.EPOLLIN
 OUT: Final = select.EPOLLOUT
@@ -24,10 +28,15 @@ s at the default 64 KiB."""
 SMALL_READ_BYTES: Final = 1 << 16
 """Read size when no spare pipe is available. Unsent data is buffered in memory."""
 
+PUMP_READ_BYTES: Final = 1 << 17
+"""After a read of this size, more data is probably waiting."""
+
+PUMPS_MAX: Final = 16
+"""Further saturated directions stay in the event loop."""
+
 FREE_PIPES_MAX: Final = 16
 """Idle pipes pooled for reuse. Further ones are closed."""
 
-_FLAGS: Final = os.SPLICE_F_NONBLOCK | os.SPLICE_F_MOVE
 _RESET: Final = struct.pack("ii", 1, 0)
 
 _splice = os.splice
@@ -76,7 +85,8 @@ class Relay:
     """The relay for all established connections. It owns their non-blocking sockets after `add_connection`.
 
     The event loop calls `on_event` for descriptors in `sides`, and `close_finished` after each batch of events, so that
-    no descriptor is reused while the batch may hold events for it.
+    no descriptor is reused while the batch may hold events for it. It calls `on_pumps_done` when `wake_fd` is
+    readable.
     """
 
     def __init__(self, epoll: select.epoll, pipes_max: int) -> None:
@@ -89,6 +99,9 @@ class Relay:
         self._free_pipes: list[Pipe] = []
         self._shared_pipe = _make_pipe()
         self._read_bytes = PIPE_BYTES if pipes_max else SMALL_READ_BYTES
+        self.pumps: dict[Side, Pump] = {}
+        self.wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        epoll.register(self.wake_fd, IN)
 
     @property
     def connections(self) -> int:
@@ -120,6 +133,12 @@ class Relay:
             else:  # reading is paused, so this must be an error
                 self._abort(side)
 
+    def on_pumps_done(self) -> None:
+        os.eventfd_read(self.wake_fd)
+        for source in [source for source, pump in self.pumps.items() if pump.is_done]:
+            if source in self.pumps:  # unless the opposite direction has just closed the connection
+                self._resume(source)
+
     def close_finished(self) -> None:
         for sock in self._to_close:
             sock.close()
@@ -127,6 +146,10 @@ class Relay:
 
     def shutdown_all(self) -> None:
         """Close all connections as if both sides had sent EOF. Buffered data is still sent."""
+        for source in self.pumps:
+            source.read_closed = True
+        while self.pumps:
+            self._resume(next(iter(self.pumps)))
         for side in list(self.sides.values()):
             if self.sides.get(side.fd) is side and not side.read_closed:
                 self._on_eof(side)
@@ -140,6 +163,7 @@ class Relay:
     def close(self) -> None:
         self.close_all()
         self.close_finished()
+        os.close(self.wake_fd)
         for pipe in (self._shared_pipe, *self._free_pipes):
             _close_pipe(pipe)
         self._free_pipes.clear()
@@ -147,31 +171,29 @@ class Relay:
     def _transfer(self, source: Side) -> None:
         """Move as much data from the source as its peer accepts.
 
-        Reads only once, for fairness: at 4 MiB per iteration, eight saturated streams were 20 % slower. After a short
-        read there is rarely more, and an empty read costs 3 us.
+        Reads only once, for fairness. After a short read there is rarely more, and an empty read costs 3 us.
         """
         sink = source.peer
         pipe = source.pipe or self._shared_pipe
         remaining = source.pipe_bytes
-        has_read = False
+        read_bytes = 0
         try:
             if source.buffered and not self._send_buffered(source, sink):
                 return
             while True:
                 if remaining:
                     try:
-                        sent = _splice(pipe.read_fd, sink.fd, remaining, flags=_FLAGS)
+                        sent = _splice(pipe.read_fd, sink.fd, remaining, flags=SPLICE_FLAGS)
                     except BlockingIOError:
                         sent = 0
                     remaining -= sent
                     if remaining:
                         self._wait_for_writable(source, sink, pipe, remaining)
                         return
-                if has_read or source.read_closed:
+                if read_bytes or source.read_closed:
                     break
-                has_read = True
                 try:
-                    remaining = _splice(source.fd, pipe.write_fd, self._read_bytes, flags=_FLAGS)
+                    read_bytes = remaining = _splice(source.fd, pipe.write_fd, self._read_bytes, flags=SPLICE_FLAGS)
                 except BlockingIOError:
                     break
                 if not remaining:
@@ -185,9 +207,39 @@ class Relay:
             self._release_pipe(source)
         if source.read_closed:
             self._on_eof(source)
+        elif read_bytes >= PUMP_READ_BYTES and self._start_pump(source):
+            self._set_mask(source, source.mask & ~IN)
+            self._set_mask(sink, sink.mask & ~OUT)
         elif not source.mask & IN:
             self._set_mask(source, source.mask | IN)
             self._set_mask(sink, sink.mask & ~OUT)
+
+    def _start_pump(self, source: Side) -> bool:
+        source.pipe = self._acquire_pipe() if len(self.pumps) < PUMPS_MAX else None
+        if source.pipe is None:
+            return False
+        pump = Pump(source.fd, source.peer.fd, source.pipe, PIPE_BYTES, self.wake_fd)
+        try:
+            pump.start()
+        except RuntimeError:  # the limit on threads is reached, so the event loop continues
+            self._release_pipe(source)
+            return False
+        self.pumps[source] = pump
+        return True
+
+    def _stop_pump(self, source: Side) -> bool:
+        """Waits for the thread, for at most its WAIT_MS. Returns whether a socket has failed."""
+        pump = self.pumps.pop(source)
+        pump.must_stop = True
+        pump.join()
+        source.pipe_bytes = pump.pipe_bytes
+        return pump.has_failed
+
+    def _resume(self, source: Side) -> None:
+        if self._stop_pump(source):
+            self._abort(source)
+        else:
+            self._transfer(source)
 
     def _send_buffered(self, source: Side, sink: Side) -> bool:
         try:
@@ -237,6 +289,8 @@ class Relay:
     def _close(self, side: Side) -> None:
         peer = side.peer
         del side.peer, peer.peer  # break the reference cycle
+        for endpoint in self.pumps.keys() & (side, peer):
+            self._stop_pump(endpoint)
         for endpoint in (side, peer):
             if endpoint.pipe is not None:
                 self._release_pipe(endpoint)

@@ -5,15 +5,19 @@ import random
 import select
 import socket
 import struct
+import threading
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvorum.gateway import pump, relay
 from kvorum.gateway.relay import FREE_PIPES_MAX, PIPE_BYTES, SMALL_READ_BYTES, Relay
 from tests.seeds import rounds
+from tests.waiting import DEADLINE_S
 
 RESET = struct.pack("ii", 1, 0)
 MANY_BYTES = 1_000_000_000
@@ -55,12 +59,14 @@ class RelayHarness:
         return client, backend
 
     def run_once(self, timeout_s: float = 0.0) -> int:
-        """Handles one batch of events and returns their number."""
-        events = self.epoll.poll(timeout_s)
+        """Handles one batch of events and returns their number. The relay is not idle while a thread forwards."""
+        events = self.epoll.poll(DEADLINE_S if timeout_s and self.relay.pumps else timeout_s)
         for fd, mask in events:
             side = self.relay.sides.get(fd)
             if side is not None:
                 self.relay.on_event(side, mask)
+            elif fd == self.relay.wake_fd:
+                self.relay.on_pumps_done()
         self.relay.close_finished()
         return len(events)
 
@@ -216,6 +222,79 @@ def test_both_directions_blocked_at_once_lose_no_bytes(harness: RelayHarness) ->
     to_backend, to_client = harness.send_until_blocked(client), harness.send_until_blocked(backend)
     assert harness.read(backend, to_backend) == bytes(to_backend)
     assert harness.read(client, to_client) == bytes(to_client)
+
+
+@pytest.fixture
+def pumped(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[RelayHarness, socket.socket, socket.socket]]:
+    """A connection whose direction from the client is in a thread, which the test need not keep busy."""
+    monkeypatch.setattr(relay, "PUMP_READ_BYTES", 100)
+    monkeypatch.setattr(pump, "WAIT_MS", 200)
+    before = open_fds()
+    harness = RelayHarness()
+    client, backend = harness.connect()
+    client.send(bytes(100))
+    assert harness.read(backend, 100) == bytes(100)
+    assert len(harness.relay.pumps) == 1
+    yield harness, client, backend
+    harness.close()
+    assert open_fds() == before
+    assert not [thread for thread in threading.enumerate() if thread.name == "pump"]
+
+
+def test_direction_returns_from_its_thread_when_it_is_quiet(pumped) -> None:
+    harness, client, backend = pumped
+    for _ in range(2):
+        for sender, receiver in ((client, backend), (backend, client)):
+            sender.send(b"ping")
+            assert harness.read(receiver, 4) == b"ping"
+        harness.run_until_idle()
+        assert not harness.relay.pumps
+
+
+def test_eof_in_a_thread_follows_the_data(pumped) -> None:
+    harness, client, backend = pumped
+    backend.shutdown(socket.SHUT_WR)
+    client.send(b"last")
+    client.shutdown(socket.SHUT_WR)
+    assert harness.read(backend, 5) == b"last"
+    harness.run_until_idle()
+    assert harness.relay.connections == 0
+
+
+@pytest.mark.parametrize("resetting_side", [0, 1])
+def test_reset_stops_the_thread_and_is_propagated(pumped, resetting_side: int) -> None:
+    harness, *sockets = pumped
+    sockets[resetting_side].setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
+    sockets[resetting_side].close()
+    harness.run_until_idle()
+    assert (harness.relay.connections, harness.relay.pumps) == (0, {})
+    assert is_reset(sockets[1 - resetting_side])
+
+
+def test_shutdown_stops_the_thread_and_closes_the_connection(pumped) -> None:
+    harness, _, backend = pumped
+    harness.relay.shutdown_all()
+    assert not harness.relay.pumps
+    assert harness.read(backend, 1) == b""
+    harness.run_until_idle()
+    assert harness.relay.connections == 0
+
+
+@pytest.mark.parametrize("limit", ["own", "system"])
+def test_large_reads_stay_in_the_event_loop_at_a_thread_limit(
+    pumped, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    harness, _, _ = pumped
+    if limit == "own":
+        monkeypatch.setattr(relay, "PUMPS_MAX", 0)
+    else:
+        monkeypatch.setattr(pump.Pump, "start", Mock(side_effect=RuntimeError("can't start new thread")))
+    running = set(harness.relay.pumps)
+    client, backend = harness.connect()
+    for _ in range(2):
+        client.send(bytes(100))
+        assert harness.read(backend, 100) == bytes(100)
+        assert set(harness.relay.pumps) <= running
 
 
 def test_pipe_count_is_bounded_and_overflow_uses_small_buffers() -> None:
