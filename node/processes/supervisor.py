@@ -107,7 +107,6 @@ class Supervisor:
         self._has_served = False
         self._renew_certificates = certificate_renewal(config, log)
         self._awake_s = AwakeClock(time.monotonic)
-        self._installation = _installation()
 
     def run(self) -> ExitStatus:
         """Runs the member until it stops or fails permanently. Call it once, in the main thread.
@@ -116,7 +115,7 @@ class Supervisor:
         """
         raise_fd_limit()  # the fronts need one descriptor per connection
         with self._children.supervising(STOP_SIGNALS):
-            if INITIAL_CORRUPT_CHECK in self._config.feature_gates:
+            if INITIAL_CORRUPT_CHECK in self._config.feature_gates and not _is_replaced():
                 self._run_initial_corruption_check()
             return self._run_generations() if self._signal is None else ExitStatus(self._signal)
 
@@ -142,6 +141,8 @@ class Supervisor:
         restarts = RestartPolicy()
         number = 0
         while True:
+            if _is_replaced():  # also before the first generation, which may follow a long wait or a repair
+                return ExitStatus(None, failure_code(permanent=False), CODE_REPLACED, self._has_served)
             number += 1
             run_dir = make_run_dir(self._config.data_dir)
             try:
@@ -184,8 +185,6 @@ class Supervisor:
                 return ExitStatus(None, code, f"{generation.failed_child}: {generation.reason}", self._has_served)
             if self._wait_for_signal(wait_s):
                 return ExitStatus(self._signal)
-            if _installation() != self._installation:  # new children would mix the code of two releases
-                return ExitStatus(None, failure_code(permanent=False), CODE_REPLACED, self._has_served)
 
     def _start(self, run_dir: SocketDir, now_s: float) -> Generation:
         incarnation = int.from_bytes(os.urandom(INCARNATION_BYTES), "big")
@@ -360,6 +359,14 @@ def _installation() -> tuple[int, int] | None:
     except OSError:
         return None
     return status.st_ino, status.st_mtime_ns
+
+
+_LOADED_INSTALLATION: Final = _installation()
+
+
+def _is_replaced() -> bool:
+    """Whether new children would mix the code of two releases."""
+    return _installation() != _LOADED_INSTALLATION
 
 
 def _child_name(role: Role, index: int) -> str:

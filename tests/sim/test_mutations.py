@@ -333,7 +333,7 @@ PLANTED = [
     (v2_reads_ignore_quorum, Theme.ANYTHING, 41),
     (v2_keys_expire_early, Theme.ANYTHING, 3),
     (v2_loses_event_history_on_restart, Theme.ANYTHING, 13),
-    (v2_watch_misses_parent_deletion, Theme.ANYTHING, 14),
+    (v2_watch_misses_parent_deletion, Theme.ANYTHING, 24),
     (parked_request_sees_later_alarm, Theme.TENANTS, 2),
     (reads_overtake_parked_requests, Theme.TENANTS, 6),
     (repeats_half_written_request_after_crash, Theme.TENANTS, 4),

@@ -38,6 +38,8 @@ class _Run(NamedTuple):
     """The values of one keyspace in one file. `numbers` are their revisions, sorted."""
 
     first_row: bytes
+    table: bytes
+    """The prefix of its rows. A checksum cannot tell keyspaces apart: two prefixes may have the same one."""
     file: str
     numbers: "array[int]"
     locations: bytearray
@@ -65,12 +67,12 @@ class BlobIndex:
         values: list[bytes | None] = []
         unpack_mark, unpack_location, pread = _MARK.unpack_from, _LOCATION.unpack_from, os.pread
         for row in rows:
-            _, file, numbers, locations = runs[bisect_right(first_rows, row) - 1]
+            _, table, file, numbers, locations = runs[bisect_right(first_rows, row) - 1]
             main, sub = unpack_mark(row, -MARK_BYTES)
             number = main << _SUB_BITS | sub
             position = bisect_left(numbers, number)
             kv = None
-            if position < len(numbers) and numbers[position] == number:
+            if position < len(numbers) and numbers[position] == number and row.startswith(table):
                 offset, size_bytes, checksum = unpack_location(locations, position * 12)
                 try:
                     kv = pread(descriptors.get(file) or self._open(file), size_bytes, offset)
@@ -134,7 +136,7 @@ def _index_file(directory: Path, file: str, runs: list[_Run]) -> Iterator[None]:
                 if not (main >> (63 - _SUB_BITS) or sub >> _SUB_BITS):
                     if prefix != table:
                         table = prefix
-                        runs.append(_Run(row, file, array("Q"), bytearray()))
+                        runs.append(_Run(row, table, file, array("Q"), bytearray()))
                     runs[-1].numbers.append(main << _SUB_BITS | sub)
                     runs[-1].locations.extend(_LOCATION.pack(value_at, size_bytes, unmask(checksum)))
             count += 1

@@ -3,13 +3,14 @@
 from random import Random
 from unittest.mock import Mock
 
+import google_crc32c
 import pytest
 
 from kvorum.node.apply.maintenance.blob_indexer import BlobIndexer
 from kvorum.node.apply.mvcc import blob_index
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Database
 from kvorum.node.apply.mvcc.errors import ReadFailed
-from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase
+from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase, prefix_of
 from kvorum.node.apply.mvcc.rows import HISTORY, encode_revision_mark
 from tests.damage.faults import flip_bit
 
@@ -51,7 +52,9 @@ def test_flushed_large_values_need_no_lookup_and_all_others_get_one(database, mo
 
 
 def test_keyspace_never_gets_the_value_of_another_at_the_same_revision(database):
-    keyspaces = [database, *(PrefixedDatabase(database, number) for number in (1, 2, 3))]
+    ids = (0x500000001, 0x2C1CB03500000006, 1 << 63)
+    assert google_crc32c.value(prefix_of(ids[0])) == google_crc32c.value(prefix_of(ids[1]))
+    keyspaces = [database, *(PrefixedDatabase(database, number) for number in ids)]
     counts = (40, 40, blob_index.MIN_RUN_ROWS - 1, 0)
     written = [write(keyspaces[n], range(2, 2 + count), seed=n) for n, count in enumerate(counts)]
     flush_and_index(database)
