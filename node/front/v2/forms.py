@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import re
 from typing import Final
 from urllib.parse import unquote_to_bytes
@@ -18,6 +19,9 @@ _BOOLEANS: Final = {
     **dict.fromkeys((b"0", b"f", b"F", b"false", b"False", b"FALSE"), False),
 }
 _BOOLEAN_FIELDS: Final = (b"recursive", b"sorted", b"wait", b"dir", b"quorum", b"stream")
+# The first use of a codec imports it, which would fail while no file descriptor is free.
+_decode_escapes: Final = codecs.getdecoder("unicode_escape")
+
 _BAD_ESCAPE: Final = re.compile(rb"%(?![0-9a-fA-F]{2}).{0,2}", re.DOTALL)
 
 QUORUM: Final = 1
@@ -56,7 +60,7 @@ def _unescape(text: bytes) -> bytes:
     if b"%" not in text:
         return text
     try:  # `unquote_to_bytes` keeps invalid escapes, and takes 0.1 s for a megabyte of valid ones
-        return text.replace(b"\\", b"\\\\").replace(b"%", b"\\x").decode("unicode_escape").encode("latin-1")
+        return _decode_escapes(text.replace(b"\\", b"\\\\").replace(b"%", b"\\x"))[0].encode("latin-1")
     except UnicodeDecodeError:
         match = _BAD_ESCAPE.search(text)
         assert match is not None

@@ -29,11 +29,13 @@ class Member:
     def __init__(self, run_dir: str) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.supervisor = ours
+        ours.settimeout(DEADLINE_S)
         self.lifeline = Lifeline(theirs.detach())
         self.apply = Links(run_dir, Process.APPLY, [Process.WATCH])
         self.front = Links(run_dir, Process.FRONT, [Process.WATCH])
         self.errors: list[BaseException] = []
-        child = SimpleNamespace(run_dir=run_dir, config=SimpleNamespace(front_workers=1), lifeline=self.lifeline)
+        config = SimpleNamespace(front_workers=1)
+        child = SimpleNamespace(run_dir=run_dir, config=config, lifeline=self.lifeline, buffers={})
         self.thread = threading.Thread(target=self._run, args=(cast(ChildContext, child),))
         self.thread.start()
         self.front.open_inlet(Process.WATCH, Kind.DELIVERIES)
