@@ -111,10 +111,10 @@ class Joining:
     def on_forward(self, node: RawNode, sender: int, kind: bytes, body: bytes) -> None:
         if kind == OUTVOTED:
             self._on_damage(DIVERGED)
-        elif kind == REPAIR_REQUEST and (member := self._reconfiguration.membership.get(sender)) is not None:
+        elif kind == REPAIR_REQUEST and self._reconfiguration.membership.get(sender) is not None:
             self._damaged.add(sender)
             request = JoinRequest(id=sender, has_data=True, damage="reported by the running member")
-            response = self._serve(node, request, member.peerURLs)
+            response = self._serve(node, request, ())
             self._transport.forward(sender, REPAIR_RESPONSE + response.SerializeToString())
         elif kind == REPAIR_RESPONSE and self.damage:
             try:
@@ -206,8 +206,8 @@ class Joining:
     def _is_suspect(self) -> bool:
         """Whether a CORRUPT alarm may be this leader's fault: no repair accounts for it.
 
-        Without a majority for one hash, the alarm blames whoever differs from the leader. Copies of a diverged leader
-        would then outvote the intact members.
+        Without a majority for one hash, the alarm names each member that differs from the leader. Copies of a diverged
+        leader would then outvote the intact members.
         """
         explained = {*self._reconfiguration.membership.join.repaired, *self._damaged, *self._outvoted}
         return self._store is None or not explained.issuperset(self._store.corrupt)

@@ -327,14 +327,14 @@ class Registry:
         elif history.error:
             for watcher in lane.take_at(history.start):
                 self._cancel(watcher, encode_failed(watcher.handle, history.error))
-        elif lane and history.encoded is not None:
-            assert history.end <= self.revision, "history is ahead of the events"
-            self._mark_stalled(lane.deliver_encoded(history.start, history.end, history.encoded, self.revision))
-            self._reassign_caught_up(lane, history.end)
         elif lane:
             assert history.end <= self.revision, "history is ahead of the events"
-            revisions = [(revision, parts.get(revision, changes)) for revision, changes in history.revisions]
-            self._catch_up(lane, history.start, history.end, revisions)
+            if history.encoded is not None:
+                self._mark_stalled(lane.deliver_encoded(history.start, history.end, history.encoded, self.revision))
+                self._reassign_caught_up(lane, history.end)
+            else:
+                revisions = [(revision, parts.get(revision, changes)) for revision, changes in history.revisions]
+                self._catch_up(lane, history.start, history.end, revisions)
         if self._large_delivery is None:
             self._assign_queued()
 

@@ -25,7 +25,7 @@ Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
 
 TICK_S: Final = 1.0
-"""The interval at which a silent connection's keepalive timers are checked."""
+"""The interval at which an idle connection's keepalive timers are checked."""
 
 
 class _Inbox:

@@ -56,7 +56,9 @@ def _read_threads(pid: int) -> Iterator[tuple[int, str, int, list[int]]]:
             with suppress(FileNotFoundError, ProcessLookupError):
                 head, _, tail = _read(f"{task}/stat").rpartition(")")
                 user_ticks, system_ticks = map(int, tail.split()[11:13])
-                children = [int(child) for child in _read(f"{task}/children").split()]
+                children: list[int] = []
+                with suppress(FileNotFoundError):  # a kernel without CONFIG_PROC_CHILDREN lacks this file
+                    children += map(int, _read(f"{task}/children").split())
                 yield int(thread_id), head.partition("(")[2], (user_ticks + system_ticks) * TICK_NS, children
 
 

@@ -138,7 +138,7 @@ class PastVersions:
 
 
 def values_of(database: Database, rows: list[bytes]) -> Iterator[bytes]:
-    """The KeyValues of history rows. Raises Compacted where one is gone: the compaction came after the scan."""
+    """The KeyValues of history rows. Raises Compacted if a compaction after the scan has made one unreadable."""
     for first in range(0, len(rows), _CHUNK_ROWS):
         for kv in database.get_history(rows[first : first + _CHUNK_ROWS]):
             if kv is None:

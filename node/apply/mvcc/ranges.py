@@ -198,7 +198,7 @@ class RangeRead(SlicedRead):
             return self.scanned_bytes
         if not self._read_rows:
             return self._pointed_bytes
-        rows = min(self._limit, self._output_rows * self.rows // (self._read_rows or 1))
+        rows = min(self._limit, self._output_rows * self.rows // self._read_rows)
         return self._output_bytes * rows // (self._output_rows or 1)
 
     @property

@@ -217,6 +217,10 @@ def test_diverged_leader_without_a_majority_against_it_is_not_copied(tmp_path):
         if cluster.leader() is not first:
             cluster.ctl(f"move-leader {ids[first.name]:x}")
         wait_for(cluster.client.alarms)
+        # Apply reports a new alarm to raft at its next tick. After a restart, raft admits no member before that report.
+        first.restart(DEADLINE_S)
+        if cluster.leader() is not first:
+            cluster.ctl(f"move-leader {ids[first.name]:x}")
         newcomer = cluster.new_machine()
         newcomer.launch()
         newcomer.wait_until_waiting("a CORRUPT alarm is active")

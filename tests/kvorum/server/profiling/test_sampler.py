@@ -38,11 +38,11 @@ def test_time_goes_to_the_function_that_computes_and_not_to_one_that_waits():
         time.sleep(0.1)
 
     with StackSampler(sys._getframe()).sampling() as samples:
-        spin(10)
+        spin(50)  # under load the timer fires late, and the time after the last sample has no function
         wait()
     totals = by_function(samples)
     assert totals["spin"] > 0.6 * totals.total()
-    assert totals.total() >= 10 * PERIOD_NS
+    assert totals.total() >= 50 * PERIOD_NS
     assert [(f"{__name__}.spin", __file__)] in [[frame[:2] for frame in stack] for stack, _ in samples]
 
 
