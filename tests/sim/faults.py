@@ -76,6 +76,8 @@ class FaultInjector:
             self._mean_interval_s = 0.4
             for member in cluster.members.values():
                 member.disk.sync_s = 0.0002
+        if theme is Theme.MEMBERS:
+            cluster.network.on_removal_reported = self._on_removal_reported
         if theme is Theme.ELECTIONS:
             self._kinds = [self._restart_storm]
             self._mean_interval_s = 4.0
@@ -167,6 +169,13 @@ class FaultInjector:
             self._scheduler.call_after(
                 self._random.uniform(0.0, 0.1), lambda: self._restart(self._cluster.members[voter])
             )
+
+    def _on_removal_reported(self, reporter: int) -> None:
+        """A member loses power just after it has made a removed member exit. It must remember the removal, or else it
+        waits for that member's vote."""
+        if self._is_active and self._random.random() < 0.5:
+            member = self._cluster.members[reporter]
+            self._scheduler.call_after(self._random.uniform(0.0, 0.02), lambda: self._lose_power(member))
 
     def _restart(self, member: SimulatedMember) -> None:
         if member.alive:

@@ -50,6 +50,8 @@ class Network:
         """The candidate of each (voter, term)."""
         self.on_vote: Callable[[int], None] = lambda voter: None
         """Called for each new vote."""
+        self.on_removal_reported: Callable[[int], None] = lambda reporter: None
+        """Called when a member starts to report another's removal."""
         self.reorders_and_duplicates = False
         """Whether raft messages are also duplicated and reordered, which the core must tolerate."""
         self._cut: dict[tuple[int, int], float] = {}  # (from, to) -> since when
@@ -153,6 +155,8 @@ class Endpoint:
     def set_members(self, urls: Mapping[int, Sequence[str]], removed: Collection[int]) -> None:
         """See Transport."""
         self._known = frozenset(urls)
+        if set(removed) - self.removed:
+            self._network.on_removal_reported(self.member)
         self.removed = frozenset(removed)
         self._unknown_peers -= self._known | self.removed
         self._network.notify_removed_members()
