@@ -49,8 +49,9 @@ from kvorum.node.processes import listeners
 from kvorum.node.processes.supervisor import ExitStatus, Supervisor
 from kvorum.node.start import bootstrap
 from kvorum.node.start.bootstrap import RemoteLookups, RemoteOptions
-from kvorum.node.start.discovery import Interrupted, discover
+from kvorum.node.start.discovery import discover
 from kvorum.node.start.first_start import ClusterFull
+from kvorum.node.start.interrupt import Interrupted
 from kvorum.node.start.remote_cluster import RemoteCluster
 
 STORE_PACKAGE: Final = "rocksdict"

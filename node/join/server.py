@@ -36,7 +36,7 @@ from kvorum.node.processes.supervisor import ExitStatus
 from kvorum.node.raft.peers.identity import StreamRejected, sender_cluster
 from kvorum.node.raft.peers.peer import ENTRIES, FORWARD, MESSAGES
 from kvorum.node.start.bootstrap import stored_identity
-from kvorum.node.start.discovery import interruptible
+from kvorum.node.start.interrupt import interruptible
 from kvorum.pb.join_pb2 import AgreeRequest, CommitRequest, InitRequest, InitResponse, JoinStatus, JoinStatusRequest
 
 LOG_INTERVAL_S: Final = 60.0
@@ -124,6 +124,7 @@ class _WaitingServer:
             if self._handlers.tasks:  # `cluster init` still waits for the other members' commits
                 await asyncio.wait(self._handlers.tasks)
         finally:
+            self._is_done.set()  # asyncio.wait_for can discard the cancellation
             polling.cancel()
             for acceptor in acceptors:
                 acceptor.close()
@@ -160,7 +161,7 @@ class _WaitingServer:
         try:
             renew_certificates = tls.certificate_renewal(self._config, self._log)
             await self._execute(self._member.poll())
-            while self._member.identity is None:
+            while self._member.identity is None and not self._is_done.is_set():
                 self._report(self._member.reason)
                 await asyncio.sleep(POLL_INTERVAL_S)
                 renew_certificates()

@@ -117,7 +117,11 @@ class Supervisor:
         with self._children.supervising(STOP_SIGNALS):
             if INITIAL_CORRUPT_CHECK in self._config.feature_gates and not _is_replaced():
                 self._run_initial_corruption_check()
-            return self._run_generations() if self._signal is None else ExitStatus(self._signal)
+            status = self._run_generations() if self._signal is None else ExitStatus(self._signal)
+        if status.must_rejoin:  # the process continues, so it must not lose a stop signal
+            self._on_signals(self._children.late_signals)
+            return status._replace(signal=self._signal)
+        return status
 
     def _run_initial_corruption_check(self) -> None:
         """Runs the initial corruption check, unless there is no data or a new cluster is forced. Raises StartFailed."""

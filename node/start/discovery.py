@@ -1,25 +1,14 @@
 """Runs the discovery method that the settings name. Each method's client is imported only when it is used."""
 
-import signal
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 from kvorum.base.net.resolver import Resolver
-from kvorum.base.runtime.spawn import STOP_SIGNALS
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.config import Config
 from kvorum.node.initial_cluster import format_initial_cluster
 from kvorum.node.start.first_start import Members
 from kvorum.node.start.ids import member_id
-
-
-class Interrupted(KeyboardInterrupt):
-    """A stop signal arrived during discovery or the wait of --join. The base class makes asyncio propagate it."""
-
-    def __init__(self, number: int) -> None:
-        super().__init__()
-        self.signal = number
+from kvorum.node.start.interrupt import interruptible
 
 
 def discover(config: Config, log: Logger, *, should_register: bool = True) -> Members:
@@ -55,18 +44,3 @@ def discover(config: Config, log: Logger, *, should_register: bool = True) -> Me
             Resolver(log, timeout_s=0.0),
             log,
         )
-
-
-@contextmanager
-def interruptible() -> Iterator[None]:
-    """Discovery and --join can wait forever, and pid 1 ignores a signal that has no handler (S49)."""
-
-    def interrupt(number: int, _frame: object) -> None:
-        raise Interrupted(number)
-
-    handlers = {number: signal.signal(number, interrupt) for number in STOP_SIGNALS}
-    try:
-        yield
-    finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)

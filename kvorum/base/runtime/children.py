@@ -57,6 +57,8 @@ class Events(NamedTuple, Generic[Key]):
 class Children(Generic[Key]):
     def __init__(self) -> None:
         self.running: dict[Key, Child] = {}
+        self.late_signals = b""
+        """After `supervising`: the signals that arrived after the last poll."""
         self._signal_fd = -1
 
     @contextmanager
@@ -70,9 +72,11 @@ class Children(Generic[Key]):
             yield
         finally:
             self.kill_all()
-            signal.set_wakeup_fd(previous_fd)
             for number, handler in handlers.items():
                 signal.signal(number, handler)
+            signal.set_wakeup_fd(previous_fd)
+            with suppress(BlockingIOError):
+                self.late_signals = os.read(self._signal_fd, 4096)
             os.close(self._signal_fd)
             os.close(write_fd)
 

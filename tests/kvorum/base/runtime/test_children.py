@@ -1,10 +1,12 @@
-"""A supervisor as the first process of a container."""
+"""How a supervisor reaps its children and receives signals."""
 
+import signal
 import subprocess
 import sys
 
 import pytest
 
+from kvorum.base.runtime.children import Children
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
@@ -31,3 +33,11 @@ with children.supervising(()):
 
 def test_first_process_reaps_an_inherited_child_and_keeps_the_status_of_its_own() -> None:
     subprocess.run([sys.executable, "-c", SCRIPT], check=True, timeout=DEADLINE_S)
+
+
+def test_signal_after_the_last_poll_is_reported() -> None:
+    children = Children()
+    with children.supervising([signal.SIGUSR1]):
+        assert children.poll(0).signals == b""
+        signal.raise_signal(signal.SIGUSR1)
+    assert list(children.late_signals) == [signal.SIGUSR1]
