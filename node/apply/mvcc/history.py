@@ -11,6 +11,7 @@ from kvorum.node.apply.mvcc.database import Database, HistoryView
 from kvorum.node.apply.mvcc.message import encode_deleted_key_value, key_of
 from kvorum.node.apply.mvcc.past import PastVersions
 from kvorum.node.apply.mvcc.pointers import POINTER, kv_size, load_all
+from kvorum.node.apply.mvcc.predecessors import Predecessors
 from kvorum.node.apply.mvcc.rows import TOMBSTONE_ROW_BYTES, history_lower_bound, main_revision_of
 from kvorum.node.apply.mvcc.state import Change, Event
 
@@ -20,6 +21,9 @@ Interval = tuple[bytes, bytes | None]
 HistorySteps = Generator[None, None, tuple[list[Event], int]]
 
 STEP_ROWS: Final = 2048
+
+_FIRST_PUT: Final = b"_" + bytes(8)
+"""The end of a history row with sub-revision 0 that is not a tombstone."""
 
 
 class KeyRanges:
@@ -51,6 +55,7 @@ def read_history(
     from_revision: int,
     to_revision: int,
     compacted_revision: int,
+    predecessors: Predecessors,
     *,
     max_rows: int,
     max_bytes: int,
@@ -97,7 +102,10 @@ def read_history(
         before = None
         if want_prev:
             if main > compacted_revision:
-                before = seen[key] if key in seen else previous.stored(key)
+                if key in seen:
+                    before = seen[key]
+                else:
+                    before = (row.endswith(_FIRST_PUT) and predecessors.get(main)) or previous.stored(key)
             seen_in_revision[key] = None if is_delete else kv
             size_bytes += kv_size(before) if before else 0
         size_bytes += len(kv)

@@ -17,7 +17,7 @@ POINTER: Final = 0x7A
 """The first byte of a pointer: field 15, length-delimited. That of a KeyValue is 0x0A."""
 
 _HEAD: Final = Struct(f">BB{1 + MARK_BYTES}sI")
-_HEAD_BYTES: Final = _HEAD.size
+HEAD_BYTES: Final = _HEAD.size
 
 HISTORY_ROW: Final = slice(2, 3 + MARK_BYTES)
 
@@ -25,7 +25,7 @@ _BATCH_BYTES: Final = 256 << 10
 
 
 def encode_pointer(history_row: bytes, kv_bytes: int, without_value: bytes) -> bytes:
-    return _HEAD.pack(POINTER, _HEAD_BYTES - 2, history_row, kv_bytes) + without_value
+    return _HEAD.pack(POINTER, HEAD_BYTES - 2, history_row, kv_bytes) + without_value
 
 
 def has_pointer(rows: list[bytes]) -> bool:
@@ -38,7 +38,7 @@ def kv_size(stored: bytes) -> int:
 
 def metadata(stored: bytes) -> bytes:
     """The KeyValue, which lacks its value if that is large."""
-    return stored[_HEAD_BYTES:] if stored[0] == POINTER else stored
+    return stored[HEAD_BYTES:] if stored[0] == POINTER else stored
 
 
 def load_all(rows: Iterator[bytes], view: HistoryView) -> Iterator[bytes]:

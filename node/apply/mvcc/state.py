@@ -16,6 +16,7 @@ from kvorum.node.apply.mvcc.message import (
     encode_tombstones,
 )
 from kvorum.node.apply.mvcc.pointers import POINTER, encode_pointer, has_pointer, kv_size
+from kvorum.node.apply.mvcc.predecessors import Predecessors
 from kvorum.node.apply.mvcc.rows import (
     CURRENT,
     HISTORY,
@@ -79,6 +80,7 @@ class MvccState:
         "history_bytes",
         "leases",
         "live_bytes",
+        "predecessors",
         "revision",
     )
 
@@ -90,6 +92,7 @@ class MvccState:
         self.counts = WriteCounts()
         self.deltas = DeltaCache(database)
         self.leases = leases
+        self.predecessors = Predecessors()
         self.revision = database.position.revision
         self.committed_revision = self.revision
         self.live_bytes = live_bytes
@@ -106,7 +109,12 @@ class MvccState:
         else:
             replaced, create_revision, _, version, old_lease = previous
             version += 1
-            self.live_bytes -= kv_size(replaced) if replaced[0] == POINTER else len(replaced)
+            if replaced[0] == POINTER:
+                self.live_bytes -= kv_size(replaced)
+                if not sub:
+                    self.predecessors.add(main, replaced)
+            else:
+                self.live_bytes -= len(replaced)
         stored = kv = encode_key_value(key, create_revision, main, version, value, lease)
         size = len(kv)
         revision_mark = encode_revision_mark(main, sub)

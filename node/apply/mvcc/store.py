@@ -302,6 +302,7 @@ class Store:
         hashed = self.hashes_compactions or (keys <= MAX_HASHED_KEYS and self.mvcc.live_bytes <= MAX_HASHED_BYTES)
         self.compaction.schedule(revision, hashed=hashed and may_hash, retained_rows=keys + self.revision - revision)
         self.mvcc.compacted_revision = revision
+        self.mvcc.predecessors.drop_through(revision)
 
     def _record_events(self, txn: WriteTxn) -> None:
         if txn.changes:
@@ -419,6 +420,7 @@ class Store:
             from_revision,
             self.mvcc.revision,
             self.mvcc.compacted_revision,
+            self.mvcc.predecessors,
             max_rows=max_rows,
             max_bytes=max_bytes,
             ranges=ranges,

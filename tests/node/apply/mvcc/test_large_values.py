@@ -11,14 +11,14 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.node.apply.maintenance import reclaimer
-from kvorum.node.apply.mvcc import compaction, deltas, migration, past
+from kvorum.node.apply.mvcc import compaction, deltas, migration, past, predecessors
 from kvorum.node.apply.mvcc import store as store_module
 from kvorum.node.apply.mvcc.database import BlobUsage
 from kvorum.node.apply.mvcc.engine import check_space, margin_bytes
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.pointers import POINTER
 from kvorum.node.apply.mvcc.rows import CURRENT, HISTORY, VERSIONS
-from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
+from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse, RequestOp
 from tests.damage.faults import flip_bit
 from tests.node.apply.mvcc.store import DiskFullError, StoreUnderTest, finish
 from tests.waiting import DEADLINE_S
@@ -362,3 +362,38 @@ def test_compaction_by_history_walk_and_by_full_scan_give_same_rows_and_size(tmp
         results.append((history, versions))
         store.store.close()
     assert results[0] == results[1] == results[2]
+
+
+def history_with_previous(store, revision):
+    return store.store.history(revision, max_rows=1000, max_bytes=1 << 30, want_prev=True)
+
+
+@pytest.mark.parametrize("max_revisions", [4, 1000])
+def test_catch_up_finds_the_same_previous_values_with_and_without_predecessors(migrated, monkeypatch, max_revisions):
+    monkeypatch.setattr(predecessors, "MAX_REVISIONS", max_revisions)
+    store, random = migrated, Random(max_revisions)
+
+    def write(key):
+        if random.random() < 0.2:
+            return RequestOp(request_delete_range={"key": key})
+        return RequestOp(request_put={"key": key, "value": random.randbytes(random.choice((10, SIZE, SIZE)))})
+
+    for _ in range(100):
+        store.txn(map(write, random.sample([b"a", b"b", b"c", b"d", b"e"], random.choice((1, 1, 3)))))
+    store.commit()
+    store.store.compact_to(20)
+    known = [revision for revision in range(store.revision + 1) if store.store.mvcc.predecessors.get(revision)]
+    assert 0 < len(known) <= max_revisions and known[0] > 20
+    starts = range(20, store.revision + 1)
+    with_predecessors = [history_with_previous(store, revision) for revision in starts]
+    store.store.mvcc.predecessors = predecessors.Predecessors()
+    assert with_predecessors == [history_with_previous(store, revision) for revision in starts]
+
+
+def test_catch_up_of_large_updates_needs_no_seek(migrated, monkeypatch):
+    fill(migrated, range(10))
+    values = [kv.SerializeToString() for kv in migrated.get(*ALL).kvs]
+    fill(migrated, range(10))
+    monkeypatch.delattr(past.PastVersions, "stored")
+    events, _ = history_with_previous(migrated, migrated.revision - 9)
+    assert [changes[0][3] for _, changes in events] == values
