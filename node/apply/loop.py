@@ -50,6 +50,7 @@ PROGRESS_INTERVAL_S: Final = 0.1
 
 # Plain ints for the hot path: an enum member lookup costs as much as a call.
 _READS: Final = int(Kind.READS)
+_HELD_READS: Final = int(Kind.HELD_READS)
 _ENTRIES: Final = int(Kind.ENTRIES)
 _SPECULATIVE_ENTRIES: Final = int(Kind.SPECULATIVE_ENTRIES)
 _READ_INDEX: Final = int(Kind.READ_INDEX)
@@ -136,6 +137,8 @@ class Apply:
             kind = frame.kind
             if kind == _READS:
                 reads.on_frame(frame)
+            elif kind == _HELD_READS:
+                reads.on_held_reads(frame)
             elif kind == _ENTRIES:
                 writes.on_frame(frame)
             elif kind == _SPECULATIVE_ENTRIES and self._is_only_work(arrivals) and writes.speculate(frame, now):

@@ -2,25 +2,18 @@
 
 Apply requests the cluster's commit index, confirmed by a quorum, after the reads arrive, and serves them once that
 index is applied. One request is in flight at a time and covers all reads that arrived before it was sent; later reads
-wait for the next. This module is pure: the caller sends the requests and executes the reads.
+wait for the next. Small batches usually arrive with their index instead (`node/raft/held_reads.py`). This module is
+pure: the caller sends the requests and executes the reads.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from google.protobuf.message import DecodeError
-
 from kvorum.node.apply.outbox import Requester
-from kvorum.node.links.requests import LINEARIZABLE, READ, Op
-from kvorum.pb.rpc_pb2 import RangeRequest
-
-RANGE: Final = int(Op.RANGE)
-"""A plain int: the enum lookup and comparison would add 0.05 us to every get."""
-
-RETRY_S: Final = 0.5
-"""A ReadIndex request is retried after this long without a response (P13)."""
+from kvorum.node.links.linearizable import RETRY_S
 
 MAX_WAITING: Final = 200_000
 MAX_WAITING_BYTES: Final = 64 << 20
@@ -48,7 +41,7 @@ class ReadIndex:
         self._requested_under = (0, 0)
         self._first_request_id = 1  # the first request sent for them; a response to it or any retry is valid
         self._last_request_id = 0
-        self._indexed: deque[tuple[int, deque[PendingReads]]] = deque()  # waiting for their index to be applied
+        self._indexed: deque[tuple[int, Iterable[PendingReads]]] = deque()  # waiting for their index to be applied
         self._leadership = (0, 0)
         self.waiting = 0
         self.waiting_bytes = 0
@@ -57,12 +50,19 @@ class ReadIndex:
         self.failed = 0
         """Requests interrupted by a leader change."""
 
-    def add(self, requester: Requester, data: bytes, offset: int, now: float) -> bool:
-        """Queues reads for the next request. Returns False if the queue is full; the caller rejects them."""
+    def add(self, requester: Requester, data: bytes, offset: int, arrived_at: float, index: int = 0) -> bool:
+        """Queues reads for the next request, unless their `index` is known.
+
+        Returns False if the queue is full; the caller rejects them.
+        """
         size = len(data) - offset
         if self.waiting >= MAX_WAITING or self.waiting_bytes + size > MAX_WAITING_BYTES:
             return False
-        self._unrequested.append(PendingReads(requester, data, offset, now + self._timeout_s))
+        reads = PendingReads(requester, data, offset, arrived_at + self._timeout_s)
+        if index:
+            self._indexed.append((index, (reads,)))
+        else:
+            self._unrequested.append(reads)
         self.waiting += 1
         self.waiting_bytes += size
         return True
@@ -142,52 +142,3 @@ class ReadIndex:
         for pending in reads:
             self.waiting_bytes -= len(pending.data) - pending.offset
         return reads
-
-
-def split_linearizable(data: bytes, offset: int) -> tuple[bytes | None, bytes | None]:
-    """Splits the READ records in `data[offset:]` into those that need a read index and those that do not.
-
-    Each result is None if empty, else it starts with `data[:offset]`. If all are of one kind, the result is
-    `data` itself, so the common case copies nothing.
-    """
-    unpack = READ.unpack_from
-    header_bytes = READ.size
-    end = len(data)
-    linearizable: list[tuple[int, int]] = []
-    others: list[tuple[int, int]] = []
-    start = offset
-    while start < end:
-        length, op, flags, user_bytes, _ = unpack(data, start)
-        record_end = start + header_bytes + length
-        if flags & LINEARIZABLE or (
-            op == RANGE and not _is_serializable(data, start + header_bytes + user_bytes, record_end)
-        ):
-            linearizable.append((start, record_end))
-        else:
-            others.append((start, record_end))
-        start = record_end
-    if not others:
-        return data, None
-    if not linearizable:
-        return None, data
-    prefix = data[:offset]
-    return (
-        prefix + b"".join([data[start:record_end] for start, record_end in linearizable]),
-        prefix + b"".join([data[start:record_end] for start, record_end in others]),
-    )
-
-
-def _is_serializable(data: bytes, start: int, end: int) -> bool:
-    """Whether the RangeRequest in `data[start:end]` is serializable. A malformed one needs no index either.
-
-    The field is the byte `8` followed by 1. Ruling it out takes 0.15 us, finding it after a single short key 0.3 us,
-    and parsing 0.6 us.
-    """
-    if data.find(b"8", start, end) < 0:
-        return False
-    if data[start] == 10 and start + data[start + 1] + 4 == end and data.endswith(b"8\x01", start, end):
-        return True
-    try:
-        return RangeRequest.FromString(data[start:end]).serializable
-    except DecodeError:
-        return True

@@ -110,6 +110,7 @@ class FrontProcess:
             member=child.member_id,
             incarnation=child.incarnation,
             send=links.send,
+            indexes=child.indexes,
             call_soon=loop.call_soon,
             call_later=loop.call_later,
             now=time.monotonic,

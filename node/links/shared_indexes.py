@@ -1,10 +1,10 @@
-"""Shared memory through which raft and apply track speculative entries without waking each other."""
+"""Shared memory through which a member's processes follow each other's progress without waking each other."""
 
 import mmap
 
 
 class SharedIndexes:
-    """The synced and replied indexes (0: none yet), shared by all processes forked after its creation."""
+    """Counters that start at 0, shared by all processes forked after its creation."""
 
     def __init__(self) -> None:
         self._numbers = memoryview(mmap.mmap(-1, mmap.PAGESIZE)).cast("Q")  # each is read and written atomically
@@ -26,3 +26,10 @@ class SharedIndexes:
     @replied.setter
     def replied(self, index: int) -> None:
         self._numbers[1] = index
+
+    def released_batches(self, front: int) -> int:
+        """How many batches of reads from the front with this address raft has forwarded to apply."""
+        return self._numbers[front]  # addresses start at 16, after the slots above
+
+    def count_released_batch(self, front: int) -> None:
+        self._numbers[front] += 1

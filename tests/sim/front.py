@@ -29,6 +29,7 @@ from kvorum.node.front.v2.routes import V2Routes
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.frames import BACKUP, BACKUP_REQUEST, HEADER_BYTES, LEADERSHIP, SERVING, Kind, Process
+from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.links.state import StateQueries, States, state_response
 from kvorum.pb.internal_pb2 import MembershipState, Publish
 from tests.fakes import Head
@@ -172,6 +173,7 @@ class SimulatedFront:
         cluster_id: int,
         incarnation: int,
         links: SimulatedLinks,
+        indexes: SharedIndexes,
         worker: Worker,
         scheduler: Scheduler,
         random: Random,
@@ -196,6 +198,7 @@ class SimulatedFront:
             member=member_id,
             incarnation=incarnation,
             send=links.send,
+            indexes=indexes,
             call_soon=self._soon.append,
             call_later=worker.call_later,
             now=worker.now,
@@ -319,7 +322,9 @@ class SimulatedFront:
             elif kind == Kind.STATE_REQUEST:
                 links.send_control(frame.sender, Kind.STATE, state_response(frame, {}))
             elif kind == Kind.LEADERSHIP:
-                self._on_leadership(*LEADERSHIP.unpack_from(frame.data, HEADER_BYTES)[:2])
+                term, leader, _, single_voter = LEADERSHIP.unpack_from(frame.data, HEADER_BYTES)
+                self.calls.on_leadership(single_voter=single_voter)
+                self._on_leadership(term, leader)
             elif kind == Kind.BACKUP:
                 number, succeeded = BACKUP.unpack_from(frame.data, HEADER_BYTES)
                 text = frame.data[HEADER_BYTES + BACKUP.size :].decode()

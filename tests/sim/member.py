@@ -395,6 +395,7 @@ class Generation:
         member = self.member
         links = self._links.links_of(process, [Process.RAFT, Process.APPLY, Process.WATCH, *FRONTS])
         front = SimulatedFront(
+            indexes=self.indexes,
             number=process - Process.FRONT,
             config=member.config,
             member_id=member.id,

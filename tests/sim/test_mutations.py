@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from kvorum.node import corruption
-from kvorum.node.apply import read_index
 from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.apply.keyspaces.quotas import KeyspaceQuotas
 from kvorum.node.apply.machine import state_machine
@@ -27,6 +26,7 @@ from kvorum.node.apply.v2.tree import Tree
 from kvorum.node.apply.v2.window import EventWindow
 from kvorum.node.apply.writes import flusher
 from kvorum.node.apply.writes.speculative import Speculation
+from kvorum.node.front.dispatch import read_routing
 from kvorum.node.front.v2 import calls as v2_calls
 from kvorum.node.front.v2.watches import Watches
 from kvorum.node.join import waiting
@@ -36,6 +36,7 @@ from kvorum.node.raft.core import follower
 from kvorum.node.raft.core.log import RaftLog
 from kvorum.node.raft.core.messages import HardState
 from kvorum.node.raft.delivery import Delivery
+from kvorum.node.raft.held_reads import HeldReads
 from kvorum.node.raft.joining import Joining
 from kvorum.node.raft.stalls import StallDetector
 from kvorum.node.raft.wal import log
@@ -84,8 +85,19 @@ def reads_without_read_index(patch: Patch) -> None:
     def split(data: bytes, at: int) -> tuple[bytes | None, bytes | None]:
         return None, data
 
-    patch.setattr(read_index, "split_linearizable", split)
+    patch.setattr(read_routing, "split_linearizable", split)
     patch.setattr(dispatch, "split_linearizable", split)
+
+
+def held_reads_use_the_local_commit_index(patch: Patch) -> None:
+    hold = HeldReads.hold
+
+    def hold_without_quorum(self: HeldReads, node: Any, frame: Any) -> None:
+        hold(self, node, frame)
+        for context in list(self._batches):
+            self.on_read_index(node.commit, context)
+
+    patch.setattr(HeldReads, "hold", hold_without_quorum)
 
 
 def does_not_persist_vote(patch: Patch) -> None:
@@ -313,38 +325,39 @@ def reseeds_from_a_corrupt_leader(patch: Patch) -> None:
 PLANTED = [
     (acks_before_wal_sync, Theme.ANYTHING, 44),
     (responds_before_wal_sync, Theme.POWER, 1),
-    (keeps_leadership_with_hung_disk, Theme.ANYTHING, 23),
+    (keeps_leadership_with_hung_disk, Theme.ANYTHING, 26),
     (reads_without_read_index, Theme.ANYTHING, 12),
-    (does_not_persist_vote, Theme.ELECTIONS, 96),
-    (votes_for_outdated_log, Theme.ANYTHING, 38),
-    (applies_uncommitted_entries, Theme.ANYTHING, 34),
+    (held_reads_use_the_local_commit_index, Theme.ANYTHING, 4),
+    (does_not_persist_vote, Theme.ELECTIONS, 98),
+    (votes_for_outdated_log, Theme.ANYTHING, 57),
+    (applies_uncommitted_entries, Theme.ANYTHING, 53),
     (persists_stale_cursor, Theme.ANYTHING, 1),
     (expires_leases_early_after_election, Theme.ANYTHING, 24),
     (starts_watch_one_revision_late, Theme.ANYTHING, 3),
     (deletes_lease_keys_in_member_specific_order, Theme.ANYTHING, 3),
     (reports_flush_without_flushing, Theme.ANYTHING, 29),
-    (removes_member_before_commit_is_durable, Theme.MEMBERS, 4),
+    (removes_member_before_commit_is_durable, Theme.MEMBERS, 6),
     (mistakes_idle_time_for_apply_stall, Theme.ANYTHING, 2),
     (trusts_page_cache_after_failed_sync, Theme.DISKS, 8),
     (rewrites_without_dropping_failed_pages, Theme.DISKS, 8),
     (caches_revoked_permissions, Theme.ANYTHING, 2),
     (accepts_tokens_after_password_change, Theme.ANYTHING, 2),
     (snapshots_only_flushed_data, Theme.ANYTHING, 3),
-    (v2_reads_ignore_quorum, Theme.ANYTHING, 47),
-    (v2_keys_expire_early, Theme.ANYTHING, 3),
+    (v2_reads_ignore_quorum, Theme.ANYTHING, 54),
+    (v2_keys_expire_early, Theme.ANYTHING, 4),
     (v2_loses_event_history_on_restart, Theme.ANYTHING, 16),
     (v2_watch_misses_parent_deletion, Theme.ANYTHING, 24),
     (parked_request_sees_later_alarm, Theme.TENANTS, 2),
-    (reads_overtake_parked_requests, Theme.TENANTS, 6),
-    (repeats_half_written_request_after_crash, Theme.TENANTS, 4),
+    (reads_overtake_parked_requests, Theme.TENANTS, 7),
+    (repeats_half_written_request_after_crash, Theme.TENANTS, 7),
     (postponed_ranges_see_later_writes, Theme.TENANTS, 1),
     (expires_leases_behind_a_waiting_keep_alive, Theme.TENANTS, 8),
     (only_the_leader_enforces_quotas, Theme.TENANTS, 17),
     (operator_waits_for_every_parked_request, Theme.TENANTS, 1),
     (rejoins_under_the_old_id, Theme.JOIN, 5),
     (creates_cluster_while_a_listed_member_is_silent, Theme.JOIN, 4),
-    (discards_data_before_the_removal_is_committed, Theme.JOIN, 7),
-    (reseeds_from_a_corrupt_leader, Theme.JOIN, 10),
+    (discards_data_before_the_removal_is_committed, Theme.JOIN, 10),
+    (reseeds_from_a_corrupt_leader, Theme.JOIN, 12),
 ]
 IN_MAKE_TEST = (
     responds_before_wal_sync,

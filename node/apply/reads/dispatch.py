@@ -33,7 +33,7 @@ from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES
 from kvorum.node.apply.mvcc.store import decode_single_key
 from kvorum.node.apply.outbox import Outbox, Requester
-from kvorum.node.apply.read_index import RANGE, PendingReads, ReadIndex, split_linearizable
+from kvorum.node.apply.read_index import PendingReads, ReadIndex
 from kvorum.node.apply.reads.backup_age import BackupAge
 from kvorum.node.apply.reads.leases import LeaseReads
 from kvorum.node.apply.reads.queries import QUERIES, Query, list_leases
@@ -44,7 +44,8 @@ from kvorum.node.apply.timing import ApplyTimer, CompletedRead
 from kvorum.node.capabilities import TENANTS, release_of
 from kvorum.node.check import check_range
 from kvorum.node.links import ops
-from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Frame, Process
+from kvorum.node.links.frames import FORWARD, HEADER_BYTES, HELD_READS, Frame, Process
+from kvorum.node.links.linearizable import RANGE, RETRY_S, split_linearizable
 from kvorum.node.links.requests import (
     ADDRESS,
     DEFERRABLE,
@@ -140,6 +141,17 @@ class ReadDispatcher(SlicedReads):
         else:
             self._enqueue_by_consistency(frame.sender, frame.data, HEADER_BYTES)
 
+    def on_held_reads(self, frame: Frame) -> None:
+        """Queues a front's linearizable reads, for which raft has requested a read index."""
+        front, index, arrived_at = HELD_READS.unpack_from(frame.data, HEADER_BYTES)
+        offset = HEADER_BYTES + HELD_READS.size
+        if self._leadership.has_read_grant:
+            self._enqueue(front, frame.data, offset, True, arrived_at)
+            return
+        if not index and self._now() - arrived_at >= RETRY_S:
+            self.read_index.slow += 1
+        self._enqueue_linearizable(front, frame.data, offset, arrived_at, index)
+
     def on_forwards(self, frame: Frame) -> bool:
         """Queues requests forwarded by other members' fronts, which retry if they get no response.
 
@@ -160,12 +172,17 @@ class ReadDispatcher(SlicedReads):
         linearizable, others = split_linearizable(data, offset)
         now = self._now()
         if linearizable is not None:
-            if not self._leadership.leader:
-                linearizable = self._reject_invalid(requester, linearizable, offset)
-            if len(linearizable) > offset and not self.read_index.add(requester, linearizable, offset, now):
-                self.fail([PendingReads(requester, linearizable, offset, now)], errors.REQUEST_TOO_MANY_REQUESTS)
+            self._enqueue_linearizable(requester, linearizable, offset, now, 0)
         if others is not None:
             self._enqueue(requester, others, offset, False, now)
+
+    def _enqueue_linearizable(
+        self, requester: Requester, data: bytes, offset: int, arrived_at: float, index: int
+    ) -> None:
+        if not (index or self._leadership.leader):
+            data = self._reject_invalid(requester, data, offset)
+        if len(data) > offset and not self.read_index.add(requester, data, offset, arrived_at, index):
+            self.fail([PendingReads(requester, data, offset, arrived_at)], errors.REQUEST_TOO_MANY_REQUESTS)
 
     def _enqueue(self, requester: Requester, data: bytes, offset: int, is_current: bool, arrived_at: float) -> None:
         if isinstance(requester, bytes):

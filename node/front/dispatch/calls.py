@@ -21,6 +21,7 @@ from kvorum.node.front.dispatch.admission import Admission
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_PROPOSALS, MIN_PIPELINED_READS, Batcher
 from kvorum.node.front.dispatch.large_replies import Call, LargeReplies
 from kvorum.node.front.dispatch.lease_forwarding import LeaseForwarder
+from kvorum.node.front.dispatch.read_routing import ReadRouting
 from kvorum.node.front.dispatch.slow_log import SlowCallLog, call_stats
 from kvorum.node.links import ops
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Kind, Process
@@ -55,6 +56,7 @@ from kvorum.node.links.requests import (
     pack_read,
     pack_record,
 )
+from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.links.stats import Histograms
 from kvorum.node.slow_log import MAX_LINES_PER_S, SlowLog
 
@@ -106,6 +108,7 @@ class PendingCalls:
         member: int,
         incarnation: int,
         send: Send,
+        indexes: SharedIndexes,
         call_soon: CallSoon,
         call_later: CallLater,
         now: Callable[[], float],
@@ -152,6 +155,7 @@ class PendingCalls:
             self._send_proposals, call_soon, call_later, yield_cpu, MIN_PIPELINED_PROPOSALS
         )
         self._has_peers = False
+        self._read_routing = ReadRouting(indexes, origin)
         self._read_batcher = Batcher(
             self._send_reads,
             call_soon,
@@ -347,10 +351,15 @@ class PendingCalls:
         if not reads:  # already sent
             return
         self._reads = []
-        self._sent_reads.append((self._reads_at, self._next_read, self._next_read + len(reads)))
+        first = self._next_read
         self._next_read += len(reads)
+        self._sent_reads.append((self._reads_at, first, self._next_read))
         self._read_batcher.on_sent(self.now(), len(self._in_flight))
-        self._send(Process.APPLY, Kind.READS, b"".join(reads))
+        batch = b"".join(reads)
+        if self._has_peers and self._read_routing.goes_to_raft(batch, range(first, self._next_read), self._reads_at):
+            self._send(Process.RAFT, Kind.READS, batch)
+        else:
+            self._send(Process.APPLY, Kind.READS, batch)
 
     def _send_proposals(self, flags: int = 0) -> None:
         records = self._records
@@ -604,6 +613,8 @@ class PendingCalls:
         while self._sent_reads and self._sent_reads[0][0] < cutoff:
             _, first, end_sequence = self._sent_reads.popleft()
             self._time_out(range(first, end_sequence), errors.TIMEOUT)
+        if held := [n for n in self._read_routing.overdue(cutoff) if n in self._in_flight]:
+            self._fail(held, errors.TIMEOUT)
         overdue = [n for n, sent_at in self._changes.items() if sent_at < cutoff and self._has_timeout(n)]
         for sequence in overdue:
             self._time_out((sequence,), self._timeout_error(self._changes.pop(sequence)))

@@ -6,7 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.node.apply import read_index as module
-from kvorum.node.apply.read_index import RETRY_S, PendingReads, ReadIndex, split_linearizable
+from kvorum.node.apply.read_index import PendingReads, ReadIndex
+from kvorum.node.links.linearizable import RETRY_S, split_linearizable
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, LINEARIZABLE, Op, pack_read
 from kvorum.pb.rpc_pb2 import RangeRequest
 

@@ -6,6 +6,7 @@ from typing import Any
 
 from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.links.frames import Process
+from kvorum.node.links.shared_indexes import SharedIndexes
 
 
 def make_calls(**overrides: Any) -> PendingCalls:
@@ -15,6 +16,7 @@ def make_calls(**overrides: Any) -> PendingCalls:
         "member": 1,
         "incarnation": 1,
         "send": lambda _process, _kind, _payload: None,
+        "indexes": SharedIndexes(),
         "call_soon": lambda callback: callback(),
         "call_later": lambda _delay_s, callback: callback(),
         "now": lambda: 0.0,
