@@ -69,17 +69,25 @@ def _cpu_ns(pid: int) -> int:
     return time.clock_gettime_ns((~pid << 3) | 2)
 
 
+def role_of(pid: int) -> str:
+    return Path(f"/proc/{pid}/comm").read_text().removeprefix("kvorum").strip("-: \n0123456789")
+
+
+def main_thread_cpu_ns(pid: int) -> int:
+    """That of all threads on a kernel without CONFIG_SCHED_INFO."""
+    main_thread = Path(f"/proc/{pid}/schedstat")
+    return int(main_thread.read_text().split()[0]) if main_thread.exists() else _cpu_ns(pid)
+
+
 def cpu_ns_by_role(root: int) -> Counter[str]:
     """CPU time of the tree by process name. "NAME background" is all other threads, and children that have exited."""
     used: Counter[str] = Counter()
     tick_ns = 10**9 // os.sysconf("SC_CLK_TCK")
     for pid in tree(root):
         with contextlib.suppress(OSError):  # it has just exited
-            name = Path(f"/proc/{pid}/comm").read_text().removeprefix("kvorum").strip("-: \n0123456789")
-            role = "supervisor" if pid == root else name
+            role = "supervisor" if pid == root else role_of(pid)
             ticks = (_stat(pid) or [])[13:15]  # cutime, cstime
-            main_thread = Path(f"/proc/{pid}/schedstat")  # only with CONFIG_SCHED_INFO
-            main_ns = int(main_thread.read_text().split()[0]) if main_thread.exists() else _cpu_ns(pid)
+            main_ns = main_thread_cpu_ns(pid)
             used[f"{role} background"] += _cpu_ns(pid) + sum(map(int, ticks)) * tick_ns - main_ns
             used[role] += main_ns
     return used

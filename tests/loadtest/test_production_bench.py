@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import time
+from collections import Counter
 
 import pytest
 
@@ -14,6 +15,7 @@ from loadtest.harness import launcher, processes
 from loadtest.harness.footprint import disk_bytes
 from loadtest.harness.launcher import Kind, etcd_tool, use_etcd
 from loadtest.harness.slow_sync import Unsupported, slow_syncs
+from loadtest.standalone.ceilings import busiest_us
 from loadtest.standalone.soak import ALLOWED_GROWTH, trends
 from loadtest.suite.production_bench import STEPS, ProductionBench
 from loadtest.suite.targets import METRICS
@@ -106,3 +108,8 @@ def test_disk_usage_counts_hard_links_once(tmp_path):
 def test_soak_verdict_flags_leaks_but_not_warm_up_or_spikes(name, values, flat):
     samples = [dict.fromkeys(ALLOWED_GROWTH, 1) | {name: value} for value in values]
     assert [trend.name for trend in trends(samples) if not trend.is_flat] == ([] if flat else [name])
+
+
+def test_ceiling_uses_the_busiest_process_of_each_role():
+    used_ns = Counter({("front", 1): 4000, ("front", 2): 6000, ("raft", 3): 2000, ("apply", 4): 8000, ("watch", 5): 0})
+    assert busiest_us(used_ns, 2) == [3, 1, 4, 0]
