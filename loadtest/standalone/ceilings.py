@@ -48,7 +48,7 @@ def main() -> None:
     options.add_count(parser, "--rounds", 3, "rounds of each load, whose median is printed")
     options.add_count(parser, "--front-workers", 1, "fronts per member; only the fan-out has many connections")
     args = parser.parse_args()
-    loads = (
+    loads: Sequence[tuple[str, str, int, dict[str, int]]] = (
         ("put", "put", CALLS, {"total": CALLS, "rate": 0}),
         ("linearizable get", "get", CALLS, {"total": CALLS}),
         ("listed object", "list", 2 * args.keys, {}),

@@ -93,12 +93,13 @@ def main() -> None:
     parser = options.new_parser(__doc__)
     options.add_count(parser, "--rounds", 3, "rounds per load")
     options.add_count(parser, "--nodes", 100_000, "nodes in the deleted directory")
+    options.add_count(parser, "--value-size", 256, "bytes per value")
     args = parser.parse_args()
     for is_secure in (False, True):
         print("three members with mTLS" if is_secure else "one member", flush=True)
         with running_subjects(is_secure=is_secure) as targets:
             for name, load in LOADS.items():
-                compare(name, targets, args.rounds, load)
+                compare(name, targets, args.rounds, {**load, "size": args.value_size})
             for subject in targets:
                 measure_delete(subject, args.nodes)
                 subject.rate(shape="set", count=1000)

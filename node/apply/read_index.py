@@ -8,8 +8,10 @@ pure: the caller sends the requests and executes the reads.
 
 from __future__ import annotations
 
+from bisect import insort
 from collections import deque
 from collections.abc import Iterable
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from kvorum.node.apply.outbox import Requester
@@ -35,7 +37,7 @@ class ReadIndex:
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        self._unrequested: deque[PendingReads] = deque()  # waiting for the next request
+        self._unrequested: deque[PendingReads] = deque()  # waiting for the next request, by deadline
         self._in_flight: deque[PendingReads] = deque()  # covered by the request in flight
         self._requested_at = 0.0
         self._requested_under = (0, 0)
@@ -61,6 +63,8 @@ class ReadIndex:
         reads = PendingReads(requester, data, offset, arrived_at + self._timeout_s)
         if index:
             self._indexed.append((index, (reads,)))
+        elif self._unrequested and reads.deadline < self._unrequested[-1].deadline:  # raft has held them
+            insort(self._unrequested, reads, key=attrgetter("deadline"))
         else:
             self._unrequested.append(reads)
         self.waiting += 1

@@ -124,7 +124,7 @@ class _WaitingServer:
             if self._handlers.tasks:  # `cluster init` still waits for the other members' commits
                 await asyncio.wait(self._handlers.tasks)
         finally:
-            self._is_done.set()  # asyncio.wait_for can discard the cancellation
+            self._is_done.set()  # this ends the polling even if a call in progress discards the cancellation
             polling.cancel()
             for acceptor in acceptors:
                 acceptor.close()

@@ -26,7 +26,7 @@ class Kind(IntEnum):
     # data
     PROPOSALS = 1  # front, apply -> raft: batches of requests to log
     ENTRIES = 2  # raft -> apply: committed entries
-    READS = 3  # front -> apply: requests that need no log; front -> raft: linearizable ones, for HELD_READS
+    READS = 3  # front -> apply: requests that need no log
     REPLIES = 4  # apply -> front
     EVENTS = 5  # apply -> watch: events, markers and slices of history, in revision order
     WATCHES = 6  # front -> watch: creates, cancels and progress requests
@@ -44,7 +44,7 @@ class Kind(IntEnum):
     KEYSPACE_WATCHES = 18  # front -> watch: SECTIONs by scope: a keyspace ID, then WATCHES; an empty one closes it
     KEYSPACE_DELIVERIES = 19  # watch -> front: DELIVERIES in SECTIONs by scope
     IN_SHARED_MEMORY = 20  # the position of any large data frame, which the inbox returns instead
-    HELD_READS = 21  # raft -> apply: a front's READS with their read index
+    HELD_READS = 21  # front -> raft, which adds the read index -> apply: linearizable reads
 
     # control
     CREDIT = 32  # receiver -> sender of a stream: (kind of the stream, bytes granted in total)
@@ -111,7 +111,7 @@ PROGRESS: Final = struct.Struct("<Q")  # raft index
 READ_INDEX_REQUEST: Final = struct.Struct("<Q")  # request number, unique within a generation
 READ_INDEX: Final = struct.Struct("<QQ")  # request number, raft index
 HELD_READS: Final = struct.Struct("<QQd")
-"""The front; the read index, or 0 if raft got none; when raft got the reads, in monotonic seconds. READS follow."""
+"""The front; the read index, or 0 if there is none; when the reads arrived, in monotonic seconds. READS follow."""
 LEADER_CONFIRMED: Final = struct.Struct("<Qd")  # term, leader lease expiry in monotonic seconds
 GRANT_RETURNED: Final = struct.Struct("<Q")  # term
 CHECKPOINT_REQUEST: Final = struct.Struct("<Q")  # request number, unique within a generation

@@ -186,7 +186,7 @@ class Driver:
                 new_proposals.append(
                     QueuedBatch(now + self._request_timeout_s, frame.sender, frame.data[HEADER_BYTES:])
                 )
-            elif kind == Kind.READS:
+            elif kind == Kind.HELD_READS:
                 self._held_reads.hold(node, frame)
             elif kind == Kind.DEFERRED_REPLIES:
                 self._delivery.forward_replies(frame.data, HEADER_BYTES)

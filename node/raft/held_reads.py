@@ -20,8 +20,9 @@ from kvorum.node.raft.read_context import HELD, ReadContext
 
 
 class _Batch(NamedTuple):
-    frame: Frame
+    front: int
     arrived_at: float
+    records: bytes
 
 
 class HeldReads:
@@ -34,8 +35,9 @@ class HeldReads:
         self._last_read_id = HELD
 
     def hold(self, node: RawNode | None, frame: Frame) -> None:
-        """Requests a read index for a READS frame. It covers these reads only: later ones may follow later writes."""
-        batch = _Batch(frame, self._now())
+        """Requests a read index for a front's frame. It covers these reads only: later ones may follow later writes."""
+        front, _, arrived_at = HELD_READS.unpack_from(frame.data, HEADER_BYTES)
+        batch = _Batch(front, arrived_at, frame.data[HEADER_BYTES + HELD_READS.size :])
         if node is None or node.lead == NO_MEMBER:
             self._send(batch, 0)
             return
@@ -62,6 +64,6 @@ class HeldReads:
                 self._send(batch, 0)
 
     def _send(self, batch: _Batch, index: int) -> None:
-        self._indexes.count_released_batch(batch.frame.sender)
-        header = HELD_READS.pack(batch.frame.sender, index, batch.arrived_at)
-        self._links.send(Process.APPLY, Kind.HELD_READS, header + batch.frame.data[HEADER_BYTES:])
+        self._indexes.count_released_batch(batch.front)
+        header = HELD_READS.pack(batch.front, index, batch.arrived_at)
+        self._links.send(Process.APPLY, Kind.HELD_READS, header + batch.records)

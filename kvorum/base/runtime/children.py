@@ -65,9 +65,10 @@ class Children(Generic[Key]):
     def supervising(self, signals: Iterable[int]) -> Iterator[None]:
         """In the block, `poll` reports these signals; afterwards all children are killed. For the main thread."""
         self._signal_fd, write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        # The wakeup descriptor only receives signals that have a Python handler.
-        handlers = {number: signal.signal(number, lambda _number, _frame: None) for number in signals}
+        # The wakeup descriptor only receives signals that have a Python handler. It is set first and reset last,
+        # because these handlers alone would discard a signal.
         previous_fd = signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
+        handlers = {number: signal.signal(number, lambda _number, _frame: None) for number in signals}
         try:
             yield
         finally:

@@ -142,7 +142,7 @@ class ReadDispatcher(SlicedReads):
             self._enqueue_by_consistency(frame.sender, frame.data, HEADER_BYTES)
 
     def on_held_reads(self, frame: Frame) -> None:
-        """Queues a front's linearizable reads, for which raft has requested a read index."""
+        """Queues a front's linearizable reads that came through raft. If raft got no read index, apply requests one."""
         front, index, arrived_at = HELD_READS.unpack_from(frame.data, HEADER_BYTES)
         offset = HEADER_BYTES + HELD_READS.size
         if self._leadership.has_read_grant:

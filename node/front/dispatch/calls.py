@@ -154,15 +154,14 @@ class PendingCalls:
         self._proposal_batcher = Batcher(
             self._send_proposals, call_soon, call_later, yield_cpu, MIN_PIPELINED_PROPOSALS
         )
-        self._has_peers = False
-        self._read_routing = ReadRouting(indexes, origin)
+        self._read_routing = ReadRouting(indexes, origin, send)
         self._read_batcher = Batcher(
             self._send_reads,
             call_soon,
             call_later,
             yield_cpu,
             MIN_PIPELINED_READS,
-            lambda: self._has_peers and is_cpu_short(),
+            lambda: self._read_routing.has_peers and is_cpu_short(),
         )
         self._proposals_at = self._reads_at = 0.0  # arrival time of each pending batch's first request
         self._in_flight: dict[int, Call] = {}  # the oldest first
@@ -355,11 +354,7 @@ class PendingCalls:
         self._next_read += len(reads)
         self._sent_reads.append((self._reads_at, first, self._next_read))
         self._read_batcher.on_sent(self.now(), len(self._in_flight))
-        batch = b"".join(reads)
-        if self._has_peers and self._read_routing.goes_to_raft(batch, range(first, self._next_read), self._reads_at):
-            self._send(Process.RAFT, Kind.READS, batch)
-        else:
-            self._send(Process.APPLY, Kind.READS, batch)
+        self._read_routing.send(reads, first, self._reads_at)
 
     def _send_proposals(self, flags: int = 0) -> None:
         records = self._records
@@ -513,7 +508,7 @@ class PendingCalls:
     def on_leadership(self, *, single_voter: bool) -> None:
         """With other voters, each batch of reads costs a ReadIndex round, so large batches pay, above all while CPU is
         short. The leader batches the proposals of all members: holding them here too would only add latency."""
-        self._has_peers = not single_voter
+        self._read_routing.has_peers = not single_voter
         self._proposal_batcher.is_enabled = single_voter
         self._read_batcher.set_min_pipelined(MIN_PIPELINED_READS if single_voter else 0)
 

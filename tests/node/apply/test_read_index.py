@@ -182,6 +182,15 @@ def test_waiting_reads_are_bounded_in_count_and_bytes() -> None:
     assert not under_test.index.add(16, b"", 0, under_test.now)
 
 
+def test_reads_that_raft_has_held_do_not_expire_later_ones() -> None:
+    under_test = ReadIndexUnderTest()
+    under_test.add(b"later")
+    assert under_test.index.add(16, b"held", 0, under_test.now - TIMEOUT_S + 0.1)
+    under_test.request_index()
+    assert names(under_test.index.take_expired(under_test.now + 0.2)) == [b"held"]
+    assert under_test.index.waiting == 1
+
+
 # which reads wait
 
 SKIPPED = b"header"

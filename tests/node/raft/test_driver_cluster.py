@@ -211,8 +211,9 @@ def test_read_index_is_returned_on_any_member_after_quorum_confirms_leader(group
     assert READ_INDEX.unpack_from(response, HEADER_BYTES) == (5, group[A].wal.last_index)
 
 
-def send_reads(member, records=b"reads") -> None:
-    member.propose(unpack_frame(pack_frame(FRONT, Kind.READS, 0, records)))
+def send_reads(member) -> None:
+    payload = HELD_READS.pack(FRONT, 0, member.driver._now()) + b"reads"
+    member.propose(unpack_frame(pack_frame(FRONT, Kind.HELD_READS, 0, payload)))
 
 
 def take_held_reads(member) -> list[tuple[int, int, bytes]]:

@@ -23,12 +23,13 @@ var (
 	clients   = flag.Int("clients", 64, "connections")
 	count     = flag.Int("count", 10000, "requests, or writes that all watchers receive")
 	keys      = flag.Int("keys", 1000, "keys, in directories of 1000")
+	size      = flag.Int("size", 256, "bytes of a value")
 	user      = flag.String("user", "", "NAME:PASSWORD")
 	caFile    = flag.String("cacert", "", "CA bundle")
 	certFile  = flag.String("cert", "", "client certificate")
 	keyFile   = flag.String("key", "", "its key")
 
-	value = strings.Repeat("v", 256)
+	value string
 )
 
 func check(err error) {
@@ -127,6 +128,7 @@ func watches(writer *client, all []*client) int {
 
 func main() {
 	flag.Parse()
+	value = strings.Repeat("v", *size)
 	var config *tls.Config
 	if *caFile != "" {
 		pem, err := os.ReadFile(*caFile)

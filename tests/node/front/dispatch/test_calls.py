@@ -20,6 +20,7 @@ from kvorum.node.links.requests import (
     DEFERRABLE,
     FIRST_CHANGE_SEQUENCE,
     FIRST_READ_SEQUENCE,
+    LINEARIZABLE,
     MORE,
     NEVER_PROPOSED,
     PIECE,
@@ -500,7 +501,14 @@ def test_only_small_linearizable_batch_in_a_cluster_goes_to_raft(single_voter, b
     for body in bodies:
         h.calls.read(h.sink, 0, Op.RANGE, body)
     h.run_once()
-    assert [(process, kind) for process, kind, _ in h.sent] == [(receiver, Kind.READS)]
+    assert [process for process, _, _ in h.sent] == [receiver]
+
+
+def test_range_stream_never_goes_to_raft() -> None:
+    h = Harness()
+    h.calls.on_leadership(single_voter=False)
+    h.calls.read(h.sink, 0, Op.RANGE_STREAM, LINEARIZABLE_GET, LINEARIZABLE)
+    assert [process for process, _, _ in h.sent] == [Process.APPLY]
 
 
 @pytest.mark.parametrize("is_raft_hung", [False, True])
