@@ -133,6 +133,7 @@ func compact() {
 
 // fanOut times each write until all clients, each on its own connection, have its event.
 func fanOut() {
+	learnRevisions()
 	first := revision() + 1
 	var pending sync.WaitGroup
 	run(*clients, 8, 0, func(_, _ int) {
