@@ -253,6 +253,8 @@ class Cluster:
                 continue
             if generation is None or not generation.serving:
                 return False
+            if any(worker.suspended_until > self.scheduler.now_s for worker in generation.workers.values()):
+                return False
             if generation.store.cursor.index != self.max_delivered_index or generation.store.database.has_parked:
                 return False
         return members.keys() <= self.members.keys()

@@ -43,6 +43,7 @@ class Worker:
         self._clock = clock
         self._posted: deque[Callable[[], None]] = deque()
         self._busy_until = 0.0
+        self.suspended_until = 0.0
         self._timer: SimulatedTimer | None = None
         self._due_s = inf
         self._running = False
@@ -74,8 +75,8 @@ class Worker:
         return self._clock.call_after(delay_s, lambda: self.post(work))
 
     def pause(self, seconds: float) -> None:
-        """Suspends the process."""
-        self._busy_until = max(self._busy_until, self._scheduler.now_s) + seconds
+        """Suspends the process. Suspensions add up, so they can last long after the last fault was injected."""
+        self.suspended_until = self._busy_until = max(self._busy_until, self._scheduler.now_s) + seconds
         if self._timer is not None:
             due_s = self._due_s
             self._timer.cancel()
