@@ -24,7 +24,10 @@ class BlobIndexer(BackgroundJob):
     def tick(self, now: float) -> None:
         index = self._database.blob_index
         index.close_files()
-        if index.is_wanted and self._steps is None and (usage := self._database.blob_usage) != self._indexed_usage:
+        if not index.has_readers or self._steps is not None:
+            return
+        usage = self._database.blob_usage
+        if usage != self._indexed_usage or index.should_grow:
             self._indexed_usage, self._steps, self._due_at = usage, index.update(), now
 
     def due_at(self, now: float) -> float:

@@ -11,7 +11,7 @@ which reports damage. The index does not know of deletions, so it may return a v
 import os
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from struct import Struct
 from typing import Final, NamedTuple
@@ -23,6 +23,10 @@ from kvorum.node.apply.mvcc.rows import HISTORY, MARK_BYTES
 
 MIN_RUN_ROWS: Final = 16
 """A keyspace with fewer values in a file is not indexed there, because a run takes about 500 bytes."""
+
+MAX_READ_FACTOR: Final = 8
+"""Indexing reads whole files, so it waits until they are at most this many times larger than the values that were
+looked up. Otherwise one small list would read a large store from the disk, and evict the page cache."""
 
 MAX_OPEN_FILES: Final = 256
 STEP_RECORDS: Final = 500
@@ -37,8 +41,7 @@ _LOCATION: Final = Struct("<III")  # offset and size of the value, checksum of t
 class _Run(NamedTuple):
     """The values of one keyspace in one file. `numbers` are their revisions, sorted."""
 
-    first_row: bytes
-    table: bytes
+    keyspace: bytes
     """The prefix of its rows. A checksum cannot tell keyspaces apart: two prefixes may have the same one."""
     file: str
     numbers: "array[int]"
@@ -46,40 +49,47 @@ class _Run(NamedTuple):
 
 
 class BlobIndex:
-    """The index of the database at `path`. `list_files` returns the blob files that are complete and in use."""
+    """The index of the database at `path`. `list_files` returns the live bytes of each complete blob file in use."""
 
-    def __init__(self, path: str, list_files: Callable[[], Collection[str]]) -> None:
+    def __init__(self, path: str, list_files: Callable[[], Mapping[str, int]]) -> None:
         self._directory = Path(path)
         self._list_files = list_files
-        self._indexed: set[str] = set()
-        self._runs: list[_Run] = []
-        self._first_rows: list[bytes] = []
+        self._files: dict[str, list[_Run]] = {}
+        self._keyspaces: dict[bytes, tuple[list[int], list[_Run]]] = {}  # each run's first number, sorted, and the runs
         self._descriptors: dict[str, int] = {}
-        self.is_wanted = False
-        """Whether there has been a read. Until then, a store is spared the work and the memory."""
+        self._unindexed_bytes = 0
+        self.looked_up_bytes = 0
+        """The size of the values that readers had to look up since files were last indexed. They add to it."""
+        self.has_readers = False
 
-    def read(self, rows: list[bytes]) -> list[bytes | None]:
-        """The values of history rows, with None for each that must be looked up."""
-        self.is_wanted = True
-        runs, first_rows, descriptors = self._runs, self._first_rows, self._descriptors
-        if not runs:
+    @property
+    def should_grow(self) -> bool:
+        """Whether enough lookups have missed the index to justify reading the files that the last `update` skipped."""
+        return 0 < self._unindexed_bytes <= self.looked_up_bytes * MAX_READ_FACTOR
+
+    def read(self, rows: list[bytes], keyspace: bytes = b"") -> list[bytes | None]:
+        """The values of history rows below the prefix `keyspace`, with None for each that must be looked up."""
+        self.has_readers = True
+        if keyspace not in self._keyspaces:
             return [None] * len(rows)
+        first_numbers, runs = self._keyspaces[keyspace]
+        descriptors, prefix_checksum = self._descriptors, value(keyspace)
         values: list[bytes | None] = []
         unpack_mark, unpack_location, pread = _MARK.unpack_from, _LOCATION.unpack_from, os.pread
         for row in rows:
-            _, table, file, numbers, locations = runs[bisect_right(first_rows, row) - 1]
             main, sub = unpack_mark(row, -MARK_BYTES)
             number = main << _SUB_BITS | sub
+            _, file, numbers, locations = runs[bisect_right(first_numbers, number) - 1]
             position = bisect_left(numbers, number)
             kv = None
-            if position < len(numbers) and numbers[position] == number and row.startswith(table):
+            if position < len(numbers) and numbers[position] == number and not sub >> _SUB_BITS:
                 offset, size_bytes, checksum = unpack_location(locations, position * 12)
                 try:
                     kv = pread(descriptors.get(file) or self._open(file), size_bytes, offset)
                 except OSError:
                     pass  # RocksDB has deleted the file, or will report the error
                 else:
-                    if extend(value(row), kv) != checksum:
+                    if extend(extend(prefix_checksum, row), kv) != checksum:
                         kv = None
             values.append(kv)
         return values
@@ -96,23 +106,40 @@ class BlobIndex:
             os.close(self._descriptors.popitem()[1])
 
     def update(self) -> Iterator[None]:
-        """Drops the files that are deleted and indexes the new ones, in steps."""
-        files = set(self._list_files())
-        self._indexed &= files
-        self._set_runs([run for run in self._runs if run.file in files])
-        for file in sorted(files - self._indexed, reverse=True):  # the newest have the most live values
+        """Drops the files that are deleted and, if `should_grow`, indexes the new ones. It works in steps."""
+        files = self._list_files()
+        for file in self._files.keys() - files.keys():
+            for run in self._files.pop(file):
+                self._remove(run)
+            yield
+        new_files = files.keys() - self._files.keys()
+        self._unindexed_bytes = sum(files[file] for file in new_files)
+        if not self.should_grow:
+            return
+        for file in sorted(new_files, reverse=True):  # the newest have the most live values
             runs: list[_Run] = []
             try:
                 yield from _index_file(self._directory, file, runs)
             except OSError:
                 runs.clear()  # as in `read`
-            self._indexed.add(file)
-            self._set_runs(self._runs + [run for run in runs if len(run.numbers) >= MIN_RUN_ROWS])
+            self._files[file] = [run for run in runs if len(run.numbers) >= MIN_RUN_ROWS]
+            for run in self._files[file]:
+                self._add(run)
             yield
+        self._unindexed_bytes = self.looked_up_bytes = 0
 
-    def _set_runs(self, runs: list[_Run]) -> None:
-        self._runs = sorted(runs, key=lambda run: run.first_row)
-        self._first_rows = [run.first_row for run in self._runs]
+    def _add(self, run: _Run) -> None:
+        first_numbers, runs = self._keyspaces.setdefault(run.keyspace, ([], []))
+        position = bisect_right(first_numbers, run.numbers[0])
+        first_numbers.insert(position, run.numbers[0])
+        runs.insert(position, run)
+
+    def _remove(self, run: _Run) -> None:
+        first_numbers, runs = self._keyspaces[run.keyspace]
+        position = runs.index(run, bisect_left(first_numbers, run.numbers[0]))
+        del first_numbers[position], runs[position]
+        if not runs:
+            del self._keyspaces[run.keyspace]
 
 
 def _index_file(directory: Path, file: str, runs: list[_Run]) -> Iterator[None]:
@@ -136,7 +163,7 @@ def _index_file(directory: Path, file: str, runs: list[_Run]) -> Iterator[None]:
                 if not (main >> (63 - _SUB_BITS) or sub >> _SUB_BITS):
                     if prefix != table:
                         table = prefix
-                        runs.append(_Run(row, table, file, array("Q"), bytearray()))
+                        runs.append(_Run(table.removesuffix(HISTORY), file, array("Q"), bytearray()))
                     runs[-1].numbers.append(main << _SUB_BITS | sub)
                     runs[-1].locations.extend(_LOCATION.pack(value_at, size_bytes, unmask(checksum)))
             count += 1

@@ -238,14 +238,18 @@ class Database:
 
     def get_history(self, rows: list[bytes]) -> list[bytes | None]:
         """As `get_many`, but faster for large values. It may still return a row that a compaction has deleted."""
-        values = self._read_blobs(rows)
+        index, prefix = self._blob_source()
+        values = index.read(rows, prefix)
         if not all(values):
-            found = iter(self.get_many([row for row, value in zip(rows, values, strict=True) if not value]))
+            looked_up = self.get_many([row for row, value in zip(rows, values, strict=True) if not value])
+            index.looked_up_bytes += sum(map(len, filter(None, looked_up)))
+            found = iter(looked_up)
             values = [value or next(found) for value in values]
         return values
 
-    def _read_blobs(self, rows: list[bytes]) -> list[bytes | None]:
-        return self.blob_index.read(rows)
+    def _blob_source(self) -> tuple[BlobIndex, bytes]:
+        """The index of the store's blob files, and the prefix of this keyspace's rows in them."""
+        return self.blob_index, b""
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The rows of [start, end) in order, as of now: later writes are invisible. 0.4 us per row."""

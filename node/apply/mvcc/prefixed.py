@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from operator import itemgetter
 from typing import Final, cast
 
+from kvorum.node.apply.mvcc.blob_index import BlobIndex
 from kvorum.node.apply.mvcc.database import KEYSPACES_FORMAT, Cursor, Database
 from kvorum.node.apply.mvcc.iterators import Seeker, overlay
 
@@ -38,8 +39,8 @@ class PrefixedDatabase(Database):
         values = self._root.get_many(list(map(self._prefix.__add__, rows)))
         return list(map(self.pending.get, rows, values)) if self.pending else values
 
-    def _read_blobs(self, rows: list[bytes]) -> list[bytes | None]:
-        return self._root.blob_index.read(list(map(self._prefix.__add__, rows)))
+    def _blob_source(self) -> tuple[BlobIndex, bytes]:
+        return self._root.blob_index, self._prefix
 
     def scan_values(self, start: bytes, end: bytes) -> Iterator[bytes]:
         if any(start <= row < end for row in self.pending):

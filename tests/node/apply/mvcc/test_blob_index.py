@@ -32,7 +32,14 @@ def write(database, revisions, size=2000, subs=(0,), seed=0):
 
 def flush_and_index(database):
     database.flush()
+    database.blob_index.looked_up_bytes = 1 << 40
     list(database.blob_index.update())
+
+
+def run_indexer(indexer):
+    indexer.tick(0.0)
+    while indexer.due_at(0.0) == 0.0:
+        indexer.run_slice()
 
 
 def test_flushed_large_values_need_no_lookup_and_all_others_get_one(database, monkeypatch):
@@ -73,8 +80,8 @@ def test_damage_anywhere_in_a_record_gives_the_value_or_an_error(database, tmp_p
         flip_bit(file, offset)
         if not is_indexed_first:
             database.blob_index.close_files()
-            database.blob_index = blob_index.BlobIndex(str(tmp_path), lambda: [file.name])
-            list(database.blob_index.update())
+            database.blob_index = blob_index.BlobIndex(str(tmp_path), lambda: {file.name: 1})
+            flush_and_index(database)
         try:
             assert database.get_history(list(rows)) == list(rows.values())
         except ReadFailed:
@@ -84,23 +91,48 @@ def test_damage_anywhere_in_a_record_gives_the_value_or_an_error(database, tmp_p
 
 
 def test_values_survive_the_rewrite_of_their_file_and_the_indexer_follows_it(database):
-    now = Mock(return_value=0.0)
-    indexer = BlobIndexer(database, now)
-
-    def run_indexer():
-        indexer.tick(0.0)
-        while indexer.due_at(0.0) == 0.0:
-            indexer.run_slice()
-
+    indexer = BlobIndexer(database, lambda: 0.0)
     rows = write(database, range(2, 600))
     database.flush()
-    run_indexer()
+    run_indexer(indexer)
     assert not any(database.blob_index.read(list(rows))), "it has indexed a store that had no reader"
-    run_indexer()
+    database.get_history(list(rows))
+    run_indexer(indexer)
     assert all(database.blob_index.read(list(rows)))
     database.write_unbatched([(rows.popitem()[0], None)])
     database.defragment()
     database.blob_index.close_files()
     assert database.get_history(list(rows)) == list(rows.values())
-    run_indexer()
+    run_indexer(indexer)
     assert database.blob_index.read(list(rows)) == list(rows.values())
+
+
+def test_files_are_indexed_only_after_lookups_of_an_eighth_of_their_size(database):
+    indexer = BlobIndexer(database, lambda: 0.0)
+    for first in (2, 1000):  # earlier lookups do not count for the second file
+        rows = list(write(database, range(first, first + 800)))
+        database.flush()
+        database.get_history(rows[:90])
+        run_indexer(indexer)
+        assert not any(database.blob_index.read(rows))
+        database.get_history(rows[:20])
+        run_indexer(indexer)
+        assert all(database.blob_index.read(rows))
+
+
+def test_deleted_files_leave_the_index_and_the_others_stay(database, tmp_path):
+    keyspaces = [database, PrefixedDatabase(database, 7)]
+    written = []
+    for first in (2, 100, 200):
+        written.append([write(keyspace, range(first, first + 20), seed=n) for n, keyspace in enumerate(keyspaces)])
+        database.flush()
+    files = sorted(file.name for file in tmp_path.glob("*.blob"))
+    listed = dict.fromkeys(files, 1)
+    index = database.blob_index = blob_index.BlobIndex(str(tmp_path), lambda: listed)
+    flush_and_index(database)
+    for deleted in (files[1], files[0], files[2]):
+        del listed[deleted]
+        list(index.update())
+        for file, by_keyspace in zip(files, written, strict=True):
+            for prefix, rows in zip((b"", prefix_of(7)), by_keyspace, strict=True):
+                assert index.read(list(rows), prefix) == [kv if file in listed else None for kv in rows.values()]
