@@ -121,7 +121,7 @@ class SimulatedDatabase(Database):
         self.pending = {}
         self.before_deletes = []
         self._path = self._opened_path = "db"
-        self.blob_index = BlobIndex("db", tuple)
+        self.blob_index = BlobIndex("db", dict)
         self.closed = False
         self.position = self._load_position()
 
