@@ -37,7 +37,7 @@ class ReadRouting:
             not self.has_peers
             or len(records) > MAX_HELD_READS
             or len(batch) > MAX_HELD_BYTES
-            or self._indexes.released_batches(self._front) < self._sent_batches
+            or self._raft_holds_batch()
             or split_linearizable(batch, 0)[1] is not None
             or _RANGE_STREAM in [record[OP_OFFSET] for record in records]
         ):
@@ -49,5 +49,7 @@ class ReadRouting:
 
     def overdue(self, cutoff: float) -> range:
         """The reads from before `cutoff` that raft still has, as when its disk hangs. Apply cannot time them out."""
-        is_held = self._indexes.released_batches(self._front) < self._sent_batches
-        return self._sequences if is_held and self._arrived_at < cutoff else range(0)
+        return self._sequences if self._raft_holds_batch() and self._arrived_at < cutoff else range(0)
+
+    def _raft_holds_batch(self) -> bool:
+        return self._indexes.released_batches(self._front) < self._sent_batches
