@@ -10,7 +10,7 @@ An entry costs every member messages, a WAL sync and wake-ups, almost regardless
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvorum.base.timers import CallLater, Timer
@@ -77,8 +77,7 @@ class Batching:
         if not 0 < self._index <= commit:
             return
         self._index = 0
-        if held:
-            self._requests += _count_requests(held)
+        self._requests += held.queued_requests
         has_many_origins = self._requests > 1 and len(self.origins | self._earlier_origins) > 1
         if has_many_origins and self._call_later is not None and self._is_cpu_saturated():
             delay_s = min(LINGER_COMMITS * (self._now() - self._proposed_at), MAX_LINGER_S)
@@ -97,7 +96,7 @@ class Batching:
                 self._is_recheck_scheduled = True  # never cancelled: one timer serves many entries
                 self._call_later(max(remaining_s, MIN_TIMER_S), self._recheck)
             return True
-        return self._timer is not None and _count_requests(held) < min(self._requests, ENOUGH_REQUESTS)
+        return self._timer is not None and held.queued_requests < min(self._requests, ENOUGH_REQUESTS)
 
     def _recheck(self) -> None:
         self._is_recheck_scheduled = False
@@ -106,7 +105,3 @@ class Batching:
     def _on_linger_expired(self) -> None:
         self._timer = None
         self._wake()
-
-
-def _count_requests(proposals: Iterable[QueuedBatch]) -> int:
-    return sum([batch.size for proposal in proposals for batch in iter_batches(proposal.data)])

@@ -7,8 +7,10 @@ unknown outcome. Until then it can safely wait.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple
+
+from kvorum.node.links.requests import iter_batches
 
 ENTRY_BYTES: Final = 1 << 20
 """An entry holds batches up to this size, unless one batch alone is larger."""
@@ -24,17 +26,18 @@ class QueuedBatch(NamedTuple):
     sender: int
     data: bytes
 
+    def count_requests(self) -> int:
+        return sum([batch.size for batch in iter_batches(self.data)])
+
 
 class ProposalQueue:
     def __init__(self) -> None:
         self._queue: deque[QueuedBatch] = deque()
         self.queued_bytes = 0
+        self.queued_requests = 0
 
     def __len__(self) -> int:
         return len(self._queue)
-
-    def __iter__(self) -> Iterator[QueuedBatch]:
-        return iter(self._queue)
 
     def enqueue(self, batch: QueuedBatch) -> bool:
         """Queues a batch; returns False if the queue is full."""
@@ -42,24 +45,27 @@ class ProposalQueue:
             return False
         self._queue.append(batch)
         self.queued_bytes += len(batch.data)
+        self.queued_requests += batch.count_requests()
         return True
 
     def drop_from(self, sender: int) -> None:
         self._queue = deque([batch for batch in self._queue if batch.sender != sender])
         self.queued_bytes = sum([len(batch.data) for batch in self._queue])
+        self.queued_requests = sum([batch.count_requests() for batch in self._queue])
 
     def take_expired(self, now: float) -> list[QueuedBatch]:
         expired = []
         while self._queue and self._queue[0].deadline <= now:
             expired.append(self._queue.popleft())
             self.queued_bytes -= len(expired[-1].data)
+            self.queued_requests -= expired[-1].count_requests()
         return expired
 
     def take(self, now: float) -> list[QueuedBatch]:
         """Empties the queue and returns its batches, dropping those whose requests have timed out."""
         batches = [batch for batch in self._queue if batch.deadline > now]
         self._queue.clear()
-        self.queued_bytes = 0
+        self.queued_bytes = self.queued_requests = 0
         return batches
 
 

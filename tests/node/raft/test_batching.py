@@ -125,11 +125,24 @@ def pending_proposals(count, size_bytes=1):
     return proposals
 
 
+def test_queue_counts_requests_as_batches_are_added_and_removed():
+    queue = ProposalQueue()
+    for deadline, sender, count in [(1.0, FRONT, 1), (2.0, 0, 2), (3.0, FRONT, 4)]:
+        queue.enqueue(QueuedBatch(deadline, sender, proposal(1, count=count).data[HEADER_BYTES:] * 2))
+    assert queue.queued_requests == 14
+    queue.take_expired(1.0)
+    assert queue.queued_requests == 12
+    queue.drop_from(FRONT)
+    assert queue.queued_requests == 4
+    queue.take(1.0)
+    assert queue.queued_requests == 0
+
+
 def policy_after_commit(requests, *, is_cpu_short=True, earlier_origin=B):
     clock, call_later, wake = MonotonicClock(), Mock(), Mock()
     policy = batching.Batching(clock, lambda: True, lambda: is_cpu_short, call_later, wake)
     policy.on_proposed(4, [QueuedBatch(0.0, 0, pack_batch(FRONT, earlier_origin, 1, 1, []))])
-    policy.on_proposed(5, list(pending_proposals(requests)))
+    policy.on_proposed(5, pending_proposals(requests).take(-1.0))
     clock.now_s += 1
     policy.on_commit(5, pending_proposals(0))
     return policy, call_later, wake
