@@ -1,4 +1,4 @@
-"""Keeps the index of large values (`mvcc/blob_index.py`) current, once a read has needed it."""
+"""Keeps the index of large values (`mvcc/blob_index.py`) current, once enough reads have needed it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class BlobIndexer(BackgroundJob):
         if not index.has_readers or self._steps is not None:
             return
         usage = self._database.blob_usage
-        if usage != self._indexed_usage or index.should_grow:
+        if usage != self._indexed_usage or index.is_stale or index.should_grow:
             self._indexed_usage, self._steps, self._due_at = usage, index.update(), now
 
     def due_at(self, now: float) -> float:

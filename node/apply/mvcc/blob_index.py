@@ -11,7 +11,7 @@ which reports damage. The index does not know of deletions, so it may return a v
 import os
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from struct import Struct
 from typing import Final, NamedTuple
@@ -49,9 +49,9 @@ class _Run(NamedTuple):
 
 
 class BlobIndex:
-    """The index of the database at `path`. `list_files` returns the live bytes of each complete blob file in use."""
+    """The index of the database at `path`. `list_files` returns the names of the complete blob files in use."""
 
-    def __init__(self, path: str, list_files: Callable[[], Mapping[str, int]]) -> None:
+    def __init__(self, path: str, list_files: Callable[[], Iterable[str]]) -> None:
         self._directory = Path(path)
         self._list_files = list_files
         self._files: dict[str, list[_Run]] = {}
@@ -61,6 +61,8 @@ class BlobIndex:
         self.looked_up_bytes = 0
         """The size of the values that readers had to look up since files were last indexed. They add to it."""
         self.has_readers = False
+        self.is_stale = False
+        """Whether an indexed file was missing since the last `update` began."""
 
     @property
     def should_grow(self) -> bool:
@@ -86,8 +88,10 @@ class BlobIndex:
                 offset, size_bytes, checksum = unpack_location(locations, position * 12)
                 try:
                     kv = pread(descriptors.get(file) or self._open(file), size_bytes, offset)
+                except FileNotFoundError:
+                    self.is_stale = True
                 except OSError:
-                    pass  # RocksDB has deleted the file, or will report the error
+                    pass  # RocksDB will report the error
                 else:
                     if extend(extend(prefix_checksum, row), kv) != checksum:
                         kv = None
@@ -107,13 +111,14 @@ class BlobIndex:
 
     def update(self) -> Iterator[None]:
         """Drops the files that are deleted and, if `should_grow`, indexes the new ones. It works in steps."""
-        files = self._list_files()
-        for file in self._files.keys() - files.keys():
+        self.is_stale = False
+        files = set(self._list_files())
+        for file in self._files.keys() - files:
             for run in self._files.pop(file):
                 self._remove(run)
             yield
-        new_files = files.keys() - self._files.keys()
-        self._unindexed_bytes = sum(files[file] for file in new_files)
+        new_files = files - self._files.keys()
+        self._unindexed_bytes = sum(_size_of(self._directory / file) for file in new_files)
         if not self.should_grow:
             return
         for file in sorted(new_files, reverse=True):  # the newest have the most live values
@@ -140,6 +145,14 @@ class BlobIndex:
         del first_numbers[position], runs[position]
         if not runs:
             del self._keyspaces[run.keyspace]
+
+
+def _size_of(path: Path) -> int:
+    """Garbage counts too, because indexing cannot skip it."""
+    try:
+        return path.stat().st_size
+    except OSError:
+        return 0  # RocksDB has deleted the file, or will report the error
 
 
 def _index_file(directory: Path, file: str, runs: list[_Run]) -> Iterator[None]:

@@ -80,7 +80,7 @@ def test_damage_anywhere_in_a_record_gives_the_value_or_an_error(database, tmp_p
         flip_bit(file, offset)
         if not is_indexed_first:
             database.blob_index.close_files()
-            database.blob_index = blob_index.BlobIndex(str(tmp_path), lambda: {file.name: 1})
+            database.blob_index = blob_index.BlobIndex(str(tmp_path), lambda: [file.name])
             flush_and_index(database)
         try:
             assert database.get_history(list(rows)) == list(rows.values())
@@ -90,7 +90,8 @@ def test_damage_anywhere_in_a_record_gives_the_value_or_an_error(database, tmp_p
     assert errors >= 11  # the bytes of the value
 
 
-def test_values_survive_the_rewrite_of_their_file_and_the_indexer_follows_it(database):
+@pytest.mark.parametrize("has_garbage", [False, True])
+def test_values_survive_the_rewrite_of_their_file_and_the_indexer_follows_it(database, has_garbage):
     indexer = BlobIndexer(database, lambda: 0.0)
     rows = write(database, range(2, 600))
     database.flush()
@@ -99,7 +100,8 @@ def test_values_survive_the_rewrite_of_their_file_and_the_indexer_follows_it(dat
     database.get_history(list(rows))
     run_indexer(indexer)
     assert all(database.blob_index.read(list(rows)))
-    database.write_unbatched([(rows.popitem()[0], None)])
+    if has_garbage:
+        database.write_unbatched([(rows.popitem()[0], None)])
     database.defragment()
     database.blob_index.close_files()
     assert database.get_history(list(rows)) == list(rows.values())
@@ -120,6 +122,18 @@ def test_files_are_indexed_only_after_lookups_of_an_eighth_of_their_size(databas
         assert all(database.blob_index.read(rows))
 
 
+def test_garbage_counts_toward_the_size_of_an_unindexed_file(database):
+    rows = list(write(database, range(2, 1002)))
+    database.flush()
+    database.write_unbatched([(row, None) for row in rows[100:]])
+    database.flush()
+    database.rewrite_tables()
+    assert database.blob_usage.garbage_bytes > 900 * 2000
+    database.get_history(rows[:100])
+    run_indexer(BlobIndexer(database, lambda: 0.0))
+    assert not any(database.blob_index.read(rows))
+
+
 def test_deleted_files_leave_the_index_and_the_others_stay(database, tmp_path):
     keyspaces = [database, PrefixedDatabase(database, 7)]
     written = []
@@ -127,11 +141,11 @@ def test_deleted_files_leave_the_index_and_the_others_stay(database, tmp_path):
         written.append([write(keyspace, range(first, first + 20), seed=n) for n, keyspace in enumerate(keyspaces)])
         database.flush()
     files = sorted(file.name for file in tmp_path.glob("*.blob"))
-    listed = dict.fromkeys(files, 1)
+    listed = set(files)
     index = database.blob_index = blob_index.BlobIndex(str(tmp_path), lambda: listed)
     flush_and_index(database)
     for deleted in (files[1], files[0], files[2]):
-        del listed[deleted]
+        listed.remove(deleted)
         list(index.update())
         for file, by_keyspace in zip(files, written, strict=True):
             for prefix, rows in zip((b"", prefix_of(7)), by_keyspace, strict=True):
