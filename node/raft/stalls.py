@@ -2,7 +2,9 @@
 
 A transfer helps only if other members do better. If all disks are slow, or all members execute the same long request,
 an election would only interrupt reads and renew every lease. So a quorum must have committed entries that this WAL
-lacks, or another member must have applied more; unless the WAL is full, that must have lasted for an election timeout.
+lacks, or another member must have applied all the entries that were pending here when the stall was noticed. Unless the
+WAL is full, that must have lasted for an election timeout. A merely higher applied index proves nothing: members form
+different batches, so a peer may have reported the entries before the long request, while this member has not.
 
 A sync that blocks the event loop needs no transfer: heartbeats stop, and the followers elect another leader.
 """
@@ -41,7 +43,8 @@ class StallDetector:
         self._now = now
         self._logger = logger
         self._forwarder = forwarder
-        self._stalled_index = 0  # the applied index when the peers were queried
+        self._stalled_index = -1  # the applied index when the peers were queried
+        self._pending_index = 0  # the last entry released to apply when that stall was noticed
         self._ahead_since: dict[int, float] = {}  # since when each peer is known to be ahead
         self._wal_behind = (0, 0, 0.0)  # term, last synced index, and since when a quorum has synced more
 
@@ -65,7 +68,7 @@ class StallDetector:
             node.transfer_leader(to)
 
     def on_peer_applied(self, member: int, index: int) -> None:
-        if index > self._stalled_index:
+        if index >= self._pending_index:
             self._ahead_since.setdefault(member, self._now())
 
     def _is_sync_stalled(self, node: RawNode) -> bool:
@@ -79,7 +82,7 @@ class StallDetector:
     def _peers_ahead(self, node: RawNode) -> set[int]:
         applied_index = self._delivery.applied_index
         if applied_index != self._stalled_index:
-            self._stalled_index = applied_index
+            self._stalled_index, self._pending_index = applied_index, self._delivery.released_index
             self._ahead_since.clear()
         for member, progress in node.progress.items():
             if member != node.id and not progress.is_learner:

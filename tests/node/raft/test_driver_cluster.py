@@ -10,6 +10,7 @@ from kvorum.node.links.frames import (
     HEADER_BYTES,
     HELD_READS,
     LEADER_CONFIRMED,
+    PROGRESS,
     READ_INDEX,
     READ_INDEX_REQUEST,
     Frame,
@@ -305,6 +306,18 @@ def test_leader_keeps_leadership_if_apply_is_stalled_on_all_members(group: Group
     group.tick(50)
     assert leader.driver.is_leader
     assert leader.driver.term_and_commit[0] == term
+
+
+def test_leader_keeps_leadership_if_a_follower_has_applied_only_the_entry_before_a_long_request(group: Group) -> None:
+    leader = group.elect(A)
+    for _ in range(2):
+        leader.propose(proposal())
+        group.settle()
+    term, commit = leader.driver.term_and_commit
+    group.tick(stalled=MEMBERS)
+    group[B].send_control(Kind.PROGRESS, PROGRESS.pack(commit - 1))
+    group.tick(100, stalled=MEMBERS)
+    assert (group.leader(), leader.driver.term_and_commit[0]) == (A, term)
 
 
 def test_slow_apply_after_idle_period_does_not_trigger_leader_transfer(group: Group) -> None:
