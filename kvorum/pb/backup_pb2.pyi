@@ -153,7 +153,7 @@ class Head(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., end_position: _Optional[int] = ..., keys: _Optional[int] = ..., checksums: _Optional[_Iterable[int]] = ..., auth_revision: _Optional[int] = ..., auth_enabled: _Optional[bool] = ...) -> None: ...
 
 class Base(_message.Message):
-    __slots__ = ("number", "writer", "ms", "position", "changes_bytes", "size_bytes", "cluster_id", "timeline", "is_from_etcd")
+    __slots__ = ("number", "writer", "ms", "position", "changes_bytes", "size_bytes", "cluster_id", "timeline", "is_from_etcd", "started_ms")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     WRITER_FIELD_NUMBER: _ClassVar[int]
     MS_FIELD_NUMBER: _ClassVar[int]
@@ -163,6 +163,7 @@ class Base(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     TIMELINE_FIELD_NUMBER: _ClassVar[int]
     IS_FROM_ETCD_FIELD_NUMBER: _ClassVar[int]
+    STARTED_MS_FIELD_NUMBER: _ClassVar[int]
     number: int
     writer: int
     ms: int
@@ -172,7 +173,8 @@ class Base(_message.Message):
     cluster_id: int
     timeline: int
     is_from_etcd: bool
-    def __init__(self, number: _Optional[int] = ..., writer: _Optional[int] = ..., ms: _Optional[int] = ..., position: _Optional[int] = ..., changes_bytes: _Optional[int] = ..., size_bytes: _Optional[int] = ..., cluster_id: _Optional[int] = ..., timeline: _Optional[int] = ..., is_from_etcd: _Optional[bool] = ...) -> None: ...
+    started_ms: int
+    def __init__(self, number: _Optional[int] = ..., writer: _Optional[int] = ..., ms: _Optional[int] = ..., position: _Optional[int] = ..., changes_bytes: _Optional[int] = ..., size_bytes: _Optional[int] = ..., cluster_id: _Optional[int] = ..., timeline: _Optional[int] = ..., is_from_etcd: _Optional[bool] = ..., started_ms: _Optional[int] = ...) -> None: ...
 
 class BaseContents(_message.Message):
     __slots__ = ("backup_id", "parts")

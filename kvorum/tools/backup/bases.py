@@ -224,6 +224,7 @@ class BaseTaker:
         writer.index.last_base += 1
         base = Base(number=writer.index.last_base, writer=writer.id, cluster_id=cluster.id)
         base.position, base.changes_bytes = writer.next_position, writer.changes_bytes
+        base.started_ms = self._host.now_ms()
         base.is_from_etcd = not cluster.default_source.has_catalog
         base.timeline = recorders[0].timeline.id if copy_id else 0
         before = {one.timeline.id: (one.copy.identity, one.timeline.head.revision) for one in recorders}

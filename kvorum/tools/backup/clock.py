@@ -112,7 +112,7 @@ class Calendar:
         if index.HasField("doubt"):
             index.doubt.ms = self.unix_ms(index.doubt.ms)
         for base in index.bases:
-            base.ms = self.unix_ms(base.ms)
+            base.started_ms, base.ms = self.unix_ms(base.started_ms), self.unix_ms(base.ms)
         for one in index.timelines:
             times = one.started_ms, one.first_ms, one.current_ms, one.ended_ms
             one.started_ms, one.first_ms, one.current_ms, one.ended_ms = map(self.unix_ms, times)

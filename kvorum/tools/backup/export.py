@@ -110,10 +110,10 @@ def older_data(moments: Sequence[Moment], is_cluster: bool, at_ms: int) -> list[
     """Returns the parts that are older than `at_ms`: data that only a base has, and keyspaces that were lagging."""
     older, first = [], moments[0]
     if first.is_from_etcd:
-        older.append(OlderData("users and roles", first.base_ms))
+        older.append(OlderData("users and roles", first.base_started_ms))
     elif is_cluster:  # also if the base has no v2 key, since the first may have been written after it
         subject = "v2 keys and v2 users" if first.has_v2_rows else "v2 keys and v2 users, if any"
-        older.append(OlderData(subject, first.base_ms))
+        older.append(OlderData(subject, first.base_started_ms))
     keyspaces = (OlderData(layout.keyspace_label(one.timeline.name), _as_of_ms(one)) for one in moments)
     older += (one for one in keyspaces if one.as_of_ms < at_ms - LAGGING_MS)
     return [one for one in older if one.as_of_ms < at_ms]

@@ -191,7 +191,8 @@ class Moment:
 
     def __init__(self, timeline: Timeline, base_revision: int, base_ms: int, file: ReplayFile) -> None:
         self.timeline = timeline
-        self.base_ms = base_ms
+        self.base_started_ms = self.base_ms = base_ms
+        """The snapshot of the base was taken between these times, which its download separates."""
         self.is_from_etcd = False
         self.revision = self.base_revision = self.last_revision = base_revision
         """`revision` is the moment's own, and `last_revision` that of the last event downloaded, which may be later."""

@@ -54,6 +54,7 @@ class Replay:
         self.base = base
         self.part = part
         self.moment = Moment(timeline, part.revision, base.ms, file)
+        self.moment.base_started_ms = base.started_ms or base.ms
         self.moment.is_from_etcd = base.is_from_etcd
         self.is_done = False
         """Whether a mark has shown that no further changes can belong to the target."""

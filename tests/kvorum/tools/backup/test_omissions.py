@@ -1,6 +1,7 @@
 """A backup or export that lacks data must say so. These tests run on the simulated clock."""
 
 import asyncio
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -15,6 +16,7 @@ from kvorum.tools.backup.verify import verify
 from kvorum.tools.source.interfaces import ReplicationError
 from tests.kvorum.tools.backup.snapshots import opened
 from tests.kvorum.tools.backup.world import BackupWorld, Follow, fail_snapshots, following, load, now_ms
+from tests.kvorum.tools.replication.fleet import KeyspaceWire
 from tests.kvorum.tools.replication.harness import simulated
 from tests.kvorum.tools.replication.standby_world import propose
 
@@ -119,6 +121,27 @@ async def test_export_has_nothing_newer_than_its_moment_and_names_what_is_older(
         older = older_data(moments, True, at_ms)
     assert [one.subject for one in older] == ["v2 keys and v2 users, if any", 'keyspace "b"']
     assert role_ms < at_ms <= now_ms() and all(one.as_of_ms < role_ms - 4000 for one in older)
+
+
+@simulated
+async def test_v2_keys_are_dated_before_the_download_of_their_base(clusters, tmp_path, monkeypatch):
+    snapshot, taken_ms = KeyspaceWire.snapshot, []
+
+    @asynccontextmanager
+    async def slow_snapshot(self):
+        async with snapshot(self) as file:
+            taken_ms.append(now_ms())
+            await asyncio.sleep(20)
+            yield file
+
+    monkeypatch.setattr(KeyspaceWire, "snapshot", slow_snapshot)
+    world = BackupWorld(clusters)
+    follow = Follow(world)
+    await asyncio.sleep(25)
+    await follow.stop()
+    async with replay_cluster(await world.backup(), Target(), tmp_path, pytest.fail) as moments:
+        (older,) = older_data(moments, True, moment_ms(moments, Target()))
+    assert taken_ms[0] - 1000 < older.as_of_ms <= taken_ms[0]
 
 
 @simulated
