@@ -49,6 +49,19 @@ class GuardedSocket(ssl.SSLSocket):
         super().do_handshake(block)
         _check_peer(self)
 
+    def recv(self, buflen: int = 1024, flags: int = 0) -> bytes:
+        """Closes a socket that was reset before its handshake.
+
+        `wrap_socket` detects such a reset with this call, and in Python 3.11.7 raises it without closing the socket,
+        which the caller then cannot reach.
+        """
+        try:
+            return super().recv(buflen, flags)
+        except ConnectionError:
+            if self.version() is None:
+                self.close()
+            raise
+
 
 class GuardedContext(ssl.SSLContext):
     """A context that checks each peer's certificate right after the handshake."""
