@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from kvorum import errors
 from loadtest.harness import processes
-from loadtest.harness.cluster import call_json
+from loadtest.harness.cluster import RejectedError, call_json
 from loadtest.harness.launcher import Kind, Port, etcd_tool, wait_until
 from ops.local_cluster import ClusterError, prepare_folder
 from tests.servers import SUBJECT
@@ -144,6 +145,10 @@ def is_serving(port: int) -> bool:
     try:
         call_json(address(port), "/v3/kv/put", PUT)
     except OSError:
+        return False
+    except RejectedError as error:
+        if error.code != errors.TIMEOUT.code:  # a put that was forwarded to the killed leader is lost
+            raise
         return False
     return True
 

@@ -172,12 +172,17 @@ member add
 member add a b
 member remove
 member remove 12
+set /barrier 1
 member update
 member update 12 http://NOWHERE
+set /barrier 2
 member update ID http://NOWHERE_ELSE
+set /barrier 3
 member list
 member add second http://NOWHERE
 """
+"""etcd 3.5.1 responds to a membership change before its WAL sync ends, and drops another that arrives before then.
+A write between them waits for that sync."""
 
 
 @pytest.fixture(scope="module", params=KINDS, ids=lambda kind: kind.value)
