@@ -18,22 +18,13 @@ from pathlib import Path
 from loadtest import options
 from loadtest.generators.generator import drive, unique_puts
 from loadtest.generators.h2_client import Connection
-from loadtest.harness.launcher import Kind, Server, etcd_tool, running
+from loadtest.harness.launcher import Kind, running
 from loadtest.latency.case import Case, Latencies, Rows, after, memory_mib, peak_memory_mib
 from loadtest.suite.loads import MIB, PUT
+from loadtest.suite.store_bench import start_snapshot, wait_for_success
 
 BASELINE_S = 5
 POLL_INTERVAL_S = 0.001
-
-
-def start_snapshot(server: Server, file: Path) -> subprocess.Popen[bytes]:
-    tool = [str(etcd_tool("etcdctl")), f"--endpoints={server.address}", "snapshot", "save", str(file)]
-    return subprocess.Popen(tool, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-
-
-def wait_for_success(saving: subprocess.Popen[bytes]) -> None:
-    if saving.wait():
-        raise RuntimeError(f"etcdctl snapshot save exited with {saving.returncode}")
 
 
 def has_exited(process: subprocess.Popen[bytes]) -> bool:

@@ -1,70 +1,15 @@
 """Compares the v2 API of kvorum and etcd 3.5.1: request rates, waiting watchers, and a large delete. Needs Go."""
 
-import contextlib
-import json
-import ssl
 import statistics
-import subprocess
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
-from urllib.request import Request, urlopen
 
-from kvorum import Client
 from loadtest import options
-from loadtest.generators.go_load import build
-from loadtest.harness.cluster import Cluster, running_cluster
-from loadtest.harness.launcher import Kind
-from loadtest.harness.secure_cluster import SecureCluster, disposable_cluster
+from loadtest.suite.v2_bench import LOADS, Subject, running_subjects
 
-FLAGS = {"enable-v2": "true"}
-LOADS = {
-    "set, 64 in flight": {"shape": "set", "count": 15_000},
-    "get, 64 in flight": {"shape": "get", "count": 30_000},
-    "1,000 waiting watchers": {"shape": "watch", "clients": 1000, "count": 20},
-}
 DELETE_WINDOW_S = 5.0
 """Longer than kvorum takes to delete the rows of 100,000 nodes in the background."""
-
-
-class Subject:
-    def __init__(self, cluster: Cluster) -> None:
-        self.cluster = cluster
-        self._flags: dict[str, str] = {}
-        self._context = None
-        self.tls = cluster.tls if isinstance(cluster, SecureCluster) else None
-        if isinstance(cluster, SecureCluster):
-            flags = self._flags = dict(cluster.client_flags)
-            self._context = ssl.create_default_context(cafile=flags["cacert"])
-            self._context.load_cert_chain(flags["cert"], flags["key"])
-        self._urls = [f"{'https' if self.tls else 'http'}://{address}" for address in cluster.addresses]
-
-    def rate(self, **flags: object) -> float:
-        """Operations per second."""
-        flags |= self._flags | {"endpoints": ",".join(self._urls)}
-        return float(subprocess.check_output([build("v2load"), *(f"-{name}={value}" for name, value in flags.items())]))
-
-    def call(self, method: str, path: str, body: object = None) -> None:
-        """Raises HTTPError."""
-        data = None if body is None else json.dumps(body).encode()
-        with urlopen(Request(self._urls[0] + path, data, method=method), context=self._context, timeout=60) as response:
-            response.read()
-
-    def put_latencies_ms(self, seconds: float) -> list[float]:
-        latencies, deadline = [], time.monotonic() + seconds
-        with Client(self.cluster.addresses[:1], tls=self.tls, timeout=60) as client:
-            client.put("k", "v")
-            while (started := time.monotonic()) < deadline:
-                client.put("k", "v")
-                latencies.append((time.monotonic() - started) * 1000)
-        return latencies
-
-
-@contextlib.contextmanager
-def running_subjects(*, is_secure: bool) -> Iterator[list[Subject]]:
-    with contextlib.ExitStack() as stack:
-        clusters = (disposable_cluster(kind, FLAGS) if is_secure else running_cluster(kind, 1, FLAGS) for kind in Kind)
-        yield [Subject(stack.enter_context(cluster)) for cluster in clusters]
 
 
 def compare(name: str, targets: list[Subject], rounds: int, load: Mapping[str, object]) -> None:

@@ -140,6 +140,11 @@ METRICS: Final = (
         for round_trip_ms in (1, 20, 80)
         for name in ("put 1 MB", "list 20 MB", "list 20 MB, far proxy", "snapshot save")
     ),
+    *(
+        Metric(case, f"{shape}, etcd 3.5.1", "us/op", False, Against.RATIO, *bounds)
+        for case in ("v2-256", "v2-3000")
+        for shape, bounds in (("set", (1.0, 0.7)), ("get", (1.0, 0.7)), ("watch", NO_BOUNDS))
+    ),
     *_throughput_metrics("put", (1.3, 2.0), (0.8, 0.4)),
     *_throughput_metrics("get", (1.3, 2.0), (0.8, 0.4)),
     *_throughput_metrics("serializable-get", (1.3, 2.0), (0.8, 0.4)),
@@ -157,6 +162,15 @@ METRICS: Final = (
     Metric("start-empty", "start to ready", "s", False, Against.ABSOLUTE, 0.4, 0.3),
     Metric("start-empty", "CPU", "s", False, Against.ABSOLUTE, 0.6, 0.3),
     Metric("return-busy", "start to ready", "s", False, Against.RATIO, 2.0, 1.0),
+    *(
+        Metric(case, name, unit, False, Against.RATIO, *bounds)
+        for case in ("store-100k", "store-300k")
+        for name, unit, bounds in (
+            ("busy restart", "s", (2.5, 1.0)),
+            ("idle memory (PSS)", "MiB", NO_BOUNDS),
+            ("snapshot save", "s", (1.2, 0.8)),
+        )
+    ),
     Metric("million-keys", "start to ready", "s", False, Against.ABSOLUTE, 5.0, 2.0),
     Metric("million-keys", "memory (PSS) when filled", "MiB", False, Against.ABSOLUTE, 600.0, 300.0),
     Metric("million-keys", "memory (PSS) after a restart", "MiB", False, Against.ABSOLUTE, 600.0, 300.0),
@@ -216,7 +230,7 @@ METRICS: Final = (
     ),
     *(
         metric
-        for case in ("tool-put", "tool-get")
+        for case in ("tool-put", "tool-get", "tool-list")
         for metric in (
             Metric(case, "CPU", "ms/call", False, Against.ABSOLUTE, 120.0, 60.0),
             Metric(case, "time", "ms", False, Against.RATIO, None, None),

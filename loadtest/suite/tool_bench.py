@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import median
 
+from kvorum import Client
 from loadtest.harness.launcher import Kind, Server, etcd_tool, running, server_environment
 from loadtest.suite.loads import Measured, Sizes
 
@@ -16,7 +17,12 @@ CALLS = 40
 """Per round."""
 
 VALUE = "v" * 256
-CASES = {"tool-put": (["put", "key", VALUE], "OK\n"), "tool-get": (["get", "key"], f"key\n{VALUE}\n")}
+LISTED_KEYS = [f"list/{number:04}" for number in range(1000)]
+CASES = {
+    "tool-put": (["put", "key", VALUE], "OK\n"),
+    "tool-get": (["get", "key"], f"key\n{VALUE}\n"),
+    "tool-list": (["get", "--prefix", "list/"], "".join(f"{key}\n{VALUE}\n" for key in LISTED_KEYS)),
+}
 """Each case's arguments and expected output."""
 
 
@@ -30,7 +36,11 @@ class ToolBench:
         self._server = server
 
     def prepare(self, cases: Sequence[str]) -> None:
-        """Writes the key to read, which also caches kvorumctl's bytecode as in an installation."""
+        """Writes the keys to read, which also caches kvorumctl's bytecode as in an installation."""
+        if "tool-list" in cases:
+            with Client([self._server.address]) as client:
+                for key in LISTED_KEYS:
+                    client.put(key, VALUE)
         self.measure("tool-put", Kind.KVORUM)
 
     def measure(self, case: str, kind: Kind) -> Measured:

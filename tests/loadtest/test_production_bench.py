@@ -1,11 +1,13 @@
 """The parts of the production benchmarks that need no Go."""
 
+import contextlib
 import json
 import os
 import subprocess
 import sys
 import time
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,12 +15,15 @@ from loadtest import bench
 from loadtest.generators import go_load
 from loadtest.harness import launcher, processes
 from loadtest.harness.footprint import disk_bytes
-from loadtest.harness.launcher import Kind, etcd_tool, use_etcd
+from loadtest.harness.launcher import Kind, etcd_tool, packaged_etcd, use_etcd
 from loadtest.harness.slow_sync import Unsupported, slow_syncs
 from loadtest.standalone.ceilings import busiest_us
 from loadtest.standalone.soak import ALLOWED_GROWTH, trends
+from loadtest.suite import store_bench
+from loadtest.suite.loads import QUICK
 from loadtest.suite.production_bench import STEPS, ProductionBench
 from loadtest.suite.targets import METRICS
+from loadtest.suite.v2_bench import V2Bench
 
 pytestmark = pytest.mark.live
 
@@ -73,6 +78,31 @@ def test_use_etcd_accepts_only_a_working_etcd_binary(tmp_path):
     binary.symlink_to(etcd_tool("etcd"))
     assert use_etcd(str(binary)).startswith("etcd 3.")
     assert etcd_tool("etcd") == binary
+
+
+def test_packaged_etcd_overrides_the_selected_one_only_in_its_context(tmp_path, monkeypatch):
+    monkeypatch.delenv("KVORUM_REFERENCE", raising=False)
+    packaged, selected = etcd_tool("etcd"), tmp_path / "etcd"
+    selected.symlink_to(packaged)
+    use_etcd(str(selected))
+    with packaged_etcd():
+        assert etcd_tool("etcd") == packaged
+    assert etcd_tool("etcd") == selected
+
+
+def test_v2_case_reports_the_time_per_operation_for_its_value_size():
+    subject = Mock(rate=Mock(return_value=4000.0))
+    measured = V2Bench(QUICK, {Kind.ETCD: subject}).measure("v2-3000", Kind.ETCD)
+    assert measured == {metric.name: 250.0 for metric in METRICS if metric.case == "v2-3000"}
+    loads = [(call.kwargs["shape"], call.kwargs["count"], call.kwargs["size"]) for call in subject.rate.call_args_list]
+    assert loads == [("set", 750, "3000"), ("get", 1500, "3000"), ("watch", 2, "3000")]
+
+
+def test_store_case_reports_every_metric(monkeypatch):
+    monkeypatch.setattr(store_bench, "busy_machine", contextlib.nullcontext)  # it would slow the other tests down
+    measured = store_bench.measure_store("store-100k", Kind.KVORUM, QUICK._replace(share=0.005, idle_s=0.01))
+    assert list(measured) == [metric.name for metric in METRICS if metric.case == "store-100k"]
+    assert all(value > 0 for value in measured.values())
 
 
 @pytest.mark.parametrize("flags", [[], ["--data"]], ids=["fsync", "fdatasync"])
