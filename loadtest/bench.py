@@ -23,7 +23,7 @@ from kvorum.base.runtime.fd_limits import raise_fd_limit
 from loadtest import options
 from loadtest.fleet.run import Fleet
 from loadtest.generators import go_load
-from loadtest.harness.launcher import Kind, Server, running
+from loadtest.harness.launcher import Kind, Server, etcd_tool, running
 from loadtest.harness.slow_sync import Unsupported
 from loadtest.suite import report
 from loadtest.suite.client_bench import ClientBench, client_bench
@@ -49,11 +49,10 @@ from loadtest.suite.loads import (
 from loadtest.suite.production_bench import ProductionBench, Round
 from loadtest.suite.proxy_bench import WATCHERS, ProxyBench, proxy_bench
 from loadtest.suite.store_bench import (
-    STORE_KEYS,
+    StoreBench,
     measure_empty_start,
     measure_million_keys,
     measure_restart_under_load,
-    measure_store,
 )
 from loadtest.suite.store_bench import busy_machine as busy_machine
 from loadtest.suite.store_bench import timed_start as timed_start
@@ -65,7 +64,7 @@ IDLE_CASES = ("idle", "cluster-idle", "gateway-idle", "proxy-idle")
 
 
 class SingleMemberBench:
-    """The single-member cases. All but the startup and store cases share one pair of servers."""
+    """The single-member cases. All but the startup cases share one pair of servers."""
 
     def __init__(
         self, sizes: Sizes, run_load: Callable[[Sequence[Server], Load], Measured], pair: dict[Kind, Server]
@@ -95,8 +94,6 @@ class SingleMemberBench:
                 return measure_restart_under_load(kind)
             case "million-keys":
                 return measure_million_keys(kind, sizes.fill_keys)
-            case _ if case in STORE_KEYS:
-                return measure_store(case, kind, sizes)
             case _:
                 load = LOADS[case]
                 return self._run_load([server], load._replace(requests=max(20, int(load.requests * sizes.share))))
@@ -120,10 +117,11 @@ AnyBench = (
     | ImportBench
     | ToolBench
     | V2Bench
+    | StoreBench
 )
 
 GO_GROUPS = ("production", "fleet", "link", "v2")
-GROUPS = (*GO_GROUPS, "single", "cluster", "gateway", "proxy", "client", "import", "tool")
+GROUPS = (*GO_GROUPS, "single", "store", "cluster", "gateway", "proxy", "client", "import", "tool")
 """The cases of a group share their setup. Groups are measured in this order."""
 
 
@@ -226,6 +224,7 @@ def all_rounds(args: argparse.Namespace, sizes: Sizes, failures: list[str]) -> G
         "link": lambda: link_bench(sizes),
         "v2": lambda: v2_bench(sizes),
         "single": lambda: single_member_bench(sizes, run_load),
+        "store": lambda: contextlib.nullcontext(StoreBench(sizes)),
         "cluster": lambda: cluster_bench(sizes),
         "gateway": lambda: gateway_bench(sizes),
         "proxy": lambda: proxy_bench(sizes),
@@ -270,6 +269,7 @@ def main() -> None:
         "machine": f"{platform.machine()}, {os.cpu_count()} CPUs, Linux {platform.release()}",
         "python": platform.python_version(),
         "reference": args.etcd_version,
+        "etcdctl": str(etcd_tool("etcdctl")),
         "production": {"keys": args.keys, "value_size": args.value_size, "scale": args.scale},
         "failures": failures,
     }

@@ -6,12 +6,12 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from loadtest.harness import processes
 from loadtest.harness.launcher import Kind, Server, etcd_tool, running
-from loadtest.suite.loads import LOADS, MIB, Measured, Sizes, fill, measure_idle, run_builtin_load
+from loadtest.suite.loads import LOADS, MIB, Measured, Sizes, fill, run_builtin_load
 
 STORE_KEYS = {"store-100k": 100_000, "store-300k": 300_000}
 
@@ -84,11 +84,21 @@ def timed_snapshot(server: Server) -> float:
         return time.perf_counter() - started
 
 
-def measure_store(case: str, kind: Kind, sizes: Sizes) -> Measured:
-    with running(kind) as server:
-        fill(server, int(STORE_KEYS[case] * sizes.share))
-        return {
-            "busy restart": timed_busy_restart(server),  # first, so that the member has unflushed writes to replay
-            "idle memory (PSS)": measure_idle([server], sizes.idle_s)["memory (PSS)"],
-            "snapshot save": timed_snapshot(server),
-        }
+class StoreBench:
+    """The cases of `STORE_KEYS`. No other server runs meanwhile, because it would share pages and so lower the PSS."""
+
+    def __init__(self, sizes: Sizes) -> None:
+        self._share = sizes.share
+
+    def prepare(self, cases: Sequence[str]) -> None:
+        """Nothing to do: each round fills its own member."""
+
+    def measure(self, case: str, kind: Kind) -> Measured:
+        """The restart directly follows the writes, so that the member has unflushed ones to replay."""
+        with running(kind) as server:
+            fill(server, int(STORE_KEYS[case] * self._share))
+            return {
+                "memory (PSS) when filled": processes.pss_bytes(server.pid) / MIB,
+                "busy restart": timed_busy_restart(server),
+                "snapshot save": timed_snapshot(server),
+            }

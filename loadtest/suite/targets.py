@@ -166,8 +166,8 @@ METRICS: Final = (
         Metric(case, name, unit, False, Against.RATIO, *bounds)
         for case in ("store-100k", "store-300k")
         for name, unit, bounds in (
+            ("memory (PSS) when filled", "MiB", NO_BOUNDS),
             ("busy restart", "s", (2.5, 1.0)),
-            ("idle memory (PSS)", "MiB", NO_BOUNDS),
             ("snapshot save", "s", (1.2, 0.8)),
         )
     ),

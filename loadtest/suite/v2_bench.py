@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from urllib.request import Request, urlopen
 
 from kvorum import Client
-from loadtest.generators.go_load import build
+from loadtest.generators.go_load import LoadFailed, build
 from loadtest.harness.cluster import Cluster, running_cluster
 from loadtest.harness.launcher import Kind, packaged_etcd
 from loadtest.harness.secure_cluster import SecureCluster, disposable_cluster
@@ -36,9 +36,13 @@ class Subject:
         self._urls = [f"{'https' if self.tls else 'http'}://{address}" for address in cluster.addresses]
 
     def rate(self, **flags: object) -> float:
-        """Operations per second."""
+        """Operations per second. Raises LoadFailed."""
         flags |= self._flags | {"endpoints": ",".join(self._urls)}
-        return float(subprocess.check_output([build("v2load"), *(f"-{name}={value}" for name, value in flags.items())]))
+        arguments = [f"-{name}={value}" for name, value in flags.items()]
+        try:
+            return float(subprocess.check_output([build("v2load"), *arguments]))
+        except subprocess.CalledProcessError as error:
+            raise LoadFailed(f"the v2 {flags['shape']} load failed on {self.cluster.kind.value}") from error
 
     def call(self, method: str, path: str, body: object = None) -> None:
         """Raises HTTPError."""

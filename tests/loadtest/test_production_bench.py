@@ -90,6 +90,16 @@ def test_packaged_etcd_overrides_the_selected_one_only_in_its_context(tmp_path, 
     assert etcd_tool("etcd") == selected
 
 
+def test_etcdctl_beside_the_selected_etcd_is_used_if_it_exists(tmp_path, monkeypatch):
+    monkeypatch.delenv("KVORUM_REFERENCE", raising=False)
+    packaged = etcd_tool("etcdctl")
+    (tmp_path / "etcd").symlink_to(etcd_tool("etcd"))
+    use_etcd(str(tmp_path / "etcd"))
+    assert etcd_tool("etcdctl") == packaged
+    (tmp_path / "etcdctl").touch()
+    assert etcd_tool("etcdctl") == tmp_path / "etcdctl"
+
+
 def test_v2_case_reports_the_time_per_operation_for_its_value_size():
     subject = Mock(rate=Mock(return_value=4000.0))
     measured = V2Bench(QUICK, {Kind.ETCD: subject}).measure("v2-3000", Kind.ETCD)
@@ -100,7 +110,7 @@ def test_v2_case_reports_the_time_per_operation_for_its_value_size():
 
 def test_store_case_reports_every_metric(monkeypatch):
     monkeypatch.setattr(store_bench, "busy_machine", contextlib.nullcontext)  # it would slow the other tests down
-    measured = store_bench.measure_store("store-100k", Kind.KVORUM, QUICK._replace(share=0.005, idle_s=0.01))
+    measured = store_bench.StoreBench(QUICK._replace(share=0.005)).measure("store-100k", Kind.KVORUM)
     assert list(measured) == [metric.name for metric in METRICS if metric.case == "store-100k"]
     assert all(value > 0 for value in measured.values())
 
