@@ -33,6 +33,7 @@ class MemberDisk:
         """The sync in flight in a thread."""
         self.inline_sync_effects: list[Callable[[], None]] = []
         """The effects of the sync that raft's loop waits for, withheld until it completes in simulated time."""
+        self.inline_sync_ends_s = 0.0
         self._install_hook()
 
     def _install_hook(self) -> None:
@@ -101,6 +102,10 @@ class MemberDisk:
     def on_member_death(self, power_lost: bool) -> None:
         """Unsynced data may be lost."""
         random = self._scheduler.random
+        # Another process may crash late in an iteration that began before raft's sync ended. The network then delivers
+        # the acknowledgements that followed the sync, so the sync must count too.
+        if self.inline_sync_ends_s <= self._scheduler.now_s + self._scheduler.elapsed_s:
+            self.finish_inline_sync()
         self.sync = None
         self.inline_sync_effects = []
         self.crash_after = None
@@ -186,6 +191,7 @@ class LogThreads:
             disk.log.deferred = None
         disk.inline_sync_effects = effects
         self._scheduler.elapsed_s += disk.draw_sync_duration_s()
+        disk.inline_sync_ends_s = self._scheduler.now_s + self._scheduler.elapsed_s
 
         def finish() -> None:
             if disk.inline_sync_effects is effects:
