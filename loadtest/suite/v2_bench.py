@@ -16,6 +16,7 @@ from loadtest.harness.secure_cluster import SecureCluster, disposable_cluster
 from loadtest.suite.loads import Measured, Sizes
 
 FLAGS = {"enable-v2": "true"}
+KEYS = 1000
 LOADS: dict[str, dict[str, str | int]] = {
     "set, 64 in flight": {"shape": "set", "count": 15_000},
     "get, 64 in flight": {"shape": "get", "count": 30_000},
@@ -80,9 +81,10 @@ class V2Bench:
     def measure(self, case: str, kind: Kind) -> Measured:
         """One round, in microseconds per request or delivered event."""
         measured = {}
+        keys = int(KEYS * self._share)  # scaled like the sets, which must write every key that the gets read
         for load in LOADS.values():
             count = max(2, int(int(load["count"]) * self._share))
-            rate = self._subjects[kind].rate(**{**load, "count": count, "size": case.removeprefix("v2-")})
+            rate = self._subjects[kind].rate(**{**load, "count": count, "keys": keys, "size": case.removeprefix("v2-")})
             measured[f"{load['shape']}, etcd 3.5.1"] = 1e6 / rate
         return measured
 

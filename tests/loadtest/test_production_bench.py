@@ -106,6 +106,7 @@ def test_v2_case_reports_the_time_per_operation_for_its_value_size():
     assert measured == {metric.name: 250.0 for metric in METRICS if metric.case == "v2-3000"}
     loads = [(call.kwargs["shape"], call.kwargs["count"], call.kwargs["size"]) for call in subject.rate.call_args_list]
     assert loads == [("set", 750, "3000"), ("get", 1500, "3000"), ("watch", 2, "3000")]
+    assert {call.kwargs["keys"] for call in subject.rate.call_args_list} == {50}
 
 
 def test_store_case_reports_every_metric(monkeypatch):
