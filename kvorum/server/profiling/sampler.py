@@ -43,6 +43,7 @@ class StackSampler:
         self._samples: list[tuple[Stack, int]] | None = None
         self._stacks: dict[Stack, Stack] = {}
         self._sampled_until_ns = 0
+        self._is_in_handler = False
         signal.signal(SIGNAL, self._on_signal)
         signal.siginterrupt(SIGNAL, False)
 
@@ -70,8 +71,15 @@ class StackSampler:
     def _on_signal(self, _number: int, frame: FrameType | None) -> None:
         """Python runs this late, and only once after a long native call. So a sample counts the time since the last."""
         samples = self._samples
-        if samples is None:
+        if samples is None or self._is_in_handler:  # a nested call would attribute the whole sample to this handler
             return
+        self._is_in_handler = True
+        try:
+            samples.append((self._stack_of(frame), self._take_cpu_ns()))
+        finally:
+            self._is_in_handler = False
+
+    def _stack_of(self, frame: FrameType | None) -> Stack:
         if frame is not None and frame.f_code.co_code[frame.f_lasti] == _RESUME:
             frame = frame.f_back  # the function has only just been entered, so its caller has used the time
         frames: list[Frame] = []
@@ -81,7 +89,7 @@ class StackSampler:
             frames.append((f"{module}.{code.co_qualname}", code.co_filename, frame.f_lineno or 0))
             frame = frame.f_back
         stack = tuple(frames)
-        samples.append((self._stacks.setdefault(stack, stack), self._take_cpu_ns()))
+        return self._stacks.setdefault(stack, stack)
 
 
 @contextmanager

@@ -57,6 +57,22 @@ def test_long_native_call_counts_in_full():
     assert by_function(samples)["native"] > 0.9 * used_ns
 
 
+def test_signal_during_the_handler_does_not_take_the_sample(monkeypatch):
+    sampler = StackSampler(sys._getframe())
+    take_cpu_ns, signals = sampler._take_cpu_ns, [SIGNAL]
+
+    def interrupted():
+        if signals:
+            signal.raise_signal(signals.pop())
+        return take_cpu_ns()
+
+    monkeypatch.setattr(sampler, "_take_cpu_ns", interrupted)
+    with sampler.sampling() as samples:
+        signal.raise_signal(SIGNAL)
+    assert not signals
+    assert "interrupted" not in by_function(samples)
+
+
 def test_native_time_before_a_callback_goes_to_the_caller():
     """An event loop's own work would otherwise appear in the first line of its callbacks."""
 
