@@ -73,6 +73,19 @@ def acks_before_wal_sync(patch: Patch) -> None:
     patch.setattr(LogWriter, "_begin_sync", finish_before_sync)
 
 
+def acks_before_inline_wal_sync(patch: Patch) -> None:
+    """The acknowledgement leaves while the event loop still waits for the disk."""
+    begin = LogWriter._begin_sync
+
+    def release_first(self: LogWriter) -> None:
+        if self._should_sync_inline and not self.is_single_voter:
+            self._release(self._take_pending())
+        if not self.is_syncing:  # the responses may have led to another write
+            begin(self)
+
+    patch.setattr(LogWriter, "_begin_sync", release_first)
+
+
 def responds_before_wal_sync(patch: Patch) -> None:
     patch.setattr(Speculation, "claim_replies", lambda self, index: setattr(self._indexes, "replied", index) or True)
 
@@ -324,6 +337,7 @@ def reseeds_from_a_corrupt_leader(patch: Patch) -> None:
 
 PLANTED = [
     (acks_before_wal_sync, Theme.ANYTHING, 44),
+    (acks_before_inline_wal_sync, Theme.DISKS, 21),
     (responds_before_wal_sync, Theme.POWER, 1),
     (keeps_leadership_with_hung_disk, Theme.ANYTHING, 26),
     (reads_without_read_index, Theme.ANYTHING, 12),
