@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 
 from loadtest import options
-from loadtest.suite.v2_bench import FLAGS as FLAGS
+from loadtest.suite.v2_bench import FLAGS as FLAGS  # earlier releases offered it here
 from loadtest.suite.v2_bench import LOADS, Subject, running_subjects
 
 DELETE_WINDOW_S = 5.0

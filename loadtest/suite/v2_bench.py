@@ -63,7 +63,7 @@ class Subject:
 
 @contextlib.contextmanager
 def running_subjects(*, is_secure: bool) -> Iterator[list[Subject]]:
-    with contextlib.ExitStack() as stack:
+    with packaged_etcd(), contextlib.ExitStack() as stack:
         clusters = (disposable_cluster(kind, FLAGS) if is_secure else running_cluster(kind, 1, FLAGS) for kind in Kind)
         yield [Subject(stack.enter_context(cluster)) for cluster in clusters]
 
@@ -91,5 +91,5 @@ class V2Bench:
 
 @contextlib.contextmanager
 def v2_bench(sizes: Sizes) -> Iterator[V2Bench]:
-    with packaged_etcd(), running_subjects(is_secure=True) as subjects:
+    with running_subjects(is_secure=True) as subjects:
         yield V2Bench(sizes, {subject.cluster.kind: subject for subject in subjects})
