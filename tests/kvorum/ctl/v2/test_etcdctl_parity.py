@@ -7,7 +7,7 @@ import pytest
 
 from loadtest.harness.launcher import Kind
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, OTHER_UNUSED_ADDRESS, UNUSED_ADDRESS
-from tests.kvorum.ctl.v2.tools import Running, run_etcdctl, run_kvorumctl, secure_cluster
+from tests.kvorum.ctl.v2.tools import Running, run_etcdctl, run_kvorumctl, scripted_server, secure_cluster
 from tests.servers import start
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
@@ -93,8 +93,6 @@ ls --sort=maybe
 --timeout x get a
 --timeout
 --ca-file /missing/ca.pem get a
---total-timeout 1ns get a
---no-sync --total-timeout 1ns get a
 --endpoints http://NOWHERE get a
 --endpoints http://NOWHERE --no-sync set a 1
 --endpoints http://NOWHERE user list
@@ -223,6 +221,16 @@ def differences(first, second):
 @pytest.mark.parametrize("script", [KEYS, USAGE, ACCOUNTS], ids=["keys", "usage", "accounts"])
 def test_v2_commands_give_same_output_as_etcdctl(servers, script):
     assert differences(run_script(run_kvorumctl, servers[0], script), run_script(run_etcdctl, servers[1], script)) == []
+
+
+@pytest.mark.parametrize("line", ["get a", "--no-sync get a"])
+def test_v2_total_timeout_gives_same_error_as_etcdctl(line):
+    """etcdctl also uses this timeout for connecting. If it is too short for that, either timer may fire first."""
+    with scripted_server(None, None, None) as (url, _):
+        expected = run_etcdctl(url, f"--total-timeout 1s {line}")
+        assert expected.error.endswith("context deadline exceeded\n")
+        for timeout in ("1ns", "100ms"):
+            assert run_kvorumctl(url, f"--total-timeout {timeout} {line}") == expected
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.value)
