@@ -105,11 +105,13 @@ class InitResponse(_message.Message):
     def __init__(self, cluster_id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ...) -> None: ...
 
 class StoreCondition(_message.Message):
-    __slots__ = ("auth_enabled", "damage", "corrupt")
+    __slots__ = ("auth_enabled", "damage", "corrupt", "applied_index")
     AUTH_ENABLED_FIELD_NUMBER: _ClassVar[int]
     DAMAGE_FIELD_NUMBER: _ClassVar[int]
     CORRUPT_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     auth_enabled: bool
     damage: str
     corrupt: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, auth_enabled: _Optional[bool] = ..., damage: _Optional[str] = ..., corrupt: _Optional[_Iterable[int]] = ...) -> None: ...
+    applied_index: int
+    def __init__(self, auth_enabled: _Optional[bool] = ..., damage: _Optional[str] = ..., corrupt: _Optional[_Iterable[int]] = ..., applied_index: _Optional[int] = ...) -> None: ...

@@ -1,7 +1,7 @@
 """The leader's rules for --join: which membership change, if any, a member's request leads to. This module is pure.
 
-A *newcomer* is a member without data, and its *predecessor* the member of the cluster that has its peer URL. The leader
-retains nothing between requests. A member repeats its request, and each one advances by at most one change:
+A *newcomer* is a member without data, and its *predecessor* the member of the cluster that has its peer URL. These
+rules retain nothing between requests. A member repeats its request, and each one advances by at most one change:
 
     lost data       the predecessor is removed -> the newcomer is added as a learner -> START
     damaged data    the member is removed -> DISCARD -> it returns as a newcomer

@@ -47,6 +47,8 @@ other damaged members report to it, so that two of them do not hand leadership b
 
 DIVERGED: Final = "its hash differs from the one that a majority of the voters share"
 
+_NOT_CAUGHT_UP: Final = "the leader has not caught up yet"
+
 _STEPS: Final = {
     (Op.MEMBER_ADD, Cause.JOINED): ("added", "join.Add", "added a joining member as a learner"),
     (Op.MEMBER_PROMOTE, Cause.JOINED): ("promoted", "join.Promote", "promoted a joining member"),
@@ -89,6 +91,7 @@ class Joining:
         self._damaged: set[int] = set()  # peers that have requested a repair
         self._seen_at: dict[int, float] = {}  # on the leader: when each member was last connected
         self._keeping_up: dict[int, tuple[float, int]] = {}  # learner -> since when, the index that it must reach next
+        self._requested_at: dict[int, int] = {}  # member -> the commit index when it first requested its next change
         reconfiguration.on_change = self._on_change
 
     # inputs
@@ -171,8 +174,23 @@ class Joining:
         )
         if isinstance(decision, JoinResponse):
             return decision
+        if self._host.trust_obstacle() and not self._is_auth_mode_current(node, request.id):
+            return rules.wait(_NOT_CAUGHT_UP)
+        self._requested_at.pop(request.id, None)
         self._propose(node, decision)
         return rules.wait("a membership change is in progress")
+
+    def _is_auth_mode_current(self, node: RawNode, member_id: int) -> bool:
+        """Whether apply's last report covers every entry that was committed before this member's first request.
+
+        Apply reports only twice a second, so a client may already know that authentication is enabled. The index is
+        retained for the member's next request, because under constant writes no report covers the latest entry.
+        """
+        assert self._store is not None
+        index = self._requested_at.setdefault(member_id, node.commit)
+        if len(self._requested_at) > rules.MAX_MEMBERS:
+            del self._requested_at[next(iter(self._requested_at))]
+        return self._store.applied_index >= index
 
     def _view(self, node: RawNode) -> LeaderView:
         now = self._now()
@@ -200,7 +218,7 @@ class Joining:
         if self._settings.started_with_force:  # its next start would remove the newcomers, which might carry on alone
             return "the leader runs with --force-new-cluster; restart it without that flag"
         if self._store is None:
-            return "the leader has not caught up yet"
+            return _NOT_CAUGHT_UP
         return self._host.trust_obstacle() if self._store.auth_enabled else ""
 
     def _is_suspect(self) -> bool:

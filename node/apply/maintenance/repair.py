@@ -40,6 +40,7 @@ class RepairSupport(BackgroundJob):
             auth_enabled=self._machine.users.enabled,
             damage=self._health.damage.encode(errors="replace").decode(),
             corrupt=[alarm.memberID for alarm in self._machine.alarms.active(AlarmType.CORRUPT)],
+            applied_index=self._machine.applied_index,
         ).SerializeToString()
         if condition != self._reported:
             self._reported = condition

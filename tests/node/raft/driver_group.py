@@ -28,7 +28,7 @@ from kvorum.node.membership import Membership
 from kvorum.node.processes.child import ChildContext, Role
 from kvorum.node.raft.core import EntryType, Message
 from kvorum.node.raft.driver import Driver
-from kvorum.node.raft.host import HostRuntime, HostStorage
+from kvorum.node.raft.host import HostRuntime, HostStorage, JoinHost
 from kvorum.node.raft.lifecycle import Lifecycle
 from kvorum.node.raft.start import METADATA, write_bootstrap_entry
 from kvorum.node.raft.wal.errors import LogFull
@@ -170,6 +170,7 @@ class RaftUnderTest:
         config: Config | None = None,
         clock: MonotonicClock | None = None,
         remotes: Mapping[int, Sequence[str]] | None = None,
+        join_host: JoinHost | None = None,
     ) -> None:
         self.disk = disk
         self.member = member
@@ -200,6 +201,7 @@ class RaftUnderTest:
             storage=HostStorage(self.wal, self.disk_thread, self.received),
             runtime=HostRuntime(self.clock, Random(member), self.log.logger),
             lifecycle=Lifecycle(self.exit_reasons.append, self.exit_reasons.append),
+            join_host=join_host,
         )
         network.drivers[member] = self.driver
 
@@ -248,7 +250,14 @@ class RaftUnderTest:
 class Group:
     """The initial members and any that join, with one clock and one network."""
 
-    def __init__(self, directory: Path, *flags: str, initial_members: tuple[int, ...] = MEMBERS) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        *flags: str,
+        initial_members: tuple[int, ...] = MEMBERS,
+        join_host: JoinHost | None = None,
+    ) -> None:
+        self._join_host = join_host
         self.child: ChildContext = child_context(directory, Role.RAFT, "--initial-election-tick-advance=false", *flags)
         self.network = Network()
         self.clock = MonotonicClock()
@@ -264,6 +273,7 @@ class Group:
             members=initial_members,
             network=self.network,
             clock=self.clock,
+            join_host=self._join_host,
         )
         self.members[member] = added
         return added
