@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -45,6 +45,9 @@ HAND_OVER_S: Final = 3.0
 """A damaged leader transfers leadership at this interval. It waits that long after its election too, in which time the
 other damaged members report to it, so that two of them do not hand leadership back and forth."""
 
+REPEAT_S: Final = 15.0
+"""A member repeats its request within this time, even if its calls to other members time out. A later one is new."""
+
 DIVERGED: Final = "its hash differs from the one that a majority of the voters share"
 
 _NOT_CAUGHT_UP: Final = "the leader has not caught up yet"
@@ -56,6 +59,14 @@ _STEPS: Final = {
     (Op.MEMBER_REMOVE, Cause.DAMAGED): ("damaged", "join.Remove", "removed a member whose data is damaged"),
 }
 """The metric's label, the audit log's method and the log message of each automatic change."""
+
+
+class _Deferred(NamedTuple):
+    """A member's last request, which the leader of `term` deferred until apply has reported on entry `commit`."""
+
+    term: int
+    commit: int
+    requested_at: float
 
 
 class Joining:
@@ -91,7 +102,7 @@ class Joining:
         self._damaged: set[int] = set()  # peers that have requested a repair
         self._seen_at: dict[int, float] = {}  # on the leader: when each member was last connected
         self._keeping_up: dict[int, tuple[float, int]] = {}  # learner -> since when, the index that it must reach next
-        self._requested_at: dict[int, int] = {}  # member -> the commit index when it first requested its next change
+        self._deferred: dict[int, _Deferred] = {}  # by member, with the least recent request first
         reconfiguration.on_change = self._on_change
 
     # inputs
@@ -164,6 +175,7 @@ class Joining:
     # the leader
 
     def _serve(self, node: RawNode, request: JoinRequest, reached_urls: Collection[str]) -> JoinResponse:
+        deferred = self._deferred.pop(request.id, None)
         if not node.is_leader:
             return rules.wait("the leader has changed")
         if not self._reconfiguration.is_idle(node):
@@ -174,23 +186,27 @@ class Joining:
         )
         if isinstance(decision, JoinResponse):
             return decision
-        if self._host.trust_obstacle() and not self._is_auth_mode_current(node, request.id):
+        if self._host.trust_obstacle() and self._defer_until_reported(node, request.id, deferred):
             return rules.wait(_NOT_CAUGHT_UP)
-        self._requested_at.pop(request.id, None)
         self._propose(node, decision)
         return rules.wait("a membership change is in progress")
 
-    def _is_auth_mode_current(self, node: RawNode, member_id: int) -> bool:
-        """Whether apply's last report covers every entry that was committed before this member's first request.
+    def _defer_until_reported(self, node: RawNode, member_id: int, previous: _Deferred | None) -> bool:
+        """Returns whether the request must wait, because apply has not reported on all entries committed before it.
 
-        Apply reports only twice a second, so a client may already know that authentication is enabled. The index is
-        retained for the member's next request, because under constant writes no report covers the latest entry.
+        Apply reports only twice a second, so a client may already know that authentication is enabled. A repeated
+        request waits for the same index as before, because under constant writes no report covers the latest entry.
         """
         assert self._store is not None
-        index = self._requested_at.setdefault(member_id, node.commit)
-        if len(self._requested_at) > rules.MAX_MEMBERS:
-            del self._requested_at[next(iter(self._requested_at))]
-        return self._store.applied_index >= index
+        now, index = self._now(), node.commit
+        if previous is not None and previous.term == node.term and now < previous.requested_at + REPEAT_S:
+            index = previous.commit
+        if self._store.applied_index >= index:
+            return False
+        self._deferred[member_id] = _Deferred(node.term, index, now)
+        if len(self._deferred) > rules.MAX_MEMBERS:
+            del self._deferred[next(iter(self._deferred))]
+        return True
 
     def _view(self, node: RawNode) -> LeaderView:
         now = self._now()

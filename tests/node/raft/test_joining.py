@@ -10,10 +10,11 @@ from kvorum.node.join.rules import MAX_MEMBERS
 from kvorum.node.join.steps import StepLog
 from kvorum.node.links.frames import Kind
 from kvorum.node.raft.host import JoinHost
+from kvorum.node.raft.joining import REPEAT_S
 from kvorum.pb.internal_pb2 import Publish
 from kvorum.pb.join_pb2 import JoinRequest, StoreCondition
 from tests.node.apply.fakes import LogCapture
-from tests.node.raft.driver_group import CLUSTER, MEMBERS, A, D, Group, bootstrapped, proposal, url
+from tests.node.raft.driver_group import CLUSTER, MEMBERS, A, B, D, Group, bootstrapped, proposal, url
 
 UNTRUSTED = "the peer port is open to clients"
 BEHIND = "the leader has not caught up yet"
@@ -21,7 +22,7 @@ BEHIND = "the leader has not caught up yet"
 
 class Leader:
     def __init__(self, group):
-        self._group, self._raft = group, group.elect(A)
+        self.group, self._raft = group, group.elect(A)
         membership, version = bootstrapped(*MEMBERS), published_version(API_VERSION, THIS_RELEASE)
         for member in MEMBERS:
             membership.publish(Publish(member_id=member, name=f"m{member}", version=version).SerializeToString())
@@ -30,7 +31,7 @@ class Leader:
 
     def write(self):
         self._raft.propose(proposal())
-        self._group.tick()
+        self.group.tick()
 
     def report(self, *, auth_enabled=False):
         """Apply has executed all committed entries."""
@@ -42,7 +43,7 @@ class Leader:
         request = JoinRequest(cluster_id=CLUSTER, id=member, name=f"m{member}", peer_urls=[url(member)])
         request.capabilities.extend(THIS_RELEASE.capabilities)
         reason = self._raft.driver.on_join_request(request, request.peer_urls).reason
-        self._group.tick()
+        self.group.tick()
         return "added" if self._raft.driver.membership.get(member) else reason
 
 
@@ -79,6 +80,37 @@ def test_later_newcomer_does_not_use_the_report_for_an_earlier_one(leader):
     leader.report()
     leader.write()
     assert leader.request(D + 1) == BEHIND
+
+
+def test_request_of_an_earlier_term_does_not_count(leader):
+    leader.write()
+    assert leader.request() == BEHIND
+    leader.report()
+    leader.group.elect(B)
+    leader.group.elect(A)
+    assert leader.request() == BEHIND
+
+
+@pytest.mark.parametrize(("pause_s", "result"), [(REPEAT_S - 1, "added"), (REPEAT_S, BEHIND)])
+def test_request_counts_only_while_the_newcomer_repeats_it(leader, pause_s, result):
+    leader.write()
+    for _ in range(3):
+        leader.group.clock.now_s += REPEAT_S - 1
+        assert leader.request() == BEHIND
+    leader.report()
+    leader.write()
+    leader.group.clock.now_s += pause_s
+    assert leader.request() == result
+
+
+def test_request_does_not_count_after_a_rejection(leader):
+    leader.write()
+    assert leader.request() == BEHIND
+    leader.report(auth_enabled=True)
+    assert leader.request() == UNTRUSTED
+    leader.report(auth_enabled=False)
+    leader.write()
+    assert leader.request() == BEHIND
 
 
 def test_leader_forgets_the_oldest_of_too_many_newcomers(leader):

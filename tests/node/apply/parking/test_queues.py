@@ -4,6 +4,7 @@ import random
 from collections import Counter
 from contextlib import closing
 from io import BytesIO
+from types import SimpleNamespace
 from zlib import crc32
 
 import pytest
@@ -13,6 +14,7 @@ from kvorum.errors import Code
 from kvorum.node.apply import backlog, shares
 from kvorum.node.apply.machine import parking, staging
 from kvorum.node.apply.machine.state_machine import DELETED_WHILE_PARKED
+from kvorum.node.apply.maintenance.repair import RepairSupport
 from kvorum.node.apply.mvcc import steps
 from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, Database
 from kvorum.node.apply.mvcc.rows import CURSOR, PARKED, PARKED_END
@@ -29,6 +31,7 @@ from kvorum.node.links.requests import (
 )
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.internal_pb2 import Login
+from kvorum.pb.join_pb2 import StoreCondition
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.operator_pb2 import (
     Attempt,
@@ -211,6 +214,18 @@ def test_backup_during_a_large_write_has_the_revision_before_it(member, noisy):
         member.run_once()
     member.machine.commit()
     assert backup() == before
+
+
+def test_report_for_join_covers_a_request_only_once_it_is_executed(member, noisy):
+    reports = []
+    links = SimpleNamespace(send_control=lambda _to, _kind, report: reports.append(StoreCondition.FromString(report)))
+    job = RepairSupport(member.machine, SimpleNamespace(damage=""), SimpleNamespace(is_leader=False), None, links, None)
+    member.submit(noisy, DELETE_ALL)
+    index = member.machine.dispatched_index
+    job.tick(0.0)
+    member.settle()
+    job.tick(0.0)
+    assert [report.applied_index for report in reports] == [index - 1, index]
 
 
 def test_store_has_format_7_only_while_requests_are_parked(member, noisy):
