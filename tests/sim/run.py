@@ -234,11 +234,12 @@ def _settle(cluster: Cluster, watchers: list[WatchClient], v2_watchers: list[V2W
     scheduler = cluster.scheduler
     until_s = scheduler.now_s + SETTLE_TIMEOUT_S
     cluster.note(0, "waiting for the cluster to settle")
+    # Under an injected CORRUPT alarm the leader retries the revocation of each expired lease, so the log is never idle.
+    if cluster.settings.slices_randomly and scheduler.run_until(until_s, SettledCheck(cluster, idle_s=0.0)):
+        disarm_shared_alarms(cluster)
     is_settled = SettledCheck(cluster)
     if not scheduler.run_until(until_s, is_settled):
         raise InvariantViolation(f"the cluster did not settle: {is_settled.describe()}")
-    if cluster.settings.slices_randomly:
-        disarm_shared_alarms(cluster)
     while cluster.lease_count():
         if scheduler.now_s > until_s:
             raise InvariantViolation(f"{cluster.lease_count()} leases without keep-alives do not expire")
@@ -306,10 +307,11 @@ def _check_put_succeeds(cluster: Cluster) -> None:
 
 
 class SettledCheck:
-    """Whether the cluster has been settled for a second, so that work in flight has finished."""
+    """Whether the cluster has been settled for `idle_s`, so that work in flight has finished."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, idle_s: float = 1.0) -> None:
         self._cluster = cluster
+        self._idle_s = idle_s
         self._next_check_s = 0.0
         self._since: tuple[float, int] | None = None
 
@@ -325,7 +327,7 @@ class SettledCheck:
             return False
         if self._since is None or self._since[1] != cluster.max_delivered_index:
             self._since = (now_s, cluster.max_delivered_index)
-        return now_s - self._since[0] > 1.0
+        return now_s - self._since[0] > self._idle_s
 
     def describe(self) -> str:
         return "; ".join(_describe_member(member, self._cluster) for member in self._cluster.members.values())
