@@ -12,14 +12,14 @@ ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
 
 # The tiers of tests/tiers.py.
 define ALL_TIERS
-$(BIN)/python -m pytest $(PARALLEL) -m 'not timed' --durations=20 $(ARGS) $(ALLOW_EMPTY)
+$(BIN)/python -m pytest $(PARALLEL) -m 'not timed' -ra --durations=20 $(ARGS) $(ALLOW_EMPTY)
 $(BIN)/python -m pytest -m timed $(ARGS) $(ALLOW_EMPTY)
 endef
 
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: docs reference run cluster tenants moves test test-full test-extra test-fast test-pauses test-kubernetes lint types types-portable compiled-tests proto bench backup neighbours fleet soak loadtest crash damage restarts cutover standby sim upgrade test-lowest clean help
+.PHONY: docs reference run cluster tenants moves test test-full test-extra test-root test-fast test-pauses test-kubernetes lint types types-portable compiled-tests proto bench backup neighbours fleet soak loadtest crash damage restarts cutover standby sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -62,6 +62,9 @@ test-extra: export KVORUM_FULL = 1
 test-extra: export KVORUM_FULL_ONLY = 1
 test-extra: types-portable  ## only what `make test-full` adds to `make test`
 	$(ALL_TIERS)
+
+test-root: $(VENV)/installed-test  ## only the tests that need root, including those marked `full`
+	KVORUM_FULL=1 $(BIN)/python -m pytest -m root -ra $(ARGS) $(ALLOW_EMPTY)
 
 test-fast: lint types  ## lint, types and the tests without real processes or long simulations
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not live and not timed and not long' $(ARGS)

@@ -66,6 +66,7 @@ def install():
     os.register_at_fork(before=_count_process)
     # Every member with peers would spend 40 ms of its start on the system's CA bundle. Tests bring their own CAs.
     os.environ["SSL_CERT_FILE"] = os.devnull
+    os.environ.pop("SSL_CERT_DIR", None)  # No test may pass only because of the caller's CAs.
 
 
 def _count_process():

@@ -46,9 +46,10 @@ class Tiers:
     """The plugin that enforces the markers."""
 
     def pytest_ignore_collect(self, collection_path: Path, config: pytest.Config) -> bool | None:
-        """Saves the run of the timed tier from importing hundreds of files that have no such test."""
-        if config.option.markexpr == "timed" and collection_path.match("test_*.py"):
-            return "mark.timed" not in collection_path.read_text() or None
+        """Saves a run of the timed tier or of root's tests from importing hundreds of files without such a test."""
+        marker = config.option.markexpr
+        if marker in ("timed", "root") and collection_path.match("test_*.py"):
+            return f"mark.{marker}" not in collection_path.read_text() or None
         return None
 
     @pytest.hookimpl(wrapper=True)

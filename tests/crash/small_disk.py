@@ -17,6 +17,7 @@ class SmallDisk:
     """A tmpfs at `path`, visible only to commands run through `wrap_command`; the test reaches it at `host_path`."""
 
     def __init__(self, path: Path, size_bytes: int) -> None:
+        assert os.geteuid() == 0, "a test that mounts a disk needs the marker `root`"
         self.path = path
         path.mkdir()
         self._holder = subprocess.Popen(

@@ -103,6 +103,7 @@ def with_spare_segment(tmp_path: Path) -> Iterator[tuple[SmallDisk, ServerOnSmal
         yield disk, server
 
 
+@pytest.mark.root
 def test_full_disk_raises_nospace_alarm_and_keeps_serving_reads(
     with_spare_segment: tuple[SmallDisk, ServerOnSmallDisk],
 ) -> None:
@@ -136,6 +137,7 @@ def test_full_disk_raises_nospace_alarm_and_keeps_serving_reads(
     ("size_bytes", "disk_mib"),
     [(500_000, 256), *(pytest.param(*row, marks=pytest.mark.full) for row in ((500_000, 512), (800, 300)))],
 )
+@pytest.mark.root
 def test_documented_recovery_steps_reclaim_a_disk_filled_with_data(
     tmp_path: Path, size_bytes: int, disk_mib: int
 ) -> None:
@@ -175,6 +177,7 @@ def without_spare_segment(tmp_path: Path) -> Iterator[tuple[SmallDisk, ServerOnS
         yield disk, server
 
 
+@pytest.mark.root
 def test_database_resumes_after_failed_flush_once_space_is_freed(without_spare_segment) -> None:
     """RocksDB rejects every write after a failed flush, and resumes by itself within seconds once space is freed."""
     disk, server = without_spare_segment
@@ -202,6 +205,7 @@ def test_database_resumes_after_failed_flush_once_space_is_freed(without_spare_s
 
 
 @pytest.mark.full
+@pytest.mark.root
 def test_documented_steps_work_after_failed_flush_with_less_than_a_write_buffer_free(without_spare_segment) -> None:
     disk, server = without_spare_segment
     with Api(server.address) as api:
@@ -223,6 +227,7 @@ def test_documented_steps_work_after_failed_flush_with_less_than_a_write_buffer_
 
 
 @pytest.mark.full
+@pytest.mark.root
 def test_wal_without_space_for_next_segment_rejects_writes(tmp_path: Path) -> None:
     """The only segment holds 64 MiB. The alarm that apply proposes is rejected too, and proposed again."""
     with server_on_small_disk(tmp_path, 100 * MIB) as (disk, server):
@@ -254,6 +259,7 @@ def test_wal_without_space_for_next_segment_rejects_writes(tmp_path: Path) -> No
 
 
 @pytest.mark.full
+@pytest.mark.root
 def test_leader_with_full_wal_disk_transfers_leadership(tmp_path: Path) -> None:
     """The WAL has its own disk, so no alarm is raised; the others continue, and the member catches up later."""
     with contextlib.ExitStack() as stack:
@@ -280,6 +286,7 @@ def test_leader_with_full_wal_disk_transfers_leadership(tmp_path: Path) -> None:
         api(PutRequest(key=b"a", value=b"2"))
 
 
+@pytest.mark.root
 def test_startup_on_full_disk_waits_for_free_space(with_spare_segment: tuple[SmallDisk, ServerOnSmallDisk]) -> None:
     disk, server = with_spare_segment
     with Api(server.address) as api:
@@ -301,6 +308,7 @@ def test_startup_on_full_disk_waits_for_free_space(with_spare_segment: tuple[Sma
         wait_until(lambda: disarm(api) and not put_is_rejected(api), "writes to be accepted")
 
 
+@pytest.mark.root
 def test_member_waiting_for_disk_space_exits_on_sigterm(
     with_spare_segment: tuple[SmallDisk, ServerOnSmallDisk],
 ) -> None:

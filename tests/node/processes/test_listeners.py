@@ -164,8 +164,8 @@ def test_reuse_port_allows_two_listeners_on_one_port(port: int) -> None:
 @pytest.mark.parametrize(
     ("url", "reason"),
     [
-        ("http://192.0.2.1:1", "listen tcp 192.0.2.1:1: bind: cannot assign requested address"),
-        ("http://[2001:db8::1]:1", "listen tcp [2001:db8::1]:1: bind: cannot assign requested address"),
+        ("http://192.0.2.1:2379", "listen tcp 192.0.2.1:2379: bind: cannot assign requested address"),
+        ("http://[2001:db8::1]:2379", "listen tcp [2001:db8::1]:2379: bind: cannot assign requested address"),
         ("http://127.0.0.1:99999", "listen tcp: address 99999: invalid port"),
         ("http://127.0.0.1:999999999999", "listen tcp: address 999999999999: invalid port"),
         ("unix://none/s", "listen unix none/s: bind: no such file or directory"),

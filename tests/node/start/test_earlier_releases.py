@@ -1,6 +1,5 @@
 """Data directories of earlier releases open whole, and migrate to the current format."""
 
-import tarfile
 from contextlib import closing
 from pathlib import Path
 
@@ -22,6 +21,7 @@ from kvorum.pb.rpc_pb2 import (
     RangeRequest,
 )
 from loadtest.harness.launcher import Kind, Server, wait_until
+from tests.archives import unpack
 from tests.calls import Api
 from tests.keyspaces import create_keyspace
 from tests.kvorum.utl.commands import hash_kv, restore
@@ -36,12 +36,6 @@ The hash, revision and compacted revision are those that it reported."""
 HASH_OF_FORMAT_1 = (874968975, 73, 40)
 
 EVERYTHING = RangeRequest(key=b"\0", range_end=b"\0")
-
-
-def unpack(fixture: Path, directory: Path) -> None:
-    with tarfile.open(fixture) as archive:
-        filtered = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}  # Python has them since 3.11.4
-        archive.extractall(directory, **filtered)
 
 
 @pytest.mark.parametrize("number", [2, 3])

@@ -62,6 +62,7 @@ _CAUSE: Final = re.compile(
 )
 """This pattern finds the system's error, or one of DNS or TLS, in obstore's dump of an error's causes."""
 _WRONG_REGION: Final = "Received redirect without LOCATION"
+_NO_CA: Final = "No CA certificates were loaded"
 _STATUS: Final = re.compile(r"status code: (\d{3})([A-Za-z ]*)")
 _ERROR_CODE: Final = re.compile(r"<Code>([\w.]{1,64})</Code>")
 _SECRET_VARIABLE: Final = re.compile(r"(AWS|AZURE|GOOGLE)_.*(KEY|KEY_ID|KEY_BASE64|SECRET|TOKEN)")
@@ -277,6 +278,12 @@ def _describe(error: Exception) -> str:
         return f"{summary}; {_HINTS[code]}" if code in _HINTS else summary
     if _WRONG_REGION in text:
         return "the bucket is in another region; check AWS_REGION"
+    if _NO_CA in text:
+        overrides = [f"{name}={os.environ[name]}" for name in ("SSL_CERT_FILE", "SSL_CERT_DIR") if name in os.environ]
+        return (
+            f"found no CA bundle in {' or '.join(overrides) or 'the system'}, and one is needed even for http://; "
+            "install the package ca-certificates, or name a PEM file in SSL_CERT_FILE (for S3 also AWS_CA_BUNDLE)"
+        )
     summary = text.partition("\n")[0]
     if cause := _CAUSE.search(text):
         summary += ": " + " ".join(filter(None, cause.groups()))

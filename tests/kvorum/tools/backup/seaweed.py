@@ -16,6 +16,7 @@ from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path
 
+import certifi
 import pytest
 
 from kvorum.embed.process_group import ProcessGroup
@@ -40,6 +41,7 @@ def use_endpoint(monkeypatch: pytest.MonkeyPatch, address: str, key_id: str = "A
         if name.startswith("AWS_") or name.lower().endswith("_proxy"):
             monkeypatch.delenv(name)
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://{address}")
+    monkeypatch.setenv("SSL_CERT_FILE", certifi.where())  # obstore needs a CA even for plain HTTP
     monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", key_id)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)

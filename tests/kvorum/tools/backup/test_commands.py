@@ -5,7 +5,6 @@ revision 5. The keyspace "alpha" has a gap. The hashes are those that the member
 """
 
 import shutil
-import tarfile
 from itertools import count
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from kvorum.tools.backup.stores import retries
 from kvorum.tools.backup.stores.directory import DirectoryStore
 from kvorum.tools.backup.stores.envelope import seal
 from kvorum.tools.backup.stores.keys import Keys
+from tests.archives import unpack
 from tests.kvorum.tools.backup.live import offline
 from tests.kvorum.tools.backup.snapshots import live_keys, opened
 
@@ -26,8 +26,7 @@ BEFORE_THE_DELETE = "2026-12-26T16:27:18.253Z"
 @pytest.fixture
 def backup(tmp_path):
     """The flags that open it."""
-    with tarfile.open(Path(__file__).with_name("format_1.tar.xz")) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(Path(__file__).with_name("format_1.tar.xz"), tmp_path)
     (tmp_path / "keys").write_text(f"{'11' * 32}\n{'00' * 16}{'ff' * 16}\n")
     return f"--from={tmp_path}/backup --encryption-key-file={tmp_path}/keys"
 

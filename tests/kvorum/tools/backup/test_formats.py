@@ -7,7 +7,6 @@ clock was 30 days ahead for three seconds. `test_commands.py` reads the fixture 
 import asyncio
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -17,6 +16,7 @@ from kvorum.tools.backup import layout
 from kvorum.tools.backup.reader import Target
 from kvorum.tools.backup.stores.objects import Objects
 from loadtest.harness.launcher import server_environment
+from tests.archives import unpack
 from tests.kvorum.tools.backup.live import TIMEOUTS, following, offline, periods, wait_for_revision
 from tests.kvorum.tools.backup.snapshots import live_keys, opened
 from tests.kvorum.tools.backup.world import DAY_MS, Access, BackupWorld, inline, load, now_ms
@@ -32,8 +32,7 @@ AT_REVISION_31 = "2026-12-27T00:39:03.278Z"
 
 
 def test_fixture_of_format_2_verifies_and_has_its_times_and_settings(tmp_path):
-    with tarfile.open(Path(__file__).with_name("format_2.tar.xz")) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(Path(__file__).with_name("format_2.tar.xz"), tmp_path)
     source = f"--from={tmp_path}/backup"
     (warning,) = offline(f"verify {source} -w json")["warnings"]
     assert "720h0m0s ahead" in warning and periods(tmp_path / "backup") == [(1, 61)]

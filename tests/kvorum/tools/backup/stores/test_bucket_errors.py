@@ -206,6 +206,8 @@ def test_unresponsive_server_times_out(call, monkeypatch):
         ("AWS_ACCESS_KEY_ID", "ADMINKEY\n", "AWS_ACCESS_KEY_ID has"),
         ("AWS_SECRET_ACCESS_KEY", f"{SECRET}\r", "AWS_SECRET_ACCESS_KEY has"),
         ("AWS_CA_BUNDLE", "missing.pem", "cannot read AWS_CA_BUNDLE"),
+        ("SSL_CERT_FILE", "/dev/null", "found no CA bundle in SSL_CERT_FILE=/dev/null"),
+        ("SSL_CERT_FILE", "missing.pem", "found no CA bundle in SSL_CERT_FILE=missing.pem"),
         ("AWS_CONDITIONAL_PUT", "disabled", "conditional put"),
         ("AWS_REQUEST_CHECKSUM_CALCULATION", "never", "must be when_supported or when_required"),
         ("AWS_CHECKSUM_ALGORITHM", "none", "none"),
