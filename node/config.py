@@ -279,6 +279,7 @@ class Config:
     log: LogSettings
     audit: AuditSettings | None = None
     join: Join | None = None
+    enable_auth: bool = False
 
     @property
     def request_timeout_s(self) -> float:

@@ -174,6 +174,8 @@ def build_config(
     if secure:
         checks.check_client_files(values.text("client-cert-file"), values.text("client-key-file"))
         checks.check_allowed_names(cns, hostnames)
+    if values.switch("enable-auth") and not (values.switch("client-cert-auth") and any(u.is_secure for u in clients)):
+        raise CheckFailed("--enable-auth requires --cluster-secret, or --client-cert-auth and an https client URL")
     client_tls = ListenerTls(
         cert_file=cert_file,
         key_file=key_file,
@@ -268,6 +270,7 @@ def build_config(
         log=log,
         audit=AuditSettings(audit_path, values.switch("audit-log-reads"), log.rotation) if audit_path else None,
         join=_build_join(values, advertise_peers),
+        enable_auth=values.switch("enable-auth"),
     )
     return config, log_records + _config_warnings(values, config, cert_file or key_file)
 

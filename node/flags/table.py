@@ -311,6 +311,13 @@ AUTH: Final = (
         "simple",
         "Authentication token type: `simple` or `jwt,sign-method=ALG,priv-key=FILE,pub-key=FILE,ttl=DURATION`.",
     ),
+    Flag(
+        "enable-auth",
+        B,
+        "false",
+        "Enable v3 authentication, if it is disabled, before serving clients. A missing user root is created without "
+        "a password, so this requires --client-cert-auth or --cluster-secret (kvorum only).",
+    ),
     Flag("bcrypt-cost", U, "10", "bcrypt cost factor for password hashes, 4 to 31."),
     Flag("auth-token-ttl", U, "300", "Seconds after its last use until a simple authentication token expires."),
 )

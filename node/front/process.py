@@ -28,6 +28,7 @@ from kvorum.base.wire.routes import RequestContext, Route
 from kvorum.node.config import MetricsDetail
 from kvorum.node.corruption import PeerHash
 from kvorum.node.flags.gates import COMPACT_HASH_CHECK, PRIORITY_REQUEST
+from kvorum.node.front.auth.enabler import AuthEnabler
 from kvorum.node.front.auth.passwords import PasswordProcess, PasswordQueue
 from kvorum.node.front.auth.providers import token_providers
 from kvorum.node.front.console.keyspace_api import KeyspaceApi
@@ -274,6 +275,7 @@ class FrontProcess:
         self._member_hashes = None
         if child.index == 0 and (config.corrupt_check_time_s > 0 or COMPACT_HASH_CHECK in config.feature_gates):
             self._member_hashes = self._start_corruption_checks()
+        self._auth_enabler: AuthEnabler | None = None
         self._publisher = Publisher(
             member,
             self.calls,
@@ -425,6 +427,8 @@ class FrontProcess:
         if self.calls.has_tenants and self.member.time_share is None:
             self._limit_default_keyspace()
         self._publisher.advance()
+        if self._auth_enabler is not None:
+            self._auth_enabler.advance()
         self._flush()
 
     def _limit_default_keyspace(self) -> None:
@@ -484,7 +488,11 @@ class FrontProcess:
         if self._child.index == 0:  # start scripts written for etcd 3.4 and earlier wait for this line
             version = self.member.cluster_version.rpartition(".")[0]
             self._logger.info("enabled capabilities for version", cluster_version=version)
-        self._listen(before_ready=False)
+        if self._child.config.enable_auth:
+            self._auth_enabler = AuthEnabler(self.calls, self._logger, partial(self._listen, before_ready=False))
+            self._auth_enabler.advance()
+        else:
+            self._listen(before_ready=False)
 
     def _listen(self, *, before_ready: bool) -> None:
         """Metrics listeners are served before the member is ready, to show what it is waiting for (HT23)."""

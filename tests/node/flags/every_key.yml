@@ -109,6 +109,7 @@ tls-max-version: 'TLS1.3'
 cors:
 host-whitelist:
 auth-token: simple
+enable-auth: false
 bcrypt-cost: 10
 auth-token-ttl: 300
 
