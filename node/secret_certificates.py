@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.base.net.urls import Url
+from kvorum.base.runtime.durable_files import sync_entry
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.telemetry.log_interface import Log
 from kvorum.base.wire.tls import UnusableFile
@@ -126,6 +127,7 @@ class SecretCertificates:
         try:
             for directory in (self._directory.parent, self._directory):  # but never a data directory that has vanished
                 directory.mkdir(0o700, exist_ok=True)
+                sync_entry(directory)
         except OSError as error:
             raise DataDirError(f"cannot write to data directory: {error}") from None
         for name in FILES:

@@ -189,7 +189,7 @@ def _read_certificate(path: Path) -> x509.Certificate:
 
 
 def _write_atomically(path: Path, data: bytes, mode: int) -> None:
-    """Writes atomically; a replaced file keeps its owner and permissions."""
+    """Writes atomically and durably; a replaced file keeps its owner and permissions."""
     temporary = path.with_name(path.name + ".tmp")
     with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode), "wb") as file:
         if path.exists():
@@ -200,6 +200,14 @@ def _write_atomically(path: Path, data: bytes, mode: int) -> None:
         file.flush()
         os.fsync(file.fileno())
     temporary.rename(path)
+    # This script also runs where kvorum is not installed. The folder and its parents may be new too.
+    for directory in path.resolve().parents:
+        if os.access(directory, os.R_OK | os.W_OK) and directory.stat().st_dev == path.stat().st_dev:
+            descriptor = os.open(directory, os.O_RDONLY)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
 
 
 def ensure_certificates(

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO
 
+from kvorum.base.runtime.durable_files import write_durably
 from kvorum.embed import Server, StartError
 from kvorum.embed.cluster import ServerGroup
 from ops import certificates
@@ -180,7 +181,7 @@ def prepare_folder(
     if size is not None and size != len(chosen):
         raise ClusterError(f"{size} members, but {len(chosen)} ports")
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    description.write_text(json.dumps({"client-ports": chosen, "tls": tls}) + "\n")
+    write_durably(description, json.dumps({"client-ports": chosen, "tls": tls}).encode() + b"\n", 0o666)
     return chosen, tls
 
 

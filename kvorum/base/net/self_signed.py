@@ -1,12 +1,12 @@
 """Generates self-signed certificates (--auto-tls, --peer-auto-tls), in a subprocess because the library is large."""
 
-import os
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from kvorum.base.net.urls import Url
+from kvorum.base.runtime.durable_files import make_directories, sync_entry, write_durably
 from kvorum.base.runtime.spawn import ChildProcess
 from kvorum.base.telemetry.log import Logger
 
@@ -21,7 +21,7 @@ class CertificateFailed(Exception):
 def ensure_certificate(cert_file: str, key_file: str, urls: Sequence[Url], years: int, log: Logger) -> None:
     """Creates the certificate and key, if missing, for the hosts of the TLS listeners in `urls`. Raises
     CertificateFailed."""
-    if Path(cert_file).exists() and Path(key_file).exists():
+    if _has_content(Path(cert_file)) and _has_content(Path(key_file)):
         return
     hosts = sorted({url.address[0] for url in urls if url.is_secure and not url.is_unix} | {"localhost"})
     if years == 0:
@@ -41,11 +41,18 @@ def write_certificate(cert_file: str, key_file: str, hosts: Sequence[str], valid
 
     now_s = time.time()
     pair = new_key_pair(None, "", hosts, now_s - 60, now_s + 365 * 86400 * min(validity_years, YEARS_MAX))
-    Path(cert_file).parent.mkdir(0o700, parents=True, exist_ok=True)
-    _write_private_file(key_file, pair.key_pem.encode())
-    _write_private_file(cert_file, pair.certificate_pem.encode())
+    certificate = Path(cert_file)
+    make_directories(certificate.parent)
+    # A crash must not leave the new key beside an old certificate.
+    certificate.unlink(missing_ok=True)
+    sync_entry(certificate)
+    write_durably(Path(key_file), pair.key_pem.encode())
+    write_durably(certificate, pair.certificate_pem.encode())
 
 
-def _write_private_file(path: str, data: bytes) -> None:
-    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "wb") as file:
-        file.write(data)
+def _has_content(path: Path) -> bool:
+    """Earlier releases did not sync these files, so a power failure may have left them empty or full of zeros."""
+    try:
+        return any(path.read_bytes())
+    except OSError:  # The caller reports an unreadable file when it loads it.
+        return path.exists()

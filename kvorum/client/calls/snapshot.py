@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import errno
 import hashlib
 import os
 import sys
 from collections.abc import AsyncIterator, Iterable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
+from kvorum.base.runtime.durable_files import durable_file
 from kvorum.client.exceptions import Corrupt
 from kvorum.client.values import Snapshot
 from kvorum.errors import Code
@@ -31,12 +32,9 @@ class SnapshotWriter:
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self._path = str(Path(path))
-        target = self._target = Path(path).resolve()
-        if target.exists() and not target.is_file():
-            raise FileExistsError(errno.EEXIST, "Not a regular file", str(path))
-        self._part = target.with_name(f"{target.name}.part")
+        self._open_file = ExitStack()
         # Only the owner may read the file, since it holds every key.
-        self._file = os.fdopen(os.open(self._part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb")
+        self._file = self._open_file.enter_context(durable_file(Path(path), 0o600, follow_links=True, suffix=".part"))
         self._version = ""
         self._digest = hashlib.sha256()
         self._unwritten = bytearray()
@@ -64,17 +62,11 @@ class SnapshotWriter:
         size = self._written_bytes + self._file.write(self._unwritten)
         if size % PAGE_BYTES != HASH_BYTES or self._unwritten != self._digest.digest():
             raise Corrupt(f"the snapshot is corrupt or truncated: {size} bytes", Code.DATA_LOSS)
-        self._file.flush()
-        os.fsync(self._file.fileno())
-        self._file.close()
-        self._part.replace(self._target)
+        self._open_file.close()
         return Snapshot(self._path, size, self._version)
 
     def discard(self) -> None:
-        try:
-            self._file.close()
-        finally:  # closing fails on a full disk
-            self._part.unlink(missing_ok=True)
+        self._open_file.__exit__(InterruptedError, InterruptedError(), None)
 
 
 def save_blocking(replies: Iterable[rpc.SnapshotResponse], path: str | os.PathLike[str]) -> Snapshot:

@@ -11,7 +11,6 @@ temporary name, which is deleted after a failure, and then replaces any existing
 
 from __future__ import annotations
 
-import os
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -24,6 +23,7 @@ from kvorum.base.etcd_files.contents import (
 )
 from kvorum.base.etcd_files.layout import CatalogRows, KeyspaceRows, cluster_file, keyspace_file
 from kvorum.base.etcd_files.writer import write_database
+from kvorum.base.runtime.durable_files import durable_file
 from kvorum.pb.etcd_log_pb2 import StoredLease
 from kvorum.tools.backup import layout
 from kvorum.tools.backup.interfaces import BackupError, Damage
@@ -199,17 +199,9 @@ def write_snapshot(path: Path, moments: Sequence[Moment], is_cluster: bool, on_p
         buckets = _cluster_buckets(first, moments[1:], on_progress)
     else:
         buckets = keyspace_file(_keyspace_rows(first, on_progress), first.state.entry if first.timeline.name else None)
-    part = path.with_name(f"{path.name}.{os.getpid()}.part")
-    flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | getattr(os, "O_BINARY", 0)
-    try:
-        with os.fdopen(os.open(part, flags, 0o600), "w+b", _BUFFER_BYTES) as file:
-            write_database(file, buckets)
-            append_checksum(file)
-            size = file.tell()
-            file.flush()
-            os.fsync(file.fileno())
+    with durable_file(path, buffer_bytes=_BUFFER_BYTES) as file:
+        write_database(file, buckets)
+        append_checksum(file)
+        size = file.tell()
         on_progress()
-        part.replace(path)
-    finally:
-        part.unlink(missing_ok=True)
     return size

@@ -3,8 +3,6 @@
 import hashlib
 import os
 import shlex
-import sys
-import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,7 +13,7 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocati
 from kvorum.base.net import cluster_secret
 from kvorum.base.net.certificates import is_valid_host
 from kvorum.base.net.cluster_secret import BadSecret, ClusterSecret
-from kvorum.base.runtime.platforms import sync_directory
+from kvorum.base.runtime.durable_files import durable_file, make_directories
 from kvorum.base.times import parse_period_ns
 
 SECRET_MAX_BYTES: Final = 64 * 1024
@@ -32,16 +30,12 @@ def create(invocation: Invocation) -> None:
     (file,) = invocation.require_arguments(1, "secret create needs one argument: FILE")
     path = Path(file)
     with _clear_errors(path):
+        text = ClusterSecret.create(time.time()).encode()
         try:
-            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            with durable_file(path, replace=False) as output:
+                output.write(text.encode())
         except FileExistsError:
             raise CommandFailed(f"{path} already exists, and a secret is never overwritten") from None
-        try:
-            _write(descriptor, ClusterSecret.create(time.time()).encode())
-        except OSError:
-            path.unlink()
-            raise
-        sync_directory(path.parent)
     print(f"Created {path}. Copy it to each member, for --cluster-secret, and give it to no client.")
     print(f"Next: kvorumctl secret issue {shlex.quote(file)} root --out root/")
 
@@ -67,7 +61,7 @@ def issue(invocation: Invocation) -> None:
         if "endpoints" in flags.changed:
             variables["ENDPOINTS"] = ",".join(flags["endpoints"])
         exports = "".join(f"export ETCDCTL_{each}={shlex.quote(value)}\n" for each, value in variables.items())
-        directory.mkdir(0o700, parents=True, exist_ok=True)
+        make_directories(directory)
         _replace(ca, cluster_secret.ca_bundle(cas), 0o644)
         _replace(key, pair.key_pem, 0o600)
         _replace(certificate, pair.certificate_pem, 0o644)
@@ -140,25 +134,5 @@ def _read_secret(path: Path) -> ClusterSecret:
 
 def _replace(path: Path, text: str, mode: int) -> None:
     """Writes a file atomically. A replaced file keeps its owner and mode, so that its service can still read it."""
-    path = path.resolve()
-    descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-    temporary = Path(name)
-    try:
-        _write(descriptor, text)
-        if path.exists():
-            status = path.stat()
-            mode = status.st_mode & 0o777
-            if sys.platform != "win32" and hasattr(os, "chown"):
-                os.chown(temporary, status.st_uid, status.st_gid)
-        temporary.chmod(mode)
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
-    sync_directory(path.parent)
-
-
-def _write(descriptor: int, text: str) -> None:
-    with os.fdopen(descriptor, "wb") as file:
+    with durable_file(path, mode, follow_links=True, keep_permissions=True) as file:
         file.write(os.fsencode(text))
-        file.flush()
-        os.fsync(descriptor)
