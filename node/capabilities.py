@@ -53,9 +53,12 @@ PARKING: Final = _capability("parking", store_format=7)
 JOIN: Final = _capability("join")
 """No operation needs it: the member records the cause of a membership change, which the rules of --join depend on."""
 
+ORIGIN: Final = _capability("origin")
+"""No operation needs it: the member stores the origin ID that members propose when they publish their attributes."""
+
 CAPABILITIES: Final = (
     *(AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS, REPLICATION, KEYSPACES),
-    *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE, TENANTS, PARKING, JOIN),
+    *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE, TENANTS, PARKING, JOIN, ORIGIN),
 )
 
 

@@ -48,6 +48,14 @@ class Manifest(_message.Message):
     clock_ms: int
     def __init__(self, format: _Optional[int] = ..., backup_id: _Optional[int] = ..., writer: _Optional[int] = ..., nonce: _Optional[int] = ..., index: _Optional[str] = ..., heads: _Optional[_Mapping[int, Head]] = ..., current_ms: _Optional[int] = ..., lagging_ms: _Optional[_Mapping[int, int]] = ..., next_position: _Optional[int] = ..., changes_bytes: _Optional[int] = ..., clock_ms: _Optional[int] = ...) -> None: ...
 
+class Receipt(_message.Message):
+    __slots__ = ("backup_id", "sequence")
+    BACKUP_ID_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    backup_id: int
+    sequence: int
+    def __init__(self, backup_id: _Optional[int] = ..., sequence: _Optional[int] = ...) -> None: ...
+
 class Index(_message.Message):
     __slots__ = ("backup_id", "timelines", "bases", "runs", "cluster_ids", "last_timeline", "last_base", "expired_ms", "eras", "doubt", "steady_since_ms")
     BACKUP_ID_FIELD_NUMBER: _ClassVar[int]
@@ -101,7 +109,7 @@ class Run(_message.Message):
     def __init__(self, writer: _Optional[int] = ..., first_position: _Optional[int] = ...) -> None: ...
 
 class Timeline(_message.Message):
-    __slots__ = ("id", "name", "lineage", "epoch", "cluster_ids", "started_ms", "first_base", "first_ms", "first_revision", "first_position", "is_pruned", "head", "current_ms", "ended_ms", "end_reason", "is_removed")
+    __slots__ = ("id", "name", "lineage", "epoch", "cluster_ids", "started_ms", "first_base", "first_ms", "first_revision", "first_position", "is_pruned", "head", "current_ms", "ended_ms", "end_reason", "is_removed", "origin")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
@@ -118,6 +126,7 @@ class Timeline(_message.Message):
     ENDED_MS_FIELD_NUMBER: _ClassVar[int]
     END_REASON_FIELD_NUMBER: _ClassVar[int]
     IS_REMOVED_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
     id: int
     name: str
     lineage: int
@@ -134,7 +143,8 @@ class Timeline(_message.Message):
     ended_ms: int
     end_reason: str
     is_removed: bool
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., lineage: _Optional[int] = ..., epoch: _Optional[int] = ..., cluster_ids: _Optional[_Iterable[int]] = ..., started_ms: _Optional[int] = ..., first_base: _Optional[int] = ..., first_ms: _Optional[int] = ..., first_revision: _Optional[int] = ..., first_position: _Optional[int] = ..., is_pruned: _Optional[bool] = ..., head: _Optional[_Union[Head, _Mapping[str, object]]] = ..., current_ms: _Optional[int] = ..., ended_ms: _Optional[int] = ..., end_reason: _Optional[str] = ..., is_removed: _Optional[bool] = ...) -> None: ...
+    origin: _operator_pb2.Origin
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., lineage: _Optional[int] = ..., epoch: _Optional[int] = ..., cluster_ids: _Optional[_Iterable[int]] = ..., started_ms: _Optional[int] = ..., first_base: _Optional[int] = ..., first_ms: _Optional[int] = ..., first_revision: _Optional[int] = ..., first_position: _Optional[int] = ..., is_pruned: _Optional[bool] = ..., head: _Optional[_Union[Head, _Mapping[str, object]]] = ..., current_ms: _Optional[int] = ..., ended_ms: _Optional[int] = ..., end_reason: _Optional[str] = ..., is_removed: _Optional[bool] = ..., origin: _Optional[_Union[_operator_pb2.Origin, _Mapping[str, object]]] = ...) -> None: ...
 
 class Head(_message.Message):
     __slots__ = ("revision", "end_position", "keys", "checksums", "auth_revision", "auth_enabled")
@@ -202,12 +212,14 @@ class Part(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., first_object: _Optional[int] = ..., end_object: _Optional[int] = ...) -> None: ...
 
 class Segment(_message.Message):
-    __slots__ = ("backup_id", "sections")
+    __slots__ = ("backup_id", "sections", "sequence")
     BACKUP_ID_FIELD_NUMBER: _ClassVar[int]
     SECTIONS_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     backup_id: int
     sections: _containers.RepeatedCompositeFieldContainer[Section]
-    def __init__(self, backup_id: _Optional[int] = ..., sections: _Optional[_Iterable[_Union[Section, _Mapping[str, object]]]] = ...) -> None: ...
+    sequence: int
+    def __init__(self, backup_id: _Optional[int] = ..., sections: _Optional[_Iterable[_Union[Section, _Mapping[str, object]]]] = ..., sequence: _Optional[int] = ...) -> None: ...
 
 class Section(_message.Message):
     __slots__ = ("timeline", "events", "first_revision", "last_revision", "committed", "current", "observations", "hashes", "rows", "v2_rows")

@@ -271,6 +271,7 @@ class FrontProcess:
             name=config.name,
             client_urls=[str(url) for url in config.advertise_client_urls],
             version=API_VERSION,
+            origin_id=int.from_bytes(os.urandom(8)),
         )
         self._member_hashes = None
         if child.index == 0 and (config.corrupt_check_time_s > 0 or COMPACT_HASH_CHECK in config.feature_gates):

@@ -20,6 +20,7 @@ from kvorum.base.etcd_files.contents import (
     CATALOG_CREATED,
     CATALOG_ENTRY,
     CATALOG_IDS,
+    CATALOG_ORIGIN,
     ETCD_BUCKETS,
     V2_BUCKET,
     Bucket,
@@ -55,6 +56,7 @@ class CatalogRows(NamedTuple):
     default_entry: bytes
     named_entries: Mapping[int, bytes]
     """The serialized entries by keyspace ID, in rising order."""
+    origin: bytes = b""
 
 
 def keyspace_file(rows: KeyspaceRows, entry: CatalogEntry | None) -> Iterator[Bucket]:
@@ -100,7 +102,7 @@ def _kvorum_buckets(
 ) -> Iterator[Bucket]:
     ids = b"".join(keyspace_id.to_bytes(8) for keyspace_id in catalog.named_entries)
     listed = (CATALOG_CREATED, catalog.created), (CATALOG_ENTRY, catalog.default_entry), (CATALOG_IDS, ids)
-    if rows := [(key, value) for key, value in listed if value]:
+    if rows := [(key, value) for key, value in (*listed, (CATALOG_ORIGIN, catalog.origin)) if value]:
         yield CATALOG_BUCKET, rows
     for keyspace_id, entry in catalog.named_entries.items():
         yield from nest_keyspace(keyspace_id, entry, _etcd_buckets(read_named(keyspace_id)))

@@ -24,6 +24,11 @@ STEP_MS: Final = 1000
 BRIEF_MS: Final = 600_000
 """A clock that is stepped this soon after a start had not been synchronized yet."""
 
+SMALL_STEP_MS: Final = 5000
+"""A clock may have drifted this far before the writer started."""
+MAX_DRIFT: Final = 0.01
+"""A step back of more than BRIEF_MS counts as drift only up to this share of the time since the last one."""
+
 _MAX_READING_MS: Final = 100
 _AGREEMENT_WEIGHT: Final = 1 << 50
 
@@ -88,7 +93,9 @@ class Calendar:
 
     def __init__(self, eras: Sequence[Era]) -> None:
         self._starts = [era.start_ms for era in eras]
-        self._offsets = _corrected_offsets(eras)
+        steady, drifts = _without_drift(eras)
+        totals = accumulate(drifts)
+        self._offsets = [offset - total for offset, total in zip(_corrected_offsets(steady), totals, strict=True)]
         unix_starts = [start + offset for start, offset in zip(self._starts, self._offsets, strict=True)]
         self._limits = list(accumulate(reversed(unix_starts), min))[::-1]
         """No time before an era converts to more than its limit, so the conversion preserves the order."""
@@ -97,6 +104,12 @@ class Calendar:
             for (era, following), offset in zip(pairwise(eras), self._offsets, strict=False)
             if abs(era.offset_ms - offset) >= STEP_MS
         ]
+        steps = [(start, drift) for start, drift in zip(self._starts, drifts, strict=True) if drift >= STEP_MS]
+        self.drifts = [
+            Correction(self.unix_ms(since), self.unix_ms(start), drift)
+            for (since, _), (start, drift) in pairwise([*((start, 0) for start in self._starts[:1]), *steps])
+        ]
+        """The periods that are not corrected, since the clock may have been ahead by anything up to `error_ms`."""
 
     def unix_ms(self, backup_ms: int) -> int:
         """Returns the Unix time of a backup time. 0 stands for an unknown time, and stays 0."""
@@ -116,6 +129,33 @@ class Calendar:
         for one in index.timelines:
             times = one.started_ms, one.first_ms, one.current_ms, one.ended_ms
             one.started_ms, one.first_ms, one.current_ms, one.ended_ms = map(self.unix_ms, times)
+
+
+def _without_drift(eras: Sequence[Era]) -> tuple[list[Era], list[int]]:
+    """Returns the eras as if no step had undone drift, and the drift that was undone at the start of each.
+
+    A fast clock gains its error gradually, so a step back says nothing about any earlier time. Moving those times back
+    would put a write before the time at which it happened. They stay as recorded, which is never too early.
+    """
+    offsets, drifts = [era.offset_ms for era in eras], [0] * len(eras)
+    jumped_ms, last_fall = 0, 0
+    for number in range(1, len(eras)):
+        era, fall_ms = eras[number], offsets[number - 1] - offsets[number]
+        if fall_ms <= 0:
+            jumped_ms -= fall_ms if era.is_step else 0
+            continue
+        if fall_ms > jumped_ms - STEP_MS:  # it undoes the steps ahead, which are corrected exactly
+            fall_ms, jumped_ms = max(0, fall_ms - jumped_ms), 0
+        elapsed_ms = era.start_ms + offsets[number - 1] - eras[last_fall].start_ms - offsets[last_fall]
+        if fall_ms <= max(SMALL_STEP_MS, min(BRIEF_MS, elapsed_ms), MAX_DRIFT * elapsed_ms):
+            following = eras[min(number + 1, len(eras) - 1)]
+            if fall_ms >= STEP_MS and following.is_step and abs(following.offset_ms - offsets[number - 1]) < STEP_MS:
+                offsets[number] = offsets[number - 1]  # the step back was the error, and the next one undoes it
+            else:
+                drifts[number] = fall_ms
+        last_fall = number
+    shifted = zip(eras, offsets, accumulate(drifts), strict=True)
+    return [Era(start_ms=era.start_ms, offset_ms=ms + total, is_step=era.is_step) for era, ms, total in shifted], drifts
 
 
 def _corrected_offsets(eras: Sequence[Era]) -> list[int]:

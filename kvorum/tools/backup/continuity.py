@@ -34,6 +34,10 @@ class Gap(Exception):
     """The source no longer has the revisions that would continue the timeline. The text gives the reason."""
 
 
+def compacted(revision: int) -> str:
+    return f"the source was compacted at revision {revision}, past the backup, or restored with a revision bump"
+
+
 def revision_checksums(events: Iterable[Event]) -> dict[int, int]:
     """Returns the sum of the events' CRC-32 for each revision, which does not depend on their order."""
     checksums: dict[int, int] = {}

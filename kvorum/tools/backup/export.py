@@ -179,6 +179,7 @@ def _cluster_buckets(default: Moment, named: Sequence[Moment], on_progress: Call
         created.to_bytes(4) if created > 0 else b"",
         default.state.entry.SerializeToString(),
         {keyspace_id: moment.state.entry.SerializeToString() for keyspace_id, moment in by_id.items()},
+        default.timeline.origin.SerializeToString(),
     )
     return cluster_file(
         _keyspace_rows(default, on_progress),

@@ -8,10 +8,9 @@ become the backup's *writer*, which makes any earlier one exit. From there on it
 - For each keyspace name: a `KeyspaceTracker`, which appends revisions to the name's *timeline* (a run of consecutive
   revisions), and starts a new one after a *gap*, such as a restore of the source.
 
-It raises WrongBackup, before it takes over, if all endpoints belong to clusters that share no writes or keyspaces with
-the backup, or if the source has lost its data: its revision has gone back or its writes differ, and nothing proves a
-restore. The same check is repeated whenever a cluster responds again. If the source is ahead after a gap but cannot be
-compared with the backup, it records a *doubt* in the backup's index, and nothing expires until the operator passes
+It raises WrongBackup, before it takes over, if all endpoints belong to clusters that are unrelated to the backup, or if
+the source was wiped. The same check is repeated whenever a cluster responds again. If the source may have lost data,
+and nothing proves a restore, it records a *doubt* in the backup's index, and nothing expires until the operator passes
 --confirm-source. It does not start a new backup in a store whose listings omit objects, since they may hide an old one.
 
 This module deletes no backed-up data. To take over a full store, it deletes the padding that reserves space there and,
@@ -90,12 +89,13 @@ class ContinuousBackup:
         self._offload = offload
         self._commit_s = commit_s
         self._confirmed_token = confirmed_token
+        self._doubted_ms = 0
         self._unix_host = host
         self.host = host._replace(now_ms=self._backup_time_ms)
         self.starting = asyncio.Semaphore(STARTING_WATCHES)
         self.store_retries = StoreRetries(host)
         self.space = Space(objects, self.store_retries, host.log)
-        self._verifier = origin.SourceVerifier(objects, self.store_retries, confirmed_token)
+        self._verifier = origin.SourceVerifier(objects, self.store_retries, confirmed_token, self._commit, offload)
         self.gaps = self.source_errors = self.rejected_logins = 0
         self._last_source_error = "it has not responded yet"
         self.writer: Writer | None = None
@@ -151,7 +151,7 @@ class ContinuousBackup:
             await cancel_and_wait(self._tasks)
             if self.writer is not None:
                 with suppress(TimeoutError, StoreFull):
-                    await asyncio.wait_for(self.writer.commit(), FINAL_COMMIT_S)
+                    await asyncio.wait_for(self.writer.finish(), FINAL_COMMIT_S)
             raise
         finally:
             await cancel_and_wait(self._tasks)
@@ -190,6 +190,13 @@ class ContinuousBackup:
                 self._follow(timeline.name, writer)
         pruner = Pruner(writer, self._retention_ms, self._base_numbers.lowest, self._unix_host)
         await run_with_background(writer.run(), pruner.run())
+
+    async def _commit(self) -> None:
+        try:
+            if self.writer is not None:
+                await self.writer.commit()
+        except StoreFull as error:
+            raise TransientError(str(error)) from None
 
     def _follow(self, name: str, writer: Writer) -> None:
         """Starts a tracker for a keyspace name, unless it has one."""
@@ -336,7 +343,9 @@ class ContinuousBackup:
         return cluster_id in self._clusters and self._clusters[cluster_id].is_responding
 
     async def check_resumption(self, timeline: Timeline, copy: Copy) -> None:
-        await self._verifier.check_resumption(copy.cluster, timeline)
+        assert self.writer is not None
+        if await self._verifier.check_resumption(copy.cluster, self.writer.index, timeline):
+            self.writer.on_index_changed()
 
     async def check_end(self, timeline: Timeline, copy: Copy | None) -> None:
         assert self.writer is not None
@@ -345,16 +354,19 @@ class ContinuousBackup:
         cluster = (
             copy.cluster if copy is not None and not timeline.name else self._clusters.get(timeline.cluster_ids[-1])
         )
-        if cluster is not None and (token := await self._verifier.check_end(cluster, index, timeline)):
-            is_new = token != index.doubt.token
-            index.doubt.token, index.doubt.ms = token, index.doubt.ms or timeline.current_ms
+        if cluster is not None and (token := await self._verifier.check_end(cluster, index, timeline, copy)):
+            # One loss can end many timelines. They share the first token, so that every message has a valid one.
+            is_new = token != index.doubt.token and not 0 < timeline.current_ms <= self._doubted_ms
+            if is_new:
+                index.doubt.token, self._doubted_ms = token, self.host.now_ms()
+            index.doubt.ms = min(index.doubt.ms or timeline.current_ms, timeline.current_ms)
             self.writer.on_index_changed()
             if is_new:
                 self._log_doubt(index)
 
     def _log_doubt(self, index: Index) -> None:
         self.host.log(
-            "Warning: after a gap, the source could not be compared with the backup, so nothing is pruned. "
+            "Warning: after a gap, the source may have lost data that the backup has, so nothing is pruned. "
             f"If its data is right, restart with --confirm-source={index.doubt.token}"
         )
 

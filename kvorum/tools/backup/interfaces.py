@@ -39,8 +39,8 @@ class Damage(BackupError):
 
 
 class MissingObject(Damage):
-    def __init__(self, name: str) -> None:
-        super().__init__(f"the backup's object {name} is missing")
+    def __init__(self, name: str, detail: str = "") -> None:
+        super().__init__(f"the backup's object {name} is missing{detail}")
 
 
 class ObjectExists(BackupError):

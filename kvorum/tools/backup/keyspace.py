@@ -161,7 +161,7 @@ class KeyspaceTracker:
         if timeline is None or (timeline.ended_ms and not timeline.is_removed):
             async with context.starting:
                 timeline = await self._start(copy)
-        elif not self.name and is_restorable(timeline):
+        elif not self.name:
             await context.check_resumption(timeline, copy)
         self.recorder = Recorder(timeline, copy, self._writer, self._marks, self._observer, context.host)
         await self.recorder.run(context.starting)
@@ -181,6 +181,7 @@ class KeyspaceTracker:
             current_ms=started_ms,
             first_position=self._writer.next_position,
             head=Head(revision=described.header.revision, keys=described.keys),
+            origin=None if self.name else copy.description.origin,
         )
         self._writer.on_index_changed()
         self._set_timeline(timeline)

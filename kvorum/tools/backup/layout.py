@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError
 
-from kvorum.pb.backup_pb2 import Base, BaseContents, Index, Manifest, Segment, Timeline
+from kvorum.pb.backup_pb2 import Base, BaseContents, Index, Manifest, Receipt, Segment, Timeline
 from kvorum.tools.backup.interfaces import BackupError, DamagedObject, MissingObject
 from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.source.interfaces import cancel_and_wait
@@ -47,9 +47,9 @@ INACTIVE: Final = "it has no active copy at --endpoints"
 
 READ_AHEAD: Final = 6
 """The number of objects that a reader downloads at once."""
-_LOAD_ATTEMPTS: Final = 3
+_LOAD_ATTEMPTS: Final = 10
 
-M = TypeVar("M", Index, BaseContents, Segment)
+M = TypeVar("M", Index, BaseContents, Receipt, Segment)
 T = TypeVar("T")
 R = TypeVar("R")
 
@@ -126,12 +126,12 @@ async def manifest_sequences(objects: Objects) -> list[int]:
 
 async def load_newest(objects: Objects) -> Committed | None:
     """Returns the backup's current state, or None if there is no manifest. Raises MissingObject if it is lost."""
-    from kvorum.tools.backup.manifests import newest_sequence  # that module builds on this one
+    from kvorum.tools.backup.manifests import load_last, newest_sequence  # that module builds on this one
 
     attempts_left, failed = _LOAD_ATTEMPTS, 0
     while sequence := await newest_sequence(objects):
         try:
-            return await load(objects, sequence)
+            return await load_last(objects, sequence)
         except MissingObject:  # the writer may have replaced it since
             if not (attempts_left := attempts_left - 1) or sequence == failed:
                 raise

@@ -4,7 +4,7 @@ A *manifest* is the small object that each commit creates. Manifests are numbere
 state of the backup. A busy backup deletes 200,000 old ones a day. In a bucket with versions each leaves a delete
 marker, and a listing has to pass all of them before it reaches a live manifest.
 
-The live manifests have consecutive sequences from a *floor* on, so a binary search finds the last. *Signposts* are
+The live manifests have consecutive sequences from a *floor* on, so a short search finds the last. *Signposts* are
 empty objects whose names lead to the floor: with the floor at 22 (binary 10110) times FLOOR_STEP, they are 1, 2, 4, 8
 and 16, and then 20 and 22. A reader doubles the number while that signpost exists, and then tries each lower bit.
 
@@ -16,9 +16,10 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from itertools import compress
 from typing import Final
 
-from kvorum.tools.backup import layout
+from kvorum.tools.backup import layout, receipt
 from kvorum.tools.backup.interfaces import MissingObject, StoreUnavailable
 from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.source.interfaces import gather_or_cancel
@@ -32,6 +33,7 @@ MAX_SCANNED: Final = 1 << 16
 """A scan covers this many sequences, which exceeds the commits between two indexes: a writer takes a base, and so
 writes an index, every day, or sooner if it is busy."""
 _SCAN_READS: Final = 32
+_FAN_OUT: Final = 8
 _ATTEMPTS: Final = 3
 
 
@@ -68,12 +70,45 @@ async def end_of_run(objects: Objects, sequence: int, direction: int) -> int:
     return sequence
 
 
+async def _highest_present(objects: Objects, sequences: range) -> int:
+    """Returns the highest of these sequences that exists, or 0. It reads them all at once."""
+    present = await gather_or_cancel(*(exists(objects, sequence) for sequence in sequences))
+    return max(compress(sequences, present), default=0)
+
+
 async def _last_from(objects: Objects, sequence: int) -> int:
-    """Returns the last sequence from this one on. It steps over one lost manifest, which must not hide the rest."""
-    last = await end_of_run(objects, sequence, 1)
-    while await exists(objects, last + 2):
-        last = await end_of_run(objects, last + 2, 1)
-    return last
+    """Returns the last sequence after this one, or else this one. The result was the newest during the call.
+
+    A writer may commit faster than the store responds, and deletes old manifests meanwhile. So the search takes few
+    round trips, and once it has seen an end, it only narrows down. A lost manifest does not hide the rest.
+    """
+
+    async def advance(step: int, count: int) -> int:
+        return await _highest_present(objects, range(sequence + step, sequence + step * count + 1, step)) or sequence
+
+    step = _FAN_OUT
+    while (found := await advance(step, _FAN_OUT)) == sequence + step * _FAN_OUT:
+        sequence, step = found, step * _FAN_OUT
+    sequence = found
+    while step := step // _FAN_OUT:
+        sequence = await advance(step, 2 * _FAN_OUT - 1)
+    return sequence
+
+
+async def load_last(objects: Objects, sequence: int) -> layout.Committed:
+    """Loads the state of the manifest that `newest_sequence` has found. Raises MissingObject if later ones are lost."""
+    committed = await layout.load(objects, sequence)
+    later = await receipt.later_sequence(objects, sequence, committed.manifest)
+    if not later or await exists(objects, sequence + 1) or await newest_sequence(objects) > sequence:
+        return committed  # a running writer explains any later commit
+    # A writer that has continued after the loss has left newer manifests behind a hole.
+    found = await _highest_present(objects, range(later, later + RETAINED * _SCAN_READS, _FAN_OUT))
+    if not found:
+        raise MissingObject(
+            layout.manifest_name(later),
+            f", although it was committed (in a copy of a running backup, leave out {layout.RESERVE}/)",
+        )
+    return await layout.load(objects, await _last_from(objects, found))
 
 
 async def newest_sequence(objects: Objects) -> int:
@@ -84,14 +119,14 @@ async def newest_sequence(objects: Objects) -> int:
     last = 0
     for _ in range(_ATTEMPTS):
         floor = await find_floor(objects)
-        if await exists(objects, floor or 1):
-            last = await _last_from(objects, floor or 1)
-            # A writer's first manifest outlives its neighbours, and format 1 has deleted manifests without signposts.
-            if await exists(objects, last - 1):
-                with suppress(MissingObject):
-                    if (await layout.read_manifest(objects, last)).format > 1:
-                        return last
-        if not floor or floor == await find_floor(objects):  # otherwise the writer has raised it meanwhile
+        found = await _last_from(objects, floor)
+        with suppress(MissingObject):
+            if found:
+                manifest, last = await layout.read_manifest(objects, found), found
+                # A writer's first manifest outlives its neighbours, and format 1 deletes manifests without signposts.
+                if manifest.format > 1 and await exists(objects, last - 1):
+                    return last
+        if floor == await find_floor(objects):  # otherwise the writer has raised it meanwhile
             break
     return await _search_without_signposts(objects, last)
 
@@ -130,8 +165,6 @@ async def _highest_listed(objects: Objects, directory: str) -> int:
 async def _scan(objects: Objects, first: int) -> int:
     """Returns some existing sequence from `first` on, or 0. The steps are too short to miss the retained manifests."""
     for start in range(first, first + MAX_SCANNED, RETAINED * _SCAN_READS):
-        sequences = range(start, start + RETAINED * _SCAN_READS, RETAINED)
-        present = await gather_or_cancel(*(exists(objects, sequence) for sequence in sequences))
-        if any(present):
-            return max(sequence for sequence, is_present in zip(sequences, present, strict=True) if is_present)
+        if found := await _highest_present(objects, range(start, start + RETAINED * _SCAN_READS, RETAINED)):
+            return found
     return 0

@@ -35,7 +35,7 @@ class BackupCollector(Collector):
         yield GaugeMetricFamily("kvorum_backup_keyspaces", "Keyspaces that are followed.", len(backup.keyspaces))
         yield GaugeMetricFamily(
             "kvorum_backup_unconfirmed_source",
-            "1 while nothing is pruned, because the source could not be compared with the backup after a gap.",
+            "1 while nothing is pruned, because the source may have lost data and is not confirmed.",
             writer is not None and writer.index.HasField("doubt"),
         )
         yield GaugeMetricFamily("kvorum_backup_store_full", "1 while the store has no space.", backup.space.is_full)

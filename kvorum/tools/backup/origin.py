@@ -2,17 +2,17 @@
 
 Otherwise the backup would record the wrong data as the newest, and the right data would expire. The cluster ID is no
 proof either way: it derives from the peer URLs, so a restore can change it, and a cluster that has lost its data keeps
-it. Writes that both have are proof, and so are *lineages*, the random IDs that keyspaces keep through moves and
-restores. To compare writes, this module looks up the oldest rows of a snapshot of the cluster in the backup.
+it. A kvorum cluster's *origin* is proof: a random ID that a wipe changes and a restore records. So are *lineages*, the
+random IDs that keyspaces keep through moves and restores. Without either, a sample of writes is compared.
 
 A *timeline* is a run of consecutive revisions of one keyspace in the backup's *index*, its *head* is its newest
 revision, and a *gap* ends it. Before the backup records a gap in the default keyspace or the loss of all named
 keyspaces, the cluster is examined:
 
-- With proof, it is accepted.
-- Without proof, it is rejected with WrongBackup if its revision has gone back, if it has never had the named keyspaces,
-  or if it has other writes at the backup's revisions.
-- If it is ahead and cannot be compared, it is accepted in *doubt*, which suspends pruning.
+- It is accepted if it was provably restored from the backup's data, or has lost none of it.
+- It is rejected with WrongBackup if it began empty under another origin. So is one without an origin or an equal
+  sample, if its revision has gone back, it has never had the named keyspaces, or it has other writes.
+- Otherwise it is accepted in *doubt*, which suspends pruning. That includes a reverted disk, which keeps its origin.
 
 The operator can override the last two with the token for --confirm-source. This module deletes nothing.
 """
@@ -21,48 +21,63 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import Callable, Sequence
-from enum import Enum
-from itertools import islice
-from typing import Final, NamedTuple
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from enum import Enum, auto
+from functools import partial
+from typing import Final
 
-from kvorum.base.etcd_files.contents import CATALOG_BUCKET, CATALOG_CREATED, named_keyspaces
-from kvorum.base.etcd_files.hashing import MARK_BYTES
 from kvorum.pb.backup_pb2 import Head, Index, Timeline
-from kvorum.pb.operator_pb2 import Description
-from kvorum.tools.backup.continuity import RESTORED, Gap, check_continuity
+from kvorum.pb.operator_pb2 import Description, Origin
+from kvorum.tools.backup.bases import Offload
+from kvorum.tools.backup.comparison import Ancestry as Ancestry
+from kvorum.tools.backup.comparison import Continuity, Sample, compare_keys, compare_sample, take_sample
+from kvorum.tools.backup.continuity import RESTORED, Gap, check_continuity, compacted
 from kvorum.tools.backup.interfaces import Damage, WrongBackup, WrongKey
 from kvorum.tools.backup.layout import is_restorable
-from kvorum.tools.backup.reader import Backup, Target
-from kvorum.tools.backup.sources import Cluster
+from kvorum.tools.backup.reader import Backup, NotInBackup, Target
+from kvorum.tools.backup.sources import Cluster, Copy
 from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.stores.retries import Retries
-
-SAMPLED_ROWS: Final = 1000
-"""This many of a snapshot's oldest rows are compared. After a restore, these are the rows that predate it."""
-BOOTSTRAP_REVISIONS: Final = 4
-"""An application may repeat its first few writes exactly in a wiped cluster."""
 
 ADVICE: Final = "check --endpoints, restore that cluster from the backup, or start a second backup at another location"
 
 
-class Ancestry(Enum):
-    """The result of comparing a cluster's writes with the backup. A value is a reason for messages."""
+class _Relation(Enum):
+    """What a cluster's identifiers prove about its default keyspace."""
 
-    SAME = "the backup has writes of the cluster"
-    OTHER = "the backup has other writes at its revisions, or the cluster has never had one"
-    UNKNOWN = "the backup has nothing to compare it with"
+    SAME = auto()
+    DESCENDANT = auto()
+    """It was restored from the backup's data, or is a standby of it."""
+    SUPERSEDED = auto()
+    """It was the source before a restore, as when old disks return."""
+    UNRELATED = auto()
+    UNKNOWN = auto()
 
 
-class _Sample(NamedTuple):
-    """The parts of a cluster's snapshot that a comparison needs."""
+def _ids(origin: Origin) -> list[int]:
+    return [*origin.ancestors, origin.id] if origin.id else [*origin.ancestors]
 
-    rows: dict[bytes, bytes]
-    """The digests of the default keyspace's oldest rows, by their revision mark."""
-    is_unwritten: bool
-    keyspaces_created: int
-    lineages: set[int]
-    """The lineages of the snapshot's named keyspaces. Those of the last poll may predate a wipe."""
+
+def _relation(position: Description, index: Index, timeline: Timeline) -> _Relation:
+    origin, entry = position.origin, position.entry
+    known = {known for one in index.timelines if is_restorable(one) for known in _ids(one.origin)}
+    if origin.id in known:
+        return _Relation.SAME if origin.id == timeline.origin.id else _Relation.SUPERSEDED
+    sources = {entry.attempt.source_cluster_id, entry.progress.source_cluster_id} - {position.header.cluster_id}
+    if known & {*origin.ancestors} or 0 < timeline.lineage == entry.lineage or timeline.cluster_ids[-1] in sources:
+        return _Relation.DESCENDANT
+    return _Relation.UNRELATED if timeline.origin.id and origin.began_empty else _Relation.UNKNOWN
+
+
+def _has_new_origin(origin: Origin, timeline: Timeline) -> bool:
+    """Returns whether a wipe or restore may have changed the origin. The first ID after an upgrade does not count."""
+    is_upgraded = not (timeline.origin.id or origin.ancestors or origin.began_empty)
+    return origin.id not in (0, timeline.origin.id) and not is_upgraded
+
+
+def _token(index: Index, lost: Sequence[Timeline]) -> str:
+    return f"{zlib.crc32(repr((index.backup_id, [(one.id, one.head.revision) for one in lost])).encode()):08x}"
 
 
 def is_known(cluster: Cluster, index: Index) -> bool:
@@ -117,83 +132,33 @@ def _has_lost_compaction(position: Description, head: Head) -> bool:
     return not head.checksums and max(1, position.compact_revision) < head.revision
 
 
-async def has_lost_history(cluster: Cluster, index: Index) -> bool:
-    """Returns whether the cluster's default keyspace lacks the revisions to prove that it continues the backup."""
-    (default,) = cluster.copies("")
-    if (timeline := _last_default(index)) is None or timeline.cluster_ids[-1] != cluster.id:
-        return False
-    head = Head()
-    head.CopyFrom(timeline.head)  # a watch may advance the timeline meanwhile
-    try:
-        position, _ = await check_continuity(default, head)
-    except Gap:
-        return True
-    is_compacted = position.compact_revision > head.revision + 1
-    return is_compacted or _is_beyond_checksums(position, head) or _has_lost_compaction(position, head)
-
-
-def _digest(row: bytes, kv: bytes) -> bytes:
-    return zlib.crc32(kv, zlib.crc32(row)).to_bytes(4) + len(kv).to_bytes(4)
-
-
-async def _take_sample(cluster: Cluster) -> _Sample:
-    async with cluster.connection.snapshot() as file:
-        puts = ((row, kv) for row, kv in file.history(lambda _bytes: None) if kv and len(row) == MARK_BYTES)
-        rows = {row: _digest(row, kv) for row, kv in islice(puts, SAMPLED_ROWS)}
-        file.database.rewind()
-        created = int.from_bytes(dict(file.database.rows(CATALOG_BUCKET)).get(CATALOG_CREATED, b""))
-        lineages = {entry.lineage for entry in named_keyspaces(file.database)}
-        return _Sample(rows, not rows and file.compact_revision < 0, created, lineages)
+def _head_of(timeline: Timeline) -> Head:
+    """Returns a copy, since a watch may advance the timeline during a check."""
+    return Head.FromString(timeline.head.SerializeToString())
 
 
 async def compare(cluster: Cluster, backup: Backup) -> Ancestry:
-    """Takes a snapshot of the cluster, and looks up the oldest writes of its default keyspace in the backup."""
-    sample, default = await _take_sample(cluster), _last_default(backup.index)
+    """Compares a cluster whose ID is new to the backup: by its origin if possible, or else by a sample."""
+    default = _last_default(backup.index)
+    relation = _Relation.UNKNOWN if default is None else _relation(cluster.default, backup.index, default)
+    if relation is not _Relation.UNKNOWN:
+        return Ancestry.OTHER if relation is _Relation.UNRELATED else Ancestry.SAME
+    sample = await take_sample(cluster)
     is_behind = default is not None and cluster.default.header.revision < default.head.revision
     followed = {one.lineage for one in backup.index.timelines if one.name and not one.ended_ms}
     has_lost_catalog = bool(followed) and not followed & sample.lineages
-    return await _compare(sample, backup, is_behind=is_behind, has_lost_catalog=has_lost_catalog)
+    return await compare_sample(sample, backup, is_behind=is_behind, has_lost_catalog=has_lost_catalog)
 
 
-async def _compare(sample: _Sample, backup: Backup, *, is_behind: bool, has_lost_catalog: bool) -> Ancestry:
-    """Looks up the sampled rows in each timeline of the default keyspace, newest first.
-
-    A match among the first few writes alone does not outweigh a loss of revisions, keys or named keyspaces.
-    """
-    if not sample.rows:
-        return Ancestry.OTHER if sample.is_unwritten else Ancestry.UNKNOWN
-    ancestry = Ancestry.UNKNOWN
-    for timeline in reversed(backup.timelines("")):
-        shared, has_conflict = await _look_up(sample, backup, timeline)
-        if shared:
-            shared_revision, head = int.from_bytes(max(shared)[:8]), timeline.head
-            is_different = is_behind or has_conflict or 2 * len(shared) < head.keys
-            has_loss = has_lost_catalog or (is_different and 2 * shared_revision < head.revision)
-            if shared_revision > BOOTSTRAP_REVISIONS or not has_loss:
-                return Ancestry.SAME
-        elif has_conflict:
-            ancestry = Ancestry.OTHER
-    return ancestry
-
-
-async def _look_up(sample: _Sample, backup: Backup, timeline: Timeline) -> tuple[set[bytes], bool]:
-    """Returns the revision marks of the sampled rows that the timeline has too, and whether any row differs there."""
-    revisions = [revision for row in sample.rows if (revision := int.from_bytes(row[:8])) <= timeline.head.revision]
-    shared, has_conflict = set[bytes](), False
-    # The base before the last revision may no longer have the first, if a compaction lies between them.
-    for target in {max(revision, timeline.first_revision) for revision in revisions[:1] + revisions[-1:]}:
-        try:
-            async with backup.replay_timelines([timeline], Target(revision=target), None) as (moment,):
-                for row, kv in moment.rows():
-                    if (sampled := sample.rows.get(row[:MARK_BYTES])) is None:
-                        continue
-                    if sampled == _digest(row, kv):
-                        shared.add(row)
-                    else:
-                        has_conflict = True
-        except (Damage, WrongKey):
-            continue  # an unreadable period proves nothing, so the result errs towards UNKNOWN
-    return shared, has_conflict
+async def _is_reverted(copy: Copy, timeline: Timeline) -> bool:
+    """Returns whether a named keyspace has lost writes without a restore, which would have raised its epoch."""
+    if not is_restorable(timeline) or not copy.continues(timeline) or copy.description.entry.epoch > timeline.epoch:
+        return False
+    try:
+        await check_continuity(copy, _head_of(timeline))
+    except Gap:
+        return True
+    return False
 
 
 class SourceVerifier:
@@ -204,7 +169,17 @@ class SourceVerifier:
     later one. `admit` and `check_end` run one at a time, and `check_end` uses each cached result only once.
     """
 
-    def __init__(self, objects: Objects, retry: Retries, confirmed_token: str) -> None:
+    def __init__(
+        self,
+        objects: Objects,
+        retry: Retries,
+        confirmed_token: str,
+        commit: Callable[[], Awaitable[None]],
+        offload: Offload,
+    ) -> None:
+        """`commit` makes the timelines' heads readable from the store."""
+        self._commit = commit
+        self._offload = offload
         self._objects = objects
         self._retry = retry
         self._confirmed_token = confirmed_token
@@ -218,48 +193,93 @@ class SourceVerifier:
     async def admit(self, cluster: Cluster, index: Index) -> None:
         """Examines a known cluster that responds for the first time, or again. Raises WrongBackup."""
         async with self._lock:
-            await self._examine(cluster, index, has_gap=await has_lost_history(cluster, index))
+            await self._examine(cluster, index, has_gap=False)
 
-    async def check_resumption(self, cluster: Cluster, timeline: Timeline) -> None:
-        """Raises Gap if the default keyspace was restored, in the cases where a watch has no checksums to compare."""
-        if timeline.cluster_ids[-1] != cluster.id:  # after a cutover, the catalog entry is the proof
-            return
+    async def check_resumption(self, cluster: Cluster, index: Index, timeline: Timeline) -> bool:
+        """Raises Gap if the default keyspace was wiped or restored, in the cases that a watch's checksums cannot show.
+
+        Otherwise it stores the cluster's origin in the timeline, and returns whether that has changed the index.
+        """
         position = await cluster.default_source.position()
-        if _has_lost_compaction(position, timeline.head):
-            raise Gap(RESTORED)
-        # Beside named keyspaces the default one is often idle, and their lineages reveal a wipe without a snapshot.
-        is_unproven = not cluster.named and _is_idle_without_checksums(position, timeline.head)
-        if is_unproven or _is_beyond_checksums(position, timeline.head):
-            sample = await _take_sample(cluster)
-            if await self._compare(sample, is_behind=False, has_lost_catalog=False) is not Ancestry.SAME:
+        origin = position.origin
+        if not is_restorable(timeline):
+            if _has_new_origin(origin, timeline):
                 raise Gap(RESTORED)
+        elif timeline.cluster_ids[-1] != cluster.id:  # after a cutover, the catalog entry is the proof
+            await check_continuity(cluster.copies("")[0], _head_of(timeline))
+        elif position.compact_revision <= timeline.head.revision + 1:
+            # Beside named keyspaces the default one is often idle, and their checks need no snapshot.
+            continuity = await self._continuity(cluster, index, timeline, if_idle=not cluster.named)
+            if continuity is not Continuity.INTACT:
+                raise Gap(RESTORED)
+        if origin.id in (0, timeline.origin.id):
+            return False
+        if position.compact_revision > timeline.head.revision + 1:
+            raise Gap(compacted(position.compact_revision))
+        ancestors = dict.fromkeys(one for one in (*_ids(timeline.origin), *origin.ancestors) if one != origin.id)
+        timeline.origin.CopyFrom(Origin(id=origin.id, ancestors=ancestors, began_empty=origin.began_empty))
+        return True
 
-    async def _compare(self, sample: _Sample, *, is_behind: bool, has_lost_catalog: bool) -> Ancestry:
-        async def attempt() -> Ancestry:
-            backup = await Backup.open(self._objects)
-            return await _compare(sample, backup, is_behind=is_behind, has_lost_catalog=has_lost_catalog)
+    async def _continuity(self, cluster: Cluster, index: Index, timeline: Timeline, *, if_idle: bool) -> Continuity:
+        """Checks the default keyspace. It takes a snapshot only if the last revisions' checksums are not enough.
 
-        return await self._retry(attempt)
+        For a source that is compacted at the head and has no later write, it does so only with `if_idle`.
+        """
+        head = _head_of(timeline)
+        try:
+            position, _ = await check_continuity(cluster.copies("")[0], head)
+        except Gap:
+            return Continuity.LOST
+        if _has_lost_compaction(position, head) or _relation(position, index, timeline) is _Relation.UNRELATED:
+            return Continuity.LOST
+        is_compacted = position.compact_revision > head.revision + 1 or _is_beyond_checksums(position, head)
+        is_idle = if_idle and _is_idle_without_checksums(position, head)
+        if is_compacted or is_idle or _has_new_origin(position.origin, timeline):
+            await self._commit()
+            return await self._retry(partial(self._compare_keys, cluster, timeline.id, head.revision))
+        return Continuity.INTACT
 
-    async def check_end(self, cluster: Cluster, index: Index, timeline: Timeline) -> str:
+    async def _compare_keys(self, cluster: Cluster, timeline_id: int, revision: int) -> Continuity:
+        backup = await Backup.open(self._objects)
+        with suppress(Damage, WrongKey, NotInBackup):  # a moment that cannot be read proves nothing
+            if timelines := [one for one in backup.timelines("") if one.id == timeline_id]:
+                async with (
+                    backup.replay_timelines(timelines, Target(revision=revision), None) as (moment,),
+                    cluster.connection.snapshot() as file,
+                ):
+                    return Continuity(await self._offload(partial(compare_keys, file, moment)))
+        return Continuity.UNKNOWN
+
+    async def check_end(self, cluster: Cluster, index: Index, timeline: Timeline, copy: Copy | None) -> str:
         """Examines the cluster before a timeline ends. Returns the token of a doubt, or "". Raises WrongBackup."""
         lost = timeline if timeline.name else _last_default(index)
         if lost is None:
             return ""
+        if timeline.name and copy is not None and await _is_reverted(copy, timeline):
+            return "" if (token := _token(index, [timeline])) == self._confirmed_token else token
         async with self._lock:
             key = cluster.id, lost.id, lost.head.revision
-            if key not in self._accepted:
+            if key not in self._accepted and (not timeline.name or _vanished_keyspaces(cluster, index)):
                 await self._examine(cluster, index, has_gap=not timeline.name)
             return self._accepted.pop(key, "")
 
     async def _examine(self, cluster: Cluster, index: Index, *, has_gap: bool) -> None:
-        """Stores the result in `_accepted` if the cluster has lost anything. `has_gap` is for the default keyspace."""
-        vanished, default = _vanished_keyspaces(cluster, index), _last_default(index)
-        lost = [*vanished, *([default] if default is not None and has_gap else [])]
-        if default is None or not lost:
+        """Stores the result in `_accepted` if the cluster has lost anything.
+
+        `has_gap` means that the default keyspace is known to have a gap, and is to continue in this cluster.
+        """
+        if (default := _last_default(index)) is None:
             return
-        ends = [(one.id, one.head.revision) for one in lost]
-        token = f"{zlib.crc32(repr((index.backup_id, ends)).encode()):08x}"
+        relation, continuity = _Relation.UNKNOWN, Continuity.INTACT
+        if has_gap or default.cluster_ids[-1] == cluster.id:  # of any other cluster, only named keyspaces are backed up
+            relation = _relation(await cluster.default_source.position(), index, default)
+            if relation is _Relation.DESCENDANT:
+                return
+            continuity = await self._continuity(cluster, index, default, if_idle=has_gap)
+        vanished = _vanished_keyspaces(cluster, index)
+        if not (lost := [*vanished, *([default] if has_gap or continuity is not Continuity.INTACT else [])]):
+            return
+        ends, token = [(one.id, one.head.revision) for one in lost], _token(index, lost)
 
         def reject(reason: str) -> WrongBackup:
             return WrongBackup(
@@ -267,42 +287,51 @@ class SourceVerifier:
                 f"the same ID but other data ({reason}): {ADVICE}. If its data is right, add --confirm-source={token}"
             )
 
-        is_proven = token == self._confirmed_token or await self._is_proven(
-            cluster, index, default, vanished, has_gap, reject
-        )
+        if token == self._confirmed_token:
+            is_proven = True
+        elif relation is _Relation.UNRELATED:
+            raise reject("it was created empty, and not restored")
+        elif relation is _Relation.UNKNOWN:
+            is_proven = await self._is_proven_without_origin(cluster, index, default, continuity, reject)
+        else:
+            is_proven = relation is _Relation.SAME and continuity is not Continuity.LOST
+            is_proven = is_proven and not (vanished and _has_lost_catalog(await take_sample(cluster), vanished))
         self._accepted = {(cluster.id, *end): "" if is_proven else token for end in ends}
 
-    async def _is_proven(
+    async def _is_proven_without_origin(
         self,
         cluster: Cluster,
         index: Index,
         default: Timeline,
-        vanished: Sequence[Timeline],
-        has_gap: bool,
+        continuity: Continuity,
         reject: Callable[[str], WrongBackup],
     ) -> bool:
-        """Returns True if the cluster descends from the backup, and False for a doubt. Raises the error of `reject`."""
-        position = await cluster.default_source.position()
-        revision, last = position.header.revision, default.head.revision
-        if default.lineage and position.entry.lineage == default.lineage:
+        """Returns True if pruning may continue, and False for a doubt. Raises the error of `reject`."""
+        last, vanished = default.head.revision, _vanished_keyspaces(cluster, index)
+        revision, sample = (await cluster.default_source.position()).header.revision, await take_sample(cluster)
+        has_lost_catalog = _has_lost_catalog(sample, vanished)
+        has_gone_back = revision < last and continuity is Continuity.LOST
+        if not has_lost_catalog and (continuity is Continuity.INTACT or last == 1 < revision):
             return True
-        if not has_gap and last > BOOTSTRAP_REVISIONS and not await has_lost_history(cluster, index):
-            return True  # its default keyspace continues the backup, so the named ones were deleted or moved
-        sample = await _take_sample(cluster)
-        # Deleting a keyspace does not lower the count of those ever created. Only a restore or a wipe does.
-        has_lost_catalog = sample.keyspaces_created < len({one.lineage for one in vanished} | sample.lineages)
-        is_behind = revision < last or has_lost_catalog
-        if not is_behind and (not has_gap or last == 1 < revision):
-            return True
-        ancestry = await self._compare(sample, is_behind=is_behind, has_lost_catalog=has_lost_catalog)
-        if ancestry is Ancestry.SAME:
-            return True
+
+        async def look_up() -> Ancestry:
+            backup = await Backup.open(self._objects)
+            return await compare_sample(sample, backup, is_behind=has_gone_back, has_lost_catalog=has_lost_catalog)
+
+        ancestry = await self._retry(look_up)
         if _has_most_keyspaces(sample.lineages, index):
-            return last == 1 or ancestry is Ancestry.UNKNOWN
-        if revision < last:
+            return last == 1 or ancestry is not Ancestry.OTHER
+        if ancestry is Ancestry.SAME:
+            return continuity is Continuity.ADVANCED and not has_lost_catalog
+        if has_gone_back:
             raise reject(f"its revision has gone back from {last} to {revision}")
         if has_lost_catalog:
             raise reject("it has never had the named keyspaces")
         if ancestry is Ancestry.OTHER:
             raise reject(ancestry.value)
         return False
+
+
+def _has_lost_catalog(sample: Sample, vanished: Sequence[Timeline]) -> bool:
+    """Deleting a keyspace does not lower the count of those ever created. Only a restore or a loss of data does."""
+    return sample.keyspaces_created < len({one.lineage for one in vanished} | sample.lineages)

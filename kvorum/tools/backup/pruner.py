@@ -14,7 +14,7 @@ deletes four kinds of object:
 On a full store, the pruner also calls on `Space` to delete its padding and, as a last resort, all manifests but the
 newest two and this writer's first, so that the index without the expired objects can be committed.
 
-Nothing expires while the index has a *doubt*: a source that could not be compared with the backup, and that the
+Nothing expires while the index has a *doubt*: a source that may have lost some of its data, and that the
 operator has not confirmed. Deleting pauses if the store rejects a delete, as for a locked object. The pruner raises
 WrongBackup if another writer has taken over (this one is *fenced*), and BackupError if something else has deleted this
 writer's first manifest.

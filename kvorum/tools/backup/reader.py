@@ -108,7 +108,7 @@ class Backup:
             )
         if self.index.HasField("doubt"):
             texts.append(
-                "after a gap, the source could not be compared with the backup, and may have lost its data. The moment "
+                "after a gap, the source may have lost data that the backup has. The moment "
                 f"before the gap is --to-time={format_time(self.index.doubt.ms)}. If the source is right, restart "
                 f"`backup follow` with --confirm-source={self.index.doubt.token}"
             )
@@ -119,6 +119,12 @@ class Backup:
                 f"the clock of `backup follow` was {size} {'ahead' if error_ms > 0 else 'behind'} from "
                 f"{format_time(first)} to {format_time(last)}; the times in that period are corrected estimates"
             )
+        for first, last, error_ms in self.calendar.drifts:
+            if first <= at_ms < last:
+                texts.append(
+                    f"the clock of `backup follow` was stepped back by {error_ms / 1000:.1f} s at {format_time(last)}, "
+                    "so this moment may be older than its time by up to that much"
+                )
         return texts
 
     @property

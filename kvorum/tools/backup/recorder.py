@@ -22,7 +22,7 @@ from typing import Final, NamedTuple, NoReturn
 from kvorum import errors
 from kvorum.pb.backup_pb2 import Timeline
 from kvorum.pb.operator_pb2 import CatalogEntry, Changes, Description
-from kvorum.tools.backup.continuity import COMPARED_REVISIONS, Gap, check_continuity, revision_checksums
+from kvorum.tools.backup.continuity import COMPARED_REVISIONS, Gap, check_continuity, compacted, revision_checksums
 from kvorum.tools.backup.layout import SEGMENT_BYTES
 from kvorum.tools.backup.observer import Observer
 from kvorum.tools.backup.sources import Copy, Poll
@@ -157,7 +157,7 @@ class Recorder:
         elif (stalled_s := self._now() - self._advanced_at) > STALLED_S:
             self._fail(TransientError(f"the watch has stalled at revision {self.timeline.head.revision}"))
         elif stalled_s > LOST_REVISION_S and self._is_only_lost_revision_left(description):
-            self._fail(Gap(_compacted(description.compact_revision)))
+            self._fail(Gap(compacted(description.compact_revision)))
 
     def _is_only_lost_revision_left(self, description: Description) -> bool:
         """Returns whether only the compact revision is missing. Older etcd never sends it if it only deleted keys."""
@@ -185,7 +185,7 @@ class Recorder:
                 try:
                     self._enqueue(await anext(responses))
                 except SourceCompacted as error:
-                    await self._stop_at_gap(_compacted(error.compact_revision))
+                    await self._stop_at_gap(compacted(error.compact_revision))
                 # etcd's events wait for a count at a revision that is not compacted.
                 while self._queue_bytes >= QUEUE_BYTES and self.latest.compact_revision <= self._received:
                     self._drained.clear()
@@ -214,6 +214,8 @@ class Recorder:
     async def _record(self, slot: AsyncExitStack) -> NoReturn:
         head = self.timeline.head
         first, checksums = await check_continuity(self.copy, head)
+        if first.origin.id not in (0, self.timeline.origin.id):
+            raise TransientError("the source's origin has changed since it was checked")
         head.checksums[:] = checksums
         self._adopt(first)
         await run_with_background(self._store_queue(slot, first.header.revision), self.observer.run(self._source))
@@ -277,7 +279,7 @@ class Recorder:
         if needs_key_count and self._source.may_omit_deletions:
             try:
                 if (await self._source.count_keys(last)).count != keys:
-                    raise Gap(_compacted(self.latest.compact_revision))
+                    raise Gap(compacted(self.latest.compact_revision))
             except ReplicationError as error:
                 if error.status != errors.COMPACTED:
                     raise
@@ -315,7 +317,3 @@ def _summarize(ready: Sequence[_Received]) -> tuple[int, set[int], list[int]]:
         if received.batch.last >= first_compared:
             checksums |= revision_checksums(event for event in events if event.kv.mod_revision >= first_compared)
     return keys, leases - {0}, list(checksums.values())
-
-
-def _compacted(revision: int) -> str:
-    return f"the source was compacted at revision {revision}, past the backup, or restored with a revision bump"

@@ -17,11 +17,12 @@ from typing import Final, TypeVar
 from kvorum.pb.backup_pb2 import Base, BaseContents, Index, Manifest, Part, Segment, Timeline
 from kvorum.tools.backup import layout
 from kvorum.tools.backup.clock import Calendar
-from kvorum.tools.backup.interfaces import BackupError, Damage, MissingObject
+from kvorum.tools.backup.interfaces import BackupError, Damage, MissingObject, WrongKey
 from kvorum.tools.backup.stores.objects import Objects
 
 _UNKNOWN_END: Final = 1 << 62
 """A timeline with this end continues up to the first missing change."""
+_CHECKED_CHANGES: Final = 16
 _CHECKED_RESTARTS: Final = 32
 
 T = TypeVar("T")
@@ -39,18 +40,26 @@ async def find_defect(objects: Objects, index: Index) -> BackupError | None:
 
     It checks what an incomplete copy lacks first: the recent writers' last changes, and the first and last base.
     """
-    names = [layout.base_name(base) for base in (*index.bases[:1], *index.bases[1:][-1:])]
+    names = []
+    for base in (*index.bases[:1], *index.bases[1:][-1:]):
+        try:
+            contents = await layout.read_message(objects, layout.base_name(base), BaseContents, index.backup_id)
+        except Damage as error:
+            return error
+        except WrongKey:  # a writer can continue without the key of an old base
+            continue
+        names.append(layout.base_name(base, max(part.end_object for part in contents.parts.values()) - 1))
     last = max(index.timelines, key=lambda timeline: timeline.head.end_position, default=Timeline())
-    if (position := last.head.end_position - 1) >= last.first_position:
-        names.append(layout.changes_name(position, layout.writer_at(index, position)))
+    positions = [*range(last.first_position, last.head.end_position)[-_CHECKED_CHANGES:]]
     # A writer that found the copy incomplete may have added changes, and stopped before its new base was uploaded.
     base_position = max((base.position for base in index.bases if not base.timeline), default=_UNKNOWN_END)
     restarts = {run.first_position for run in index.runs[1:] if run.first_position > base_position}
-    positions = [position - 1 for position in sorted(restarts)[-_CHECKED_RESTARTS:]]
+    positions += [position - 1 for position in sorted(restarts)[-_CHECKED_RESTARTS:]]
     names += (layout.changes_name(position, layout.writer_at(index, position)) for position in positions)
-    for name in names:
-        if not await objects.exists(name):
-            return MissingObject(name)
+    async with aclosing(layout.read_ahead(names, objects.exists)) as reads:
+        async for name, is_present in reads:
+            if not is_present:
+                return MissingObject(name)
     return None
 
 

@@ -122,7 +122,7 @@ class Copy(NamedTuple):
     @property
     def identity(self) -> tuple[object, ...]:
         """A value that changes whenever the backup must check again that the copy continues its timeline."""
-        return self.cluster, self.id, type(self.source), self.description.entry.epoch
+        return self.cluster, self.id, type(self.source), self.description.entry.epoch, self.description.origin.id
 
     @property
     def is_serving(self) -> bool:

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple, NoReturn
 
 from kvorum.base.durations import format_duration
 from kvorum.pb.backup_pb2 import Index, Manifest, Section, Segment, Timeline
-from kvorum.tools.backup import layout, manifests
+from kvorum.tools.backup import layout, manifests, receipt
 from kvorum.tools.backup.clock import Calendar, Clock
 from kvorum.tools.backup.interfaces import BackupError, MissingObject, ObjectExists, StoreFull, WrongBackup
 from kvorum.tools.backup.layout import SEGMENT_BYTES, Committed, is_restorable
@@ -41,6 +41,9 @@ BUFFER_BYTES: Final = 12 << 20
 UPLOADS: Final = 4
 IN_STEP_MS: Final = 500
 """Timelines that are this close to the most current one share one time in the manifest."""
+
+RECEIPT_COMMITS: Final = 64
+"""A writer that is never idle replaces its receipt after this many commits."""
 
 _LOGGED_CONFLICT: Final = 10
 _REWRITE_INDEX_FACTOR: Final = 4
@@ -66,15 +69,15 @@ class _Pending:
         self.size = 0
 
 
-def pack(sections: Iterable[Section], backup_id: int) -> Iterator[tuple[bytes, list[int]]]:
+def pack(sections: Iterable[Section], backup_id: int, sequence: int = 0) -> Iterator[tuple[bytes, list[int]]]:
     """Packs sections into objects of about SEGMENT_BYTES. Yields each one's bytes, and its sections' timeline IDs."""
-    segment, size = Segment(backup_id=backup_id), 0
+    segment, size = Segment(backup_id=backup_id, sequence=sequence), 0
     for section in sections:
         segment.sections.append(section)
         size += section.ByteSize()
         if size >= SEGMENT_BYTES:
             yield segment.SerializeToString(), [section.timeline for section in segment.sections]
-            segment, size = Segment(backup_id=backup_id), 0
+            segment, size = Segment(backup_id=backup_id, sequence=sequence), 0
     if segment.sections:
         yield segment.SerializeToString(), [section.timeline for section in segment.sections]
 
@@ -164,6 +167,9 @@ class Writer:
         self.has_space.set()
         self._log = host.log
         self._commit_s = commit_s
+        self._data_sequence = self._receipt_sequence = start.sequence
+        """The last commit with changes or an index, and the commit that the receipt names."""
+        self._has_receipt_failed = False
         self._pending: dict[int, list[_Pending]] = {}
         self._pending_bytes = 0
         self._unsent: deque[tuple[str, bytes]] = deque()
@@ -256,11 +262,33 @@ class Writer:
                 committed_at = started_at
                 try:
                     await self.commit()
+                    has_become_idle = self._receipt_sequence <= self._data_sequence < self.sequence
+                    if has_become_idle or self.sequence >= self._receipt_sequence + RECEIPT_COMMITS:
+                        await self._write_receipt()
                 except StoreFull:  # the pruner frees space and logs the cause
                     await asyncio.sleep(COMMIT_S)
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(started_at + tick_s):
                     await self._urgent.wait()
+
+    async def finish(self) -> None:
+        """Commits for the last time. The loss of one manifest is not detected, so the last one holds no new data."""
+        await self.commit()
+        if self._data_sequence == self.sequence:
+            await self.commit()
+        await self._write_receipt()
+
+    async def _write_receipt(self) -> None:
+        """No data depends on the receipt, so a failure, as in a store that denies deletes, does not stop the backup."""
+        self._receipt_sequence = self.sequence
+        try:
+            await receipt.write(self.objects, self.index.backup_id, self.sequence)
+        except BackupError as error:
+            if not self._has_receipt_failed:
+                self._log(f"Warning: without a new receipt, a loss of the newest manifests may go unnoticed: {error}")
+            self._has_receipt_failed = True
+        else:
+            self._has_receipt_failed = False
 
     async def commit(self) -> None:
         """Commits all that callers have reported so far, after any commit that was cancelled or has failed.
@@ -340,6 +368,8 @@ class Writer:
         if commit.index_data is not None and previous.index:
             self.replaced_indexes.append(previous.index)
         self.sequence += 1
+        if commit.index_data is not None or manifest.next_position > previous.next_position:
+            self._data_sequence = self.sequence
         self.manifest, self._restorable_ms = manifest, commit.restorable_ms
         self._commit, self._is_commit_started = None, False
 
@@ -348,7 +378,7 @@ class Writer:
         assert self._commit is None and not self._unsent, "the previous commit is not complete"
         index, index_data, clock_ms = self.index, None, self.clock.now_ms()
         timelines = {timeline.id: timeline for timeline in index.timelines}
-        for data, ids in pack(self._take_sections(), index.backup_id):
+        for data, ids in pack(self._take_sections(), index.backup_id, self.sequence + 1):
             self._unsent.append((layout.changes_name(self.next_position, self.id), data))
             self.next_position += 1
             self.changes_bytes += len(data)

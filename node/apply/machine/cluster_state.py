@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from kvorum.errors import ApiError
+from kvorum.node.apply.machine import origin
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.downgrade import execute_downgrade
@@ -16,7 +17,7 @@ from kvorum.node.apply.machine.named import NamedKeyspaces
 from kvorum.node.apply.machine.parking import NO_CLIENT, LoggedRequest, Parking
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, V2_FORMAT
 from kvorum.node.apply.mvcc.store import Store
-from kvorum.node.capabilities import PARKING, V2_STATES, VALUE_POINTERS, Capability, release_of
+from kvorum.node.capabilities import ORIGIN, PARKING, V2_STATES, VALUE_POINTERS, Capability, release_of
 from kvorum.node.links.requests import (
     ACCESS_SEQUENCE,
     MORE,
@@ -25,8 +26,8 @@ from kvorum.node.links.requests import (
 )
 from kvorum.node.links.stats import Histogram, histogram
 from kvorum.node.membership import Membership
-from kvorum.pb.internal_pb2 import MemberChange
-from kvorum.pb.operator_pb2 import V2Summary
+from kvorum.pb.internal_pb2 import MemberChange, Publish
+from kvorum.pb.operator_pb2 import Origin, V2Summary
 from kvorum.pb.rpc_pb2 import (
     DowngradeRequest,
     MemberAddResponse,
@@ -158,8 +159,17 @@ class ClusterState(KeyspaceMachine):
         self.named.retire_all()
         return self._execute_replication(self.replica.retire, body)
 
+    def read_origin(self) -> Origin:
+        return Origin.FromString(self.store.database.get(origin.ROW) or b"")
+
     def _publish(self, body: bytes) -> bytes:
+        # A member of an earlier release may have missed the origin ID, so all take a new one after its upgrade.
+        was_mixed = bool(self.membership.lacking(ORIGIN))
         self._add_rows(self.membership.publish(body))
+        before, new_id = self.read_origin(), Publish.FromString(body).origin_id
+        if new_id and (was_mixed or not before.id) and not self.membership.lacking(ORIGIN):
+            is_empty = not was_mixed and self.store.revision == 1 and self.store.database.format <= POINTERS_FORMAT
+            self._add_rows([(origin.ROW, origin.successor(before, new_id, is_empty=is_empty))])
         self._raise_format_if_supported()
         return b""
 

@@ -497,8 +497,10 @@ class ReadDispatcher(SlicedReads):
     def _describe(self, keyspace: KeyspaceMachine, body: bytes) -> bytes:
         response = keyspace.usage(self._quota_bytes)
         response.max_request_bytes = self._max_request_bytes
-        if keyspace is self._machine and DescribeRequest.FromString(body).v2:
-            response.v2.CopyFrom(self._machine.v2_summary())
+        if keyspace is self._machine:
+            response.origin.CopyFrom(self._machine.read_origin())
+            if DescribeRequest.FromString(body).v2:
+                response.v2.CopyFrom(self._machine.v2_summary())
         return keyspace.replica.describe(body, response)
 
     def _leader_barrier(self, _keyspace: KeyspaceMachine, _body: bytes) -> bytes:

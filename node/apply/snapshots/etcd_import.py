@@ -14,6 +14,7 @@ from kvorum.base.etcd_files.contents import (
     CATALOG_BUCKET,
     CATALOG_CREATED,
     CATALOG_ENTRY,
+    CATALOG_ORIGIN,
     V2_BUCKET,
     Buckets,
     KeyspaceBuckets,
@@ -21,7 +22,7 @@ from kvorum.base.etcd_files.contents import (
 )
 from kvorum.base.etcd_files.layout import FINISHED, SCHEDULED
 from kvorum.base.etcd_files.page import CorruptFile
-from kvorum.node.apply.machine import catalog
+from kvorum.node.apply.machine import catalog, origin
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.auth.users import AuthStore
@@ -52,7 +53,7 @@ from kvorum.node.apply.mvcc.rows import (
 )
 from kvorum.node.apply.v2.restore import restore_tree
 from kvorum.pb.etcd_log_pb2 import StoredLease
-from kvorum.pb.operator_pb2 import CatalogEntry
+from kvorum.pb.operator_pb2 import CatalogEntry, Origin
 from kvorum.pb.rpc_pb2 import AlarmMember, AlarmRequest
 
 Row = tuple[bytes, bytes | None]
@@ -90,9 +91,16 @@ class EtcdImport:
             self._import_named()
         if not self._replica_cluster:
             restore_tree(self._file.rows(V2_BUCKET), database, bump_revision)
-        self._import(bump_revision, extra_rows, cursor)
+        self._import(bump_revision, [*extra_rows, *self._origin_rows()], cursor)
         database.flush()
         return self._revision
+
+    def _origin_rows(self) -> list[Row]:
+        try:
+            row = origin.successor(Origin.FromString(self._catalog.get(CATALOG_ORIGIN, b"")))
+        except DecodeError as error:
+            raise CorruptFile(f"the origin cannot be read: {error}") from None
+        return [(origin.ROW, row)] if row else []
 
     def _import_named(self) -> None:
         database = self._database

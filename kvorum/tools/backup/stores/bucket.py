@@ -88,6 +88,10 @@ _HINTS: Final = {
 }
 
 
+class _DeniedOrMissing(BackupError):
+    """A read was denied, which may only mean that the object does not exist."""
+
+
 class BucketStore:
     """An `ObjectStore` in a bucket. Its only state is which actions have worked, and since when each is denied."""
 
@@ -95,7 +99,7 @@ class BucketStore:
         """`url` must have no credentials, since messages quote it."""
         self._url = url.rstrip("/")
         self._permitted_actions: set[str] = set()
-        self._denied_since: dict[str, float] = {}
+        self._denied_since: dict[tuple[str, str], float] = {}
         options = _s3_options() if url.startswith(("s3://", "s3a://")) else {}
         try:
             self._store = obstore.store.from_url(url, retry_config=_RETRIES, **options)
@@ -103,7 +107,33 @@ class BucketStore:
             raise BackupError(f"cannot open {url}: {_describe(error)}") from None
 
     async def get(self, name: str) -> bytes:
-        async with self._call("read", name) as timeout:
+        """S3 denies the read of a missing object unless the policy allows listing the whole bucket.
+
+        So a denial counts as an absence only if a listing succeeds, and does not have the object.
+        """
+        with contextlib.suppress(_DeniedOrMissing):
+            return await self._read(name, may_be_missing=True)
+        if not await self._is_listed(name):
+            raise MissingObject(name)
+        try:
+            return await self._read(name, may_be_missing=False)  # it may have been created in between
+        except BackupError:
+            if await self._is_listed(name):
+                raise
+        self._denied_since.pop(("read", name), None)
+        raise MissingObject(name)
+
+    async def _is_listed(self, name: str) -> bool:
+        """The listing starts just before the name, so it takes one request, however many objects precede that."""
+        directory = name.rpartition("/")[0]
+        async with self._call("list", directory):
+            async for (entry,) in self._store.list(directory or None, offset=name[:-1], chunk_size=1):
+                if entry["path"] >= name:
+                    return entry["path"] == name
+        return False
+
+    async def _read(self, name: str, *, may_be_missing: bool) -> bytes:
+        async with self._call("read", name, may_be_missing=may_be_missing) as timeout:
             response = await self._store.get_async(name)
             size = response.meta["size"]
             if size > MAX_SEALED_BYTES:
@@ -138,16 +168,17 @@ class BucketStore:
     async def _check_available(self) -> None:
         """Raises StoreUnavailable unless reads work. While SeaweedFS shuts down, its lists succeed and are empty."""
         try:
-            await self.get("absent")
+            await self._read("absent", may_be_missing=True)
         except StoreUnavailable:
             raise
         except BackupError:  # it is missing, which some policies report as a denial
             pass
 
     @contextlib.asynccontextmanager
-    async def _call(self, action: str, name: str) -> AsyncIterator[asyncio.Timeout]:
+    async def _call(self, action: str, name: str, *, may_be_missing: bool = False) -> AsyncIterator[asyncio.Timeout]:
         """Surrounds one request with a timeout, and translates its error."""
         failure = f"cannot {action} {self._url}/{name}"
+        subject = action, name if action == "read" else ""  # reads of other objects must not excuse a denied one
         try:
             async with asyncio.timeout(TIMEOUT_S * (LISTING_FACTOR if action == "list" else 1)) as timeout:
                 yield timeout
@@ -161,23 +192,25 @@ class BucketStore:
             is_missing = isinstance(error, FileNotFoundError) and _error_code(error) != "NoSuchBucket"
             if is_missing and action in ("read", "delete"):
                 raise MissingObject(name) from None
+            if may_be_missing and _status(error) == 403 and _error_code(error) in ("AccessDenied", ""):
+                raise _DeniedOrMissing from None
             if action == "write" and (_status(error) == _INSUFFICIENT_STORAGE or _error_code(error) in _FULL_CODES):
                 raise StoreFull(f"{failure}: {_describe(error)}") from None
-            kind = StoreUnavailable if _is_transient(error) or self._is_recent_denial(action, error) else BackupError
+            kind = StoreUnavailable if _is_transient(error) or self._is_recent_denial(subject, error) else BackupError
             raise kind(f"{failure}: {_describe(error)}") from None
         self._permitted_actions.add(action)
-        self._denied_since.pop(action, None)
+        self._denied_since.pop(subject, None)
 
-    def _is_recent_denial(self, action: str, error: Exception) -> bool:
+    def _is_recent_denial(self, subject: tuple[str, str], error: Exception) -> bool:
         """Returns whether the error is a denial, for less than DENIAL_S, of an action that has worked before.
 
         A missing bucket does not count: if it is created again, the writer must not continue without its objects.
         """
         is_denial = _status(error) in (401, 403) or _error_code(error) == "ExpiredToken"
-        if not is_denial or action not in self._permitted_actions:
+        if not is_denial or subject[0] not in self._permitted_actions:
             return False
         now = time.monotonic()
-        return now - self._denied_since.setdefault(action, now) < DENIAL_S
+        return now - self._denied_since.setdefault(subject, now) < DENIAL_S
 
 
 def _check_s3_environment() -> None:

@@ -77,6 +77,11 @@ async def test_time_without_a_running_writer_expires_nothing(clusters):
     [
         pytest.param([(DAY_MS, 0, False), (DAY_MS, HOUR_MS, False)], [0, HOUR_MS], id="downtime"),
         pytest.param([(DAY_MS, 0, False), (DAY_MS, HOUR_MS, True)], [0, HOUR_MS], id="suspended machine"),
+        pytest.param([(DAY_MS, -n * 60_000, n > 0) for n in range(3)], [0, -60_000, -120_000], id="daily drift"),
+        pytest.param([(HOUR_MS, 0, False), (DAY_MS, -3000, True), (1, 0, True)], [0, 0, 0], id="wrong step back"),
+        pytest.param(
+            [(DAY_MS, 0, False), (DAY_MS, HOUR_MS, True), (1, -2000, True)], [0, 0, -2000], id="a jump and drift"
+        ),
         pytest.param([(13_000, -MONTH_MS, False), (1, 0, True)], [0, 0], id="started behind"),
         pytest.param([(DAY_MS, MONTH_MS, False), (1, 0, True)], [0, 0], id="ahead from the start"),
         pytest.param(
@@ -98,3 +103,31 @@ def test_calendar_replaces_the_offsets_of_wrong_eras(eras, expected):
         start_ms += duration_ms
     calendar = Calendar(built)
     assert [calendar.unix_ms(era.start_ms) - era.start_ms for era in built] == expected
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize("is_monotonic_fast", [True, False], ids=["both clocks are fast", "only the wall clock"])
+@simulated
+async def test_fast_clock_that_is_stepped_back_exports_nothing_newer_than_the_time(
+    clusters, tmp_path, is_monotonic_fast, is_restarted
+):
+    world, true_times, ahead_ms = BackupWorld(clusters, "a"), {}, 0
+    follow, revision = await following(world, 4), world.write("a")
+    await asyncio.sleep(3)
+    for second in range(30):
+        await asyncio.sleep(1)
+        ahead_ms += 300
+        world.clock_error_ms += 0 if is_monotonic_fast else 300
+        if ahead_ms == 1500:
+            world.clock_error_ms, ahead_ms = world.clock_error_ms - 1500, 0
+        if is_restarted and second % 7 == 6:
+            await follow.stop()
+            follow = await following(world, 0.5)
+        true_times[revision] = now_ms() + world.clock_error_ms - ahead_ms
+        revision = world.write("a")
+    await asyncio.sleep(3)
+    await follow.stop()
+    for revision, time_ms in true_times.items():
+        assert revision - 3 <= (await world.export("a", Target(time_ms=time_ms), tmp_path)).revision <= revision
+    if is_monotonic_fast:
+        assert "stepped back by 1.5 s" in (await world.export_cluster(Target(time_ms=true_times[5]), tmp_path))[1][0]

@@ -148,6 +148,8 @@ def test_exported_cluster_restores_with_v2_keys_and_keyspaces_and_is_backed_up_a
                 wait_for_revision(backup, promoted, "alpha")
                 wait_until(lambda: len(periods(backup)) == 2, "a new base", TIMEOUT_S)
     assert periods(backup)[1] == (2, 2)
+    before, after = (timeline.origin for timeline in timelines(backup))
+    assert before.began_empty and after.ancestors == [before.id] != [after.id]
     with start_kvorum_cluster(1) as other:
         follow = [tool_path("kvorumctl"), "backup", "follow", f"--to={backup}", *flags_of(other)]
         assert "the backup is of another cluster" in run(follow, 6)

@@ -1,11 +1,13 @@
 """A source that has lost its data must not replace the backup. These tests run on the simulated clock."""
 
 import asyncio
+import os
 import re
 
 import pytest
 
 from kvorum.base.times import parse_time_ms
+from kvorum.pb import rpc_pb2 as rpc
 from kvorum.tools.backup import origin
 from kvorum.tools.backup.interfaces import WrongBackup
 from kvorum.tools.backup.reader import Target
@@ -220,3 +222,64 @@ async def test_source_that_was_compacted_at_the_last_revision_is_compared_by_its
     world.compact_at("", fill(world, 10, b"other"))
     await rejection(Follow(world))
     assert await world.exported_keys(Target(), tmp_path) == (real, [])
+
+
+def start_application(world, writes):
+    """Each letter is a write with a constant (c) or a random (r) value."""
+    for number, kind in enumerate(writes):
+        world.write("", b"start/%d" % number, os.urandom(8) if kind == "r" else b"constant")
+
+
+@is_running
+@simulated
+async def test_equal_write_after_different_ones_proves_no_restore(new_cluster, clusters, tmp_path, is_running):
+    world = BackupWorld([new_cluster(1), *clusters[1:]])
+    start_application(world, "rrrrrc")
+    real = world.records[""].keys[fill(world, 200)]
+    await wipe(world, follow := await following(world), new_cluster(1), is_running)
+    start_application(world, "rrrrrc")
+    await rejection(follow if is_running else Follow(world))
+    assert await world.exported_keys(Target(), tmp_path) == (real, [])
+
+
+@pytest.mark.parametrize("is_ahead", [False, True])
+@simulated
+async def test_equal_first_writes_do_not_permit_pruning_the_lost_keys(new_cluster, clusters, tmp_path, is_ahead):
+    world = BackupWorld([new_cluster(1), *clusters[1:]])
+    start_application(world, "c" * 10)
+    head = fill(world, 3)
+    await wipe(world, await following(world), new_cluster(1), is_running=False)
+    start_application(world, "c" * 10)
+    if is_ahead:
+        world.compact_at("", [world.write("", b"hot") for _ in range(9)][-1])
+    await (await following(world, 12, retention_ms=4000)).stop()
+    assert (await world.periods(""))[0] == (head, head)
+    assert token_in(*(await world.exported_keys(Target(), tmp_path))[1])
+
+
+@pytest.mark.parametrize("later", ["no write", "a write", "a compacted write", "a compacted deletion"])
+@simulated
+async def test_restart_after_large_transactions_and_a_compaction_is_no_gap(new_cluster, clusters, tmp_path, later):
+    world = BackupWorld([source := new_cluster(1), *clusters[1:]])
+    follow = await following(world)
+    for batch in range(10):
+        puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=b"%d/%d" % (batch, key))) for key in range(500)]
+        source.call(b"", rpc.TxnRequest(success=puts))
+    await asyncio.sleep(2)
+    await follow.stop()
+    if later != "no write":
+        source.call(b"", (rpc.DeleteRangeRequest if "deletion" in later else rpc.PutRequest)(key=b"0/0"))
+    source.call(b"", rpc.CompactionRequest(revision=12 if "compacted" in later else 11))
+    await (await following(world, 4)).stop()
+    assert await world.periods("") == [(1, 11 if later == "no write" else 12)]
+    assert (await world.backup()).warnings() == []
+
+
+@simulated
+async def test_wipe_of_a_second_cluster_is_not_taken_for_the_deletion_of_its_keyspaces(new_cluster, clusters):
+    world = BackupWorld([new_cluster(1), *clusters[1:]])
+    fill(world, 5)
+    world.create("a", world.target)
+    follow = await following(world, endpoints="01")
+    world.endpoints["1"] = new_cluster(world.target.id)
+    assert "never had the named keyspaces" in await rejection(follow)

@@ -24,7 +24,7 @@ from tests.seeds import rounds
 
 SETTLE_S = 3
 STEPS = 46
-STORE_STEPS = 92
+STORE_STEPS = 236
 """A run makes about this many calls to the source, and to the store."""
 
 

@@ -46,7 +46,7 @@ async def test_full_store_is_pruned_once_a_base_expires(clusters, tmp_path, rest
         assert (await world.backup()).index.bases[0].number > 1
         world.bucket.capacity_bytes += 256 << 10
     world.write("a")
-    for _ in range(15):
+    for _ in range(22):  # it fills up once more before the second base expires
         await asyncio.sleep(1)
         await world.assert_exports("a", Target(), tmp_path)
     await assert_is_current(world, tmp_path)
