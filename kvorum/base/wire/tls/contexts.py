@@ -3,6 +3,7 @@
 import contextlib
 import os
 import ssl
+import time
 from collections.abc import Sequence
 from os import PathLike
 from pathlib import Path
@@ -67,10 +68,13 @@ class GuardedContext(ssl.SSLContext):
     """A context that checks each peer's certificate right after the handshake."""
 
     guard: PeerPolicy
+    chain_expiry_s: dict[object, int]
+    """For each client certificate that outlives one of its CAs, when that CA expires."""
 
     def __new__(cls, protocol: int, guard: PeerPolicy) -> Self:
         context = super().__new__(cls, protocol)
         context.guard = guard
+        context.chain_expiry_s = {}
         context.sslobject_class = GuardedSession
         context.sslsocket_class = GuardedSocket
         context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -93,6 +97,27 @@ def _check_peer(session: GuardedSession | GuardedSocket) -> None:
         rejection = guard.rejection_reason(_chain(session))
         if rejection is not None:
             raise HandshakeFailed(rejection)
+    if session.server_side and session.version() == "TLSv1.2":  # no TLS 1.3 session is resumed
+        _check_resumption(session, context)
+
+
+def _check_resumption(session: GuardedSession | GuardedSocket, context: GuardedContext) -> None:
+    """Rejects a resumed session whose certificate chain has expired. OpenSSL verifies only in a full handshake.
+
+    A new CRL or CA bundle needs no check here: it makes a new context, which knows no earlier session.
+    """
+    if not (chain := _chain(session)):
+        return
+    leaf = chain[0]["issuer"], chain[0]["serialNumber"]
+    expiries_s = [ssl.cert_time_to_seconds(certificate["notAfter"]) for certificate in chain]
+    if not session.session_reused:
+        if min(expiries_s) < expiries_s[0] or leaf in context.chain_expiry_s:
+            context.chain_expiry_s[leaf] = min(expiries_s)
+    elif time.time() >= context.chain_expiry_s.get(leaf, expiries_s[0]):
+        # The client has seen a successful handshake and keeps its ticket. It may have a renewed certificate, which
+        # only a full handshake would show, and OpenSSL cannot withdraw a single ticket.
+        context.options |= ssl.OP_NO_TICKET
+        raise HandshakeFailed("the resumed session's certificate has expired")
 
 
 def _chain(session: GuardedSession | GuardedSocket) -> Sequence[Certificate]:

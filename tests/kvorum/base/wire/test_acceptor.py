@@ -6,6 +6,7 @@ import errno
 import resource
 import socket
 import ssl
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -321,6 +322,36 @@ def test_updated_crl_rejects_new_and_resumed_handshakes_but_not_open_connections
                 assert (await endpoint.wait_rejections())[0]["error"].endswith(" is revoked")
                 with ThreadPoolExecutor(1) as fresh:  # in the last thread Python 3.14 still has the rejection's error
                     assert await asyncio.wrap_future(fresh.submit(send_hello, first)) == b"tls:hello"
+
+    run(test)
+
+
+@pytest.mark.parametrize(("leaf_days", "intermediate_days"), [(0.1, 1), (1, 0.1)], ids=["leaf", "intermediate"])
+def test_session_is_not_resumed_after_its_chain_has_expired(
+    run, leaf_days, intermediate_days, ca, server_files, tmp_path, monkeypatch
+):
+    ca.validity_days = intermediate_days
+    intermediate = Authority(tmp_path, "below", ca)
+    intermediate.validity_days = leaf_days
+    member = intermediate.certificate("member")
+    member.certificate.write_bytes(member.certificate.read_bytes() + intermediate.file.read_bytes())
+    make_context = partial(server_context, server_files.certificate, server_files.key, client_ca=ca.file)
+    later_s = time.time() + 86400 / 2
+
+    async def test():
+        context = client(ca, member)
+        context.maximum_version = ssl.TLSVersion.TLSv1_2
+        async with listening(server_files, make_context) as endpoint:
+            with await endpoint.connect_tls(context) as first:
+                with await endpoint.connect_tls(context, first.session) as resumed:
+                    assert resumed.session_reused
+                monkeypatch.setattr(time, "time", lambda: later_s)
+                with pytest.raises(OSError):
+                    (await endpoint.connect_tls(context, first.session)).close()
+                assert "has expired" in (await endpoint.wait_rejections())[0]["error"]
+                # OpenSSL has the real time, so it accepts the certificate as it would a renewed one.
+                with await endpoint.connect_tls(context, first.session) as retried:
+                    assert not retried.session_reused
 
     run(test)
 

@@ -26,6 +26,9 @@ class Files:
 class Authority:
     """Signs certificates for members."""
 
+    validity_days = 1
+    """Of the certificates that it signs next."""
+
     def __init__(
         self, folder: Path, name: str, issuer: "Authority | None" = None, *, identifies_keys: bool = True
     ) -> None:
@@ -59,7 +62,7 @@ class Authority:
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
             .not_valid_before(now - datetime.timedelta(days=1))
-            .not_valid_after(now + datetime.timedelta(days=1))
+            .not_valid_after(now + datetime.timedelta(days=self.validity_days))
             .add_extension(x509.BasicConstraints(ca=is_authority, path_length=None), critical=True)
         )
         if self._identifies_keys:
