@@ -211,6 +211,8 @@ class Apply:
     def _run_background(self, now: float) -> None:
         """Lease expiry and the scheduler's jobs. Sets when it is due again."""
         components = self._components
+        components.child.indexes.count_apply_tick()
+        self._reads.fail(self._read_index.take_stalled(self._machine.dispatched_index, now), errors.TIMEOUT)
         if (now >= self._next_expiry_at or self._lessor.stale_checkpoints) and (
             not self._more_reads or now - self._last_expiry_check_at > MAX_KEEP_ALIVE_WAIT_S
         ):

@@ -32,7 +32,7 @@ class PendingReads(NamedTuple):
 class ReadIndex:
     """The queue of linearizable reads. `now` is monotonic seconds; `timeout_s` limits the wait for an index (P13).
 
-    Once its index is known, a read waits indefinitely, because the store will eventually apply it.
+    Once its index is known, a read waits for as long as the store keeps applying entries.
     """
 
     def __init__(self, timeout_s: float) -> None:
@@ -45,6 +45,7 @@ class ReadIndex:
         self._last_request_id = 0
         self._indexed: deque[tuple[int, Iterable[PendingReads]]] = deque()  # waiting for their index to be applied
         self._leadership = (0, 0)
+        self._dispatched_index, self._advanced_at = -1, 0.0
         self.waiting = 0
         self.waiting_bytes = 0
         self.slow = 0
@@ -118,6 +119,19 @@ class ReadIndex:
         for queue in (self._in_flight, self._unrequested):
             while queue and queue[0].deadline <= now:
                 reads.append(queue.popleft())
+        return self._untrack(reads)
+
+    def take_stalled(self, dispatched_index: int, now: float) -> deque[PendingReads]:
+        """Returns the overdue reads with an index if no entry was applied for a whole timeout, as with a hung WAL."""
+        reads: deque[PendingReads] = deque()
+        if dispatched_index != self._dispatched_index:
+            self._dispatched_index, self._advanced_at = dispatched_index, now
+        while self._indexed and now - self._advanced_at >= self._timeout_s:
+            index, waiting = self._indexed.popleft()
+            reads.extend(pending for pending in waiting if pending.deadline <= now)
+            if rest := [pending for pending in waiting if pending.deadline > now]:
+                self._indexed.appendleft((index, rest))
+                break
         return self._untrack(reads)
 
     def take_all(self) -> deque[PendingReads]:

@@ -27,6 +27,14 @@ class SharedIndexes:
     def replied(self, index: int) -> None:
         self._numbers[1] = index
 
+    @property
+    def apply_ticks(self) -> int:
+        """Rises several times a second, unless apply is blocked."""
+        return self._numbers[2]
+
+    def count_apply_tick(self) -> None:
+        self._numbers[2] += 1
+
     def released_batches(self, front: int) -> int:
         """How many batches of reads from the front with this address raft has forwarded to apply."""
         return self._numbers[front]  # addresses start at 16, after the slots above

@@ -4,6 +4,7 @@ import http.client
 import math
 import time
 from contextlib import closing
+from functools import partial
 
 import pytest
 
@@ -74,3 +75,29 @@ def test_a_single_member_is_not_restarted_for_a_hung_disk(tmp_path):
             delay.set(0.0)
         wait_until(lambda: accepts_a_put(member) and readyz(member) == 200, "the recovery")
         assert processes.children(member.pid) == children
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("size", "sync_s"), [(1, 0.0), (3, 0.0), (3, 0.002)], ids=["single", "inline", "threaded"])
+def test_linearizable_read_at_a_hung_disk_does_not_wait_for_the_clients_deadline(tmp_path, size, sync_s):
+    with closing(Cluster(Kind.KVORUM, tmp_path, size=size, flags=FAST_ELECTIONS)) as cluster:
+        delays = {member: SyncDelay(member) for member in cluster.members}
+        cluster.start()
+        leader = cluster.wait_for_leader()
+        hung = next((member for member in cluster.members if member is not leader), leader)
+        read = partial(call_json, hung.address, "/v3/kv/range", {"key": "aw=="}, DEADLINE_S)
+        delays[hung].set(sync_s)
+        for _ in range(100):
+            wait_until(lambda: accepts_a_put(hung), "a put")
+        delays[hung].set(math.inf)
+        try:
+            accepts_a_put(leader)
+            try:
+                outcome = read()["count"]  # possible unless the member has to wait for the last put
+            except RejectedError as error:
+                outcome = str(error)
+            assert outcome == "1" or "request timed out" in outcome
+        finally:
+            delays[hung].set(0.0)
+        wait_until(lambda: accepts_a_put(hung), "the recovery")
+        assert read()["count"] == "1"

@@ -18,6 +18,7 @@ from kvorum.base.wire.grpc.reply_budget import LARGE_REPLY_BYTES, ReplyBudget, i
 from kvorum.base.wire.routes import RequestContext, Sink
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.admission import Admission
+from kvorum.node.front.dispatch.apply_stall import ApplyStall
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_PROPOSALS, MIN_PIPELINED_READS, Batcher
 from kvorum.node.front.dispatch.large_replies import Call, LargeReplies
 from kvorum.node.front.dispatch.lease_forwarding import LeaseForwarder
@@ -155,6 +156,7 @@ class PendingCalls:
             self._send_proposals, call_soon, call_later, yield_cpu, MIN_PIPELINED_PROPOSALS
         )
         self._read_routing = ReadRouting(indexes, origin, send)
+        self._apply_stall = ApplyStall(indexes, timeout_s)
         self._read_batcher = Batcher(
             self._send_reads,
             call_soon,
@@ -272,7 +274,7 @@ class PendingCalls:
         self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"", address: bytes = b""
     ) -> None:
         """Sends apply a request that bypasses the Raft log, on behalf of `user`. The sink gets the response."""
-        if len(self._in_flight) >= MAX_READS:
+        if len(self._in_flight) + self._apply_stall.abandoned >= MAX_READS:
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
             return
         sequence = self._next_read + len(self._reads)
@@ -312,9 +314,10 @@ class PendingCalls:
     def credit_stream(self, sequence: int, *, keep_going: bool) -> None:
         """Lets a RangeStream send one more message, or cancels any read. This is never rejected."""
         if sequence in self._in_flight:
-            self._send_read(
-                pack_read(Op.STREAM_CREDIT, self.next_read_sequence, STREAM_CREDIT.pack(sequence, keep_going))
-            )
+            self._send_credit(sequence, keep_going=keep_going)
+
+    def _send_credit(self, sequence: int, *, keep_going: bool) -> None:
+        self._send_read(pack_read(Op.STREAM_CREDIT, self.next_read_sequence, STREAM_CREDIT.pack(sequence, keep_going)))
 
     def _send_read(self, record: bytes) -> None:
         self._reads.append(record)
@@ -416,6 +419,8 @@ class PendingCalls:
                         last_read = max(sequence, last_read)
                 elif call is not None:
                     call[0].partial_reply(call[1], body)  # the sink of a streamed read has this method
+                else:  # the stream has timed out before it began, and would wait for credit for ever
+                    self._send_credit(sequence, keep_going=False)
                 continue
             elif code == NEVER_PROPOSED.code and sequence < FIRST_CHANGE_SEQUENCE:
                 self._fail([sequence], NEVER_PROPOSED)  # a timeout, also in metrics and the slow call log
@@ -610,6 +615,11 @@ class PendingCalls:
             self._time_out(range(first, end_sequence), errors.TIMEOUT)
         if held := [n for n in self._read_routing.overdue(cutoff) if n in self._in_flight]:
             self._fail(held, errors.TIMEOUT)
+        if stalled := self._apply_stall.take_overdue(self._in_flight, self.now()):
+            for sequence in stalled:
+                self.credit_stream(sequence, keep_going=False)
+                self._large_replies.discard_pieces(sequence)
+            self._fail(stalled, errors.TIMEOUT)
         overdue = [n for n, sent_at in self._changes.items() if sent_at < cutoff and self._has_timeout(n)]
         for sequence in overdue:
             self._time_out((sequence,), self._timeout_error(self._changes.pop(sequence)))

@@ -252,3 +252,13 @@ def test_split_routes_malformed_range_to_exactly_one_queue(body: bytes) -> None:
     assert (waits, others) in ((data, None), (None, data))
     if b"8" not in body:
         assert others is None
+
+
+def test_reads_with_an_index_time_out_only_when_no_entry_is_applied_for_the_whole_timeout() -> None:
+    reads = ReadIndex(7.0)
+    reads.add(16, b"early", 0, 0.0, index=100)
+    assert not any(reads.take_stalled(dispatched, 6.0 * dispatched) for dispatched in range(11))
+    reads.add(16, b"late", 0, 66.0, index=100)
+    for now, failed in ((66.5, []), (67.0, [b"early"]), (73.0, [b"late"])):
+        assert [pending.data for pending in reads.take_stalled(10, now)] == failed
+    assert (reads.waiting, reads.waiting_bytes) == (0, 0)

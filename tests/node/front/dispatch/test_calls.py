@@ -30,6 +30,7 @@ from kvorum.node.links.requests import (
     SHARED_BODY,
     SHARED_ID,
     SHARED_REPLY,
+    STREAM_CREDIT,
     Op,
     is_urgent,
     iter_batches,
@@ -528,3 +529,24 @@ def test_range_times_out_and_later_ones_bypass_raft_only_while_raft_holds_it(is_
     h.calls.expire()
     h.calls.expire()
     assert (h.calls.in_flight, h.calls.failed) == ((1, 1) if is_raft_hung else (2, 0))
+
+
+@pytest.mark.parametrize("op", [Op.RANGE, Op.RANGE_STREAM, Op.V2_READ, Op.LEASE_TIME_TO_LIVE])
+def test_read_times_out_only_after_apply_was_blocked_for_the_whole_timeout(op) -> None:
+    h = Harness()
+    h.calls.read(h.sink, 0, op, b"", LINEARIZABLE)
+    for h.time in range(0, 61, 6):
+        h.indexes.count_apply_tick()
+        h.calls.expire()
+    h.time = 66.0
+    h.calls.read(h.sink, 1, op, b"", LINEARIZABLE)
+    for h.time, in_flight in ((66.5, 2), (67.5, 1), (73.5, 0)):
+        h.calls.expire()
+        assert h.calls.in_flight == in_flight
+
+
+def test_stream_that_begins_after_its_timeout_is_cancelled() -> None:
+    h = Harness()
+    h.reply((FIRST_READ_SEQUENCE, MORE, b"chunk"))
+    h.run_once()
+    assert h.sent[-1][2].endswith(STREAM_CREDIT.pack(FIRST_READ_SEQUENCE, False))
