@@ -4,6 +4,7 @@ import contextlib
 import gzip
 import http.client
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -12,11 +13,13 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.embed.server import Server
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.profile_pb2 import Profile
 from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import Proxy
 from tests.calls import Api
+from tests.node.raft.peers.certificates import Authority
 from tests.servers import start_kvorum
 from tests.waiting import DEADLINE_S, wait_for
 
@@ -94,6 +97,21 @@ def test_go_tool_pprof_reads_a_profile_and_an_error_from_the_url(member, tmp_pat
     assert result.returncode == 0, result.stderr
     assert set(result.stdout.split()) >= PROCESSES
     assert "seconds must be a whole number" in pprof(301).stderr
+
+
+@pytest.mark.full
+@pytest.mark.skipif(not (shutil.which("go") and shutil.which("curl")), reason="needs Go and curl")
+def test_manuals_commands_show_a_profile_with_mtls_and_authentication(tmp_path):
+    manual = (Path(__file__).parents[4] / "docs/operations/maintenance.md").read_text()
+    (script,) = [block for block in manual.split("```")[1::2] if "pprof" in block and "https://" in block]
+    ca = Authority(tmp_path, "ca")
+    ours, root = ca.certificate("member"), ca.certificate("root")
+    tls = {"cert-file": ours.certificate, "key-file": ours.key, "trusted-ca-file": ca.file, "client-cert-auth": True}
+    with Server(flags=FLAGS | tls | {"enable-auth": True}) as server:
+        script = re.sub(r"https://[^/]+", server.endpoint, script).replace("seconds=30", "seconds=1")
+        env = os.environ | {"ETCDCTL_CACERT": ca.file, "ETCDCTL_CERT": root.certificate, "ETCDCTL_KEY": root.key}
+        result = subprocess.run(["sh", "-ec", script], cwd=tmp_path, env=env, capture_output=True, text=True)
+    assert "Type: cpu" in result.stdout, result.stderr
 
 
 def test_one_profile_runs_at_a_time_on_all_fronts_until_its_client_leaves(member):
