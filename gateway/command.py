@@ -9,6 +9,7 @@ from kvorum.base.cli import daemon
 from kvorum.base.cli.commands import Command, Invocation
 from kvorum.base.cli.flags import STRINGS, Flag, duration, switch, text
 from kvorum.base.cli.redaction import REDACTED
+from kvorum.base.cli.security_settings import EMPTY_SETTING, empty_security_flags
 from kvorum.base.net.listeners import ListenFailed
 from kvorum.base.runtime.exit import StartFailed, exit_by_signal, failure_code, is_permanent
 from kvorum.base.telemetry.log import Logger, LogSettings
@@ -53,6 +54,8 @@ def start(call: Invocation) -> int:
     log.info("Running: ", args=[REDACTED if argument in flags.arguments else argument for argument in sys.argv])
     if flags.arguments:  # such as a setting without its dashes, whose value may be a secret
         log.warn("arguments without a flag are ignored", count=len(flags.arguments))
+    for setting in empty_security_flags(flags):
+        log.warn(EMPTY_SETTING, setting=setting)
     try:
         signal_number = run(config, os.environ, log)
     except (StartFailed, ListenFailed) as error:

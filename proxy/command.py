@@ -10,6 +10,7 @@ from typing import Final, NoReturn
 from kvorum.base.cli.commands import EXIT_FAILED, Command, Invocation
 from kvorum.base.cli.daemon import run, strip_items
 from kvorum.base.cli.flags import STRINGS, UINT, UINT32, BadFlag, Flag, ParsedFlags, duration, number, switch, text
+from kvorum.base.cli.security_settings import EMPTY_SETTING, empty_security_flags
 from kvorum.base.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, seconds_or_infinity
 from kvorum.base.net.ciphers import openssl_ciphers
 from kvorum.base.runtime.exit import StartFailed, exit_by_signal
@@ -108,11 +109,15 @@ def start(call: Invocation) -> int:
         check_config(config)
         from kvorum.proxy.supervisor import check_files, serve  # a slow import, so the flags are validated first
 
+        logger = Logger.open(LogSettings(level=Level.DEBUG if config.debug else Level.INFO))
+        empty_variables = [name for name in (USER_VARIABLE, PASSWORD_VARIABLE) if os.environ.get(name) == ""]
+        for setting in (*empty_security_flags(flags), *empty_variables):
+            logger.warn(EMPTY_SETTING, setting=setting)
         if flags["validate-only"]:
-            check_files(config)
+            if (namespaces := check_files(config)) is not None:
+                namespaces.log_warnings(logger)
             sys.stdout.write(f"{config.namespaces_file or 'the configuration'} is valid\n")
             return 0
-        logger = Logger.open(LogSettings(level=Level.DEBUG if config.debug else Level.INFO))
         if flags["enable-pprof"] and not config.enable_pprof:
             logger.warn("--enable-pprof has no effect: profiles are served only at --metrics-addr")
         return serve(config, logger)

@@ -15,7 +15,9 @@ from typing import Any, Final
 
 import yaml
 
+from kvorum.base.net.urls import is_authority
 from kvorum.base.protocol import keyspaces
+from kvorum.base.telemetry.log_interface import Log
 from kvorum.base.upstream.endpoints import Endpoint, parse_endpoint
 from kvorum.proxy.config import UpstreamTls
 
@@ -93,6 +95,20 @@ class NamespacesFile:
     reader: Account | None = None
     clusters: tuple[ClusterEntry, ...] = ()
     operator: Account | None = None
+
+    def log_warnings(self, log: Log) -> None:
+        """Logs the identities that are probably mistakes. Their clients would get the default tenant's keys."""
+        for tenant in self.tenants:
+            for authority in itertools.filterfalse(is_authority, tenant.authorities):
+                log.warn(
+                    "a tenant's authority is not HOST or HOST:PORT, so its clients may get the default tenant",
+                    tenant=tenant.name,
+                    authority=authority,
+                    remedy="list each host separately, without a scheme, path or wildcard",
+                )
+            for name in (*tenant.users, *tenant.common_names):
+                if name != name.strip() or "," in name or name.startswith(("CN=", "/CN=")):
+                    log.warn("a tenant's user or common name is matched literally", tenant=tenant.name, name=name)
 
 
 def parse_namespaces_file(text: str | bytes, path: str, *, needs_tenants: bool = True) -> NamespacesFile:

@@ -60,7 +60,8 @@ def serve(config: ProxyConfig, logger: Logger) -> int:
     """Serve until a signal or failure. Returns an exit code or a negated signal number. Raises StartFailed."""
     # A SIGHUP stays pending until `_handle_hangup`, because the file that it announces may be newer than this read.
     with signals_blocked([signal.SIGHUP]):
-        namespaces = check_files(config)
+        if (namespaces := check_files(config)) is not None:
+            namespaces.log_warnings(logger)
         try:
             return _serve(config, namespaces, logger)
         except StartFailed as error:

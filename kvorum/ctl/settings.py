@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.cli.flags import DURATION, Flag, ParsedFlags
+from kvorum.base.cli.security_settings import empty_security_flags, is_security_setting
 from kvorum.ctl.operator_commands import OTHER_CLUSTER
 
 PREFIXES: Final = ("KVORUMCTL_", "ETCDCTL_")
@@ -29,7 +30,8 @@ def apply_environment(parsed: ParsedFlags, flags: Sequence[Flag], environment: M
 
     A flag overrides its KVORUMCTL_ variable. Combining it with its ETCDCTL_ variable is an error, as in etcdctl.
     """
-    warnings: list[str] = []
+    checked = {f"--{flag.name}" for flag in flags} - {"--cacert", "--cert", "--key"}  # empty, these are errors
+    warnings = [f"{flag} is empty" for flag in empty_security_flags(parsed) if flag in checked]
     known = {prefix + name for prefix in PREFIXES for name in FLAGLESS_VARIABLES}
     known |= {env_variable(flag, prefix) for prefix in PREFIXES for flag in OTHER_CLUSTER}
     from_command_line = frozenset(parsed.changed)
@@ -47,6 +49,10 @@ def apply_environment(parsed: ParsedFlags, flags: Sequence[Flag], environment: M
             except ValueError as error:
                 name = kvorum_variable if environment.get(kvorum_variable) else etcd_variable
                 warnings.append(f"the variable {name} is ignored: {error}")
+        elif is_security_setting(flag.name):
+            warnings += [
+                f"the variable {name} is empty" for name in (kvorum_variable, etcd_variable) if name in environment
+            ]
     unknown = [name for name in sorted(environment) if name.startswith(PREFIXES) and name not in known]
     return [*warnings, *[f"the variable {name} is ignored: no flag has this name" for name in unknown]]
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvorum.base.cli.redaction import without_value
-from kvorum.base.net.urls import quote
+from kvorum.base.net.urls import is_mistyped_ip, quote
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.telemetry.log import Level, LogSettings
 from kvorum.node.config import Config
@@ -16,6 +16,7 @@ from kvorum.node.flags.build import FlagValues, build_config, build_log_settings
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.command_line import HelpRequested, UsageError, read_command_line
 from kvorum.node.flags.default_host import default_host
+from kvorum.node.flags.empty import check_empty_secret, empty_settings, empty_warnings
 from kvorum.node.flags.environment import ShadowedVariable, read_environment
 from kvorum.node.flags.help import USAGE, help_text, version_text
 from kvorum.node.flags.join import with_address
@@ -71,11 +72,13 @@ def parse(
             log_records.append(info("loading server configuration from file", path=path))
             from kvorum.node.flags.config_file import read_config_file  # lazy: the YAML parser is slow to import
 
-            flags, new_records = read_config_file(str(path), read_file)
+            empty: dict[str, str] = {}
+            flags, new_records = read_config_file(str(path), read_file, empty.__setitem__)
         else:
             from_environment, new_records = read_environment(environ, command_line.flags)
             flags = from_environment | command_line.flags
-        log_records += new_records
+            empty = empty_settings(flags, environ)
+        log_records += new_records + empty_warnings(empty)
         flags, new_records = rename_legacy_flags(flags)
         log_records += new_records
         values = FlagValues(flags)
@@ -93,6 +96,9 @@ def parse(
             values = FlagValues({**flags, "data-dir": data_dir})
         config, new_records = build_config(values, log, detect_host)
         log_records += new_records
+        check_empty_secret(empty, config)
+        for host in filter(is_mistyped_ip, config.join.certificate_hosts if config.join else ()):
+            log_records.append(warning("--certificate-hosts has an invalid IP address", host=host))
     except ShadowedVariable as error:
         return Exit(1, log_records=(*log_records, error.log_record), log=log)
     except CheckFailed as error:

@@ -10,6 +10,7 @@ from decimal import Decimal
 from typing import Final
 
 from kvorum.base.cli.redaction import without_value
+from kvorum.base.cli.security_settings import is_empty
 from kvorum.base.net.urls import quote
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.node.flags.checks import CheckFailed
@@ -31,8 +32,12 @@ _NUMBERS: Final = frozenset((ValueKind.INT, ValueKind.UINT, ValueKind.UINT32))
 _FLOAT: Final = re.compile(r"[+-]?[0-9]{1,20}(\.[0-9]{0,20})?([eE]\+?[0-9]{1,2})?")
 
 
-def read_config_file(path: str, read_file: Callable[[str], bytes]) -> tuple[dict[str, object], list[DeferredLog]]:
+def read_config_file(
+    path: str, read_file: Callable[[str], bytes], on_empty: Callable[[str, str], None] = lambda _name, _key: None
+) -> tuple[dict[str, object], list[DeferredLog]]:
     """Values by setting, and what to log about keys that are ignored.
+
+    `on_empty` gets the name and the key of each setting or section without a value.
 
     Raises CheckFailed for a file that cannot be read, a value of the wrong type, or a key that must not be ignored;
     StartFailed for a URL.
@@ -50,6 +55,7 @@ def read_config_file(path: str, read_file: Callable[[str], bytes]) -> tuple[dict
         raise CheckFailed(f"error unmarshaling JSON: {path} is not a map of settings")
     flags: dict[str, object] = {}
     log_records: list[DeferredLog] = []
+    empty: dict[str, str] = {}
     for key, name, value in _flatten_settings(document, KEYS):
         key = without_value(key)  # `{name=value}` is a key without a value in YAML
         fields = {"path": path, "key": key}
@@ -58,13 +64,21 @@ def read_config_file(path: str, read_file: Callable[[str], bytes]) -> tuple[dict
                 _check_unknown_key(key)
             log_records.append(warning("unknown key in the configuration file is ignored", **fields))
             continue
-        if value is None or value == Scalar("", quoted=True) or (name in _OFF_IF_FALSE and not _is_truthy(value)):
+        if value is None or value == Scalar("", quoted=True):
+            empty[name] = key
+            continue
+        if name in _OFF_IF_FALSE and not _is_truthy(value):
             continue
         if name in flags:
             if is_sensitive_key(key):
                 raise CheckFailed(f"{key} is set more than once in the configuration file")
             log_records.append(warning("duplicate key in the configuration file; using the last value", **fields))
         flags[name] = _parse_setting(key, name, value)
+        if is_empty(flags[name]):
+            empty[name] = key
+    for name, key in empty.items():
+        if is_empty(flags.get(name, "")):  # a duplicate key may have a value
+            on_empty(name, key)
     if not flags:
         text = "the configuration file has no settings; starting a default member without TLS"
         log_records.append(warning(text, path=path))
@@ -76,12 +90,14 @@ def read_config_file(path: str, read_file: Callable[[str], bytes]) -> tuple[dict
 
 
 def _flatten_settings(section: Section | None, keys: Keys, prefix: str = "") -> Iterator[tuple[str, str | None, Value]]:
-    """Each setting as (key with its sections, name in the table or None, value)."""
+    """Each setting as (key with its sections, name in the table or None, value); also each empty section."""
     for key, value in section.settings if section is not None else ():
         entry = keys.get(key.casefold())
         if not isinstance(entry, Mapping):
             yield prefix + key, entry, value
-        elif value is None or isinstance(value, Section):
+        elif value is None or (isinstance(value, Section) and not value.settings):
+            yield prefix + key, key.casefold(), None
+        elif isinstance(value, Section):
             yield from _flatten_settings(value, entry, f"{prefix}{key}.")
         else:
             raise CheckFailed(f"error unmarshaling JSON: {prefix}{key} must be a map")

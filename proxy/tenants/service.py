@@ -117,6 +117,8 @@ class TenantService:
             )
             return
         self._apply(file)
+        if self._is_first_worker:
+            file.log_warnings(self._logger)
         self._logger.info("reloaded the namespaces file", path=self._path, tenants=len(file.tenants))
 
     def stop(self) -> None:

@@ -113,3 +113,17 @@ def parse_urls(text: str) -> tuple[Url, ...]:
     if not text:
         return ()
     return tuple(sorted({parse_url(part) for part in text.split(",")}, key=str))
+
+
+def is_mistyped_ip(host: str) -> bool:
+    """Whether a host such as 10.0.0.256 starts and ends with a number, but is no IP address."""
+    labels = host.removeprefix("*.").rstrip(".").split(".")
+    return labels[0].isdigit() and labels[-1].isdigit() and not ip_text(host)
+
+
+def is_authority(text: str) -> bool:
+    """Whether the text is HOST or HOST:PORT, as a client sends it in a request."""
+    match = re.fullmatch(r"(?:([\w-]+(?:\.[\w-]+)*\.?)|\[(.+)\])(?::([1-9]\d{0,4}))?", text, re.ASCII)
+    if match is None or int(match[3] or 0) > 65535:
+        return False
+    return not is_mistyped_ip(match[1]) if match[1] else bool(ip_text(match[2]))

@@ -13,6 +13,7 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocati
 from kvorum.base.net import cluster_secret
 from kvorum.base.net.certificates import is_valid_host
 from kvorum.base.net.cluster_secret import BadSecret, ClusterSecret
+from kvorum.base.net.urls import is_mistyped_ip
 from kvorum.base.runtime.durable_files import durable_file, make_directories
 from kvorum.base.times import parse_period_ns
 
@@ -103,7 +104,7 @@ def _check_request(name: str, hosts: tuple[str, ...], out: str) -> None:
             EXIT_BAD_ARGUMENTS,
         )
     for host in hosts:
-        if not is_valid_host(host):
+        if not is_valid_host(host) or is_mistyped_ip(host):
             raise CommandFailed(f"--host {host!r} is not a host name or IP address without a port", EXIT_BAD_ARGUMENTS)
 
 

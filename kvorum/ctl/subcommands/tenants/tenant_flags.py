@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
+from kvorum.base.net.urls import is_authority
 from kvorum.base.tenancy.tenant_settings import MAX_WEIGHT, settings_error
 from kvorum.base.wire.tls.guard import certificate_digest
 from kvorum.ctl.subcommands.copying.operator import OperatorContext
@@ -59,6 +60,9 @@ def settings_from_flags(context: OperatorContext, base: Settings | None = None) 
             revoked.append(certificate)
     if (error := settings_error(settings)) is not None:
         raise _bad_argument(error)
+    for authority in added:
+        if not is_authority(authority):
+            context.host.log(f'Warning: the authority "{authority}" is not a valid host, so no client will match it.')
     return settings
 
 

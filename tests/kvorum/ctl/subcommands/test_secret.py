@@ -94,6 +94,7 @@ def test_env_file_has_quoted_absolute_paths_and_the_given_endpoints() -> None:
         ("issue cluster.pem ../root --out out", "NAME must be"),
         ("issue cluster.pem '' --out out", "NAME must be"),
         (f"issue cluster.pem {'x' * 65} --out out", "NAME must be"),
+        *((f"issue cluster.pem proxy --out out --host={host}", host) for host in ("10.0.0.256", "10.0.1", "010.0.0.1")),
         ("issue cluster.pem proxy --out out --host a:2379", "without a port"),
         ("issue cluster.pem root --out out --validity 0", "not a period"),
         ("issue cluster.pem root --out out --validity soon", "not a period"),
