@@ -12,6 +12,7 @@ from kvorum.base.cli.redaction import REDACTED
 from kvorum.base.cli.security_settings import EMPTY_SETTING, empty_security_flags
 from kvorum.base.net.listeners import ListenFailed
 from kvorum.base.runtime.exit import StartFailed, exit_by_signal, failure_code, is_permanent
+from kvorum.base.runtime.pinned_code import pin_code
 from kvorum.base.telemetry.log import Logger, LogSettings
 from kvorum.gateway.config import DEFAULT_RETRY_DELAY_S, GatewayConfig
 
@@ -71,4 +72,5 @@ def run(arguments: Sequence[str], program: str) -> int:
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
+    pin_code()
     sys.exit(run(arguments, "kvorum gateway"))

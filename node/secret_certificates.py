@@ -17,6 +17,7 @@ from typing import Final
 from kvorum.base.net.urls import Url
 from kvorum.base.runtime.durable_files import sync_entry
 from kvorum.base.runtime.exit import StartFailed
+from kvorum.base.runtime.pinned_code import bootstrap_code, pinned_fds
 from kvorum.base.telemetry.log_interface import Log
 from kvorum.base.wire.tls import UnusableFile
 from kvorum.node.config import Config
@@ -38,10 +39,13 @@ Issuer = Callable[[bytes, Sequence[str], float, float], dict[str, str]]
 
 
 def issue_in_subprocess(secret: bytes, hosts: Sequence[str], now_s: float, validity_s: float) -> dict[str, str]:
-    command = [sys.executable, "-P", "-m", "kvorum.base.net.cluster_secret", json.dumps([hosts, now_s, validity_s])]
+    program = bootstrap_code() + "import runpy; runpy.run_module('kvorum.base.net.cluster_secret', run_name='__main__')"
+    command = [sys.executable, "-P", "-c", program, json.dumps([hosts, now_s, validity_s])]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
     try:
-        process = subprocess.run(command, input=secret, capture_output=True, timeout=ISSUE_TIMEOUT_S, env=environment)
+        process = subprocess.run(
+            command, input=secret, capture_output=True, timeout=ISSUE_TIMEOUT_S, env=environment, pass_fds=pinned_fds()
+        )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise StartFailed(f"cannot issue certificates: {error}") from None
     if process.returncode != 0:

@@ -14,6 +14,7 @@ from kvorum.base.cli.security_settings import EMPTY_SETTING, empty_security_flag
 from kvorum.base.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, seconds_or_infinity
 from kvorum.base.net.ciphers import openssl_ciphers
 from kvorum.base.runtime.exit import StartFailed, exit_by_signal
+from kvorum.base.runtime.pinned_code import pin_code
 from kvorum.base.telemetry.log import Level, Logger, LogSettings
 from kvorum.base.telemetry.rotation_settings import read_rotation, unknown_settings
 from kvorum.base.wire.http2.frames import UNLIMITED_STREAMS
@@ -249,6 +250,7 @@ def _listen_tls(flags: ParsedFlags) -> ListenTls | None:
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
+    pin_code()
     status = run(ROOT, arguments, "kvorum grpc-proxy")
     if status < 0:
         exit_by_signal(-status)

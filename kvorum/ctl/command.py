@@ -2,6 +2,7 @@
 
 import gc
 import os
+import sys
 from typing import Final
 
 from kvorum.base.runtime.importer import install_importer
@@ -17,6 +18,10 @@ def main() -> None:
     from kvorum.base.runtime.lazy_imports import defer_unused_imports
 
     defer_unused_imports()
+    if "follow" in sys.argv:  # `backup follow` and `replica follow` run as services
+        from kvorum.base.runtime.pinned_code import pin_code
+
+        pin_code()
     if (os.environ.get("KVORUMCTL_API") or os.environ.get("ETCDCTL_API")) == "2":
         from kvorum.ctl.v2 import commands, main
 

@@ -10,6 +10,7 @@ import signal
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
+from kvorum.base.runtime.pinned_code import pinned_fds
 from kvorum.base.runtime.platforms import signals_blocked
 from kvorum.base.runtime.spawn import STOP_SIGNALS
 
@@ -33,7 +34,7 @@ class _Popen(popen_fork.Popen):
             status = 1
             try:
                 signal.set_wakeup_fd(-1)
-                _close_all_but({*STANDARD_STREAMS, child_end, *process_obj.inherited_fds})
+                _close_all_but({*STANDARD_STREAMS, child_end, *pinned_fds(), *process_obj.inherited_fds})
                 status = process_obj._bootstrap()  # type: ignore[attr-defined]  # typeshed leaves it out
             finally:
                 os._exit(status)

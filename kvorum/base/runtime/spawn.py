@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
+from kvorum.base.runtime.pinned_code import bootstrap_code, pinned_fds
 from kvorum.base.runtime.platforms import signals_blocked
 
 if TYPE_CHECKING:  # the same code as multiprocess, which comes without types
@@ -66,8 +67,8 @@ class _Popen(popen_spawn_posix.Popen):
         self.sentinel = sentinel
         try:
             *head, program, fork_flag = spawn.get_command_line(tracker_fd=None, pipe_handle=child_r)
-            command = [*head, _WITHOUT_DILL + program, fork_flag, process_obj.name]
-            passed_fds = [*self._passed_fds, child_r, child_w]
+            command = [*head, bootstrap_code() + _WITHOUT_DILL + program, fork_flag, process_obj.name]
+            passed_fds = [*self._passed_fds, *pinned_fds(), child_r, child_w]
             self.pid = util.spawnv_passfds(os.fsencode(sys.executable), command, passed_fds)
         finally:
             os.close(child_r)

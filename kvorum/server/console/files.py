@@ -9,6 +9,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvorum.base.runtime.pinned_code import read_directory
 from kvorum.base.wire.exchange import NO_SNIFF, Fields, Request
 
 ROOT: Final = "/console"
@@ -57,14 +58,13 @@ class StaticFile(NamedTuple):
 def files(server_kind: ServerKind) -> Mapping[str, StaticFile]:
     """All files by URL path, loaded at the first request."""
     by_path = {}
-    for path in STATIC_DIR.iterdir():
-        content = path.read_bytes()
-        if path.name == "index.html":
+    for name, content in read_directory(str(STATIC_DIR)).items():
+        if name == "index.html":
             content = content.replace(
                 SERVER_KIND_ATTRIBUTE % ServerKind.MEMBER.value, SERVER_KIND_ATTRIBUTE % server_kind.value
             )
         etag = b'"%s"' % hashlib.sha256(content).hexdigest()[:16].encode()
-        by_path[f"{ROOT}/{path.name}"] = StaticFile(CONTENT_TYPES[path.suffix], etag, content)
+        by_path[f"{ROOT}/{name}"] = StaticFile(CONTENT_TYPES[Path(name).suffix], etag, content)
     by_path[f"{ROOT}/"] = by_path[f"{ROOT}/index.html"]
     return by_path
 
