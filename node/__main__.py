@@ -21,6 +21,8 @@ if __name__ == "__main__":
     defer_dataclass_methods()
     gc.disable()  # collections during the imports take 20 ms and free nothing; the supervisor enables it again
 
+from dataclasses import replace
+
 from kvorum import API_VERSION, __version__
 from kvorum.base.net.listeners import ListenFailed
 from kvorum.base.net.resolver import Resolver
@@ -40,12 +42,15 @@ from kvorum.base.wire.tls import UnusableFile
 from kvorum.node import datadir, tls
 from kvorum.node.config import Config, ProxyMode, TokenKind
 from kvorum.node.datadir import DataDirError
+from kvorum.node.disk_state import DirectoryChanged
+from kvorum.node.eligibility import Problem
 from kvorum.node.flags import Exit, parse
 from kvorum.node.flags.command_line import redact_argv
 from kvorum.node.flags.startup_log import DeferredLog
 from kvorum.node.identity import MemberIdentity
 from kvorum.node.initial_cluster import format_initial_cluster
 from kvorum.node.processes import listeners
+from kvorum.node.processes.data_watch import wait_until_settled
 from kvorum.node.processes.supervisor import ExitStatus, Supervisor
 from kvorum.node.start import bootstrap
 from kvorum.node.start.bootstrap import RemoteLookups, RemoteOptions
@@ -124,6 +129,30 @@ def _run_member(
 ) -> ExitStatus:
     _check_packages(config)
     _warn_if_slow_crc32c(log)
+    last_run: ExitStatus | None = None
+    while last_run is None or (last_run.must_rejoin and last_run.signal is None):
+        if last_run is not None and config.join is None:  # the flag was meant for the data that the member started with
+            config = replace(config, force_new_cluster=False)
+        try:
+            last_run = _lock_and_serve(config, environ, log, supervisor, last_run)
+        except DirectoryChanged:
+            log.warn("the data directory has changed; reading it again", data_dir=config.data_dir)
+            wait_until_settled(config)
+            last_run = ExitStatus(None, must_rejoin=True)
+    if last_run.error:
+        text = "the member cannot continue" if last_run.had_served else "the member could not be started"
+        log.fatal(text, error=last_run.error)
+    return last_run
+
+
+def _lock_and_serve(
+    config: Config,
+    environ: Mapping[str, str],
+    log: Logger,
+    supervisor: Callable[..., Supervisor],
+    last_run: ExitStatus | None,
+) -> ExitStatus:
+    """Each run prepares and locks the data directory, which may not be that of the last run."""
     datadir.prepare(config.data_dir, config.wal_dir, log)
     lock_fd = datadir.lock(config.data_dir)
     try:
@@ -137,17 +166,9 @@ def _run_member(
                 check_keys(config.auth_tokens, log)
             except StartFailed as error:
                 raise PermanentFailure(str(error)) from None
-        exit_status = _serve(config, environ, log, supervisor, lock_fd, None)
-        while exit_status.must_rejoin and exit_status.signal is None:
-            exit_status = _serve(config, environ, log, supervisor, lock_fd, exit_status)
+        return _serve(config, environ, log, supervisor, lock_fd, last_run)
     finally:
         os.close(lock_fd)
-    if exit_status.error:
-        log.fatal(
-            "the member cannot continue" if exit_status.had_served else "the member could not be started",
-            error=exit_status.error,
-        )
-    return exit_status
 
 
 def _serve(
@@ -158,7 +179,7 @@ def _serve(
     lock_fd: int,
     last_run: ExitStatus | None,
 ) -> ExitStatus:
-    """Runs the member under one ID. With --join, `last_run` is the run that ended with its removal or with damage."""
+    """Runs the member under one ID. `last_run` is the result of the previous run in this process."""
     bound = listeners.bind(listeners.configured_listeners(config), config.socket_reuse_port)
     try:
         if config.join is None:
@@ -175,7 +196,18 @@ def _serve(
             cluster_id=f"{identity.cluster_id:x}",
         )
         on_ready, on_stopping = partial(notify_ready, environ, log), partial(notify_stopping, environ, log)
-        return supervisor(config, identity, bound, lock_fd, log, on_ready=on_ready, on_stopping=on_stopping).run()
+        # After that finding, the wait above ends only once a registered URL has reached this member.
+        is_confirmed = last_run is not None and last_run.finding.problem is Problem.OTHER_ADDRESS
+        return supervisor(
+            config,
+            identity,
+            bound,
+            lock_fd,
+            log,
+            on_ready=on_ready,
+            on_stopping=on_stopping,
+            is_address_confirmed=is_confirmed,
+        ).run()
     finally:
         listeners.close(bound)
 

@@ -7,8 +7,8 @@ member/lock      locked while any process of the member is running
 member/identity  member and cluster IDs, assigned at bootstrap (`kvorum.node.identity`)
 member/run       link to the run directory
 
---join adds further files (`kvorum.node.join.files`). A v2 proxy has `proxy/lock` and `proxy/cluster`
-(`kvorum.node.v2proxy.state`) instead.
+`kvorum.node.disk_state` and `kvorum.node.join.files` add further files. A v2 proxy has `proxy/lock` and
+`proxy/cluster` (`kvorum.node.v2proxy.state`) instead.
 """
 
 import fcntl
@@ -19,6 +19,7 @@ import time
 from pathlib import Path
 from typing import Final
 
+from kvorum.base.runtime.durable_files import durable_file, sync_entry
 from kvorum.base.telemetry.log import Logger
 
 DIRECTORY_MODE: Final = 0o700
@@ -76,8 +77,8 @@ def is_proxy(data_dir: str, wal_path: str, requested: bool, log: Logger) -> bool
 def _has_member_data(data_dir: str) -> bool:
     """A start that fails before bootstrap leaves only the lock file and empty directories, which do not count."""
     return any(
-        path.name != "lock" and (path.is_symlink() or not path.is_dir() or _list_directory(str(path)))
-        for path in _list_directory(f"{data_dir}/member")
+        path.name != "lock" and (path.is_symlink() or not path.is_dir() or list_directory(str(path)))
+        for path in list_directory(f"{data_dir}/member")
     )
 
 
@@ -89,7 +90,7 @@ def prepare_proxy(data_dir: str, log: Logger) -> None:
         return
     fd = lock(data_dir)  # a member may be waiting for discovery
     try:
-        for path in _list_directory(str(member)):
+        for path in list_directory(str(member)):
             if path.name != "lock":
                 path.rmdir()
         (member / "lock").unlink()
@@ -108,21 +109,20 @@ def lock_proxy(data_dir: str) -> int:
 
 def write_durably(path: Path, content: bytes) -> None:
     """Replaces a file atomically. Raises DataDirError."""
-    temporary = path.with_name(path.name + ".tmp")
     try:
-        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, FILE_MODE)
-        with os.fdopen(fd, "wb") as file:
+        with durable_file(path, FILE_MODE, suffix=".tmp") as file:
             file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.rename(path)
-        directory_fd = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(directory_fd)
-        finally:
-            os.close(directory_fd)
     except OSError as error:
         raise DataDirError(f"cannot write to data directory: {format_syscall_error('write', path, error)}") from None
+
+
+def remove_durably(path: Path) -> None:
+    """Raises DataDirError."""
+    try:
+        path.unlink()
+        sync_entry(path)
+    except OSError as error:
+        raise DataDirError(f"cannot write to data directory: {format_syscall_error('remove', path, error)}") from None
 
 
 def reject_etcd(data_dir: str) -> None:
@@ -165,16 +165,27 @@ def is_discarded_copy(name: str) -> bool:
     return re.fullmatch(f"{DISCARDED}[0-9a-f]{{1,16}}", name) is not None
 
 
+def was_discarding(data_dir: str, member_id: int) -> bool:
+    """Whether a repair was interrupted while it moved this member's data aside."""
+    target = Path(data_dir, f"{DISCARDED}{member_id:x}", "member")
+    return target.exists() and not (target / "identity").exists()
+
+
+def wal_segments(wal_path: str) -> list[Path]:
+    """Oldest first."""
+    return sorted(path for path in list_directory(wal_path) if re.fullmatch(r"[0-9a-f-]{33}\.wal", path.name))
+
+
 def has_wal(wal_path: str) -> bool:
-    return any(path.suffix == ".wal" for path in _list_directory(wal_path))
+    return any(path.suffix == ".wal" for path in list_directory(wal_path))
 
 
 def has_database(db_path: str) -> bool:
     """Whether there is a database, even an empty or damaged one."""
-    return any(path.name == "CURRENT" or path.suffix in (".sst", ".blob") for path in _list_directory(db_path))
+    return any(path.name == "CURRENT" or path.suffix in (".sst", ".blob") for path in list_directory(db_path))
 
 
-def _list_directory(directory: str) -> list[Path]:
+def list_directory(directory: str) -> list[Path]:
     try:
         return list(Path(directory).iterdir())
     except FileNotFoundError:
@@ -213,6 +224,7 @@ def _make_directory(path: Path) -> None:
     for directory in reversed(missing):
         try:
             directory.mkdir(DIRECTORY_MODE)
+            sync_entry(directory)
         except FileExistsError:
             continue
         except OSError as error:

@@ -16,12 +16,14 @@ class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     RELEASED: _ClassVar[Cause]
     REPLACED: _ClassVar[Cause]
     DAMAGED: _ClassVar[Cause]
+    ABANDONED: _ClassVar[Cause]
 NO_CAUSE: Cause
 JOINED: Cause
 BARRED: Cause
 RELEASED: Cause
 REPLACED: Cause
 DAMAGED: Cause
+ABANDONED: Cause
 
 class Founding(_message.Message):
     __slots__ = ("members",)

@@ -13,13 +13,14 @@ class JoinStatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class JoinStatus(_message.Message):
-    __slots__ = ("id", "name", "peer_urls", "listed_urls", "cluster_id", "agreed_cluster_id", "leader", "members", "removed", "unstarted", "lacks_second_voter")
+    __slots__ = ("id", "name", "peer_urls", "listed_urls", "cluster_id", "agreed_cluster_id", "instance", "leader", "members", "removed", "unstarted", "lacks_second_voter")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     PEER_URLS_FIELD_NUMBER: _ClassVar[int]
     LISTED_URLS_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     AGREED_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    INSTANCE_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
@@ -31,12 +32,13 @@ class JoinStatus(_message.Message):
     listed_urls: _containers.RepeatedScalarFieldContainer[str]
     cluster_id: int
     agreed_cluster_id: int
+    instance: int
     leader: int
     members: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.Member]
     removed: _containers.RepeatedScalarFieldContainer[int]
     unstarted: _containers.RepeatedScalarFieldContainer[int]
     lacks_second_voter: bool
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., listed_urls: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[int] = ..., agreed_cluster_id: _Optional[int] = ..., leader: _Optional[int] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ..., removed: _Optional[_Iterable[int]] = ..., unstarted: _Optional[_Iterable[int]] = ..., lacks_second_voter: _Optional[bool] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., listed_urls: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[int] = ..., agreed_cluster_id: _Optional[int] = ..., instance: _Optional[int] = ..., leader: _Optional[int] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ..., removed: _Optional[_Iterable[int]] = ..., unstarted: _Optional[_Iterable[int]] = ..., lacks_second_voter: _Optional[bool] = ...) -> None: ...
 
 class AgreeRequest(_message.Message):
     __slots__ = ("members", "previous_cluster_id")

@@ -144,6 +144,7 @@ class ApplyComponents:
             now=host.now,
             free_bytes=host.free_bytes,
             on_duration=self.metrics.snapshot_s.observe,
+            on_corruption=self.health.on_read_error if config.join else None,
         )
         self.backups = Backups(
             database,

@@ -27,7 +27,7 @@ def main(child: ChildContext) -> None:
         corruption = corruption_cause(error)
         if corruption is not None:
             text = corruption if child.config.join else describe_store_error(corruption)  # --join needs no remedy
-            child.lifeline.report_damage(f"{child.config.db_path}: {text}")
+            child.lifeline.report_damage(f"{child.config.db_path}: {text}", in_store=True)
         raise
 
 

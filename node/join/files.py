@@ -1,7 +1,6 @@
 """The files of --join in the data directory.
 
-member/candidate     The ID of a member that has never voted. The raft process deletes it once it has created the WAL,
-                     so an identity with neither this file nor a WAL means that the WAL was lost.
+member/membership    A copy of the membership, with which a witness starts (`kvorum.node.raft.witness`).
 member/peers         The peer URLs of the cluster, through which the member finds it again after a discard.
 discarded-ID/member  The data that the member discarded last. With --wal-dir, the WAL is in WAL_DIR/discarded-ID.
 
@@ -11,16 +10,19 @@ own ID, without an identity, was interrupted and completes the discard. With one
 
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 import orjson
 
-from kvorum.node import datadir
+from kvorum.node import datadir, disk_state
 from kvorum.node.config import Config
 from kvorum.node.datadir import CANDIDATE, DISCARDED, DataDirError
-from kvorum.node.identity import InitialMember, MemberIdentity, read_identity, write_identity
+from kvorum.node.disk_state import DirectoryChanged
+from kvorum.node.eligibility import DiskState, Fence
+from kvorum.node.identity import InitialMember, MemberIdentity, read_identity
 from kvorum.node.join.waiting import Candidate, KnownPeers
 from kvorum.node.raft.wal.disk import sync_directory_tree
 from kvorum.node.raft.wal.newest import find_newest
@@ -38,6 +40,38 @@ class JoinFiles:
         self._data_dir = Path(config.data_dir)
         self._candidate = self._data_dir / CANDIDATE
         self._peers = self._data_dir / "member" / "peers"
+        self._membership = self._data_dir / "member" / "membership"
+        self._expected: tuple[DiskState, tuple[int, int] | None] | None = None
+
+    def remember_state(self) -> None:
+        """From now on, each write first calls `check_unchanged`."""
+        self._expected = disk_state.read_state(self._config), self._lock_inode()
+
+    def check_unchanged(self) -> None:
+        """Raises DirectoryChanged if an operator has mounted, deleted or copied data since `remember_state`."""
+        if self._expected is not None:
+            state, lock = self._expected
+            try:
+                is_unchanged = self._lock_inode() == lock and disk_state.read_state(self._config) == state
+            except (OSError, DataDirError):  # a copy may be in progress; the next start reports a lasting error
+                is_unchanged = False
+            if not is_unchanged:
+                raise DirectoryChanged
+
+    def _lock_inode(self) -> tuple[int, int] | None:
+        """The member keeps its lock file open, so no other file can get that inode."""
+        try:
+            status = (self._data_dir / "member" / "lock").stat()
+        except FileNotFoundError:
+            return None
+        return status.st_dev, status.st_ino
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        self.check_unchanged()
+        yield
+        if self._expected is not None:
+            self._expected = disk_state.read_state(self._config), self._expected[1]
 
     def load_candidate(self) -> Candidate | None:
         try:
@@ -52,8 +86,21 @@ class JoinFiles:
             raise DataDirError(f"{self._candidate} is damaged: delete it") from None
 
     def save_candidate(self, candidate: Candidate) -> None:
-        agreed = [(f"{member.id:x}", member.name, member.peer_urls) for member in candidate.agreed]
-        datadir.write_durably(self._candidate, orjson.dumps({"id": f"{candidate.id:x}", "agreed": agreed}) + b"\n")
+        with self._writing():
+            disk_state.write_candidate(self._config, *candidate)
+
+    def save_fence(self, fence: Fence) -> None:
+        with self._writing():
+            disk_state.write_fence(self._config.data_dir, fence)
+
+    def load_membership(self) -> bytes:
+        try:
+            return self._membership.read_bytes()
+        except FileNotFoundError:
+            return b""
+
+    def save_membership(self, encoded: bytes) -> None:
+        datadir.write_durably(self._membership, encoded)
 
     def load_peers(self) -> KnownPeers:
         """They only add to the --join list, so a damaged file must not prevent a repair."""
@@ -69,7 +116,8 @@ class JoinFiles:
             datadir.write_durably(self._peers, orjson.dumps(fields) + b"\n")
 
     def save_identity(self, identity: MemberIdentity) -> None:
-        write_identity(self._config.data_dir, identity)
+        with self._writing():
+            disk_state.claim_identity(self._config, identity)
 
     def discard_obstacle(self) -> str:
         """The new data is assumed to be as large as the old. The previous copy is deleted, so its space counts."""
@@ -90,10 +138,13 @@ class JoinFiles:
         return self._data_dir / f"{DISCARDED}{member_id:x}" / "member"
 
     def was_discarding(self, member_id: int) -> bool:
-        target = self._target(member_id)
-        return target.exists() and not (target / "identity").exists()
+        return datadir.was_discarding(self._config.data_dir, member_id)
 
     def discard(self, member_id: int) -> None:
+        with self._writing():
+            self._move_aside(member_id)
+
+    def _move_aside(self, member_id: int) -> None:
         config, name = self._config, f"{DISCARDED}{member_id:x}"
         identity = read_identity(config.data_dir)
         assert identity is not None and identity.member_id == member_id, "the data belongs to another member"
@@ -112,6 +163,7 @@ class JoinFiles:
         _move_contents(Path(config.wal_path), wal_target, _is_wal_file)
         _move_contents(Path(config.db_path), target / "db")
         _move_contents(Path(config.snap_path), target / "snap")
+        _move_contents(member, target, lambda name: name.startswith("fence-") or name == self._membership.name)
         self._candidate.unlink(missing_ok=True)
         sync_directory_tree(member)
         (member / "identity").rename(target / "identity")

@@ -6,11 +6,13 @@ rules retain nothing between requests. A member repeats its request, and each on
     lost data       the predecessor is removed -> the newcomer is added as a learner -> START
     damaged data    the member is removed -> DISCARD -> it returns as a newcomer
 
-The leader removes a member only at the request of that member, or of a newcomer at its address. It never removes one
-for being down, because that member may return and be needed for a quorum.
+The leader removes a member only at the request of that member, or of a newcomer at its address. It never removes a
+voter for being down, because that member may return and be needed for a quorum. The one exception is a joining learner
+that is down and blocks a repair: it has no vote, and it joins again by itself.
 """
 
-from collections.abc import Collection, Mapping
+import shlex
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from kvorum.base.durations import format_duration
@@ -98,7 +100,7 @@ def _add(request: JoinRequest, view: LeaderView) -> Decision:
     urls = set(request.peer_urls)
     causes = {departure.cause for departure in membership.join.departures if not urls.isdisjoint(departure.peer_urls)}
     if Cause.BARRED in causes:
-        return wait(f"an operator has removed the member at this address; {readmit_hint(request)}")
+        return wait(f"an operator has removed the member at this address; {readmit_hint(request, view)}")
     if view.is_suspect:
         return wait(_SUSPECT)
     members = membership.members()
@@ -139,18 +141,25 @@ def allow_discard(request: JoinRequest, view: LeaderView) -> Decision:
     )
     if reason:
         return wait(reason)
+    for learner in membership.joining():
+        if learner.ID != request.id:
+            assert learner.ID not in view.recently_seen, "a running learner would be removed"
+            return Change(Op.MEMBER_REMOVE, MemberChange(ID=learner.ID, cause=Cause.ABANDONED))
     return Change(Op.MEMBER_REMOVE, MemberChange(ID=request.id, cause=Cause.DAMAGED, unix_s=view.unix_s))
 
 
 def _after_removal(request: JoinRequest, view: LeaderView) -> JoinResponse:
     departures = view.membership.join.departures
     cause = next((departure.cause for departure in departures if departure.id == request.id), Cause.NO_CAUSE)
+    urls = set(request.peer_urls)
+    if any(other.cause == Cause.BARRED and not urls.isdisjoint(other.peer_urls) for other in departures):
+        cause = Cause.BARRED  # also if its successor was removed, since an empty data directory would not help then
     if cause == Cause.BARRED:
-        return wait(f"an operator has removed this member; {readmit_hint(request)}")
-    if cause not in (Cause.DAMAGED, Cause.RELEASED):
+        return wait(f"an operator has removed this member; {readmit_hint(request, view)}")
+    if cause not in (Cause.DAMAGED, Cause.RELEASED, Cause.ABANDONED):
         return wait(
             "this member was removed, and its data may have writes that the cluster lacks; "
-            f"{readmit_hint(request)}, or empty its data directory"
+            f"{readmit_hint(request, view)}, or empty its data directory"
         )
     if cause == Cause.RELEASED and request.has_served:
         return wait("an operator has removed this member; it rejoins at its next start")
@@ -182,7 +191,7 @@ def _rate_obstacle(member_id: int, view: LeaderView) -> str:
         if departure.cause == Cause.DAMAGED:
             return f"the repair of the member at {', '.join(departure.peer_urls)} is still in progress"
     for learner in membership.joining():
-        if learner.ID != member_id:
+        if learner.ID != member_id and learner.ID in view.recently_seen:
             return f"{_describe(learner)} is still joining"
     # The absolute value keeps a leader whose clock was years ahead from blocking all later repairs.
     last_s = membership.join.last_damage_unix_s
@@ -206,8 +215,24 @@ def _quorum_obstacle(member: Member, view: LeaderView) -> str:
     return f"a repair needs {_quorum(len(voters))} other voters that are healthy, and there are {others}"
 
 
-def readmit_hint(request: JoinRequest) -> str:
-    return f"to let it rejoin, run `kvorumctl member add {request.name} --peer-urls={','.join(request.peer_urls)}`"
+def readmit_hint(request: JoinRequest, view: LeaderView) -> str:
+    """The commands that succeed in this state: `member add` needs a free peer URL, and a quorum of the new size."""
+    urls = set(request.peer_urls)
+    successors = [member for member in view.membership.members() if not urls.isdisjoint(member.peerURLs)]
+    voters = [voter for voter in view.membership.voters() if voter not in successors]
+    down = [voter for voter in voters if voter.ID not in view.connected]
+    steps = []
+    if down and len(voters) - len(down) < _quorum(len(voters) + 1):
+        steps.append(f"start or remove {', '.join(map(_describe, down))}")
+    steps += [f"run `kvorumctl member remove {member.ID:x}`" for member in successors]
+    arguments = shlex.join((request.name, f"--peer-urls={','.join(request.peer_urls)}"))
+    steps.append(f"run `kvorumctl member add {arguments}`")
+    replaced = "".join(f"{_describe(member)} has replaced it, so this may be an old volume; " for member in successors)
+    return f"{replaced}to let it rejoin, {', then '.join(steps)}"
+
+
+def update_hint(member_id: int, peer_urls: Iterable[str]) -> str:
+    return f"run `kvorumctl member update {member_id:x} {shlex.quote('--peer-urls=' + ','.join(peer_urls))}`"
 
 
 def _describe(member: Member) -> str:

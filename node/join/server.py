@@ -1,51 +1,48 @@
 """The shell of a waiting member. It runs in the main process, before the supervisor starts the member's processes.
 
-The peer port serves the calls of --join. The client port serves `cluster init`, and fails every other call with the
-reason for the wait. The member is live but not ready, so that an orchestrator does not restart it.
+The peer port serves the calls of --join. The client port serves only `cluster init`.
 """
 
 import asyncio
-import os
 import secrets
-import socket
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-import orjson
-
 from kvorum.base.protocol import methods
 from kvorum.base.runtime.exit import PermanentFailure
 from kvorum.base.telemetry.log import Logger
-from kvorum.base.wire.exchange import TEXT, Exchange, Request
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.server import Server
-from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls
-from kvorum.errors import MEMBER_WAITING, ApiError, Code, Status
+from kvorum.errors import ApiError, Code, Status
 from kvorum.node import datadir, tls
 from kvorum.node.config import Config
+from kvorum.node.disk_state import DirectoryChanged, evaluate
+from kvorum.node.eligibility import NO_FINDING, VOTING, Action
 from kvorum.node.identity import MemberIdentity
 from kvorum.node.join import calls, waiting
 from kvorum.node.join.files import JoinFiles
+from kvorum.node.join.ports import LIMITS, WaitingPorts
 from kvorum.node.join.steps import StepLog
-from kvorum.node.join.waiting import POLL_INTERVAL_S, Candidate, OldData, Settings, Steps, T, WaitingMember
-from kvorum.node.links.stats import SERIES
-from kvorum.node.processes.child import Listener, ListenerKind
+from kvorum.node.join.waiting import (
+    POLL_INTERVAL_S,
+    Candidate,
+    OldData,
+    OtherAddress,
+    Settings,
+    Steps,
+    T,
+    WaitingMember,
+)
+from kvorum.node.processes.child import Listener
 from kvorum.node.processes.supervisor import ExitStatus
-from kvorum.node.raft.peers.identity import StreamRejected, sender_cluster
+from kvorum.node.raft.peers.identity import StreamRejected, receiver_id, sender_cluster
 from kvorum.node.raft.peers.peer import ENTRIES, FORWARD, MESSAGES
-from kvorum.node.start.bootstrap import stored_identity
 from kvorum.node.start.interrupt import interruptible
 from kvorum.pb.join_pb2 import AgreeRequest, CommitRequest, InitRequest, InitResponse, JoinStatus, JoinStatusRequest
 
 LOG_INTERVAL_S: Final = 60.0
 """A reason for waiting is logged when it is new, and again at this interval."""
-
-SHUTDOWN_S: Final = 0.5
-LIMITS: Final = ServerLimits(message_bytes=2 << 20, connections=1024)
-
-_METRIC: Final = "kvorum_member_waiting"
 
 
 def wait_for_identity(
@@ -57,28 +54,29 @@ def wait_for_identity(
 ) -> MemberIdentity:
     """Returns once the member may start, which is immediately if it has intact data.
 
-    `last_run` ended with its removal or with damage. `notify` receives each new reason for waiting. Raises
-    DataDirError, OSError, PermanentFailure and Interrupted.
+    `last_run` is the supervisor's last result in this process. `notify` receives each new reason for waiting. Raises
+    DirectoryChanged, DataDirError, OSError, PermanentFailure and Interrupted.
     """
+    finding = last_run.finding if last_run else NO_FINDING
     if config.force_new_cluster and (last_run is not None or not datadir.has_wal(config.wal_path)):
         # If it joined with the flag, its next start would split the cluster.
-        damage = f" ({last_run.damage})" if last_run and last_run.damage else ""
+        damage = f" ({finding.text})" if finding.text else ""
         raise PermanentFailure(f"--force-new-cluster requires intact data{damage}; remove the flag to join a cluster")
     files = JoinFiles(config)
-    identity = stored_identity(config)
-    state: OldData | Candidate | None
+    files.remember_state()
+    disk, verdict = evaluate(config, finding)
+    identity = disk.identity
+    state: OldData | OtherAddress | Candidate | None
     if identity is None:
         state = files.load_candidate()
-    elif files.was_discarding(identity.member_id):
+    elif verdict.action in VOTING:
+        return identity
+    elif verdict.action is Action.FINISH_DISCARD:
         log.warn("completing the interrupted move of this member's data", member_id=f"{identity.member_id:x}")
         files.discard(identity.member_id)
         state = None
-    elif last_run is not None:
-        state = OldData(identity, last_run.damage, last_run.had_served)
-    elif datadir.has_wal(config.wal_path) or files.load_candidate() is not None:
-        return identity
     else:
-        state = OldData(identity, f"the WAL {config.wal_path} is missing", has_served=False)
+        state = waiting.state_for(identity, verdict, has_served=last_run is not None and last_run.had_served)
     assert config.join is not None
     settings = Settings(
         config.name, tuple(map(str, config.initial_advertise_peer_urls)), config.join.peer_urls, files.load_peers()
@@ -87,17 +85,20 @@ def wait_for_identity(
     try:
         member = WaitingMember(settings, state, files, lambda: secrets.randbelow((1 << 64) - 1) + 1, steps)
         with interruptible():
-            identity = asyncio.run(_WaitingServer(config, member, log, notify).run(listeners))
+            identity = asyncio.run(_WaitingServer(config, member, files, log, notify).run(listeners))
     finally:
         steps.close()
-    notify("")
+        notify("")
     return identity
 
 
 class _WaitingServer:
-    def __init__(self, config: Config, member: WaitingMember, log: Logger, notify: Callable[[str], None]) -> None:
+    def __init__(
+        self, config: Config, member: WaitingMember, files: JoinFiles, log: Logger, notify: Callable[[str], None]
+    ) -> None:
         self._config = config
         self._member = member
+        self._files = files
         self._log = log
         self._notify = notify
         self._context = tls.reloading_client_context(config.peer_tls, log)
@@ -105,19 +106,15 @@ class _WaitingServer:
         self._is_done = asyncio.Event()
         self._handlers = calls.Handlers(self._fail)
         self._logged_at: dict[str, float] = {}
-        self._rejections = RejectionLog(log, "rejected connection while waiting", time.monotonic)
+        self._ports = WaitingPorts(config, lambda: member.reason, log)
 
     def _fail(self, error: BaseException) -> None:
         self._errors.append(error)
         self._is_done.set()
 
     async def run(self, listeners: Sequence[Listener]) -> MemberIdentity:
-        peers, clients, metrics = self._peer_server(), self._client_server(), Server(unary={}, streams={}, http1=self)
-        servers = {ListenerKind.PEERS: peers, ListenerKind.METRICS: metrics}
-        acceptors = []
-        for fd in dict.fromkeys(listener.fd for listener in listeners):
-            sharing = [listener for listener in listeners if listener.fd == fd]
-            acceptors.append(self._accept(sharing, servers.get(sharing[0].serves, clients)))
+        init = self._handlers.unary(InitRequest, self._init)
+        self._ports.open(listeners, {methods.JOIN_INIT: init}, self._peer_server())
         polling = asyncio.create_task(self._poll())
         try:
             await self._is_done.wait()
@@ -126,26 +123,22 @@ class _WaitingServer:
         finally:
             self._is_done.set()  # this ends the polling even if a call in progress discards the cancellation
             polling.cancel()
-            for acceptor in acceptors:
-                acceptor.close()
+            self._ports.stop_accepting()
             await self._handlers.close()
-            await asyncio.gather(*(server.shutdown(SHUTDOWN_S) for server in (peers, clients, metrics)))
+            await self._ports.close()
             await asyncio.wait([polling])
         if self._errors:
             raise self._errors[0]
         assert self._member.identity is not None
         return self._member.identity
 
-    def _accept(self, listeners: Sequence[Listener], server: Server) -> Acceptor:
-        """Serves a copy of the socket, which keeps listening for the member's processes."""
-        secure = None
-        if any(listener.is_secure for listener in listeners):
-            is_for_peers = listeners[0].serves is ListenerKind.PEERS
-            settings = self._config.peer_tls if is_for_peers else self._config.client_tls
-            assert settings is not None, "a secure listener without TLS settings"
-            secure = Tls(tls.reloading_server_context(settings, self._log), server.protocol_factory, self._rejections)
-        plain = None if all(listener.is_secure for listener in listeners) else server.protocol_factory
-        return Acceptor(socket.socket(fileno=os.dup(listeners[0].fd)), self._log, plain=plain, tls=secure)
+    def _check_directory(self) -> None:
+        """Before a call: a member whose volume has just been mounted must not claim that it has no data."""
+        try:
+            self._files.check_unchanged()
+        except DirectoryChanged as error:
+            self._fail(error)
+            raise ApiError(Status(Code.UNAVAILABLE, "kvorum: the member's data directory has changed")) from None
 
     async def _execute(self, steps: Steps[T]) -> T:
         responses: Any = None
@@ -164,6 +157,7 @@ class _WaitingServer:
             while self._member.identity is None and not self._is_done.is_set():
                 self._report(self._member.reason)
                 await asyncio.sleep(POLL_INTERVAL_S)
+                self._files.check_unchanged()
                 renew_certificates()
                 await self._execute(self._member.poll())
             self._is_done.set()
@@ -182,6 +176,7 @@ class _WaitingServer:
 
     def _peer_server(self) -> Server:
         async def status(_request: JoinStatusRequest, _caller: str | None) -> JoinStatus:
+            self._check_directory()
             return self._member.status()
 
         async def agree(request: AgreeRequest, _caller: str | None) -> JoinStatus:
@@ -196,52 +191,23 @@ class _WaitingServer:
             waiting.JOIN_STATUS: self._handlers.unary(JoinStatusRequest, status),
             waiting.JOIN_AGREE: self._handlers.unary(AgreeRequest, agree),
             waiting.JOIN_COMMIT: self._handlers.unary(CommitRequest, commit),
-            waiting.JOIN_REQUEST: self._reject_call,
+            waiting.JOIN_REQUEST: self._ports.reject_call,
         }
         streams = dict.fromkeys((MESSAGES, ENTRIES, FORWARD), self._reject_peer_stream)
         return Server(unary=unary, streams=streams, limits=LIMITS)
-
-    def _client_server(self) -> Server:
-        # A stream is rejected at its headers, so unary methods are served as streams too and no body is read.
-        paths = [path for paths in methods.BY_SERVICE.values() for path in paths if path != methods.JOIN_INIT]
-        unary = {methods.JOIN_INIT: self._handlers.unary(InitRequest, self._init)}
-        streams = dict.fromkeys(paths, self._reject_stream)
-        return Server(unary=unary, streams=streams, limits=LIMITS, http1=self, http2=self)
 
     async def _init(self, _request: InitRequest, caller: str | None) -> InitResponse:
         clients = self._config.client_tls
         if clients is not None and tls.requires_certificates(clients) and caller != "root":
             text = "kvorum: `cluster init` requires a client certificate with the common name root"
             raise ApiError(Status(Code.PERMISSION_DENIED, text))
+        self._check_directory()
         return await self._execute(self._member.init())
-
-    @property
-    def _text(self) -> str:
-        return MEMBER_WAITING + self._member.reason
-
-    def _reject_call(self, connection: Any, stream_id: int, _head: object, _message: bytes) -> None:
-        connection.fail(stream_id, Code.UNAVAILABLE, self._text)
-
-    def _reject_stream(self, stream: Any, _head: object) -> None:
-        stream.end(Code.UNAVAILABLE, self._text)
 
     def _reject_peer_stream(self, stream: Any, head: Head) -> None:
         try:
-            self._member.on_peer_connected(sender_cluster(head.metadata))
+            self._member.on_peer_connected(sender_cluster(head.metadata), receiver_id(head.metadata))
         except StreamRejected as rejection:
             stream.end(rejection.code, rejection.text)
         else:
-            self._reject_stream(stream, head)
-
-    # HTTP
-
-    def handle(self, exchange: Exchange) -> None:
-        request = Request(exchange)
-        if request.path.startswith("/livez"):
-            request.text(200, "ok\n")
-        elif request.path == "/metrics":
-            request.text(200, f"# HELP {_METRIC} {SERIES[_METRIC].help}\n# TYPE {_METRIC} gauge\n{_METRIC} 1\n")
-        elif request.path == "/health":
-            request.respond(503, (TEXT,), orjson.dumps({"health": "false", "reason": self._text}) + b"\n")
-        else:
-            request.text(503, self._text + "\n")
+            self._ports.reject_stream(stream, head)

@@ -10,10 +10,11 @@ from kvorum.errors import ApiError, Code, Status
 from kvorum.node.datadir import DataDirError
 from kvorum.node.join import calls
 from kvorum.node.join.files import JoinFiles
+from kvorum.node.join.ports import WaitingPorts
 from kvorum.node.join.steps import StepLog
 from kvorum.node.join.trust import trust_obstacle
 from kvorum.node.join.waiting import JOIN_AGREE, JOIN_COMMIT, JOIN_REQUEST, JOIN_STATUS, Call, KnownPeers
-from kvorum.node.processes.child import ChildContext
+from kvorum.node.processes.child import ChildContext, ListenerKind
 from kvorum.node.raft.driver import Driver
 from kvorum.node.raft.host import JoinHost
 from kvorum.node.raft.peers.identity import URL_MAX_BYTES, URLS_MAX
@@ -31,6 +32,8 @@ class JoinService:
         self._tls = config.peer_tls
         self._context = reloading_client_context(config.peer_tls, logger)
         self._handlers = handlers = calls.Handlers(fail)
+        self._client_listeners = [listener for listener in child.listeners if listener.serves is not ListenerKind.PEERS]
+        self._ports = WaitingPorts(config, lambda: driver().repair_status(), logger)
         steps = StepLog.open(config, logger)
         self.host = JoinHost(
             child.cluster_id,
@@ -39,6 +42,9 @@ class JoinService:
             self._discard_obstacle,
             lambda urls: self._files.save_peers(KnownPeers(child.cluster_id, urls)),
             steps,
+            self._files.save_membership,
+            child.initial_urls,
+            child.is_address_confirmed,
         )
         self.unary = {
             JOIN_STATUS: handlers.unary(JoinStatusRequest, self._status),
@@ -47,6 +53,10 @@ class JoinService:
             JOIN_AGREE: handlers.unary(AgreeRequest, self._status),
             JOIN_COMMIT: handlers.unary(CommitRequest, self._status),
         }
+
+    def reject_clients(self) -> None:
+        """A witness has no front, so this process responds to its clients and health probes."""
+        self._ports.open(self._client_listeners, {}, None)
 
     def _discard_obstacle(self) -> str:
         try:
@@ -71,6 +81,7 @@ class JoinService:
         return self._driver().on_join_request(request, reached_urls)
 
     async def close(self) -> None:
+        await self._ports.close()
         await self._handlers.close()
         self.host.steps.close()
 

@@ -1,7 +1,9 @@
 """A member with --join that cannot start yet. This module is pure: `server.py` and the simulator send its calls.
 
-A waiting member is in one of two states, and leaves them only in this order:
+A waiting member is in one of three states, and leaves them only in this order:
 
+    other address    It does not advertise its registered peer URLs, so its disk may be a copy. It starts with its data
+                     once one of those URLs reaches it.
     with old data    Its data is damaged, or its ID was removed. It discards the data only with the leader's permission,
                      or after an operator has added its address again.
     a candidate      It has no data, but a random ID under which it has never voted. It starts once the leader has added
@@ -21,7 +23,9 @@ from google.protobuf.message import Message
 from kvorum.base.net.urls import parse_url
 from kvorum.errors import ApiError, Code, Status
 from kvorum.node.capabilities import THIS_RELEASE
+from kvorum.node.eligibility import REASONS, Action, Fence, FenceCause, Verdict
 from kvorum.node.identity import InitialMember, MemberIdentity
+from kvorum.node.join.rules import update_hint
 from kvorum.node.join.steps import StepLog
 from kvorum.node.start import ids
 from kvorum.pb.join_pb2 import (
@@ -95,12 +99,26 @@ class OldData(NamedTuple):
     has_served: bool
 
 
+class OtherAddress(NamedTuple):
+    identity: MemberIdentity
+    registered_urls: tuple[str, ...]
+
+
+def state_for(identity: MemberIdentity, verdict: Verdict, *, has_served: bool) -> OldData | OtherAddress:
+    if verdict.action is Action.CONFIRM_ADDRESS:
+        return OtherAddress(identity, tuple(verdict.reason.split(",")))
+    assert verdict.action is Action.AWAIT_REPAIR, verdict
+    return OldData(identity, verdict.reason, has_served)
+
+
 class Disk(Protocol):
     """Each change is durable when its method returns."""
 
     def save_candidate(self, candidate: Candidate) -> None: ...
 
     def save_identity(self, identity: MemberIdentity) -> None: ...
+
+    def save_fence(self, fence: Fence) -> None: ...
 
     def discard_obstacle(self) -> str:
         """The reason why the data cannot be discarded now, or empty."""
@@ -113,13 +131,19 @@ class WaitingMember:
     """Call `poll` repeatedly, and the handlers at any time, until `identity` is set. The handlers raise ApiError."""
 
     def __init__(
-        self, settings: Settings, state: OldData | Candidate | None, disk: Disk, new_id: Callable[[], int], log: StepLog
+        self,
+        settings: Settings,
+        state: OldData | OtherAddress | Candidate | None,
+        disk: Disk,
+        new_id: Callable[[], int],
+        log: StepLog,
     ) -> None:
         self._settings = settings
         self._disk = disk
         self._new_id = new_id
         self._log = log
         self._state = state or self._new_candidate()
+        self._instance = new_id() if isinstance(state, OtherAddress) else 0
         self._calling_cluster = (0, 0)  # its ID, and the polls for which it still counts
         self.identity: MemberIdentity | None = None
         """Set, and durable, once the member may start."""
@@ -139,17 +163,22 @@ class WaitingMember:
     def status(self) -> JoinStatus:
         settings, state = self._settings, self._state
         status = JoinStatus(name=settings.name, peer_urls=settings.peer_urls, listed_urls=settings.listed_urls)
+        status.instance = self._instance
         if isinstance(state, Candidate) and self.identity is None:
             status.id, status.agreed_cluster_id = state.id, state.agreed_cluster_id
         else:
-            identity = state.identity if isinstance(state, OldData) else self.identity
+            identity = self.identity if isinstance(state, Candidate) else state.identity
             assert identity is not None
             status.id, status.cluster_id = identity.member_id, identity.cluster_id
         return status
 
-    def on_peer_connected(self, cluster_id: int) -> None:
-        """A running member has tried to open a stream to this one, so its cluster has a member at this address."""
+    def on_peer_connected(self, cluster_id: int, member_id: int = 0) -> None:
+        """A running member has tried to open a stream to this one, so its cluster has `member_id` at this address."""
         self._calling_cluster = (cluster_id, CALLER_POLLS)
+        if isinstance(self._state, OtherAddress):
+            identity = self._state.identity
+            if (cluster_id, member_id) == (identity.cluster_id, identity.member_id):
+                self.identity = identity
 
     # joining and repair
 
@@ -168,11 +197,37 @@ class WaitingMember:
         if self.identity is not None:  # committed meanwhile
             return
         if isinstance(state, OldData):
-            problem = f"its data is damaged ({state.damage})" if state.damage else "it was removed from the cluster"
             reason = yield from self._poll_with_data(state, statuses, failures)
-            self.reason = f"{problem}; {reason}" if reason else "it has discarded its data"
+            self.reason = f"{_describe_problem(state)}; {reason}" if reason else "it has discarded its data"
+        elif isinstance(state, OtherAddress):
+            self.reason = yield from self._confirm_address(state, statuses)
         else:
             self.reason = yield from self._poll_as_candidate(statuses, failures)
+
+    def _confirm_address(self, state: OtherAddress, statuses: Statuses) -> Steps[str]:
+        """Calls the registered URLs, which may reach this member under another name, or the original of its disk."""
+        identity = state.identity
+        member_id, cluster_id = identity.member_id, identity.cluster_id
+        owners = (yield from _query(state.registered_urls))[0].values()
+        if self.identity is not None or any(owner.instance == self._instance for owner in owners):
+            self.identity = identity
+            return "it is starting"
+        running = [found for found in (*owners, *statuses.values()) if found.cluster_id == cluster_id and found.members]
+        if any(member_id in status.removed for status in running):
+            self._disk.save_fence(Fence(FenceCause.REMOVED, member_id))
+            self._state = OldData(identity, "", has_served=False)
+        elif any(status.id == member_id for status in running):
+            # The original keeps voting, so this copy stays outdated even if it takes over that address later.
+            self._disk.save_fence(Fence(FenceCause.COPY, member_id))
+            self._state = OldData(identity, REASONS[FenceCause.COPY], has_served=False)
+        else:
+            return (
+                f"its data belongs to member {member_id:x}, whose peer URL {', '.join(state.registered_urls)} does not "
+                "reach it; if the disk is a copy, empty the data directory; if the member's address or scheme has "
+                f"changed, {update_hint(member_id, self._settings.peer_urls)}; "
+                "without a quorum, first start one member with --force-new-cluster"
+            )
+        return _describe_problem(self._state)
 
     def _poll_with_data(self, old: OldData, statuses: Statuses, failures: str) -> Steps[str]:
         member_id, cluster_id = old.identity.member_id, old.identity.cluster_id
@@ -198,8 +253,8 @@ class WaitingMember:
                 urls_by_cluster.setdefault(status.cluster_id, []).append(url)
         if not urls_by_cluster:
             return self._unlisted_cluster() or (
-                "it has no data, and no listed member has any: run `kvorumctl cluster init` to create a cluster, "
-                f"or restore a backup{failures}"
+                "it has no data, and no listed member has any: run `kvorumctl cluster init` to create an empty "
+                f"cluster; if there was one, mount its volumes or restore a backup instead{failures}"
             )
         if any(_has_used(candidate.id, status) for status in statuses.values()):  # as with a copy of an empty disk
             self._state = self._new_candidate()
@@ -230,7 +285,10 @@ class WaitingMember:
             if status.lacks_second_voter and (added := self._added_member(status)) and not added.isLearner:
                 self._start(MemberIdentity(added.ID, cluster_id, False, _initial_members(status.members)))
                 return "it is starting"
-        response = yield from _request_leader(self._request(cluster_id, candidate.id), statuses, failures)
+        if obstacle := (yield from _check_leader_urls(statuses)):
+            response = JoinResponse(reason=obstacle)
+        else:
+            response = yield from _request_leader(self._request(cluster_id, candidate.id), statuses, failures)
         if self.identity is None and response.result == JoinResponse.START:
             self._start(MemberIdentity(candidate.id, cluster_id, False, _initial_members(response.members)))
         elif self.identity is None and response.result == JoinResponse.NEW_ID:
@@ -260,7 +318,7 @@ class WaitingMember:
     def _candidate(self) -> Candidate:
         if self.identity is not None:
             raise _retry("the member is starting")
-        if isinstance(self._state, OldData):
+        if not isinstance(self._state, Candidate):
             raise _reject(f"{self._settings.name} has data of cluster {self._state.identity.cluster_id:x}")
         return self._state
 
@@ -374,6 +432,26 @@ def _request_leader(request: JoinRequest, statuses: Statuses, failures: str) -> 
     response: JoinResponse | str
     (response,) = yield [Call(urls[0], JOIN_REQUEST, request)]
     return JoinResponse(reason=f"the leader at {urls[0]}: {response}") if isinstance(response, str) else response
+
+
+def _check_leader_urls(statuses: Statuses) -> Steps[str]:
+    """A new member responds to the leader at its registered URLs, which a restore may have got wrong."""
+    for status in statuses.values():
+        for member in status.members:
+            if member.ID == status.id == status.leader and set(member.peerURLs).isdisjoint(status.peer_urls):
+                owners, _ = yield from _query(member.peerURLs)
+                if all(owner.id != member.ID for owner in owners.values()):
+                    return (
+                        f"the leader's registered peer URL {', '.join(member.peerURLs)} does not reach it, and it "
+                        f"advertises {', '.join(status.peer_urls)}; {update_hint(member.ID, status.peer_urls)}"
+                    )
+    return ""
+
+
+def _describe_problem(old: OldData) -> str:
+    if old.damage == REASONS[FenceCause.COPY]:
+        return f"{old.damage}: empty the data directory to join as a new member"
+    return f"its data is damaged ({old.damage})" if old.damage else "it was removed from the cluster"
 
 
 def _has_used(member_id: int, status: JoinStatus) -> bool:

@@ -89,7 +89,7 @@ _RAFT: Final = (
     counter("etcd_server_learner_promote_failures", "Learner promotions this member rejected as leader.", "Reason"),
     counter(
         "kvorum_join_changes_total",
-        "Membership changes that this member made as leader for --join: added, promoted, replaced or damaged.",
+        "Membership changes for --join by this member as leader: added, promoted, replaced, damaged or abandoned.",
         "step",
     ),
     gauge(

@@ -15,6 +15,7 @@ from kvorum.base.runtime.lifeline import InheritedFd, Lifeline, tie_to_parent
 from kvorum.base.runtime.socket_dir import SocketDir
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.config import Config
+from kvorum.node.eligibility import Action, Verdict
 from kvorum.node.links.shared_frames import FrameBuffers
 from kvorum.node.links.shared_indexes import SharedIndexes
 
@@ -84,6 +85,12 @@ class ChildContext:
     buffers: FrameBuffers = field(default_factory=dict)  # likewise
     start_gate: list[int] = field(default_factory=list)
     """In raft and apply, the socket of `start_gate.py`, until the process has passed the gate."""
+    verdict: Verdict = field(default=Verdict(Action.CREATE_WAL))
+    """The supervisor's decision for this generation."""
+    initial_urls: tuple[str, ...] = ()
+    """The member's own peer URLs at its first start."""
+    is_address_confirmed: bool = False
+    """With --join: a registered peer URL reaches this member, although it advertises others."""
 
     def fds(self, run_dir: SocketDir | None) -> list[int]:
         fds = [self.lock.fd, self.lifeline.fileno(), *self.start_gate, *(listener.fd for listener in self.listeners)]

@@ -11,6 +11,7 @@ from typing import Final
 
 from kvorum.base.runtime.lifeline import ControlMessage
 from kvorum.base.runtime.liveness import HangDetector
+from kvorum.node.eligibility import NO_FINDING, Finding, Problem
 
 MAX_UNREADY_GENERATIONS: Final = 3
 """Limit on consecutive generations that fail before they are ready."""
@@ -22,6 +23,12 @@ READY_BACK_OFF_S: Final = 0.2
 """The maximum delay after a generation that was serving, since clients are waiting."""
 
 STABLE_AFTER_S: Final = 10.0
+
+_PROBLEMS: Final = {
+    ControlMessage.DAMAGED: Problem.WAL_DAMAGED,
+    ControlMessage.STORE_DAMAGED: Problem.STORE_DAMAGED,
+    ControlMessage.OTHER_ADDRESS: Problem.OTHER_ADDRESS,
+}
 
 
 class GenerationState(Enum):
@@ -48,7 +55,7 @@ class Generation:
         self.state = GenerationState.STARTING
         self.failed_child = ""
         self.is_fatal = False
-        self.damage = ""
+        self.finding = NO_FINDING
         self.reason = ""
         """Why it failed, finished or is restarting, for the log."""
 
@@ -68,9 +75,15 @@ class Generation:
                 child.long_operation = ""
             case ControlMessage.FAILED:
                 child.last_error = text
-            case ControlMessage.FATAL | ControlMessage.DAMAGED:
+            case (
+                ControlMessage.FATAL
+                | ControlMessage.DAMAGED
+                | ControlMessage.STORE_DAMAGED
+                | ControlMessage.OTHER_ADDRESS
+            ):
                 self.is_fatal = True
-                self.damage = self.damage or (text if message is ControlMessage.DAMAGED else "")
+                if message in _PROBLEMS and self.finding.problem is not Problem.WAL_DAMAGED:
+                    self.finding = Finding(_PROBLEMS[message], text)
                 self.fail(name, text)
             case ControlMessage.FINISHED:
                 if self.state in (GenerationState.STARTING, GenerationState.READY):

@@ -8,7 +8,7 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -24,12 +24,15 @@ from kvorum.base.runtime.socket_dir import SocketDir
 from kvorum.base.runtime.spawn import STOP_SIGNALS
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.config import Config
-from kvorum.node.datadir import has_database, has_wal
+from kvorum.node.datadir import DataDirError, has_database, has_wal
+from kvorum.node.disk_state import describe_loss, evaluate, remove_fences
+from kvorum.node.eligibility import NO_FINDING, REASONS, VOTING, Action, FenceCause, Finding, Verdict
 from kvorum.node.flags.gates import INITIAL_CORRUPT_CHECK
 from kvorum.node.identity import MEMBER_REMOVED, MemberIdentity, encode_bootstrap_entry
 from kvorum.node.links.shared_frames import FrameBuffers, create_frame_buffers
 from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.processes.child import ChildContext, Listener, ListenerKind, Role, load_code, run_child
+from kvorum.node.processes.data_watch import DataWatch, wait_until_settled
 from kvorum.node.processes.generation import Generation, GenerationState, RestartPolicy
 from kvorum.node.processes.listeners import release
 from kvorum.node.processes.rundir import make_run_dir, remove_run_dir
@@ -59,8 +62,8 @@ class ExitStatus(NamedTuple):
     error: str = ""
     had_served: bool = False
     must_rejoin: bool = False
-    """With --join: the member was removed or has `damage`, and waits instead of exiting."""
-    damage: str = ""
+    """The process does not exit, but locks its data directory again and decides on what it finds there."""
+    finding: Finding = NO_FINDING
 
 
 class Supervisor:
@@ -80,6 +83,7 @@ class Supervisor:
         *,
         on_ready: Callable[[], None],
         on_stopping: Callable[[], None],
+        is_address_confirmed: bool = False,
         entries: Mapping[Role, str] = ENTRY_POINTS,
         heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S,
         stop_timeout_s: float = STOP_TIMEOUT_S,
@@ -92,6 +96,12 @@ class Supervisor:
         self._initial_peers = tuple(
             (member.id, member.peer_urls) for member in identity.members if member.id != identity.member_id
         )
+        self._initial_urls = tuple(
+            url for id_, _, urls in identity.members if id_ == identity.member_id for url in urls
+        )
+        self._is_address_confirmed = is_address_confirmed
+        self._verdict = Verdict(Action.RUN)  # for this generation
+        self._data = DataWatch(config, identity, lock_fd, log)
         self._lock = InheritedFd(lock_fd)
         self._log = log
         self._on_ready = on_ready
@@ -114,10 +124,13 @@ class Supervisor:
         Raises OSError if no run directory can be created, and StartFailed if the initial corruption check fails.
         """
         raise_fd_limit()  # the fronts need one descriptor per connection
-        with self._children.supervising(STOP_SIGNALS):
+        with self._children.supervising(STOP_SIGNALS), closing(self._data):
             if INITIAL_CORRUPT_CHECK in self._config.feature_gates and not _is_replaced():
                 self._run_initial_corruption_check()
-            status = self._run_generations() if self._signal is None else ExitStatus(self._signal)
+            try:
+                status = self._run_while_data_unchanged()
+            except DataDirError as error:
+                status = ExitStatus(self._signal, failure_code(permanent=True), str(error), self._has_served)
         if status.must_rejoin:  # the process continues, so it must not lose a stop signal
             self._on_signals(self._children.late_signals)
             return status._replace(signal=self._signal)
@@ -141,10 +154,52 @@ class Supervisor:
             self._log.error("checkInitialHashKV failed", error=reason)
             raise StartFailed(reason)
 
+    def _run_while_data_unchanged(self) -> ExitStatus:
+        """A deleted directory can end the generations in many ways, and a stop signal may closely follow it."""
+        try:
+            status = self._run_generations() if self._signal is None else ExitStatus(self._signal)
+        except (OSError, DataDirError):
+            if self._data.has_changed():
+                return self._on_data_changed()
+            raise
+        return self._on_data_changed() if self._data.has_changed() else status
+
+    def _on_data_changed(self) -> ExitStatus:
+        """The member's processes have exited. Raises DataDirError if it must stop."""
+        config = self._config
+        self._log.error("the data directory has changed while the member ran", path=str(self._data.changed))
+        wait_until_settled(config, self._wait_for_signal)
+        if self._data.fence_if_lost() and config.join is None:
+            raise DataDirError(describe_loss(config, self._identity.member_id, REASONS[FenceCause.REPLACED]))
+        return self._rejoin()
+
+    def _rejoin(self, finding: Finding = NO_FINDING) -> ExitStatus:
+        return ExitStatus(self._signal, had_served=self._has_served, must_rejoin=True, finding=finding)
+
+    def _check_eligibility(self, finding: Finding) -> ExitStatus | None:
+        """Decides from the disk on the next generation; None if it may start. Raises DataDirError."""
+        if self._data.has_changed() or (finding != NO_FINDING and self._config.force_new_cluster):
+            return self._rejoin(finding)
+        _, self._verdict = evaluate(self._config, finding)
+        if self._verdict.action is Action.EXIT_REMOVED:
+            self._log_removal("its data directory records the removal")
+            return ExitStatus(self._signal)
+        if self._verdict.action not in VOTING:
+            return self._rejoin(finding)
+        remove_fences(self._config, only_void=True)
+        return None
+
+    def _log_removal(self, reason: str) -> None:
+        self._log.warn("server error", error=MEMBER_REMOVED, reason=reason)
+        self._log.warn("data-dir used by this member must be removed", data_dir=self._config.data_dir)
+
     def _run_generations(self) -> ExitStatus:
         restarts = RestartPolicy()
         number = 0
+        finding = NO_FINDING
         while True:
+            if (status := self._check_eligibility(finding)) is not None:
+                return status
             if _is_replaced():  # also before the first generation, which may follow a long wait or a repair
                 return ExitStatus(None, failure_code(permanent=False), CODE_REPLACED, self._has_served)
             number += 1
@@ -153,16 +208,16 @@ class Supervisor:
                 started_s = time.monotonic()
                 generation = self._start(run_dir, self._awake_s())
                 was_ready = self._monitor(generation, number)
+                if self._data.changed:
+                    return self._rejoin()
                 if self._config.join is not None and self._signal is None:
                     if generation.state is GenerationState.FINISHED:
                         self._stop(generation, will_exit=False)
-                    if generation.state is GenerationState.FINISHED or generation.damage:
-                        return ExitStatus(
-                            self._signal, had_served=self._has_served, must_rejoin=True, damage=generation.damage
-                        )
+                        return self._rejoin()
+                    if (finding := generation.finding) != NO_FINDING:
+                        continue
                 if generation.state is GenerationState.FINISHED:
-                    self._log.warn("server error", error=MEMBER_REMOVED, reason=generation.reason)
-                    self._log.warn("data-dir used by this member must be removed", data_dir=self._config.data_dir)
+                    self._log_removal(generation.reason)
                 if self._signal is not None or generation.state is GenerationState.FINISHED:
                     self._stop(generation)
                     return ExitStatus(self._signal)
@@ -194,11 +249,13 @@ class Supervisor:
         incarnation = int.from_bytes(os.urandom(INCARNATION_BYTES), "big")
         self._indexes = SharedIndexes()
         self._buffers = create_frame_buffers(self._config.front_workers)
-        ends = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._start_gate = {Role.APPLY: ends[0], Role.RAFT: ends[1]}
+        is_witness = self._verdict.action is Action.WITNESS
+        if not is_witness:
+            ends = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            self._start_gate = {Role.APPLY: ends[0], Role.RAFT: ends[1]}
         slots = [
             (role, index)
-            for role in self._entries
+            for role in ((Role.RAFT,) if is_witness else self._entries)
             for index in range(self._config.front_workers if role is Role.FRONT else 1)
         ]
         generation = Generation([_child_name(*slot) for slot in slots], now_s, self._heartbeat_timeout_s)
@@ -235,6 +292,9 @@ class Supervisor:
                 indexes=self._indexes,
                 buffers=self._buffers,
                 start_gate=[self._start_gate[role].fileno()] if role in self._start_gate else [],
+                verdict=self._verdict,
+                initial_urls=self._initial_urls,
+                is_address_confirmed=self._is_address_confirmed,
             )
             return ForkedProcess(run_child, (child, entry), child.title, child.fds(run_dir))
 
@@ -244,6 +304,8 @@ class Supervisor:
         match role:
             case Role.FRONT:
                 return self._client_listeners
+            case Role.RAFT if self._verdict.action is Action.WITNESS:
+                return self._peer_listeners + self._client_listeners
             case Role.RAFT:
                 return self._peer_listeners
             case _:
@@ -261,7 +323,10 @@ class Supervisor:
             )
             if generation.state is GenerationState.READY and not was_ready:
                 was_ready = True
+                self._data.watch_store()
                 self._report_ready(number)
+            if self._data.poll(time.monotonic()):
+                break
         return was_ready
 
     def _report_ready(self, number: int) -> None:
@@ -290,6 +355,8 @@ class Supervisor:
             self._log.info(msg, traffic=str(listener.serves), address=address)
         if not self._has_served:
             self._has_served = True
+            if config.force_new_cluster:  # the other members are removed now, so this log is the only one
+                remove_fences(config)
             # a restart must not drop members added later
             self._config = replace(self._config, force_new_cluster=False)
             self._on_ready()
@@ -352,6 +419,7 @@ class Supervisor:
 
     def _kill_all(self) -> None:
         self._children.kill_all()
+        self._data.release_store()
         while self._start_gate:
             self._start_gate.popitem()[1].close()
 

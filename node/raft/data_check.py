@@ -24,6 +24,10 @@ class DataMissing(LogMismatch):
     """The store and the WAL leave a gap, so files of one of them are missing."""
 
 
+class StoreBehind(DataMissing):
+    """The store is missing or ends before the WAL begins. The WAL has lost none of its votes or latest entries."""
+
+
 def check_owner(metadata: bytes, member_id: int, cluster_id: int, *, data_dir: str, wal_path: str) -> None:
     """Raises LogMismatch unless the WAL with this metadata is that member's."""
     if metadata != METADATA.pack(member_id, cluster_id):
@@ -49,7 +53,7 @@ def check_position(
     if index > last_index:
         problem = f"ends at entry {last_index}"
     elif index < first_index - 1:
-        problem = f"begins with entry {first_index}"
+        error, problem = StoreBehind, f"begins with entry {first_index}"
     elif index and term_of(index) != term:
         error, problem = LogMismatch, f"has that entry with term {term_of(index)}"
     else:

@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any, Final
 
 from kvorum.node.config import Config
-from kvorum.node.identity import MEMBER_REMOVED
 from kvorum.node.links.frames import (
     APPLIED,
     DISK_PRESSURE,
@@ -40,6 +39,7 @@ from kvorum.node.raft.host import HostRuntime, HostStorage, JoinHost
 from kvorum.node.raft.joining import Joining
 from kvorum.node.raft.leadership import Leadership
 from kvorum.node.raft.lifecycle import STOPPED, Lifecycle
+from kvorum.node.raft.log_loss import REVEALING_TYPES, add_known_index, proves_loss
 from kvorum.node.raft.proposals import QueuedBatch
 from kvorum.node.raft.proposer import Proposer
 from kvorum.node.raft.read_context import ReadContext
@@ -47,6 +47,7 @@ from kvorum.node.raft.reconfiguration import Reconfiguration
 from kvorum.node.raft.retention import Retention
 from kvorum.node.raft.stalls import StallDetector
 from kvorum.node.raft.transport import Transport
+from kvorum.node.raft.witness import StartingPoint
 from kvorum.node.raft.writer import LogWriter
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.join_pb2 import JoinRequest, JoinResponse, JoinStatus
@@ -126,6 +127,18 @@ class Driver:
     def membership(self) -> Membership:
         """The membership as of the last entry released to apply."""
         return self._reconfiguration.membership
+
+    @property
+    def membership_index(self) -> int:
+        """An entry since which `membership` has not changed."""
+        return self._reconfiguration.last_change_index
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether this member is in the cluster and awaits no automatic promotion, also in apply's view."""
+        membership = self.membership
+        is_member = membership.get(self._id) is not None and self._id not in membership.join.joining
+        return is_member and self._delivery.applied_index >= self.membership_index
 
     @property
     def term_and_commit(self) -> tuple[int, int]:
@@ -236,6 +249,11 @@ class Driver:
                 continue
             if message.type is MessageType.SNAP:
                 continue  # these come only with their checkpoint (`on_snapshot_received`)
+            if message.type in REVEALING_TYPES and proves_loss(node, message):
+                text = "a peer reports entries that this member's WAL has lost"
+                self._logger.error(text, remote_peer_id=f"{sender:x}", last_index=node.last_index)
+                self._lifecycle.on_log_loss()
+                return
             try:
                 node.step(message)
             except (PeerNotFound, ProposalDropped) as error:
@@ -261,6 +279,10 @@ class Driver:
     def join_status(self) -> JoinStatus:
         assert self._joining is not None
         return self._joining.status(self._lifecycle.active_node)
+
+    def repair_status(self) -> str:
+        assert self._joining is not None
+        return self._joining.repair_status
 
     def on_unreachable(self, member: int) -> None:
         if (node := self._lifecycle.active_node) is not None:
@@ -289,7 +311,7 @@ class Driver:
     def on_removed(self) -> None:
         """A peer reports that this member was removed; the entry itself may never arrive."""
         if self._reconfiguration.confirm_removal() or self._lifecycle.active_node is None:
-            self._lifecycle.finish(MEMBER_REMOVED)
+            self._lifecycle.on_removed()
 
     def tick(self) -> None:
         """A heartbeat interval has passed."""
@@ -315,7 +337,7 @@ class Driver:
         self._retention.tick(progress.match for progress in node.progress.values() if node.is_leader)
         self._persist_membership_commit()
         if self._reconfiguration.should_exit:
-            self._lifecycle.finish(MEMBER_REMOVED)
+            self._lifecycle.on_removed()
         self._process_ready()
 
     def _on_applied(self, member: int, index: int) -> None:
@@ -329,6 +351,13 @@ class Driver:
 
     # the core
 
+    def start_as_witness(self, point: StartingPoint, damage: str) -> None:
+        """Starts without apply, so the committed entries stay in the WAL."""
+        assert self._joining is not None
+        self._joining.on_damage(damage)
+        self._delivery.stop()
+        self._start(*point)
+
     def _start(self, index: int, term: int, state: MembershipState) -> None:
         """Starts the core at apply's `index`. The WAL must hold that entry and all later ones."""
         assert self._lifecycle.node is None, "apply reported its position twice"
@@ -340,6 +369,9 @@ class Driver:
         if config.force_new_cluster:
             dropped = start.force_new_cluster(log, self._id, state, index)
             self._logger.warn("forced a new single-member cluster", dropped=[f"{member:x}" for member in dropped])
+        if self._joining is not None and (urls := self._joining.unconfirmed_urls(index, state)):
+            self._lifecycle.suspend(urls)
+            return
         conf_state = self._reconfiguration.start(index, state)
         hard_state = start.initial_hard_state(log, index)
         core = start.core_config(config, self._id, index)
@@ -423,6 +455,8 @@ class Driver:
         if origins and len(outgoing) > 1 and outgoing[0].to not in origins:
             outgoing.sort(key=lambda message: message.to not in origins)
         if outgoing:  # send first, so that the followers sync in parallel
+            if origins is None and node.lead == NO_MEMBER:
+                add_known_index(outgoing, self.membership)
             self._transport.send(outgoing)
         if ready.read_states:
             for read in ready.read_states:
@@ -451,6 +485,8 @@ class Driver:
             else:
                 outgoing.append(response)
         if outgoing:
+            if node.lead == NO_MEMBER:
+                add_known_index(outgoing, self.membership)
             self._transport.send(outgoing)
         self._process_ready()
 

@@ -11,7 +11,7 @@ from kvorum.errors import Code, Status
 from kvorum.node.corruption import PeerHash
 from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process
 from kvorum.node.links.hashes import decode_hash_reply
-from kvorum.node.links.link_zmq import Links
+from kvorum.node.links.link import Streams
 from kvorum.node.links.requests import ADDRESS, REPLY, Op, pack_read
 from kvorum.pb.rpc_pb2 import HashKVRequest
 
@@ -22,7 +22,7 @@ HashCallback = Callable[[PeerHash | Status], None]
 
 
 class HashRequests:
-    def __init__(self, links: Links) -> None:
+    def __init__(self, links: Streams) -> None:
         self._links = links
         self._pending: dict[int, HashCallback] = {}
         self._last_sequence = 0

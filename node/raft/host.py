@@ -59,3 +59,8 @@ class JoinHost(NamedTuple):
     save_peers: Callable[[tuple[str, ...]], None]
     """Stores the members' peer URLs. It blocks, so it runs in the background."""
     steps: StepLog
+    save_membership: Callable[[bytes], None] = lambda _encoded: None
+    """Stores the copy that a witness starts with, likewise."""
+    initial_urls: tuple[str, ...] = ()
+    """This member's peer URLs at its first start, which count until its log has them."""
+    is_address_confirmed: bool = True

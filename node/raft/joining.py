@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from kvorum.base.net.urls import parse_url
 from kvorum.node.capabilities import JOIN
 from kvorum.node.config import Config
 from kvorum.node.join import rules
@@ -22,14 +23,14 @@ from kvorum.node.links import frames
 from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind
 from kvorum.node.links.requests import Op
 from kvorum.node.links.stats import MetricValues
-from kvorum.node.raft import changes, start
+from kvorum.node.raft import changes, start, witness
 from kvorum.node.raft.core import NO_MEMBER, RawNode
 from kvorum.node.raft.core.messages import TYPE, EntryType
 from kvorum.node.raft.forwarding import OUTVOTED, REPAIR_REQUEST, REPAIR_RESPONSE
 from kvorum.node.raft.host import HostRuntime, HostStorage, JoinHost
 from kvorum.node.raft.reconfiguration import Reconfiguration
 from kvorum.node.raft.transport import Transport
-from kvorum.pb.internal_pb2 import Cause, MemberChange
+from kvorum.pb.internal_pb2 import Cause, MemberChange, MembershipState
 from kvorum.pb.join_pb2 import JoinRequest, JoinResponse, JoinStatus, StoreCondition
 from kvorum.pb.rpc_pb2 import Member
 
@@ -39,7 +40,7 @@ KEEP_UP_S: Final = 3.0
 """A learner is promoted after it has stayed within one check of the commit index for this long."""
 
 DEAD_LEARNER_S: Final = 10.0
-"""A learner without a connection for this long no longer counts toward --max-learners."""
+"""A learner without a connection for this long no longer counts toward --max-learners, and blocks no repair."""
 
 HAND_OVER_S: Final = 3.0
 """A damaged leader transfers leadership at this interval. It waits that long after its election too, in which time the
@@ -57,6 +58,7 @@ _STEPS: Final = {
     (Op.MEMBER_PROMOTE, Cause.JOINED): ("promoted", "join.Promote", "promoted a joining member"),
     (Op.MEMBER_REMOVE, Cause.REPLACED): ("replaced", "join.Replace", "removed a member that has lost its data"),
     (Op.MEMBER_REMOVE, Cause.DAMAGED): ("damaged", "join.Remove", "removed a member whose data is damaged"),
+    (Op.MEMBER_REMOVE, Cause.ABANDONED): ("abandoned", "join.Abandon", "removed a joining member that is down"),
 }
 """The metric's label, the audit log's method and the log message of each automatic change."""
 
@@ -97,6 +99,7 @@ class Joining:
         self._hand_over_at = 0.0
         self._logged_reason = ""
         self._saved_urls: tuple[str, ...] = ()
+        self._saved_membership = b""
         self._counts: Counter[str] = Counter()
         self._outvoted: set[int] = set()  # peers that this member's corruption check has found to differ
         self._damaged: set[int] = set()  # peers that have requested a repair
@@ -105,26 +108,47 @@ class Joining:
         self._deferred: dict[int, _Deferred] = {}  # by member, with the least recent request first
         reconfiguration.on_change = self._on_change
 
+    def unconfirmed_urls(self, applied: int, state: MembershipState) -> tuple[str, ...]:
+        """This member's registered peer URLs, if it must not vote until one of them reaches it; otherwise empty."""
+        if self._host.is_address_confirmed:
+            return ()
+        membership = start.latest_membership(self._storage.log, state, applied)
+        member, own = membership.get(self._id), self._config.initial_advertise_peer_urls
+        registered = tuple(member.peerURLs) if member is not None else self._host.initial_urls
+        if not set(map(str, own)).isdisjoint(registered):
+            return ()
+        # Only a single voter itself can commit the correction. If just its scheme differs, it is the same machine.
+        is_single_voter = membership.conf_state().voters == (self._id,)
+        is_same_machine = not {url.host for url in own}.isdisjoint(parse_url(url).host for url in registered)
+        if not (self._settings.started_with_force or (is_single_voter and is_same_machine)):
+            return registered
+        self._logger.warn(
+            "this member does not advertise its registered peer URL",
+            registered_peer_urls=list(registered),
+            remedy=rules.update_hint(self._id, map(str, own)),
+        )
+        return ()
+
     # inputs
 
     def on_control(self, frame: Frame) -> None:
         if frame.kind == Kind.STORE_CONDITION:
             self._store = StoreCondition.FromString(frame.data[HEADER_BYTES:])
             if self._store.damage:
-                self._on_damage(self._store.damage)
+                self.on_damage(self._store.damage)
         elif (member_id := frames.OUTVOTED.unpack_from(frame.data, HEADER_BYTES)[0]) == self._id:
-            self._on_damage(DIVERGED)
+            self.on_damage(DIVERGED)
         else:
             self._outvoted.add(member_id)
 
-    def _on_damage(self, damage: str) -> None:
+    def on_damage(self, damage: str) -> None:
         if not self.damage:
             self.damage = damage
             self._logger.error("this member's data is damaged; requesting a repair", damage=damage)
 
     def on_forward(self, node: RawNode, sender: int, kind: bytes, body: bytes) -> None:
         if kind == OUTVOTED:
-            self._on_damage(DIVERGED)
+            self.on_damage(DIVERGED)
         elif kind == REPAIR_REQUEST and self._reconfiguration.membership.get(sender) is not None:
             self._damaged.add(sender)
             request = JoinRequest(id=sender, has_data=True, damage="reported by the running member")
@@ -158,6 +182,10 @@ class Joining:
         if urls != self._saved_urls:
             self._saved_urls = urls
             self._storage.disk.run(partial(self._host.save_peers, urls))
+        encoded = witness.encode_membership(self._reconfiguration.last_change_index, membership.state())
+        if encoded != self._saved_membership and not self._reconfiguration.unsynced_index:
+            self._saved_membership = encoded
+            self._storage.disk.run(partial(self._host.save_membership, encoded))
         self._outvoted = {member for member in self._outvoted if membership.get(member) is not None}
         for member in sorted(self._outvoted - self._lacking()):  # repeated, because the member may restart
             self._transport.forward(member, OUTVOTED)
@@ -313,6 +341,11 @@ class Joining:
             self._logger.warn("waiting for the repair of this member", reason=reason)
 
     # status
+
+    @property
+    def repair_status(self) -> str:
+        reason = self._logged_reason or "no leader has responded yet"
+        return f"its data is damaged ({self.damage}), so it only votes until its repair; {reason}"
 
     def status(self, node: RawNode | None) -> JoinStatus:
         config, membership = self._config, self._reconfiguration.membership

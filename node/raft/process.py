@@ -17,11 +17,15 @@ from kvorum.base.runtime.cpu_pressure import CpuPressure
 from kvorum.base.runtime.lifeline import Lifeline
 from kvorum.base.telemetry.log import Logger
 from kvorum.node import snapshot_files as snapshot_files
+from kvorum.node.datadir import DataDirError
+from kvorum.node.disk_state import write_fence
+from kvorum.node.eligibility import REASONS, Action, Fence, FenceCause
 from kvorum.node.links.frames import Process
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.processes import event_loop
-from kvorum.node.processes.child import THREAD_SWITCH_S, ChildContext
-from kvorum.node.raft.data_check import DataMissing, LogMismatch
+from kvorum.node.processes.child import THREAD_SWITCH_S, ChildContext, ListenerKind
+from kvorum.node.raft import witness
+from kvorum.node.raft.data_check import DataMissing, LogMismatch, StoreBehind
 from kvorum.node.raft.disk_watchdog import DiskWatchdog
 from kvorum.node.raft.driver import Driver
 from kvorum.node.raft.hash_requests import HashRequests
@@ -115,6 +119,7 @@ class RaftProcess:
         logger: Logger,
         fail: event_loop.Fail,
         watchdog: DiskWatchdog,
+        witness_start: witness.StartingPoint | None = None,
     ) -> None:
         loop = self._loop = asyncio.get_running_loop()
         self.links = links
@@ -146,7 +151,8 @@ class RaftProcess:
             log=child.config.log,
             logger=logger,
         )
-        self._hash_requests = HashRequests(links)
+        streams = links if witness_start is None else witness.NoLinks()
+        self._hash_requests = HashRequests(streams)
         v2_stats = None
         if child.config.enable_v2:
             from kvorum.node.raft.peers.v2_stats import V2Stats
@@ -159,18 +165,20 @@ class RaftProcess:
             self._join = join = JoinService(child, lambda: self.driver, logger, fail)
         self._transport = PeerTransport(
             identity=identity,
-            listeners=child.listeners,
+            listeners=[listener for listener in child.listeners if listener.serves is ListenerKind.PEERS],
             tls=tls,
             members=lambda: self.driver.membership.members(),
             cluster_version=lambda: self.driver.membership.cluster_version,
             logger=logger,
             store_format=lambda: self.driver.membership.store_format,
-            request_hash=self._hash_requests.request_hash,
+            request_hash=self._hash_requests.request_hash if witness_start is None else None,
             routes=self._receiver.routes,
             unary_routes=join.unary if join else None,
             send_snapshot=self._senders.send,
             extra_metrics=(self._receiver.metrics, self._senders.metrics),
             v2_stats=v2_stats,
+            membership_index=lambda: self.driver.membership_index,
+            advertised_urls=tuple(map(str, child.config.initial_advertise_peer_urls)),
         )
         snapshots = SnapshotFiles(self._receiver, child.config.snap_path)
         cpu = CpuPressure(time.monotonic)
@@ -179,18 +187,42 @@ class RaftProcess:
             incarnation=child.incarnation,
             config=child.config,
             remotes=dict(child.initial_peers),
-            links=links,
+            links=streams,
             indexes=child.indexes,
             transport=self._transport,
             storage=HostStorage(log, self._threads, snapshots, watchdog.stall_error),
             runtime=HostRuntime(time.monotonic, random.Random(), logger, loop.call_soon, loop.call_later, cpu.is_high),
-            lifecycle=Lifecycle(child.lifeline.report_finished, child.lifeline.request_restart),
+            lifecycle=Lifecycle(
+                child.lifeline.report_finished,
+                child.lifeline.request_restart,
+                self._fence,
+                child.lifeline.report_other_address,
+            ),
             v2_report=v2_stats.report if v2_stats else None,
             join_host=join.host if join else None,
         )
         loop.create_task(self._transport.start(self.driver)).add_done_callback(self._on_started)
         self._next_tick_at = loop.time() + self._interval_s
         self._timer = loop.call_at(self._next_tick_at, self._on_tick)
+        self._is_starting = witness_start is None
+        self._report_if_ready()
+        if witness_start is not None:
+            assert join is not None
+            join.reject_clients()
+            self.driver.start_as_witness(witness_start, child.verdict.reason)
+
+    def _report_if_ready(self) -> None:
+        """An operator takes readiness as permission to stop the next member, so a joining one must be a voter first."""
+        if self._is_starting and (self._join is None or self.driver.has_joined):
+            self._is_starting = False
+            self._child.lifeline.report_ready()
+
+    def _fence(self, cause: FenceCause) -> None:
+        try:
+            write_fence(self._child.config.data_dir, Fence(cause, self._child.member_id))
+        except DataDirError as error:  # a new generation would vote again
+            self._child.lifeline.report_fatal(f"{REASONS[cause]}; do not start it with this data again ({error})")
+            raise
 
     def _on_started(self, task: asyncio.Task[None]) -> None:
         error = task.exception()
@@ -199,6 +231,8 @@ class RaftProcess:
 
     def on_control(self, queued: bool) -> bool:
         self.driver.on_control(self.links.receive_control(queued=queued))
+        if self._is_starting:
+            self._report_if_ready()
         return False
 
     def on_data(self, queued: bool) -> bool:
@@ -267,18 +301,24 @@ def _run(child: ChildContext, activity: DiskActivity, watchdog: DiskWatchdog) ->
         return
     except (LogDamaged, LogMismatch) as error:
         if child.config.join and isinstance(error, LogDamaged | DataMissing) and not isinstance(error, LogUnreadable):
-            child.lifeline.report_damage(str(error))
+            child.lifeline.report_damage(str(error), in_store=isinstance(error, StoreBehind))
         else:
             hint = f"`kvorumutl verify {child.config.data_dir}` shows what can be recovered"
             child.lifeline.report_fatal(f"{error}; {hint}")
         raise
     snapshot_files.recover_snapshots(child.config.snap_path, log.snapshot.index, snapshot_files.Files())
+    witness_start = None
+    if child.verdict.action is Action.WITNESS:
+        from kvorum.node.join.files import JoinFiles
+
+        witness_start = witness.starting_point(JoinFiles(child.config).load_membership(), log, child.member_id)
+        if witness_start is None:  # it waits for its repair without a vote
+            child.lifeline.report_damage(child.verdict.reason)
+            return
 
     def build(fail: event_loop.Fail) -> RaftProcess:
         fronts = [Process.FRONT + i for i in range(child.config.front_workers)]
-        links = Links(child.run_dir, Process.RAFT, [Process.APPLY, *fronts], child.buffers)
-        raft = RaftProcess(child, links, log, logger, fail, watchdog)
-        child.lifeline.report_ready()
-        return raft
+        links = Links(child.run_dir, Process.RAFT, [] if witness_start else [Process.APPLY, *fronts], child.buffers)
+        return RaftProcess(child, links, log, logger, fail, watchdog, witness_start)
 
     event_loop.run(child, build)

@@ -101,7 +101,7 @@ class Reconfiguration:
 
     @property
     def last_change_index(self) -> int:
-        return self._states[-1][0]
+        return self._states[-1][0] if self._states else 0
 
     @property
     def is_learner(self) -> bool:

@@ -17,6 +17,7 @@ from kvorum.base.telemetry.log import Level, Logger
 from kvorum.node.capabilities import KEYSPACES, REPLICATION, required_by
 from kvorum.node.config import Config
 from kvorum.node.datadir import CANDIDATE
+from kvorum.node.eligibility import Action
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import INTERNAL_USER, OP_OFFSET, Op, iter_batches, iter_records, pack_batch, pack_record
 from kvorum.node.membership import Membership
@@ -26,8 +27,8 @@ from kvorum.node.raft.core import LogLevel, RaftConfig
 from kvorum.node.raft.core.change import ConfChange, decode_change, encode_change
 from kvorum.node.raft.core.messages import INDEX, TYPE, Entry, EntryType, HardState
 from kvorum.node.raft.data_check import METADATA as METADATA
+from kvorum.node.raft.data_check import DataMissing, check_position, confirm_wal
 from kvorum.node.raft.data_check import LogMismatch as LogMismatch
-from kvorum.node.raft.data_check import check_position, confirm_wal
 from kvorum.node.raft.wal.activity import DiskActivity
 from kvorum.node.raft.wal.disk import DiskDirectory, sync_directory_tree
 from kvorum.node.raft.wal.errors import LogFull
@@ -57,7 +58,7 @@ class Stopped(Exception):
 
 
 def open_log(child: ChildContext, logger: Logger, activity: DiskActivity | None = None) -> WriteAheadLog:
-    """Opens the WAL, or creates it if there is none.
+    """Opens the WAL, or creates it if the member has never voted.
 
     Raises LogDamaged, LogLocked, LogMismatch and OSError. On a full disk, creating raises LogFull, while opening waits
     for space and may raise Stopped.
@@ -75,6 +76,8 @@ def open_log(child: ChildContext, logger: Logger, activity: DiskActivity | None 
         on_error.callback(directory.close)
         if contains_wal(directory):
             log = _open_existing(directory, fsync, confirm, child.lifeline, logger)
+        elif child.verdict.action is not Action.CREATE_WAL:
+            raise DataMissing(f"the WAL {config.wal_path} is missing")
         else:
             confirm(None)
             log = WriteAheadLog.create(directory, metadata, fsync=fsync)
@@ -118,16 +121,9 @@ def check_applied(log: WriteAheadLog, config: Config, index: int, term: int) -> 
     )
 
 
-def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState, applied: int) -> list[int]:
-    """Removes all other members (--force-new-cluster) by appending changes that count as committed.
-
-    `state` is as of entry `applied`. The whole log is retained, including possibly uncommitted entries: applying a
-    write with an unknown outcome is safer than losing one. Returns the removed members; a second call finds none.
-
-    The log may lack a cutover that the other members committed, so keyspaces with a catalog entry are retired.
-    """
+def latest_membership(log: WriteAheadLog, state: MembershipState, applied: int) -> Membership:
+    """The membership after the whole log, including uncommitted changes. `state` is as of entry `applied`."""
     membership = Membership.restore(state)
-    has_catalog = REPLICATION.name in required_by(state.store_format)
     for _, _, type_, data in entries_from(log, applied + 1):
         if type_ == EntryType.BOOTSTRAP:
             membership.bootstrap(data)
@@ -136,7 +132,21 @@ def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState
                 change = MemberChange.FromString(request.body)
                 if membership.check_change(request.op, change) is None:
                     membership.apply_change(request.op, change)
-        elif not has_catalog:
+    return membership
+
+
+def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState, applied: int) -> list[int]:
+    """Removes all other members (--force-new-cluster) by appending changes that count as committed.
+
+    `state` is as of entry `applied`. The whole log is retained, including possibly uncommitted entries: applying a
+    write with an unknown outcome is safer than losing one. Returns the removed members; a second call finds none.
+
+    The log may lack a cutover that the other members committed, so keyspaces with a catalog entry are retired.
+    """
+    membership = latest_membership(log, state, applied)
+    has_catalog = REPLICATION.name in required_by(state.store_format)
+    for _, _, type_, data in entries_from(log, applied + 1):
+        if type_ == EntryType.NORMAL and not has_catalog:
             ops = (record[OP_OFFSET] for batch in iter_batches(data) for record in iter_records(data, batch))
             has_catalog = not (REPLICATION.ops | KEYSPACES.ops).isdisjoint(ops)
     local_member = membership.get(member_id)

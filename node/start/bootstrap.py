@@ -7,12 +7,12 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from kvorum.base.net.resolver import Resolve
-from kvorum.base.runtime.exit import StartFailed
+from kvorum.base.runtime.exit import PermanentFailure, StartFailed
 from kvorum.base.telemetry.log import Level, Logger
-from kvorum.node import datadir
 from kvorum.node.config import ClusterState, Config
-from kvorum.node.datadir import DataDirError
-from kvorum.node.identity import MemberIdentity, read_identity, write_identity
+from kvorum.node.disk_state import claim_identity, describe_loss, evaluate
+from kvorum.node.eligibility import Action
+from kvorum.node.identity import MemberIdentity
 from kvorum.node.start import first_start
 from kvorum.node.start.first_start import Members
 from kvorum.node.start.remote_cluster import RemoteCluster
@@ -43,30 +43,19 @@ class RemoteLookups(NamedTuple):
 def load_or_create_identity(config: Config, lookups: RemoteLookups, log: Logger) -> MemberIdentity:
     """Reads the identity from the data directory, or derives it from the flags and stores it.
 
-    Raises StartFailed and DataDirError.
+    Raises StartFailed, DataDirError and DirectoryChanged.
     """
-    has_wal = datadir.has_wal(config.wal_path)
-    if config.force_new_cluster and not has_wal:
+    disk, verdict = evaluate(config)
+    if config.force_new_cluster and not disk.has_wal:
         log.warn("--force-new-cluster requires existing data, but this member has none")
-    identity = stored_identity(config)
+    identity = disk.identity
     if identity is None:
         identity = _create_identity(config, lookups, log)
         if identity.bootstrapped:
             _check_not_bootstrapped(identity, lookups, log)
-        write_identity(config.data_dir, identity)
-    elif identity.bootstrapped and not has_wal:  # it stopped before creating its WAL, or the WAL was deleted
+        claim_identity(config, identity)
+    elif identity.bootstrapped and verdict.action is Action.CREATE_WAL:  # it stopped before creating its WAL
         _check_not_bootstrapped(identity, lookups, log)
-    return identity
-
-
-def stored_identity(config: Config) -> MemberIdentity | None:
-    """None if the member has no data. Raises DataDirError."""
-    identity = read_identity(config.data_dir)
-    if identity is None and (datadir.has_wal(config.wal_path) or datadir.has_database(config.db_path)):
-        raise DataDirError(
-            f"data directory {config.data_dir} has no identity file but contains data ({config.wal_path}, "
-            f"{config.db_path}): it belongs to another program or member, or is incomplete"
-        )
     return identity
 
 
@@ -96,10 +85,7 @@ def _create_identity(config: Config, lookups: RemoteLookups, log: Logger) -> Mem
         raise StartFailed("incompatible with current running cluster")
     local_member = remote.member(identity.member_id)
     if local_member is not None and local_member.client_urls:
-        log.warn(
-            "this member has run before but has lost its data; remove it from the cluster and add it again",
-            member_id=f"{identity.member_id:x}",
-        )
+        raise PermanentFailure(describe_loss(config, identity.member_id, "it has run before, but has lost its data"))
     return identity
 
 

@@ -125,8 +125,8 @@ class TestThreeMembers:
         member.launch()
         assert member.wait_exited(DEADLINE_S) == 1
         (line,) = last_lines(member, 1)
-        assert "is committed, but the log ends at" in line["error"]
-        assert "was it damaged, cut or lost?" in line["error"]
+        assert "its WAL lacks entries that it has acknowledged" in line["error"]
+        assert "kvorumctl member remove" in line["error"]
         put(leader, "Mw==")
         member.wipe()
         (tmp_path / "own").rename(member.data_dir)

@@ -17,6 +17,7 @@ from kvorum.node.apply.mvcc.rows import HISTORY, META, VERSIONS
 from kvorum.node.apply.mvcc.state import Event as StoreEvent
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.config import Config
+from kvorum.node.eligibility import Fence, FenceCause
 from kvorum.node.links.frames import ENTRY_HEADER, HEADER_BYTES
 from kvorum.node.raft.wal.errors import LogFailed, LogFull
 from kvorum.pb.internal_pb2 import Founding
@@ -101,6 +102,9 @@ class Cluster:
     def begin_round(self) -> None:
         """The cluster is settled, and faults are about to begin."""
 
+    def end_run(self) -> None:
+        """All other checks have passed, so the cluster may be taken apart."""
+
     def provision_all(self) -> None:
         """Also covers members whose MemberAdd response was lost."""
         for member in self.membership().values():
@@ -176,6 +180,18 @@ class Cluster:
     def leaders_by_term(self) -> dict[int, int]:
         """The leader of each term that any member has seen."""
         return self._leaders
+
+    def may_start(self, member: SimulatedMember) -> bool:
+        """See World. Only the disks of `JoinCluster` change between generations."""
+        return True
+
+    def on_raft_message(self, member: SimulatedMember) -> None:
+        """See World."""
+
+    def on_fence(self, member: SimulatedMember, fence: Fence) -> None:
+        """See World."""
+        if fence.cause is not FenceCause.REMOVED:
+            raise InvariantViolation(f"member {member.id:x} concludes that its log has lost entries")
 
     def on_generation_exit(self, member: SimulatedMember, reason: str) -> None:
         """See World."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable
+from copy import deepcopy
 from types import TracebackType
 
 from kvorum.node.raft.wal.errors import LogError
@@ -83,6 +84,13 @@ class MemberDisk:
             if self.crash_after < 0:
                 self.crash_after = None
                 raise Crash
+
+    def copy(self) -> MemberDisk:
+        """An image of a stopped member's disk."""
+        image = deepcopy(self, {id(self._scheduler): self._scheduler})
+        image.fails_sync = False
+        image.free_space()
+        return image
 
     def directory(self) -> SimulatedDirectory:
         """The WAL's directory."""

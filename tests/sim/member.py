@@ -16,6 +16,7 @@ from kvorum.node.apply.mvcc.state import Event as StoreEvent
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.writes.speculative import entry_index_of
 from kvorum.node.config import AutoCompaction, CompactionMode, Config
+from kvorum.node.eligibility import NO_FINDING, Fence, FenceCause, Finding, Problem
 from kvorum.node.flags import Start, parse
 from kvorum.node.links.frames import Kind, Process, unpack_frame
 from kvorum.node.links.link_zmq import Arrivals
@@ -81,6 +82,15 @@ class World(Protocol):
 
     def on_leader(self, term: int, leader: int) -> None:
         """A member has learned the leader of a term; 0: none."""
+
+    def may_start(self, member: SimulatedMember) -> bool:
+        """The supervisor's decision before each generation."""
+
+    def on_raft_message(self, member: SimulatedMember) -> None:
+        """A member sends a vote, an acknowledgement or any other message of Raft."""
+
+    def on_fence(self, member: SimulatedMember, fence: Fence) -> None:
+        """A member durably bars itself from voting."""
 
     def on_generation_exit(self, member: SimulatedMember, reason: str) -> None:
         """A generation has exited by itself: it crashed, finished or needs a restart."""
@@ -155,6 +165,10 @@ class SimulatedMember:
         self.generation: Generation | None = None
         self.exit_reason: str | None = None
         self.join_host: JoinHost | None = None
+        self.finding = NO_FINDING
+        self.is_reachable = True
+        """Whether its registered peer URL leads to it, and not to the original of a clone."""
+        self.on_wal_opened: Callable[[], None] = lambda: None
 
     @property
     def alive(self) -> bool:
@@ -162,6 +176,8 @@ class SimulatedMember:
 
     def start(self) -> None:
         assert self.generation is None
+        if not self.world.may_start(self):
+            return
         self.generations += 1
         self.world.note(self.id, f"starts generation {self.generations}")
         generation = Generation(self, self.generations)
@@ -437,7 +453,7 @@ class Generation:
             incarnation=self.incarnation,
             config=member.config,
             remotes=member.remotes,
-            links=links,
+            links=self._raft_streams(links),
             indexes=self.indexes,
             transport=endpoint,
             storage=HostStorage(log, disk, snapshots),
@@ -449,12 +465,14 @@ class Generation:
                 worker.call_later,
                 is_cpu_saturated=lambda: self.incarnation % 2 == 0,
             ),
-            lifecycle=Lifecycle(self._finish, self._restart),
+            lifecycle=Lifecycle(self._finish, self._restart, self._fence, self._suspend),
             join_host=member.join_host,
         )
         endpoint.handlers = driver
         snapshots.driver = driver
-        self.world.network.join(endpoint)
+        endpoint.on_send = partial(self.world.on_raft_message, member)
+        if member.is_reachable:
+            self.world.network.join(endpoint)
         worker.run_once = lambda: self._run_raft_once(links, driver)
         interval_s = member.config.heartbeat_interval_s
         next_tick_at = clock() + interval_s
@@ -470,6 +488,9 @@ class Generation:
 
         worker.call_later(interval_s, tick)
         worker.wake()
+
+    def _raft_streams(self, links: SimulatedLinks) -> Any:
+        return links
 
     @staticmethod
     def _run_raft_once(links: SimulatedLinks, driver: Driver) -> float:
@@ -493,8 +514,16 @@ class Generation:
             log = WriteAheadLog.create(
                 directory, metadata, segment_bytes=settings.segment_bytes, cache_bytes=CACHE_BYTES, fsync=settings.fsync
             )
+        member.on_wal_opened()
         write_bootstrap_entry(log, member.bootstrap)
         return log
+
+    def _fence(self, cause: FenceCause) -> None:
+        self.world.on_fence(self.member, Fence(cause, self.member.id))
+
+    def _suspend(self, registered_urls: str) -> None:
+        self.member.finding = Finding(Problem.OTHER_ADDRESS, registered_urls)
+        self._restart("it has another address")
 
     def _finish(self, reason: str) -> None:
         self.member.exit_reason = reason

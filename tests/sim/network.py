@@ -139,6 +139,7 @@ class Endpoint:
         self.died_at_s = inf
         """Messages of an iteration that waited for the disk may leave after this time, and are then dropped."""
         self.handlers: TransportHandlers | None = None
+        self.on_send: Callable[[], None] = lambda: None
         self._network = network
         self._scheduler = network.scheduler
         self._worker = worker
@@ -163,6 +164,7 @@ class Endpoint:
 
     def send(self, messages: Sequence[Message]) -> None:
         """See Transport."""
+        self.on_send()
         batches: dict[int, list[Message]] = {}
         for message in messages:
             batches.setdefault(message.to, []).append(message)

@@ -19,10 +19,10 @@ from tests.sim.cluster import Cluster, InvariantViolation
 from tests.sim.faults import FaultInjector, Theme
 from tests.sim.host import SLOW_KEY
 from tests.sim.isolation import check_isolation
+from tests.sim.join_cluster import JoinCluster
 from tests.sim.lease_clients import LeaseClient
 from tests.sim.limits import small_limits
 from tests.sim.liveness import check_one_bad_disk
-from tests.sim.machines import JoinCluster
 from tests.sim.member import CLOCK_ERROR, Settings, SimulatedMember, base_config
 from tests.sim.network import VotedTwice
 from tests.sim.tenants import AlarmRaiser, BulkClient, CatalogClient, Tenant, disarm_shared_alarms
@@ -227,6 +227,7 @@ def _run_scenario(
         compare_v2_snapshot(cluster)
         for v2_watcher in v2_watchers:
             v2_watcher.watch.complete = True
+    cluster.end_run()
 
 
 def _settle(cluster: Cluster, watchers: list[WatchClient], v2_watchers: list[V2Watcher]) -> None:
@@ -247,7 +248,7 @@ def _settle(cluster: Cluster, watchers: list[WatchClient], v2_watchers: list[V2W
         scheduler.run_until(scheduler.now_s + 1.0, lambda: cluster.lease_count() == 0)
     if v2_watchers:
         settle_v2(cluster, v2_watchers)
-    _check_put_succeeds(cluster)
+    check_put_succeeds(cluster)
     for watcher in watchers:
         if isinstance(watcher.cluster_view, Tenant):
             watcher.cluster_view.check_put_succeeds()
@@ -288,7 +289,7 @@ def _check_leader_stable_after_idle(cluster: Cluster) -> None:
         )
 
 
-def _check_put_succeeds(cluster: Cluster) -> None:
+def check_put_succeeds(cluster: Cluster) -> None:
     """A put must succeed soon; it also advances the store to every watch's start revision.
 
     Under NOSPACE, compacting and disarming the alarms must suffice.

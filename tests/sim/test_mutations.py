@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.node import corruption
+from kvorum.node import corruption, eligibility
 from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.apply.keyspaces.quotas import KeyspaceQuotas
 from kvorum.node.apply.machine import state_machine
@@ -36,6 +36,7 @@ from kvorum.node.raft.core import follower
 from kvorum.node.raft.core.log import RaftLog
 from kvorum.node.raft.core.messages import HardState
 from kvorum.node.raft.delivery import Delivery
+from kvorum.node.raft.driver import Driver
 from kvorum.node.raft.held_reads import HeldReads
 from kvorum.node.raft.joining import Joining
 from kvorum.node.raft.stalls import StallDetector
@@ -335,6 +336,33 @@ def reseeds_from_a_corrupt_leader(patch: Patch) -> None:
     patch.setattr(corruption, "compare_with_majority", blame_others)
 
 
+def restarts_a_wiped_member_under_its_cached_identity(patch: Patch) -> None:
+    """The supervisor starts the next generation whatever the disk holds, and raft creates a new WAL."""
+    decide = eligibility.decide
+
+    def trust_first_start(disk: Any, *arguments: Any, **options: Any) -> Any:
+        was_wiped = any(fence.cause is eligibility.FenceCause.REPLACED for fence in disk.fences)
+        return eligibility.Verdict(eligibility.Action.CREATE_WAL) if was_wiped else decide(disk, *arguments, **options)
+
+    patch.setattr(eligibility, "decide", trust_first_start)
+
+
+def forgets_its_removal_at_a_restart(patch: Patch) -> None:
+    """A member records only the removals that its own log has, and not those that a peer reports."""
+    on_removed = Driver.on_removed
+
+    def without_fence(self: Driver) -> None:
+        if not (self._joining and self._joining.damage):  # a repair would stall, which is not the fault to find
+            self._lifecycle._fence = lambda _cause: None
+        on_removed(self)
+
+    patch.setattr(Driver, "on_removed", without_fence)
+
+
+def clone_votes_without_confirming_its_address(patch: Patch) -> None:
+    patch.setattr(Joining, "unconfirmed_urls", lambda *_: ())
+
+
 PLANTED = [
     (acks_before_wal_sync, Theme.ANYTHING, 44),
     (acks_before_inline_wal_sync, Theme.DISKS, 21),
@@ -372,6 +400,9 @@ PLANTED = [
     (creates_cluster_while_a_listed_member_is_silent, Theme.JOIN, 7),
     (discards_data_before_the_removal_is_committed, Theme.JOIN, 14),
     (reseeds_from_a_corrupt_leader, Theme.JOIN, 12),
+    (restarts_a_wiped_member_under_its_cached_identity, Theme.JOIN, 1),
+    (forgets_its_removal_at_a_restart, Theme.JOIN, 1),
+    (clone_votes_without_confirming_its_address, Theme.JOIN, 1),
 ]
 IN_MAKE_TEST = (
     responds_before_wal_sync,

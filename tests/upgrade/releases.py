@@ -19,6 +19,9 @@ WITH_V2 = "0bc06fb"
 WITH_PARKING = "b92d90c"
 """Release 0.12.0."""
 
+WITH_JOIN = "746a44b"
+"""Release 0.16.2."""
+
 
 def export_source_tree(commit: str, directory: Path) -> Path:
     """The source tree of a commit. Skips the test in a checkout without that history."""

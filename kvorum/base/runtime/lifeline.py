@@ -29,6 +29,8 @@ class ControlMessage(IntEnum):
     FAILED = ord("f")
     FATAL = ord("!")
     DAMAGED = ord("d")
+    STORE_DAMAGED = ord("t")
+    OTHER_ADDRESS = ord("a")
     FINISHED = ord("x")
     RESTART = ord("n")
     STOP = ord("s")
@@ -91,9 +93,13 @@ class Lifeline:
         """Report an error that a new generation would meet again: the member exits."""
         self._send(ControlMessage.FATAL, text)
 
-    def report_damage(self, text: str) -> None:
+    def report_damage(self, text: str, *, in_store: bool = False) -> None:
         """As `report_fatal`, for a failed checksum or a missing file. With --join the member repairs itself instead."""
-        self._send(ControlMessage.DAMAGED, text)
+        self._send(ControlMessage.STORE_DAMAGED if in_store else ControlMessage.DAMAGED, text)
+
+    def report_other_address(self, registered_urls: str) -> None:
+        """Reports that a member with --join must not vote until one of its registered peer URLs reaches it."""
+        self._send(ControlMessage.OTHER_ADDRESS, registered_urls)
 
     def report_finished(self, text: str) -> None:
         """Reports that the work is complete. For a member removed from the cluster, all processes stop gracefully with

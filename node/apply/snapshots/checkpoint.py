@@ -66,6 +66,8 @@ class Checkpoints:
     now: Callable[[], float]
     free_bytes: Callable[[], int]
     on_duration: Callable[[float], None]
+    on_corruption: Callable[[Exception], None] | None = None
+    """With --join, this reports the damage to raft, which transfers leadership while the member keeps serving."""
 
     def __post_init__(self) -> None:
         self._request_id = 0  # the request in progress
@@ -88,14 +90,17 @@ class Checkpoints:
     def poll(self) -> bytes | None:
         """Returns the payload of a CHECKPOINT frame once a request completes. Never blocks.
 
-        Raises ReadFailed if the store is corrupt: only another leader can bring the follower up to date.
+        Without `on_corruption`, a corrupt store raises ReadFailed: only another leader can update the follower.
         """
         if self._job is None or self._job.is_alive():
             return None
         self._job.join()
         self._job = None
         if self._corruption is not None:
-            raise self._corruption
+            if self.on_corruption is None:
+                raise self._corruption
+            self.on_corruption(self._corruption)
+            self._corruption = None
         response, self._response = self._response, b""
         next_request_id, self._next_request_id = self._next_request_id, 0
         if next_request_id:

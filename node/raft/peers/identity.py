@@ -19,6 +19,10 @@ TO: Final = "kvorum-to-member"
 VERSION: Final = "kvorum-api-version"
 URLS: Final = "kvorum-from-urls"
 """The sender's comma-separated peer URLs, so that a member that does not know it yet can respond."""
+URLS_INDEX: Final = "kvorum-from-urls-index"
+"""The log index at which `URLS` were registered or still valid, in hexadecimal."""
+ADVERTISED_URLS: Final = "kvorum-from-advertised-urls"
+"""The peer URLs in the sender's settings. Those of a clone on another machine differ from the registered ones."""
 
 URLS_MAX: Final = 16
 URL_MAX_BYTES: Final = 1024
@@ -80,16 +84,26 @@ def sender_cluster(metadata: Metadata) -> int:
     return _required_id(metadata, CLUSTER)
 
 
-def sender_urls(metadata: Metadata) -> tuple[str, ...]:
+def receiver_id(metadata: Metadata) -> int:
+    """Raises StreamRejected."""
+    return _required_id(metadata, TO)
+
+
+def sender_urls_index(metadata: Metadata) -> int:
+    """0 if absent. Raises StreamRejected."""
+    return _required_id(metadata, URLS_INDEX) if URLS_INDEX in metadata else 0
+
+
+def sender_urls(metadata: Metadata, name: str = URLS) -> tuple[str, ...]:
     """The sender's peer URLs; empty if absent. Raises StreamRejected."""
-    if URLS not in metadata:
+    if name not in metadata:
         return ()
     try:
-        urls = tuple(str(url) for url in parse_urls(_required_text(metadata, URLS)))
+        urls = tuple(str(url) for url in parse_urls(_required_text(metadata, name)))
     except ValueError as error:
-        raise StreamRejected(Code.INVALID_ARGUMENT, f"{URLS}: {ascii(str(error))[:100]}") from None
+        raise StreamRejected(Code.INVALID_ARGUMENT, f"{name}: {ascii(str(error))[:100]}") from None
     if len(urls) > URLS_MAX:
-        raise StreamRejected(Code.INVALID_ARGUMENT, f"{URLS} has more than {URLS_MAX} URLs")
+        raise StreamRejected(Code.INVALID_ARGUMENT, f"{name} has more than {URLS_MAX} URLs")
     return urls
 
 

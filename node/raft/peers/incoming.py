@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Final, Protocol
 
 from kvorum.base.telemetry.log import Level
@@ -19,7 +19,13 @@ from kvorum.node.identity import MEMBER_REMOVED
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.peers.channel import MESSAGE_BYTES, UNSENT_BYTES
 from kvorum.node.raft.peers.codec import decode
-from kvorum.node.raft.peers.identity import PeerIdentity, StreamRejected, sender_urls
+from kvorum.node.raft.peers.identity import (
+    ADVERTISED_URLS,
+    PeerIdentity,
+    StreamRejected,
+    sender_urls,
+    sender_urls_index,
+)
 from kvorum.node.raft.peers.peer import CLOCK, ENTRIES, FORWARD, MESSAGES, PROBE
 
 MAX_UNKNOWN_PEERS: Final = 16
@@ -57,8 +63,11 @@ class IncomingContext(Protocol):
     def is_known(self, member: int) -> bool:
         """Whether this is a known cluster member."""
 
-    def on_stream(self, member: int) -> None:
-        """A member has opened a stream."""
+    def urls_of(self, member: int) -> Sequence[str]:
+        """A member's registered peer URLs."""
+
+    def on_stream(self, member: int, urls: tuple[str, ...], index: int) -> None:
+        """A member has opened a stream. At this log index, it had these peer URLs."""
 
     def on_unknown_peer(self, member: int, urls: tuple[str, ...]) -> None:
         """An unknown member with these peer URLs has opened a stream."""
@@ -121,12 +130,26 @@ class IncomingStreams:
             if not any(sender == receiver.sender for sender, _ in self._streams):
                 self.context.on_last_stream_closed(receiver.sender)
 
+    def has_stream(self, member: int) -> bool:
+        return (member, MESSAGES) in self._streams
+
+    def _check_not_clone(self, sender: int, head: Head) -> None:
+        """A machine with other URLs must not displace the one with the registered URLs. Raises StreamRejected."""
+        advertised, registered = sender_urls(head.metadata, ADVERTISED_URLS), set(self.context.urls_of(sender))
+        previous = self._streams.get((sender, head.path))
+        if previous is None or not advertised or not registered.isdisjoint(advertised):
+            return
+        if urls := registered.intersection(sender_urls(previous.stream.head.metadata, ADVERTISED_URLS)):
+            text = f"member {sender:x} is already connected from {min(urls)}; is this a copy of its disk?"
+            raise StreamRejected(Code.FAILED_PRECONDITION, text)
+
     def _open(self, stream: ServerStream, head: Head, receiver_type: type[Receiver]) -> StreamHandler | None:
         context = self.context
         try:
             sender = context.identity.validate_sender(head.metadata, context.removed)
             known = context.is_known(sender)
-            urls = sender_urls(head.metadata)
+            urls, urls_index = sender_urls(head.metadata), sender_urls_index(head.metadata)
+            self._check_not_clone(sender, head)
             if not known:
                 unknown_peers = {member for member, _ in self._streams if not context.is_known(member)}
                 if sender not in unknown_peers and len(unknown_peers) >= MAX_UNKNOWN_PEERS:
@@ -146,10 +169,9 @@ class IncomingStreams:
             counts = self.counts[sender] = ReceiveCounters()
         receiver = self._streams[sender, head.path] = receiver_type(self, stream, sender, counts)
         stream.send(b"")
-        if known:
-            context.on_stream(sender)
-        else:
+        if not known:
             context.on_unknown_peer(sender, urls)
+        context.on_stream(sender, urls, urls_index)
         return receiver
 
 

@@ -129,6 +129,8 @@ class Peer:
         """Messages dropped."""
         self.disconnects = 0
         self.round_trips: Histogram = histogram("etcd_network_peer_round_trip_time_seconds")
+        self.sent_metadata: dict[str, str] = {}
+        """The handshake of the current connection."""
         self._context = context
         self._url_index = 0
         self._failed_attempts = 0
@@ -160,7 +162,7 @@ class Peer:
             return
         self.state = PeerState.CONNECTING
         self._attempted_at = time.monotonic()
-        metadata = context.metadata(self.member)
+        metadata = self.sent_metadata = context.metadata(self.member)
         for path in (MESSAGES, ENTRIES, FORWARD):
             call = _StreamHandler(self)
             call.stream = channel.open(path, call, metadata)

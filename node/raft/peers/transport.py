@@ -23,13 +23,14 @@ from kvorum.base.wire.routes import StreamOpen, UnaryHandler
 from kvorum.base.wire.server import CLOSED_FOR_VIOLATION, AcceptedProtocol, Server, peer_name
 from kvorum.base.wire.tls.guard import Certificate
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls
+from kvorum.errors import Code
 from kvorum.node.config import PeerTls
 from kvorum.node.links.stats import MetricValues
 from kvorum.node.processes.child import Listener
 from kvorum.node.raft.core import Message
 from kvorum.node.raft.peers.channel import peer_channel
 from kvorum.node.raft.peers.http_routes import PeerRoutes, RequestHash
-from kvorum.node.raft.peers.identity import URLS, PeerIdentity, format_urls
+from kvorum.node.raft.peers.identity import ADVERTISED_URLS, URLS, URLS_INDEX, PeerIdentity, format_urls
 from kvorum.node.raft.peers.incoming import PEER_SERVER_LIMITS, IncomingStreams
 from kvorum.node.raft.peers.peer import Peer, PeerState
 from kvorum.node.raft.peers.tls import address_mismatch, addresses_of, certificate_of, names_of
@@ -73,6 +74,8 @@ class PeerTransport:
         extra_metrics: Sequence[Callable[[], MetricValues]] = (),
         store_format: Callable[[], int] = lambda: 0,
         v2_stats: V2Stats | None = None,
+        membership_index: Callable[[], int] = lambda: 0,
+        advertised_urls: Sequence[str] = (),
     ) -> None:
         """Takes ownership of the bound `listeners`. `members`, `cluster_version`, `store_format` and `request_hash`
         back the peer HTTP endpoints. `routes` and `unary_routes` add gRPC methods, `send_snapshot` implements
@@ -92,6 +95,9 @@ class PeerTransport:
         self._peers: dict[int, Peer] = {}
         self._unknown_peers: set[int] = set()  # peers with open streams that are not known members yet
         self._members = members
+        self._membership_index = membership_index
+        self._advertised_urls = format_urls(advertised_urls)
+        self._url_indexes: dict[int, int] = {}  # for peers that have sent their own URLs, the log index of those
         self._incoming = IncomingStreams(self)
         self._http_routes = PeerRoutes(identity.cluster_id, members, cluster_version, request_hash, store_format)
         self._routes = dict(routes) if routes is not None else {}
@@ -150,7 +156,7 @@ class PeerTransport:
                 peer = self._peers[member] = Peer(member, member_urls, self)
                 if self._handlers is not None and not self._closed:
                     peer.connect()
-            else:
+            elif self._url_indexes.get(member, 0) <= self._membership_index():
                 existing.set_urls(member_urls)
         self._incoming.close_removed(self.removed)
 
@@ -222,7 +228,13 @@ class PeerTransport:
     def metadata(self, member: int) -> dict[str, str]:
         identity = self.identity
         urls = [format_urls(known.peerURLs) for known in self._members() if known.ID == identity.member_id]
-        return {**identity.metadata(member), **({URLS: urls[0]} if urls and urls[0] else {})}
+        index = self._membership_index()
+        optional = {
+            URLS: "".join(urls),
+            URLS_INDEX: f"{index:x}" if index else "",
+            ADVERTISED_URLS: self._advertised_urls,
+        }
+        return identity.metadata(member) | {name: value for name, value in optional.items() if value}
 
     def dial(self, url: str) -> Channel:
         return peer_channel(url, self._tls, context=self._outgoing_tls)
@@ -269,9 +281,13 @@ class PeerTransport:
     def is_known(self, member: int) -> bool:
         return member in self._peers and member not in self._unknown_peers
 
-    def on_stream(self, member: int) -> None:
+    def on_stream(self, member: int, urls: tuple[str, ...], index: int) -> None:
+        """A member that has missed a change of the leader's URLs needs the new ones to receive that change."""
         peer = self._peers.get(member)
         if peer is not None:
+            if urls and index > max(self._membership_index(), self._url_indexes.get(member, 0)):
+                self._url_indexes[member] = index
+                peer.set_urls(urls)
             peer.reconnect_now()
 
     def on_unknown_peer(self, member: int, urls: tuple[str, ...]) -> None:
@@ -280,7 +296,6 @@ class PeerTransport:
             return
         if peer is not None:
             peer.set_urls(urls)
-            peer.reconnect_now()
         else:
             self._unknown_peers.add(member)
             peer = self._peers[member] = Peer(member, urls, self)
@@ -305,6 +320,7 @@ class PeerTransport:
 
     def _close_peer(self, member: int) -> None:
         self._peers.pop(member).close()
+        self._url_indexes.pop(member, None)
         if self._v2_stats is not None:
             self._v2_stats.remove_peer(member)
 
@@ -347,6 +363,9 @@ class PeerTransport:
         self._timer = self.loop.call_later(PROBE_INTERVAL_S, self._probe)
         for peer in self._peers.values():
             peer.probe(self._on_clock)
+            is_one_way = peer.state is PeerState.CONNECTED and not self._incoming.has_stream(peer.member)
+            if is_one_way and peer.sent_metadata.get(URLS) != self.metadata(peer.member).get(URLS):
+                peer.on_lost(Code.UNAVAILABLE, "reconnecting to send this member's new peer URLs")
 
     def _on_clock(self, peer: Peer, drift_s: float, round_trip_s: float) -> None:
         if self._v2_stats is not None:

@@ -147,6 +147,13 @@ class Machines:
         assert len({self.client.hash_keys(member.endpoint, revision=revision).hash for member in self.members}) == 1
 
 
+def restore(member, snapshot, *flags):
+    """Makes `member` a cluster of one, which the others join."""
+    own = [f"--data-dir={member.data_dir}", f"--name={member.name}"]
+    urls = [f"--initial-cluster={member.name}={member.peer_url}", f"--initial-advertise-peer-urls={member.peer_url}"]
+    commands.run([tool_path("kvorumutl"), "snapshot", "restore", str(snapshot), *own, *urls, *flags])
+
+
 def flags_of(tls):
     return [f"--cacert={tls.ca}", f"--cert={tls.certificate}", f"--key={tls.key}"]
 

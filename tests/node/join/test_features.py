@@ -11,20 +11,13 @@ from loadtest.harness.replicas import tool_path
 from tests import commands
 from tests.kvorum.tools.backup.live import following, offline, running, wait_for_revision
 from tests.node.join.damage import DAMAGES, fill
-from tests.node.join.machines import checked_writes, flags_of, machines
+from tests.node.join.machines import checked_writes, flags_of, machines, restore
 from tests.servers import start_proxy
-from tests.upgrade.releases import WITH_PARKING, export_source_tree, use_source_tree
+from tests.upgrade.releases import WITH_JOIN, WITH_PARKING, export_source_tree, use_source_tree
 from tests.v2 import V2
 from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.full]
-
-
-def restore(member, snapshot, *flags):
-    """Makes `member` a cluster of one, which the others join."""
-    own = [f"--data-dir={member.data_dir}", f"--name={member.name}"]
-    urls = [f"--initial-cluster={member.name}={member.peer_url}", f"--initial-advertise-peer-urls={member.peer_url}"]
-    commands.run([tool_path("kvorumutl"), "snapshot", "restore", str(snapshot), *own, *urls, *flags])
 
 
 def test_repairs_keep_users_keyspaces_and_v2_keys_beside_a_proxy_and_a_backup(tmp_path):
@@ -150,6 +143,27 @@ def test_earlier_release_adopts_join_with_a_rolling_restart(tmp_path):
                 member.restart(DEADLINE_S)
             cluster.wait_until_voter(newcomer)
         assert ids.items() < cluster.voters().items()
+
+
+def test_cluster_with_join_loses_no_write_in_a_rolling_upgrade_a_mixed_repair_and_a_rollback(tmp_path):
+    tree = export_source_tree(WITH_JOIN, tmp_path)
+    with machines(tmp_path) as cluster:
+        for member in cluster.members:
+            use_source_tree(member, tree)
+        cluster.create()
+        for line in ("user add root:secret", "auth enable"):
+            cluster.ctl(line)
+        with checked_writes(cluster.client):
+            for release in (None, tree):
+                for member in cluster.members:
+                    old_id = cluster.id_of(member)
+                    use_source_tree(member, release)
+                    member.restart(DEADLINE_S)
+                    assert cluster.id_of(member) == old_id
+                    if member is cluster.members[0]:
+                        member.restart_empty()
+                        cluster.wait_until_voter(member, old_id)
+        cluster.assert_hashes_equal()
 
 
 def test_with_authentication_a_plaintext_peer_port_admits_nobody(tmp_path):

@@ -10,7 +10,7 @@ import pytest
 from kvorum.base.runtime.exit import PermanentFailure
 from kvorum.node import datadir
 from kvorum.node.datadir import DataDirError
-from kvorum.node.identity import InitialMember, MemberIdentity, read_identity
+from kvorum.node.identity import InitialMember, MemberIdentity, read_identity, write_identity
 from kvorum.node.join import files as files_module
 from kvorum.node.join.files import NEW_WAL_BYTES, JoinFiles
 from kvorum.node.join.server import wait_for_identity
@@ -29,7 +29,7 @@ class Crash(Exception):
 def member_with_data(directory, member_id, wal_dir=""):
     found = config("--address=a", "--join=a", f"--data-dir={directory}", f"--wal-dir={wal_dir}")
     datadir.prepare(found.data_dir, found.wal_dir, LogCapture().logger)
-    JoinFiles(found).save_identity(MemberIdentity(member_id, 7, False, ()))
+    write_identity(found.data_dir, MemberIdentity(member_id, 7, False, ()))
     Path(found.db_path).mkdir(exist_ok=True)
     for path in (
         f"{found.wal_path}/{segment_name(0, 0)}",

@@ -153,7 +153,8 @@ def test_cluster_that_lost_its_quorum_waits_for_the_operator(tmp_path):
 
 def try_add(cluster, member):
     """The cluster rejects a new voter until its members have been connected for some seconds."""
-    command = cluster.command(f"member add {member.name} --peer-urls={member.peer_url}", cluster.members[0])
+    member.wait_until_waiting(advice := f"member add {member.name} --peer-urls={member.peer_url}")
+    command = cluster.command(advice, cluster.members[0])
     return subprocess.run(command, capture_output=True, timeout=2 * DEADLINE_S).returncode == 0
 
 

@@ -14,17 +14,21 @@ import pytest
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.node import datadir
+from kvorum.node.disk_state import claim_identity
 from kvorum.node.flags import Start, parse
-from kvorum.node.identity import MemberIdentity, encode_bootstrap_entry
+from kvorum.node.identity import MemberIdentity, encode_bootstrap_entry, write_identity
 from kvorum.node.initial_cluster import parse_initial_cluster
 from kvorum.node.processes import generation
 from kvorum.node.processes.child import Role
 from kvorum.node.processes.supervisor import CODE_REPLACED, ExitStatus, Supervisor
+from kvorum.node.raft.wal.segment import segment_name
 from kvorum.node.start.first_start import bootstrap_identity
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.processes import is_alive
 from tests.node.members import READY, ROLES, Member
 from tests.waiting import DEADLINE_S
+
+IDENTITY = MemberIdentity(1, 2, True, ())
 
 pytestmark = pytest.mark.live
 
@@ -339,12 +343,13 @@ def test_sigterm_interrupts_restart_back_off(tmp_path: Path, monkeypatch: pytest
 
     log = Logger((sink,), Level.INFO, LogFormat.JSON)
     datadir.prepare(str(tmp_path), "", log)
+    claim_identity(parsed.config, IDENTITY)
     lock_fd = datadir.lock(str(tmp_path))
     handler = signal.getsignal(signal.SIGTERM)
     entries = {Role.RAFT: "tests.node.no_such_module:main"}
     supervisor = Supervisor(
         parsed.config,
-        MemberIdentity(1, 2, True, ()),
+        IDENTITY,
         (),
         lock_fd,
         log,
@@ -370,10 +375,11 @@ def test_member_exits_instead_of_restarting_into_a_replaced_installation(
     monkeypatch.setattr("kvorum.__file__", str(version_file))
     log = Logger((), Level.FATAL, LogFormat.JSON)
     datadir.prepare(str(tmp_path), "", log)
+    claim_identity(parsed.config, IDENTITY)
     lock_fd = datadir.lock(str(tmp_path))
     supervisor = Supervisor(
         parsed.config,
-        MemberIdentity(1, 2, True, ()),
+        IDENTITY,
         (),
         lock_fd,
         log,
@@ -398,16 +404,17 @@ class TestInitialCheck:
         parsed = parse(["kvorum", f"--data-dir={tmp_path}"], {}, lambda path: b"")
         assert isinstance(parsed, Start)
         config = replace(parsed.config, feature_gates=frozenset({"InitialCorruptCheck"}))
-        for path in (Path(config.wal_path) / "0.wal", Path(config.db_path) / "CURRENT"):
+        for path in (Path(config.wal_path) / segment_name(0, 0), Path(config.db_path) / "CURRENT"):
             path.parent.mkdir(parents=True)
             path.touch()
+        write_identity(config.data_dir, IDENTITY)
 
         def run(order: str) -> ExitStatus:
             (tmp_path / order).touch()
             lock_fd = datadir.lock(str(tmp_path))
             supervisor = Supervisor(
                 config,
-                MemberIdentity(1, 2, True, ()),
+                IDENTITY,
                 (),
                 lock_fd,
                 Logger((), Level.FATAL, LogFormat.JSON),

@@ -178,6 +178,7 @@ class RaftUnderTest:
         self.links = FakeLinks(Process.RAFT, credit_bytes)
         self.clock = clock or MonotonicClock()
         self.exit_reasons: list[str] = []
+        self.fences: list[str] = []
         directory = SimulatedDirectory(disk)
         if contains_wal(directory):
             self.wal = WriteAheadLog.open(directory, segment_bytes=SEGMENT_BYTES, cache_bytes=CACHE_BYTES)
@@ -200,7 +201,9 @@ class RaftUnderTest:
             transport=self.wire,
             storage=HostStorage(self.wal, self.disk_thread, self.received),
             runtime=HostRuntime(self.clock, Random(member), self.log.logger),
-            lifecycle=Lifecycle(self.exit_reasons.append, self.exit_reasons.append),
+            lifecycle=Lifecycle(
+                self.exit_reasons.append, self.exit_reasons.append, self.fences.append, self.exit_reasons.append
+            ),
             join_host=join_host,
         )
         network.drivers[member] = self.driver

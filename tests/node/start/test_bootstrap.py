@@ -166,11 +166,10 @@ class TestJoining:
         assert [(line["level"], line["reason"]) for line in member.lines] == [("warn", "its members do not run kvorum")]
         assert member.stored is None
 
-    def test_join_of_previously_started_member_logs_warning(self, member: MemberUnderTest) -> None:
+    def test_join_of_previously_started_member_is_rejected(self, member: MemberUnderTest) -> None:
         member.remote = remote("a", "b", "c")
-        assert not member.start(*EXISTING).bootstrapped
-        assert [line["level"] for line in member.lines] == ["warn"]
-        assert "add it again" in member.lines[0]["msg"]
+        assert f"kvorumctl member remove {BOOTSTRAPPED.member_id:x}" in member.start_error(*EXISTING)
+        assert member.stored is None
 
     def test_join_interrupted_before_wal_creation_resumes_with_stored_identity(self, member: MemberUnderTest) -> None:
         member.remote = remote("b", "c")

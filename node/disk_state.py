@@ -1,0 +1,117 @@
+"""Reads the `DiskState` of a data directory, and writes the files that change it. Errors are DataDirError.
+
+member/candidate       An ID under which the member has never voted. The raft process deletes the file once it has
+                       created the WAL, so an identity with neither this file nor a WAL means that the WAL was lost.
+member/fence-CAUSE-ID  A `Fence`. The file is empty, so that a full disk can store it. A further suffix identifies the
+                       WAL segment that vanished, and the fence is void if that very file returns.
+"""
+
+import os
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import orjson
+
+from kvorum.node import datadir, eligibility
+from kvorum.node.config import Config
+from kvorum.node.datadir import CANDIDATE, DataDirError
+from kvorum.node.eligibility import NO_FINDING, Action, DiskState, Fence, FenceCause, Finding, Verdict
+from kvorum.node.identity import InitialMember, MemberIdentity, read_identity, write_identity
+
+_FENCE: Final = re.compile(rf"fence-({'|'.join(FenceCause)})-([0-9a-f]{{1,16}})(-.+)?")
+
+
+class DirectoryChanged(Exception):
+    """The data directory is no longer as the member found it, so the member must lock and read it again."""
+
+
+def read_state(config: Config) -> DiskState:
+    identity = read_identity(config.data_dir)
+    return DiskState(
+        identity,
+        datadir.has_wal(config.wal_path),
+        datadir.has_database(config.db_path),
+        _candidate_id(config),
+        tuple(fence for _, fence, is_void in _fence_files(config) if not is_void),
+        identity is not None and datadir.was_discarding(config.data_dir, identity.member_id),
+    )
+
+
+def evaluate(config: Config, finding: Finding = NO_FINDING) -> tuple[DiskState, Verdict]:
+    """Decides on the disk's current state. Raises DataDirError, with the remedy, if the member must stop."""
+    disk = read_state(config)
+    verdict = eligibility.decide(disk, finding, has_join=config.join is not None, is_forced=config.force_new_cluster)
+    if verdict.action is not Action.STOP:
+        return disk, verdict
+    if disk.identity is None:
+        raise DataDirError(
+            f"data directory {config.data_dir} has no identity file but contains data ({config.wal_path}, "
+            f"{config.db_path}): it belongs to another program or member, or is incomplete; "
+            "put the missing files back, or move that data away"
+        )
+    raise DataDirError(describe_loss(config, disk.identity.member_id, verdict.reason))
+
+
+def describe_loss(config: Config, member_id: int, reason: str) -> str:
+    return (
+        f"member {member_id:x} cannot vote with the data in {config.data_dir} (WAL {config.wal_path}): {reason}; "
+        f"if the cluster has a quorum, run `kvorumctl member remove {member_id:x}`, move this data directory away "
+        "and add the member again; otherwise recover from quorum loss, or restore a backup"
+    )
+
+
+def claim_identity(config: Config, identity: MemberIdentity) -> None:
+    """Stores the identity of a member without data. Raises DirectoryChanged if data has appeared meanwhile."""
+    disk, has_join = read_state(config), config.join is not None
+    if eligibility.decide(disk, has_join=has_join).action is not Action.NEW_IDENTITY:
+        raise DirectoryChanged
+    if fence := eligibility.blocking_fence(disk, identity, has_join=has_join):
+        loss = describe_loss(config, fence.member_id, eligibility.REASONS[fence.cause])
+        raise DataDirError(f"{loss}; to create an empty cluster instead, delete the data directory")
+    if disk.candidate_id != identity.member_id:
+        write_candidate(config, identity.member_id)
+    write_identity(config.data_dir, identity)
+
+
+def write_candidate(config: Config, member_id: int, agreed: Sequence[InitialMember] = ()) -> None:
+    fields = {"id": f"{member_id:x}", "agreed": [(f"{id_:x}", name, urls) for id_, name, urls in agreed]}
+    datadir.write_durably(Path(config.data_dir, CANDIDATE), orjson.dumps(fields) + b"\n")
+
+
+def _candidate_id(config: Config) -> int:
+    """A damaged file does not prove that an ID is unused."""
+    path = Path(config.data_dir, CANDIDATE)
+    try:
+        return int(orjson.loads(path.read_bytes())["id"], 16)
+    except (FileNotFoundError, ValueError, KeyError, TypeError):
+        return 0
+    except OSError as error:
+        text = datadir.format_syscall_error("open", path, error)
+        raise DataDirError(f"cannot access data directory: {text}") from None
+
+
+def write_fence(data_dir: str, fence: Fence, lost_segment: os.stat_result | None = None) -> None:
+    suffix = _suffix_of(lost_segment) if lost_segment else ""
+    datadir.write_durably(Path(data_dir, "member", f"fence-{fence.cause}-{fence.member_id:x}{suffix}"), b"")
+
+
+def remove_fences(config: Config, *, only_void: bool = False) -> None:
+    """A void fence must be removed before the member runs, because the next write changes its segment."""
+    for path, _, is_void in list(_fence_files(config)):
+        if is_void or not only_void:
+            datadir.remove_durably(path)
+
+
+def _fence_files(config: Config) -> Iterator[tuple[Path, Fence, bool]]:
+    for path in sorted(datadir.list_directory(f"{config.data_dir}/member")):
+        if path.suffix != ".tmp" and (match := _FENCE.fullmatch(path.name)):
+            segments = datadir.wal_segments(config.wal_path) if match[3] else ()
+            is_void = any(_suffix_of(segment.stat()) == match[3] for segment in segments)
+            yield path, Fence(FenceCause(match[1]), int(match[2], 16)), is_void
+
+
+def _suffix_of(segment: os.stat_result) -> str:
+    """An old copy may get the inode number of a deleted file, but it has another modification time."""
+    return f"-{segment.st_dev:x}-{segment.st_ino:x}-{segment.st_mtime_ns:x}"

@@ -1,0 +1,149 @@
+"""Detects that a running member's data directory, or a part of it, was deleted, replaced or mounted over.
+
+The member's processes would not notice, because they keep writing to the files that they have opened. The supervisor
+therefore keeps some of those files open too, which reserves their inode numbers, and compares them with their paths.
+"""
+
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from kvorum.base.telemetry.log import Logger
+from kvorum.node import datadir
+from kvorum.node.config import Config
+from kvorum.node.datadir import CANDIDATE, DataDirError
+from kvorum.node.disk_state import write_fence
+from kvorum.node.eligibility import Fence, FenceCause
+from kvorum.node.identity import MemberIdentity, read_identity
+
+CHECK_INTERVAL_S: Final = 0.5
+
+SETTLE_S: Final = 1.0
+MAX_SETTLE_ROUNDS: Final = 60
+
+
+class DataWatch:
+    """Watches the data directory for as long as the member runs under one identity."""
+
+    def __init__(self, config: Config, identity: MemberIdentity, lock_fd: int, log: Logger) -> None:
+        self._config = config
+        self._identity = identity
+        self._log = log
+        self._wal_dir, self._store_lock = Path(config.wal_path), Path(config.db_path, "LOCK")
+        self._fds = {Path(config.data_dir, "member", "lock"): os.dup(lock_fd)}
+        self._segment: Path | None = None  # the newest one of the WAL
+        self._next_check_s = 0.0
+        self._has_store = False
+        self._error = ""
+        self.changed: Path | None = None
+        """The first path that has changed."""
+
+    def watch_store(self) -> None:
+        """Apply has opened the store. Before that, it may replace it with a snapshot."""
+        self._has_store = True
+        self.has_changed()
+
+    def release_store(self) -> None:
+        self._has_store = False
+        self._close(self._store_lock)
+
+    def poll(self, now_s: float) -> bool:
+        """As `has_changed`, but reads the disk only at intervals."""
+        if now_s < self._next_check_s:
+            return self.changed is not None
+        self._next_check_s = now_s + CHECK_INTERVAL_S
+        return self.has_changed()
+
+    def has_changed(self) -> bool:
+        try:
+            self.changed = self.changed or self._find_change()
+        except (OSError, DataDirError) as error:  # an I/O or permission error does not show that the data has changed
+            if str(error) != self._error:
+                self._error = str(error)
+                self._log.warn("cannot check the data directory", error=self._error)
+        return self.changed is not None
+
+    def _find_change(self) -> Path | None:
+        self._open(self._wal_dir)
+        if self._has_store:
+            self._open(self._store_lock)
+        if not self._follow_wal():
+            return self._wal_dir
+        for path in self._fds:
+            if path != self._segment and not self._is_same(path):
+                return path
+        is_same_member = read_identity(self._config.data_dir) == self._identity
+        return None if is_same_member else Path(self._config.data_dir, "member", "identity")
+
+    def _follow_wal(self) -> bool:
+        """Moves on to the WAL's newest segment. Returns False if this is not the WAL that the member has written."""
+        is_new = Path(self._config.data_dir, CANDIDATE).exists()  # first, because raft deletes it after creating a WAL
+        segments, known = datadir.wal_segments(self._config.wal_path), self._segment
+        if not segments:
+            return is_new and known is None
+        if known is not None and not self._is_same(known):
+            # Raft deletes a segment only after it has created a later one, which may have happened since the listing.
+            segments = datadir.wal_segments(self._config.wal_path)
+            if not (segments and segments[0] > known and self._is_same(self._wal_dir)):
+                return False
+        if segments[-1] != known and self._open(segments[-1]):
+            self._segment = segments[-1]
+            self._close(known)
+        return True
+
+    def fence_if_lost(self) -> bool:
+        """After a change, and once the member's processes have exited: records the loss of the WAL, so that no later
+        start bootstraps or votes with an old copy. Returns whether it is lost. Raises DataDirError and OSError."""
+        if self._follow_wal():
+            return False
+        config = self._config
+        if not Path(config.data_dir).absolute().parent.is_dir():  # the whole installation or test directory is deleted
+            raise DataDirError(f"the directory that contained {config.data_dir} was deleted while the member ran")
+        datadir.prepare(config.data_dir, "", self._log)
+        segment = os.fstat(self._fds[self._segment]) if self._segment else None
+        write_fence(config.data_dir, Fence(FenceCause.REPLACED, self._identity.member_id), segment)
+        return True
+
+    def close(self) -> None:
+        for path in list(self._fds):
+            self._close(path)
+
+    def _open(self, path: Path) -> bool:
+        if path not in self._fds:
+            with suppress(FileNotFoundError):
+                self._fds[path] = os.open(path, os.O_PATH | os.O_CLOEXEC)
+        return path in self._fds
+
+    def _close(self, path: Path | None) -> None:
+        if path in self._fds:
+            os.close(self._fds.pop(path))
+
+    def _is_same(self, path: Path) -> bool:
+        try:
+            return path in self._fds and os.path.samestat(path.stat(), os.fstat(self._fds[path]))
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+
+
+def wait_until_settled(config: Config, sleep: Callable[[float], object] = time.sleep) -> None:
+    """Waits for an operator's `rm` or `cp` to finish, so that the member neither disturbs it nor judges half of it."""
+    files = _list_files(config)
+    for _ in range(MAX_SETTLE_ROUNDS):
+        sleep(SETTLE_S)
+        previous, files = files, _list_files(config)
+        if files == previous:
+            return
+
+
+def _list_files(config: Config) -> dict[Path, tuple[int, int]]:
+    files = {}
+    for directory in (f"{config.data_dir}/member", config.wal_path):
+        for parent, _, names in os.walk(directory):
+            for path in (Path(parent, name) for name in names):
+                with suppress(FileNotFoundError):
+                    status = path.lstat()
+                    files[path] = (status.st_size, status.st_ctime_ns)
+    return files
