@@ -34,6 +34,7 @@ from kvorum.base.runtime.exit import (
     is_permanent,
     missing_package_message,
 )
+from kvorum.base.runtime.pinned_code import pin_code
 from kvorum.base.runtime.signals import exit_on_stop_signals, ignore_hangup
 from kvorum.base.runtime.systemd import notify_ready, notify_status, notify_stopping
 from kvorum.base.telemetry.log import JOURNAL, Level, Logger, LogSettings
@@ -68,6 +69,7 @@ TRACING_PACKAGES: Final = ("opentelemetry.sdk", "opentelemetry.exporter.otlp.pro
 def main() -> NoReturn:
     ignore_hangup()
     exit_on_stop_signals()
+    pin_code()
     exit_with(run(sys.argv, os.environ))
 
 

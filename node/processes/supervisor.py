@@ -10,16 +10,15 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Final, NamedTuple
 
-import kvorum
 from kvorum.base.runtime.children import Children
 from kvorum.base.runtime.exit import StartFailed, failure_code
 from kvorum.base.runtime.fd_limits import raise_fd_limit
 from kvorum.base.runtime.fork import ForkedProcess
 from kvorum.base.runtime.lifeline import ControlMessage, InheritedFd, Lifeline
 from kvorum.base.runtime.liveness import POLL_S, AwakeClock
+from kvorum.base.runtime.pinned_code import is_code_replaced
 from kvorum.base.runtime.socket_dir import SocketDir
 from kvorum.base.runtime.spawn import STOP_SIGNALS
 from kvorum.base.telemetry.log import Logger
@@ -125,7 +124,7 @@ class Supervisor:
         """
         raise_fd_limit()  # the fronts need one descriptor per connection
         with self._children.supervising(STOP_SIGNALS), closing(self._data):
-            if INITIAL_CORRUPT_CHECK in self._config.feature_gates and not _is_replaced():
+            if INITIAL_CORRUPT_CHECK in self._config.feature_gates and not is_code_replaced():
                 self._run_initial_corruption_check()
             try:
                 status = self._run_while_data_unchanged()
@@ -200,7 +199,7 @@ class Supervisor:
         while True:
             if (status := self._check_eligibility(finding)) is not None:
                 return status
-            if _is_replaced():  # also before the first generation, which may follow a long wait or a repair
+            if is_code_replaced():  # also before the first generation, which may follow a long wait or a repair
                 return ExitStatus(None, failure_code(permanent=False), CODE_REPLACED, self._has_served)
             number += 1
             run_dir = make_run_dir(self._config.data_dir)
@@ -422,23 +421,6 @@ class Supervisor:
         self._data.release_store()
         while self._start_gate:
             self._start_gate.popitem()[1].close()
-
-
-def _installation() -> tuple[int, int] | None:
-    """Identifies the installed release by the file that holds its version; None if that file is missing."""
-    try:
-        status = Path(kvorum.__file__).stat()
-    except OSError:
-        return None
-    return status.st_ino, status.st_mtime_ns
-
-
-_LOADED_INSTALLATION: Final = _installation()
-
-
-def _is_replaced() -> bool:
-    """Whether new children would mix the code of two releases."""
-    return _installation() != _LOADED_INSTALLATION
 
 
 def _child_name(role: Role, index: int) -> str:

@@ -5,18 +5,19 @@ import shutil
 import signal
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
 import kvorum
+from kvorum.embed.server import Server
 from loadtest.harness import processes
 from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import Proxy
 from tests.servers import start_kvorum
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
 
@@ -43,6 +44,14 @@ def load_pages(server):
     for path in ("metrics", "console/"):
         with build_opener(ProxyHandler({})).open(f"http://{server.address}/{path}", timeout=DEADLINE_S) as response:
             assert response.read()
+
+
+def restart_processes(server):
+    before = set(processes.children(server.pid))
+    for pid in before:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    wait_for(lambda: server.exit_reason() or set(processes.children(server.pid)) - before)
 
 
 def test_imports_and_subprocesses_get_the_pinned_code_whatever_is_on_disk(package):
@@ -76,3 +85,23 @@ def test_proxy_replaces_its_workers_while_its_files_are_absent(package, tmp_path
         for pid in processes.children(proxy.pid):
             os.kill(pid, signal.SIGKILL)
         load_pages(proxy)
+
+
+@pytest.mark.full
+def test_member_runs_on_with_absent_or_identical_files_and_exits_for_another_release(package, tmp_path):
+    with closing(Server(tmp_path)) as member:
+        member.environment = environment(package)
+        member.start()
+        shutil.rmtree(package)
+        load_pages(member)
+        member.client().snapshot(tmp_path / "snapshot.db")  # a helper process writes it
+        restart_processes(member)
+        member.client(timeout=DEADLINE_S).put("k", "absent")
+        install(package)
+        restart_processes(member)
+        member.client(timeout=DEADLINE_S).put("k", "identical")
+        with (package / "errors.py").open("a") as file:
+            file.write("CHANGED = True\n")
+        restart_processes(member)
+        assert member.exit_reason() == "status 1"
+        assert "installation has changed" in member.log_tail()

@@ -370,9 +370,7 @@ def test_member_exits_instead_of_restarting_into_a_replaced_installation(
 ) -> None:
     parsed = parse(["kvorum", f"--data-dir={tmp_path}"], {}, lambda path: b"")
     assert isinstance(parsed, Start)
-    version_file = tmp_path / "__init__.py"
-    version_file.touch()
-    monkeypatch.setattr("kvorum.__file__", str(version_file))
+    monkeypatch.setattr("kvorum.node.processes.supervisor.is_code_replaced", lambda: True)
     log = Logger((), Level.FATAL, LogFormat.JSON)
     datadir.prepare(str(tmp_path), "", log)
     claim_identity(parsed.config, IDENTITY)
@@ -387,7 +385,6 @@ def test_member_exits_instead_of_restarting_into_a_replaced_installation(
         on_stopping=lambda: None,
         entries={Role.RAFT: "tests.node.no_such_module:main"},
     )
-    os.utime(version_file, (1, 1))
     try:
         assert supervisor.run() == ExitStatus(None, 1, CODE_REPLACED)
     finally:
