@@ -1,101 +1,55 @@
 """The steps that the Jobs of the Helm chart in ops/helm/kvorum run.
 
-    secrets   before an install or upgrade: creates the cluster secret once, and issues the clients' certificates
-    restore   before an install: fills one member's volume from a backup, a snapshot or its own old data
-    init      during the first install: creates the cluster
-    shrink    before an upgrade or rollback: removes the members whose pods are about to stop
-    settle    after any of these: waits until every pod is a voter, and enables authentication
-    test      for `helm test`
+    secrets        before an install or upgrade: creates the cluster secret once, and issues the clients' certificates
+    claim          before an install or upgrade: creates the claim for the scheduled snapshots
+    start-restore  before an install: runs `restore` in a pod of its own, once
+    restore        fills one member's volume from a backup, a snapshot or its own old data
+    init           during an install: creates the cluster, once
+    shrink         before an upgrade or rollback: removes the members whose pods are about to stop, and outdated Jobs
+    settle         after any of these: waits until every pod is a voter, and records that the cluster exists
+    test           for `helm test`
 
-Each step can be repeated. Root's certificate comes from kvorumctl's variables.
+Each step can be repeated, and `kubectl apply` starts all of them at once. Root's certificate comes from kvorumctl's
+variables. An upgrade may pair the chart with an older image, so the steps of an upgrade receive their newer settings
+as CHART_… variables, not as flags.
 """
 
 import argparse
 import base64
 import json
+import math
 import os
-import re
 import secrets
 import shutil
-import ssl
+import signal
 import subprocess
 import sys
 import time
-import urllib.error
-import urllib.request
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from kvorum import TLS, Client, EtcdError
 from kvorum.base.net import cluster_secret
+from kvorum.base.net.certificates import is_valid_host
 from kvorum.base.net.cluster_secret import BadSecret, ClusterSecret
-from kvorum.client.values import Member
+from kvorum.errors import MEMBER_WAITING
 from kvorum.node import datadir
 from kvorum.node.identity import read_identity
 from kvorum.node.raft.wal.disk import sync_directory_tree
+from ops.kubernetes.chart_api import VALUES_LABEL, Failed, Kubernetes, Release, T, retry, with_common_metadata
+from ops.kubernetes.chart_restore import Restore
+from ops.kubernetes.chart_state import CLUSTER, Record, protect_snapshot_claim, provide_snapshot_claim
 
-RETRY_S: Final = 1.0
 CALL_TIMEOUT_S: Final = 5.0
-API_FILES: Final = Path("/api")
 SECRET_KEY: Final = "cluster.pem"
 
 Run = Callable[..., None]
 """Runs kvorumctl or kvorumutl with the arguments that follow. Raises Failed."""
-
-
-class Failed(Exception):
-    """The step cannot complete, or not yet; the text says why."""
-
-
-class Release(NamedTuple):
-    """The StatefulSet, with the number of pods that it should have after this install or upgrade."""
-
-    name: str
-    domain: str
-    replicas: int
-
-    def url(self, number: int, port: int) -> str:
-        return f"https://{self.name}-{number}.{self.domain}:{port}"
-
-    def number_of(self, member: Member) -> int | None:
-        """The number of the member's pod, or None for a member that runs elsewhere."""
-        pattern = rf"https://{re.escape(self.name)}-(\d+)\.{re.escape(self.domain)}:2380"
-        return next((int(match[1]) for url in member.peer_urls if (match := re.fullmatch(pattern, url))), None)
-
-
-class Kubernetes:
-    """The API of the pod's namespace. Its methods raise Failed and OSError."""
-
-    def get(self, kind: str, name: str) -> Any:
-        """The object, or None if it does not exist."""
-        return self._request("GET", kind, f"/{name}")
-
-    def write_secret(self, name: str, files: Mapping[str, str], *, replace: bool) -> None:
-        secret = {"metadata": {"name": name}, "stringData": files}
-        if not replace or self._request("PUT", "secrets", f"/{name}", secret) is None:
-            self._request("POST", "secrets", "", secret)
-
-    def _request(self, method: str, kind: str, suffix: str, body: object = None) -> Any:
-        host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
-        group = "apis/apps/v1" if kind == "statefulsets" else "api/v1"
-        namespace, token = ((API_FILES / name).read_text() for name in ("namespace", "token"))
-        request = urllib.request.Request(
-            f"https://{f'[{host}]' if ':' in host else host}:{port}/{group}/namespaces/{namespace}/{kind}{suffix}",
-            None if body is None else json.dumps(body).encode(),
-            {"Authorization": f"Bearer {token}", "Content-Type": "application/json"},
-            method=method,
-        )
-        context = ssl.create_default_context(cafile=API_FILES / "ca.crt")
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the CAs of older clusters lack extensions that this requires
-        try:
-            with urllib.request.urlopen(request, timeout=30, context=context) as response:
-                return json.load(response)
-        except urllib.error.HTTPError as error:
-            if error.code == 404 and method != "POST":
-                return None
-            raise Failed(f"{method} {kind}{suffix}: {error.read().decode(errors='replace')}") from None
 
 
 def run_tool(tool: str, *arguments: str) -> None:
@@ -104,44 +58,104 @@ def run_tool(tool: str, *arguments: str) -> None:
         raise Failed(f"`{tool} {' '.join(arguments[:2])}` exited with {code}")
 
 
-def retry(attempt: Callable[[], None], timeout_s: float) -> None:
-    """Repeats `attempt` until it succeeds, and logs each new reason why it did not."""
-    deadline, reported = time.monotonic() + timeout_s, ""
-    while True:
-        try:
-            return attempt()
-        except (Failed, EtcdError) as error:
-            if time.monotonic() >= deadline:
-                raise Failed(f"gave up after {timeout_s:.0f} s: {error}") from None
-            if str(error) != reported:
-                reported = str(error)
-                print(f"waiting: {reported}")
-        time.sleep(RETRY_S)
-
-
 # certificates
 
 
 def write_secrets(release: Release, api: Kubernetes, proxy_hosts: Sequence[str], now_s: float) -> None:
-    """The certificates are issued every time, so an upgrade also completes a stage of the secret's rotation."""
+    """Outdated certificates are issued again, so an upgrade also completes a stage of the secret's rotation."""
+    if invalid := [host for host in proxy_hosts if not is_valid_host(host)]:
+        raise Failed(f'a certificate cannot name "{invalid[0]}", which is not a host name or an IP address')
     name = f"{release.name}-cluster"
     if (stored := api.get("secrets", name)) is not None:
         try:
             secret = ClusterSecret.parse(base64.b64decode(stored.get("data", {}).get(SECRET_KEY, "")))
         except BadSecret as error:
             raise Failed(f"cannot use {SECRET_KEY} in the Secret {name}: {error}") from None
-    elif api.get("statefulsets", release.name) is not None:
+    elif _has_had_secret(release, api):
         raise Failed(f"the Secret {name} is missing, and a new one would lock out every client: restore it")
     else:
         secret = ClusterSecret.create(now_s)
-        api.write_secret(name, {SECRET_KEY: secret.encode()}, replace=False)
+        data = _encode({SECRET_KEY: secret.encode()})
+        api.create("secrets", {"metadata": with_common_metadata({"name": name}), "data": data})
         print(f"created the Secret {name}")
     cas = secret.client_cas
     for role, common_name, hosts in (("admin", "root", ()), ("client", "client", ()), ("proxy", "", proxy_hosts)):
         # Nothing renews them between upgrades, so they last as long as their CA.
         pair = cluster_secret.issue(cas, common_name, hosts, now_s, cluster_secret.CA_VALIDITY_S)
         files = {"ca.crt": cluster_secret.ca_bundle(cas), "tls.crt": pair.certificate_pem, "tls.key": pair.key_pem}
-        api.write_secret(f"{release.name}-{role}", files, replace=True)
+        _write_certificate(api, f"{release.name}-{role}", _encode(files))
+
+
+def _has_had_secret(release: Release, api: Kubernetes) -> bool:
+    """The StatefulSet alone does not prove that, because `kubectl apply` creates it together with this Job."""
+    if api.get("statefulsets", release.name) is None:
+        return False
+    if not release.values_hash or api.get("secrets", f"{release.name}-admin") is not None:
+        return True
+    return Record(release, api).has_cluster()
+
+
+def _encode(files: Mapping[str, str]) -> dict[str, str]:
+    return {name: base64.b64encode(text.encode()).decode() for name, text in files.items()}
+
+
+def _write_certificate(api: Kubernetes, name: str, data: Mapping[str, str]) -> None:
+    """It keeps the Secret's metadata and further entries, and an equivalent certificate."""
+    stored = api.get("secrets", name)
+    if stored is None:
+        api.create("secrets", {"metadata": with_common_metadata({"name": name}), "data": data})
+        return
+    updated = stored | {"metadata": with_common_metadata(stored["metadata"])}
+    if _certified(stored.get("data", {})) != _certified(data):
+        updated["data"] = stored.get("data", {}) | data
+    if updated != stored:
+        api.replace("secrets", updated)
+
+
+def _certified(data: Mapping[str, str]) -> object:
+    """The properties in which equivalent Secrets agree, or None for a damaged one."""
+    try:
+        certificate = x509.load_pem_x509_certificate(base64.b64decode(data["tls.crt"]))
+        has_key = load_pem_private_key(base64.b64decode(data["tls.key"]), None).public_key() == certificate.public_key()
+        hosts = [each.value for each in certificate.extensions if isinstance(each.value, x509.SubjectAlternativeName)]
+        return data["ca.crt"], certificate.issuer, certificate.subject, hosts, has_key
+    except (KeyError, ValueError, TypeError):
+        return None
+
+
+# creation
+
+
+def take_permission(release: Release, record: Record, client: Client) -> bool:
+    """Whether this Job may create the cluster. Raises Failed while that is open.
+
+    The permission is used up before the cluster exists, so no crash leaves both. But it lasts until all members wait,
+    so a wrong image or StorageClass can be corrected.
+    """
+    if record.exists():
+        return False
+    has_cluster, failures = record.has_cluster(), []
+    for number in release.listed:
+        try:
+            client.status(release.url(number, 2379))
+            has_cluster = True
+        except EtcdError as error:
+            if MEMBER_WAITING not in error.message:
+                failures.append(f"{release.name}-{number} does not respond: {error}")
+    if failures and not has_cluster:
+        raise Failed(failures[0])
+    return record.add(CLUSTER) and not has_cluster
+
+
+def delete_outdated_jobs(release: Release, api: Kubernetes) -> None:
+    """`kubectl apply` leaves the Jobs of earlier values. A return to those values would find them done, and one that
+    still runs would enforce its old `replicas`."""
+    jobs = [job["metadata"] for job in api.find("jobs", f"{release.selector()},{VALUES_LABEL}")]
+    own = [job for job in jobs if job["labels"][VALUES_LABEL] == release.values_hash]
+    applied_at = max((job["creationTimestamp"] for job in own), default="")
+    for job in jobs:
+        if job not in own and job["creationTimestamp"] < applied_at:
+            api.delete("jobs", job["name"])
 
 
 # membership
@@ -236,6 +250,13 @@ def newest_snapshot(path: Path) -> Path:
     return snapshots[-1]
 
 
+def check_empty(claim: str, data_dir: Path) -> None:
+    member = data_dir / "member"
+    if (member / "identity").exists() or datadir.has_wal(f"{member}/wal") or datadir.has_database(f"{member}/db"):
+        raise Failed(f"the claim {claim} holds data of the old cluster: delete it and its pod, or use another name")
+    print(f"the claim {claim} holds no data")
+
+
 def restore(release: Release, args: argparse.Namespace, run: Run) -> None:
     """Makes one pod the only member of a cluster with a new ID, which the other pods then join.
 
@@ -267,6 +288,8 @@ def restore(release: Release, args: argparse.Namespace, run: Run) -> None:
         f"--initial-cluster-token={secrets.token_hex(16)}",
         *(f"--bump-revision={args.bump_revision}", "--mark-compacted"),
     )
+    if (data_dir / "member").exists():
+        os.close(datadir.lock(str(data_dir), args.timeout))  # another `kubectl apply` may have started its pod
     if data_dir.exists():
         old = data_dir.rename(data_dir.with_name(f"before-restore-{secrets.token_hex(4)}"))
         print(f"the old data is in {old}")
@@ -282,12 +305,20 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--replicas", required=True, type=int, help="number of pods after this install or upgrade")
     parser.add_argument("--timeout", required=True, type=int, help="seconds to wait for the cluster")
     steps = parser.add_subparsers(dest="step", required=True)
-    step = {name: steps.add_parser(name) for name in ("secrets", "restore", "init", "shrink", "settle", "test")}
+    names = ("secrets", "claim", "start-restore", "restore", "init", "shrink", "settle", "test")
+    step = {name: steps.add_parser(name) for name in names}
+    for name in ("claim", "start-restore"):
+        step[name].add_argument("--claim", required=True, type=json.loads, help="labels and spec of a claim, as JSON")
+    step["start-restore"].add_argument("--request", required=True, help="hash that identifies the restore")
+    step["start-restore"].add_argument("--again", action="store_true", help="run even if it has been done before")
+    step["start-restore"].add_argument("--survivor", type=int, help="number of the pod whose data is restored")
+    step["init"].add_argument("--once", action="store_true", help="the bootstrap record decides, not INIT_PERMITTED")
     step["secrets"].add_argument("--proxy-hosts", required=True, help="comma-separated names of the proxies' Service")
     step["settle"].add_argument("--enable-auth", action="store_true")
     step["restore"].add_argument("--number", required=True, type=int, help="number of the pod whose volume is mounted")
     step["restore"].add_argument("--data-dir", required=True, type=Path)
     step["restore"].add_argument("--bump-revision", required=True, type=int)
+    step["restore"].add_argument("--check-empty", action="store_true", help="only check that the volume has no data")
     source = step["restore"].add_mutually_exclusive_group(required=True)
     source.add_argument("--survivor", action="store_true", help="restore the data directory itself")
     source.add_argument("--snapshot", type=Path, help="a snapshot, or a directory of scheduled ones")
@@ -295,33 +326,53 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     return parser.parse_args(arguments)
 
 
-def _with_client(release: Release, timeout_s: float, action: Callable[[Client], None]) -> None:
+def _with_client(release: Release, timeout_s: float, action: Callable[[Client], T]) -> T:
     """Each attempt connects to the pods that stay, since the Service may lead to a member that is being removed."""
     ca, certificate, key = (os.environ[f"KVORUMCTL_{name}"] for name in ("CACERT", "CERT", "KEY"))
     urls = [release.url(number, 2379) for number in range(release.replicas)]
 
-    def attempt() -> None:
+    def attempt() -> T:
         with Client(urls, tls=TLS(ca=ca, certificate=certificate, key=key), timeout=CALL_TIMEOUT_S) as client:
-            action(client)
+            return action(client)
 
-    retry(attempt, timeout_s)
+    return retry(attempt, timeout_s)
 
 
 def run_step(args: argparse.Namespace, run: Run = run_tool) -> None:
-    release = Release(args.name, args.domain, args.replicas)
+    release = Release(args.name, args.domain, args.replicas, os.environ.get("CHART_VALUES", ""))
+    api = Kubernetes()
+    record = Record(release, api)
     with_client = partial(_with_client, release, args.timeout)
     match args.step:
         case "secrets":
-            write_secrets(release, Kubernetes(), args.proxy_hosts.split(","), time.time())
+            write_secrets(release, api, args.proxy_hosts.split(","), time.time())
+        case "claim":
+            provide_snapshot_claim(release, api, args.claim)
+        case "start-restore":
+            owner = {"name": os.environ["POD"], "uid": os.environ["POD_UID"]}
+            job = Restore(release, api, args.timeout, args.claim, owner, args.survivor)
+            job.run_once(args.request, again=args.again)
+        case "restore" if args.check_empty:
+            check_empty(f"data-{release.name}-{args.number}", args.data_dir)
         case "restore":
             restore(release, args, run)
-        case "init" if os.environ.get("INIT_PERMITTED"):
-            run("kvorumctl", "cluster", "init", f"--wait={args.timeout}s")
         case "init":
-            print("skipped: only the first install creates a cluster")
-        case "shrink" if is_shrinking(release, Kubernetes()):
-            with_client(lambda client: remove_surplus(release, client, run))
+            # It waits without a limit, because no sync repeats a failed Job that is not a hook.
+            take = partial(take_permission, release, record)
+            if _with_client(release, math.inf, take) if args.once else os.environ.get("INIT_PERMITTED"):
+                run("kvorumctl", "cluster", "init", f"--wait={args.timeout}s")
+            else:
+                print("skipped: only the first install creates a cluster; if the members wait, see their log")
+        case "shrink":
+            if release.values_hash:
+                protect_snapshot_claim(release, api)
+                delete_outdated_jobs(release, api)
+            if is_shrinking(release, api):
+                with_client(lambda client: remove_surplus(release, client, run))
         case "settle":
+            if release.values_hash:  # an operator may have created the cluster
+                with_client(Client.members)
+                record.add(CLUSTER)
             with_client(lambda client: settle(release, client, run, args.enable_auth))
         case "test":
             with_client(partial(check_voters, release))
@@ -330,6 +381,8 @@ def run_step(args: argparse.Namespace, run: Run = run_tool) -> None:
 
 
 if __name__ == "__main__":
+    # A container's first process ignores SIGTERM by default, and a restore must start the pods that it has stopped.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("Error: the pod was stopped"))
     try:
         run_step(parse_arguments(sys.argv[1:]))
     except (Failed, BadSecret, datadir.DataDirError, OSError) as error:

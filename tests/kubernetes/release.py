@@ -8,6 +8,8 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
+import yaml
+
 CHART = Path(__file__).parents[2] / "ops" / "helm" / "kvorum"
 HELM = os.environ.get("KVORUM_HELM") or "helm"
 IMAGE = os.environ.get("KVORUM_TEST_IMAGE", "")
@@ -59,6 +61,48 @@ class Release:
     def upgrade(self, *flags, **values):
         self.helm("upgrade", "db", str(CHART), "--values=-", *flags, stdin=json.dumps(self.values | values))
         self.values |= values
+
+    def render(self):
+        text = self.helm("template", "db", str(CHART), "--values=-", stdin=json.dumps(self.values))
+        return list(filter(None, yaml.safe_load_all(text)))
+
+    def apply(self, **values):
+        """As `helm template | kubectl apply`, and waits for the result."""
+        self.values |= values
+        self._apply(self.render())
+
+    def sync(self, **values):
+        """As Argo CD, which runs the hooks of both an install and an upgrade every time, and prunes."""
+        self.values |= values
+        steps = {}
+        for item in self.render():
+            notes = item["metadata"].get("annotations", {})
+            phase = {"pre": -1, "": 0, "post": 1}[notes.get("helm.sh/hook", "").partition("-")[0]]
+            steps.setdefault((phase, int(notes.get("helm.sh/hook-weight", 0))), []).append(item)
+        for (phase, _), items in sorted(steps.items()):
+            if phase:
+                self.kubectl("delete", "--ignore-not-found", "--filename=-", stdin=yaml.safe_dump_all(items))
+                self._apply(items)
+            else:
+                for item in items:
+                    item["metadata"].setdefault("labels", {})["tracked"] = "db"
+                self._apply(items, "--prune", "--selector=tracked=db")
+
+    def _apply(self, items, *flags):
+        self.kubectl("apply", *flags, "--filename=-", stdin=yaml.safe_dump_all(items))
+        jobs = [item for item in items if item["kind"] == "Job"]
+        for job in sorted(jobs, key=lambda job: job["metadata"]["name"]):  # a restore's error precedes that of `settle`
+            eventually(lambda job=job: self.assert_done(job))
+        if any(item["kind"] == "StatefulSet" for item in items):
+            self.kubectl("rollout", "status", "statefulset/db", f"--timeout={TIMEOUT_S}s")
+
+    def assert_done(self, job):
+        """Raises RuntimeError, which `eventually` does not retry, if the Job has failed."""
+        name = f"job/{job['metadata']['name']}"
+        status = self.get(name)["status"]
+        if status.get("failed"):
+            raise RuntimeError(self.kubectl("logs", name))
+        assert status.get("succeeded"), name
 
     def uninstall(self):
         self.helm("uninstall", "db")

@@ -1,6 +1,7 @@
 """The steps of the chart's Jobs, against fakes. tests/kubernetes runs them on a real cluster."""
 
 import base64
+from copy import deepcopy
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -8,59 +9,139 @@ import pytest
 from cryptography import x509
 
 from kvorum import EtcdError, errors
+from kvorum.base.net.cluster_secret import ClusterSecret
 from kvorum.client.values import Member
 from kvorum.node.identity import MemberIdentity, read_identity, write_identity
 from ops.kubernetes import chart_jobs
 from ops.kubernetes.chart_jobs import Failed, Release
+from ops.kubernetes.chart_state import CLAIMS, CLUSTER, Record, protect_snapshot_claim
+from tests.ops.fake_kubernetes import FakeApi, labels_of
 
 DOMAIN = "db-peers.shop.svc"
 NOW_S = 1_800_000_000.0
 
 
 def release(replicas=3):
-    return Release("db", DOMAIN, replicas)
+    return Release("db", DOMAIN, replicas, "new")
 
 
 def arguments(*step):
     return chart_jobs.parse_arguments(["--name=db", f"--domain={DOMAIN}", "--replicas=3", "--timeout=5", *step])
 
 
-class FakeApi:
-    def __init__(self):
-        self.objects = {}
-
-    def get(self, kind, name):
-        return self.objects.get((kind, name))
-
-    def write_secret(self, name, files, *, replace):
-        assert replace or self.get("secrets", name) is None
-        self.objects["secrets", name] = {"data": {key: base64.b64encode(text.encode()) for key, text in files.items()}}
-
-    def certificate(self, name, key="tls.crt"):
-        return x509.load_pem_x509_certificate(base64.b64decode(self.get("secrets", name)["data"][key]))
+def certificate_in(api, name, key="tls.crt"):
+    return x509.load_pem_x509_certificate(base64.b64decode(api.get("secrets", name)["data"][key]))
 
 
 def test_secret_is_created_once_and_signs_the_certificates_of_every_upgrade():
     api = FakeApi()
     chart_jobs.write_secrets(release(), api, ["db-proxy"], NOW_S)
-    secret, ca = api.get("secrets", "db-cluster"), api.certificate("db-admin", "ca.crt")
+    secret, ca = api.get("secrets", "db-cluster"), certificate_in(api, "db-admin", "ca.crt")
     chart_jobs.write_secrets(release(), api, ["db-proxy"], NOW_S)
     assert api.get("secrets", "db-cluster") == secret
     for role, names in (("admin", ["root"]), ("client", ["client"]), ("proxy", [])):
-        certificate = api.certificate(f"db-{role}")
+        certificate = certificate_in(api, f"db-{role}")
         certificate.verify_directly_issued_by(ca)
         assert [name.value for name in certificate.subject.get_attributes_for_oid(x509.OID_COMMON_NAME)] == names
 
 
 @pytest.mark.parametrize(
-    ("existing", "error"), [(("statefulsets", "db"), "is missing"), (("secrets", "db-cluster"), "it is empty")]
+    ("existing", "error"),
+    [
+        (("secrets", "db-admin"), "is missing"),
+        (("configmaps", "db-bootstrap"), "is missing"),
+        (("controllerrevisions", "db-1"), "is missing"),
+        (("secrets", "db-cluster"), "it is empty"),
+    ],
 )
 def test_missing_or_unusable_secret_of_a_cluster_is_not_replaced(existing, error):
     api = FakeApi()
-    api.objects[existing] = {}
+    api.add("statefulsets", "db")
+    api.add(*existing, {"labels": labels_of("member")}, data={CLUSTER: ""})
+    before = deepcopy(api.objects)
     with pytest.raises(Failed, match=error):
         chart_jobs.write_secrets(release(), api, ["db-proxy"], NOW_S)
-    assert api.objects == {existing: {}}
+    assert api.objects == before
+
+
+def test_secrets_are_created_beside_a_new_stateful_set_and_rewritten_only_when_outdated():
+    def written(*hosts):
+        before = deepcopy(api.objects)
+        chart_jobs.write_secrets(release(), api, hosts, NOW_S)
+        return {key[1].removeprefix("db-") for key, item in api.objects.items() if item != before.get(key)}
+
+    api = FakeApi()
+    api.add("statefulsets", "db")
+    assert written("a") == {"cluster", "admin", "client", "proxy"}
+    api.patch("secrets", "db-client", {"metadata": {"annotations": {"copy-to": "shop"}}})
+    assert written("a") == set()
+    assert written("b") == {"proxy"}
+    api.patch("secrets", "db-admin", {"data": {"tls.key": ""}})
+    assert written("b") == {"admin"}
+    secret = ClusterSecret.parse(base64.b64decode(api.get("secrets", "db-cluster")["data"]["cluster.pem"]))
+    for _stage in range(3):
+        secret = secret.rotated(NOW_S)
+        api.patch("secrets", "db-cluster", {"data": {"cluster.pem": base64.b64encode(secret.encode().encode())}})
+        assert written("b") == {"admin", "client", "proxy"}
+    assert api.get("secrets", "db-client")["metadata"]["annotations"] == {"copy-to": "shop"}
+
+
+def take_permission(api, *states):
+    def status(url):
+        state = next(state for number, state in enumerate(states) if url == release().url(number, 2379))
+        if state != "serves":
+            raise EtcdError(errors.MEMBER_WAITING if state == "waits" else state, errors.Code.UNAVAILABLE)
+
+    return chart_jobs.take_permission(release(), Record(release(), api), SimpleNamespace(status=status))
+
+
+def test_permission_to_create_a_cluster_lasts_until_all_members_wait_and_is_then_used_up():
+    api = FakeApi()
+    api.add("controllerrevisions", "db-1", {"labels": labels_of("member") | {"kvorum/bootstrap": "recorded"}})
+    with pytest.raises(Failed, match="db-1 does not respond"):
+        take_permission(api, "waits", "down", "waits")
+    assert [take_permission(api, "waits", "waits", "waits") for _ in range(2)] == [True, False]
+
+
+def test_running_cluster_uses_up_the_permission():
+    api = FakeApi()
+    assert not take_permission(api, "down", "serves", "serves")
+    assert not take_permission(api, "waits", "waits", "waits")
+
+
+def test_release_from_before_the_record_has_no_permission():
+    api = FakeApi()
+    api.add("controllerrevisions", "db-1", {"labels": labels_of("member")})
+    assert not take_permission(api, "waits", "waits", "waits")
+
+
+def test_only_the_releases_jobs_of_earlier_values_are_deleted():
+    api = FakeApi()
+    for time, (values, instance) in enumerate([("foreign", "other"), ("old", "db"), ("new", "db"), ("newer", "db")]):
+        labels = labels_of("settle", instance) | {"kvorum/values": values}
+        api.add("jobs", values, {"labels": labels, "creationTimestamp": str(time)})
+    api.add("jobs", "snapshot", {"labels": labels_of("snapshot"), "creationTimestamp": "0"})
+    chart_jobs.delete_outdated_jobs(release(), api)
+    assert [name for _, name in api.objects] == ["foreign", "new", "newer", "snapshot"]
+
+
+def test_snapshot_claim_that_a_tool_has_applied_is_protected_from_pruning():
+    api, applied = FakeApi(), "kubectl.kubernetes.io/last-applied-configuration"
+    api.add(CLAIMS, "db-snapshots", {"labels": labels_of("snapshot"), "annotations": {applied: "{}"}})
+    protect_snapshot_claim(release(), api)
+    annotations = api.get(CLAIMS, "db-snapshots")["metadata"]["annotations"]
+    assert applied not in annotations and "Prune=false" in annotations["argocd.argoproj.io/sync-options"]
+
+
+@pytest.mark.parametrize("file", ["identity", "wal/0.wal", "db/CURRENT"])
+def test_any_part_of_a_members_data_makes_its_volume_not_empty(tmp_path, file):
+    path = tmp_path / "member" / file
+    path.parent.mkdir(parents=True)
+    (tmp_path / "member" / "candidate").touch()
+    chart_jobs.check_empty("data-db-0", tmp_path)
+    path.touch()
+    with pytest.raises(Failed, match="data-db-0 holds data"):
+        chart_jobs.check_empty("data-db-0", tmp_path)
 
 
 class FakeCluster:

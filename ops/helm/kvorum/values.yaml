@@ -1,8 +1,10 @@
 # The manual is docs/operations/kubernetes.md. NAME is the name of the release.
 
+enabled: true # false renders nothing; a parent chart can use it as its condition
+fullnameOverride: "" # replaces NAME; choose it at the install
 image: "" # required; built from ops/container/Containerfile
 replicas: 3
-args: [--auto-compaction-retention=8] # more flags for the members
+args: [--auto-compaction-retention=8] # more flags for the members; your list replaces this one
 resources:
   requests: {cpu: "1", memory: 1Gi}
 storage:
@@ -12,6 +14,25 @@ affinity: {} # replaces the members' default, which prefers separate nodes
 pod: {} # more fields for every pod's spec, such as imagePullSecrets, nodeSelector or tolerations
 clusterDomain: cluster.local
 timeoutSeconds: 270 # how long a job of the chart waits for the cluster; keep it below helm's --timeout
+
+commonLabels: {} # for every object and pod, except the claims that the StatefulSet creates
+commonAnnotations: {} # likewise
+podLabels: {}
+podAnnotations: {}
+
+# These reach every pod but the hooks that run before the release's objects exist. The pod that restores gets them.
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+
+service: # for the members' clients; add its external names to args, as --certificate-hosts=HOST,HOST
+  type: ClusterIP
+  annotations: {}
+
+jobs: # the hooks, the restore and the snapshots
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
 
 auth:
   enabled: false # creates the user root and enables authentication; the chart never disables it
@@ -30,6 +51,9 @@ tls:
 proxy:
   replicas: 0
   args: []
+  service:
+    type: ClusterIP
+    annotations: {}
   resources:
     requests: {cpu: 500m, memory: 256Mi}
 
@@ -52,16 +76,17 @@ prometheus: # both need the Prometheus Operator
   alerts: false # the rules cover all releases, so enable them in one
   labels: {} # those by which your Prometheus selects PodMonitors and PrometheusRules
 
-# The source of the cluster's data. Only `helm install` reads these.
+# The source of the cluster's data. `helm upgrade` ignores these, and a sync acts on them once.
 bootstrap:
-  # empty:    a new cluster, unless the members' volumes already hold one.
+  # empty:    a new cluster, unless the release has had one.
   # backup:   the continuous backup at backup.url.
   # snapshot: a file in a PersistentVolumeClaim.
   # survivor: the volume of one member of a cluster that has lost its quorum.
-  # none:     the members' volumes; set it after the first sync if a tool applies the output of `helm template`.
+  # none:     the members' volumes.
   from: empty
   time: "" # backup: the moment to restore, the newest by default
   claim: "" # snapshot: NAME-snapshots by default
   file: "" # snapshot: the path within the claim, the newest scheduled snapshot by default
   survivor: 0 # survivor: the number of its pod
+  attempt: 1 # raise it to make a sync repeat a restore that it has done
   bumpRevision: 1000000000 # keeps clients from seeing the revision fall

@@ -1,22 +1,69 @@
+{{- define "kvorum.name" -}}
+{{ .Values.fullnameOverride | default .Release.Name }}
+{{- end }}
+
+{{/* Not empty if Helm itself applies the chart. Even an empty list has fields, but `helm template` looks nothing up. */}}
+{{- define "kvorum.isHelm" -}}
+{{ if lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}yes{{ end }}
+{{- end }}
+
+{{- define "kvorum.valuesHash" -}}
+{{ list .Chart.Version .Values | toJson | sha256sum | trunc 16 }}
+{{- end }}
+
 {{/* The labels of a component, which also select its pods. Takes (list $ COMPONENT). */}}
 {{- define "kvorum.labels" -}}
-{app.kubernetes.io/name: kvorum, app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}, app.kubernetes.io/component: {{ last . }}}
+{app.kubernetes.io/name: kvorum, app.kubernetes.io/instance: {{ include "kvorum.name" (first .) | quote }}, app.kubernetes.io/component: {{ last . }}}
 {{- end }}
 
 {{/* The name of a certificate's Secret. Takes (list $ ROLE). */}}
 {{- define "kvorum.secret" -}}
-{{ get (first .).Values.tls.secrets (last .) | default (printf "%s-%s" (first .).Release.Name (last .)) }}
+{{ get (first .).Values.tls.secrets (last .) | default (printf "%s-%s" (include "kvorum.name" (first .)) (last .)) }}
 {{- end }}
 
 {{/* The domain of the members' pods. */}}
 {{- define "kvorum.domain" -}}
-{{ .Release.Name }}-peers.{{ .Release.Namespace }}.svc
+{{ include "kvorum.name" . }}-peers.{{ .Release.Namespace }}.svc
 {{- end }}
 
-{{/* The comma-separated names of a Service. Takes (list $ SERVICE). */}}
-{{- define "kvorum.hosts" -}}
+{{/* The comma-separated DNS names of a Service or a pod. Takes (list $ HOST). */}}
+{{- define "kvorum.dnsNames" -}}
 {{- $name := printf "%s.%s" (last .) (first .).Release.Namespace -}}
 {{ last . }},{{ $name }},{{ $name }}.svc,{{ $name }}.svc.{{ (first .).Values.clusterDomain }}
+{{- end }}
+
+{{/* A Service's names, and those of every --certificate-hosts in `args`. Takes (list $ SERVICE). */}}
+{{- define "kvorum.hosts" -}}
+{{- $hosts := include "kvorum.dnsNames" . | splitList "," }}
+{{- range (first .).Values.args }}
+{{- if regexMatch "^--?certificate-hosts=" . }}
+{{- $hosts = concat $hosts (regexReplaceAll "^[^=]*=" . "" | splitList ",") }}
+{{- end }}
+{{- end }}
+{{- $trimmed := list }}
+{{- range $hosts }}
+{{- $trimmed = append $trimmed (trim . | trimSuffix ".") }}
+{{- end }}
+{{- compact $trimmed | uniq | join "," }}
+{{- end }}
+
+{{/* The Service for clients. Takes (list $ NAME COMPONENT SETTINGS). */}}
+{{- define "kvorum.service" -}}
+{{- $labels := include "kvorum.labels" (list (first .) (index . 2)) }}
+{{- $settings := last . | default dict -}}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ index . 1 }}
+  labels: {{ $labels }}
+  {{- with $settings.annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
+spec:
+  type: {{ $settings.type | default "ClusterIP" }}
+  selector: {{ $labels }}
+  ports:
+    - {name: client, port: 2379}
 {{- end }}
 
 {{/*
@@ -31,21 +78,16 @@ pods lead a newcomer to the rest. Only `cluster init` needs every listed pod to 
 {{- $count = min 3 .Values.replicas }}
 {{- end }}
 {{- range $number := until (int $count) }}
-{{- if $number }},{{ end }}{{ $.Release.Name }}-{{ $number }}.{{ include "kvorum.domain" $ }}
+{{- if $number }},{{ end }}{{ include "kvorum.name" $ }}-{{ $number }}.{{ include "kvorum.domain" $ }}
 {{- end }}
 {{- end }}
 
-{{/* The fields that all pods share. They meet the Pod Security Standard `restricted`. */}}
-{{- define "kvorum.pod" -}}
-{{- $security := dict "runAsNonRoot" true "runAsUser" 10001 "fsGroup" 10001 "seccompProfile" (dict "type" "RuntimeDefault") }}
-{{- /* By default, every mount would make all files group-writable. */}}
-{{- $_ := set $security "fsGroupChangePolicy" "OnRootMismatch" }}
-{{- $defaults := dict "automountServiceAccountToken" false "enableServiceLinks" false "securityContext" $security }}
-{{- mergeOverwrite $defaults .Values.pod | toYaml }}
+{{- define "kvorum.jobResources" -}}
+{{ (.Values.jobs | default dict).resources | default (dict "requests" (dict "cpu" "100m" "memory" "128Mi")) | toJson }}
 {{- end }}
 
 {{- define "kvorum.container" -}}
-image: {{ .Values.image | quote }}
+image: {{ required "image is required" .Values.image | quote }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
 {{- end }}
@@ -69,6 +111,12 @@ resources: {requests: {storage: {{ last . }}}}
 {{- with (first .).Values.storage.className }}
 storageClassName: {{ . }}
 {{- end }}
+{{- end }}
+
+{{/* The flag that describes a claim to the Job that creates it. Takes (list $ COMPONENT SIZE). */}}
+{{- define "kvorum.claimFlag" -}}
+{{- $labels := include "kvorum.labels" (initial .) | fromYaml }}
+{{- dict "labels" $labels "spec" (include "kvorum.claim" . | fromYaml) | toJson | printf "--claim=%s" | quote }}
 {{- end }}
 
 {{/* The mounts and volumes that give access to the continuous backup. */}}
@@ -97,37 +145,80 @@ storageClassName: {{ . }}
 {helm.sh/hook: {{ first . | quote }}, helm.sh/hook-weight: {{ last . | quote }}, helm.sh/hook-delete-policy: "before-hook-creation,hook-succeeded"}
 {{- end }}
 
-{{/* A Job that runs a step of chart_jobs.py, up to its container's arguments. Takes (list $ STEP ANNOTATIONS). */}}
+{{/* A container that runs a step of chart_jobs.py. Takes (list $ STEP). */}}
+{{- define "kvorum.step" -}}
+{{- $root := first . -}}
+name: {{ last . }}
+{{ include "kvorum.container" $root }}
+resources: {{ include "kvorum.jobResources" $root }}
+command:
+  - python
+  - -u
+  - /opt/kvorum/bin/chart_jobs.py
+  - --name={{ include "kvorum.name" $root }}
+  - --domain={{ include "kvorum.domain" $root }}
+  - --replicas={{ $root.Values.replicas }}
+  - --timeout={{ int $root.Values.timeoutSeconds }}
+  - {{ last . }}
+{{- end }}
+
+{{/* The Job of a step, up to the first entries of its container's `env`. Takes (list $ STEP ANNOTATIONS). */}}
 {{- define "kvorum.job" -}}
 {{- $root := first . }}
-{{- $step := index . 1 -}}
+{{- $component := index . 1 | trimPrefix "start-" -}}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ $root.Release.Name }}-{{ $step }}
-  labels: {{ include "kvorum.labels" (list $root $step) }}
+  name: {{ include "kvorum.name" $root }}-{{ $component }}
+  labels: {{ include "kvorum.labels" (list $root $component) }}
   annotations: {{ last . }}
 spec:
-  backoffLimit: 0
+  # The next sync repeats a failed hook, but no other Job.
+  backoffLimit: {{ ternary 20 0 (eq $component "init") }}
   template:
     metadata:
-      labels: {{ include "kvorum.labels" (list $root $step) }}
+      labels: {{ include "kvorum.labels" (list $root $component) }}
     spec:
-      {{- include "kvorum.pod" $root | nindent 6 }}
-      restartPolicy: Never
+      restartPolicy: {{ ternary "OnFailure" "Never" (eq $component "init") }}
       containers:
-        - name: {{ $step }}
-          {{- include "kvorum.container" $root | nindent 10 }}
-          resources: {requests: {cpu: 100m, memory: 128Mi}}
-          command:
-            - python
-            - -u
-            - /opt/kvorum/bin/chart_jobs.py
-            - --name={{ $root.Release.Name }}
-            - --domain={{ include "kvorum.domain" $root }}
-            - --replicas={{ $root.Values.replicas }}
-            - --timeout={{ int $root.Values.timeoutSeconds }}
-            - {{ $step }}
+        - {{- include "kvorum.step" (initial .) | nindent 10 }}
+          env:
+            - {name: CHART_VALUES, value: {{ include "kvorum.valuesHash" $root | quote }}}
+            - {name: CHART_METADATA, value: {{ include "kvorum.commonMetadata" $root | quote }}}
+{{- end }}
+
+{{- define "kvorum.commonMetadata" -}}
+{{ dict "labels" (.Values.commonLabels | default dict) "annotations" (.Values.commonAnnotations | default dict) | toJson }}
+{{- end }}
+
+{{/* The end of a Job that calls only the Kubernetes API. */}}
+{{- define "kvorum.hookAccess" }}
+          volumeMounts: [{name: api, mountPath: /api}]
+      serviceAccountName: {{ include "kvorum.name" . }}-hooks
+      volumes:
+        - {{- include "kvorum.apiVolume" . | nindent 10 }}
+{{- end }}
+
+{{/* An account with access to the bootstrap record. More rules may follow. Takes (list $ SUFFIX ANNOTATIONS). */}}
+{{- define "kvorum.account" -}}
+{{- $name := printf "%s-%s" (include "kvorum.name" (first .)) (index . 1) -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: {{ $name }}, annotations: {{ last . }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {name: {{ $name }}, annotations: {{ last . }}}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+subjects: [{kind: ServiceAccount, name: {{ $name }}, namespace: {{ (first .).Release.Namespace | quote }}}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {name: {{ $name }}, annotations: {{ last . }}}
+rules:
+  - {apiGroups: [""], resources: [configmaps], verbs: [create]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ include "kvorum.name" (first .) }}-bootstrap], verbs: [get, patch]}
+  - {apiGroups: [apps], resources: [controllerrevisions], verbs: [list]}
 {{- end }}
 
 {{/* The volume with which a hook calls the Kubernetes API, at /api. */}}
@@ -137,5 +228,5 @@ projected:
   sources:
     - serviceAccountToken: {path: token}
     - configMap: {name: kube-root-ca.crt}
-    - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
+    - downwardAPI: {items: [{path: namespace, fieldRef: {apiVersion: v1, fieldPath: metadata.namespace}}]}
 {{- end }}

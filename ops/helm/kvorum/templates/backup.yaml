@@ -1,3 +1,5 @@
+{{- include "kvorum.render" (list . "kvorum.objects.backup") }}
+{{- define "kvorum.objects.backup" }}
 {{- if .Values.backup.url }}
 {{- $labels := include "kvorum.labels" (list . "backup") }}
 {{- if and (hasPrefix "/" .Values.backup.url) (not .Values.backup.claim) }}
@@ -6,7 +8,7 @@
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ .Release.Name }}-backup
+  name: {{ include "kvorum.name" . }}-backup
   labels: {{ $labels }}
 spec:
   # A new writer fences the previous one, and Kubernetes would restart that.
@@ -17,7 +19,6 @@ spec:
     metadata:
       labels: {{ $labels }}
     spec:
-      {{- include "kvorum.pod" . | nindent 6 }}
       containers:
         - name: backup
           {{- include "kvorum.container" . | nindent 10 }}
@@ -36,7 +37,7 @@ spec:
           envFrom: [{secretRef: {name: {{ . }}}}]
           {{- end }}
           env:
-            {{- include "kvorum.adminEnv" (list . .Release.Name) | nindent 12 }}
+            {{- include "kvorum.adminEnv" (list . (include "kvorum.name" .)) | nindent 12 }}
           ports:
             - {name: metrics, containerPort: 2381}
           readinessProbe:
@@ -49,4 +50,5 @@ spec:
       volumes:
         - {{ include "kvorum.certificate" (list . "admin") }}
         {{- include "kvorum.backupVolumes" . | nindent 8 }}
+{{- end }}
 {{- end }}

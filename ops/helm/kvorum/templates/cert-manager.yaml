@@ -1,5 +1,7 @@
+{{- include "kvorum.render" (list . "kvorum.objects.cert-manager") }}
+{{- define "kvorum.objects.cert-manager" }}
 {{- if eq .Values.tls.source "certManager" }}
-{{- $name := .Release.Name }}
+{{- $name := include "kvorum.name" . }}
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
@@ -28,7 +30,7 @@ metadata:
 spec:
   ca: {secretName: {{ $name }}-{{ . }}-ca}
 {{- end }}
-{{- $pods := printf "*.%s" (include "kvorum.domain" .) }}
+{{- $pods := include "kvorum.dnsNames" (list . (printf "*.%s-peers" $name)) }}
 {{- $hosts := dict "peer" $pods "member" (printf "%s,%s" $pods (include "kvorum.hosts" (list . $name))) }}
 {{- $_ := set $hosts "proxy" (include "kvorum.hosts" (list . (printf "%s-proxy" $name))) }}
 {{- range $role := list "member" "peer" "proxy" "admin" "client" }}
@@ -39,8 +41,16 @@ metadata:
   name: {{ $name }}-{{ $role }}
 spec:
   secretName: {{ include "kvorum.secret" (list $ $role) }}
+  {{- if or $.Values.commonLabels $.Values.commonAnnotations }}
+  secretTemplate: {{ include "kvorum.commonMetadata" $ }}
+  {{- end }}
   {{- with get $hosts $role }}
-  dnsNames: {{ splitList "," . | toJson }}
+  {{- $names := dict }}
+  {{- range splitList "," . }}
+  {{- $field := ternary "ipAddresses" "dnsNames" (regexMatch "^[0-9.]+$|:" .) }}
+  {{- $_ := set $names $field (append (get $names $field | default list) .) }}
+  {{- end }}
+  {{- toYaml $names | nindent 2 }}
   usages: [server auth, client auth]
   {{- else }}
   commonName: {{ ternary "root" $role (eq $role "admin") }}
@@ -48,5 +58,6 @@ spec:
   {{- end }}
   privateKey: {algorithm: ECDSA, size: 256}
   issuerRef: {name: {{ $name }}-{{ ternary "peer" "client" (eq $role "peer") }}-ca, kind: Issuer}
+{{- end }}
 {{- end }}
 {{- end }}

@@ -1,69 +1,64 @@
-{{- $name := .Release.Name }}
+{{- include "kvorum.render" (list . "kvorum.objects.hooks") }}
+{{- define "kvorum.objects.hooks" }}
+{{- $name := include "kvorum.name" . }}
 {{- $hasSecret := eq .Values.tls.source "clusterSecret" }}
-{{- $before := "pre-install,pre-upgrade,pre-rollback" }}
-# The hooks' account exists only while they run.
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: {{ $name }}-hooks
-  annotations: {{ include "kvorum.hook" (list $before -1) }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: {{ $name }}-hooks
-  annotations: {{ include "kvorum.hook" (list $before -1) }}
-rules:
+{{- $restores := and .Release.IsInstall (not (has .Values.bootstrap.from (list "empty" "none"))) }}
+# Helm and Argo CD delete this account once the hooks have run.
+{{ include "kvorum.account" (list . "hooks" (include "kvorum.hook" (list "pre-install,pre-upgrade,pre-rollback" -1))) }}
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get]}
-  {{- if $hasSecret }}
+  - {apiGroups: [batch], resources: [jobs], verbs: [list, delete]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims], resourceNames: [{{ $name }}-snapshots], verbs: [get, patch]}
+  {{- if or $restores .Values.snapshots.schedule }}
+  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, create]}
+  {{- end }}
+  {{- if $restores }}
+  - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [patch]}
+  - {apiGroups: [apps], resources: [deployments], resourceNames: [{{ $name }}-backup], verbs: [get, patch]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, create]}
+  - {apiGroups: [""], resources: [pods], resourceNames: [{{ $name }}-restore], verbs: [get, delete]}
+  - {apiGroups: [""], resources: [pods/log, podtemplates], resourceNames: [{{ $name }}-restore], verbs: [get]}
+  {{- end }}
+{{- if $hasSecret }}
   - {apiGroups: [""], resources: [secrets], verbs: [create]}
   - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-cluster], verbs: [get]}
   - apiGroups: [""]
     resources: [secrets]
     resourceNames: [{{ $name }}-admin, {{ $name }}-client, {{ $name }}-proxy]
     verbs: [get, update]
-  {{- end }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: {{ $name }}-hooks
-  annotations: {{ include "kvorum.hook" (list $before -1) }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-hooks}
-subjects: [{kind: ServiceAccount, name: {{ $name }}-hooks, namespace: {{ .Release.Namespace | quote }}}]
-{{- if $hasSecret }}
 {{- if without (values .Values.tls.secrets) "" }}
 {{- fail "tls.secrets requires tls.source=existing or certManager" }}
 {{- end }}
 ---
 {{ include "kvorum.job" (list . "secrets" (include "kvorum.hook" (list "pre-install,pre-upgrade" 0))) }}
           args: [{{ printf "--proxy-hosts=%s" (include "kvorum.hosts" (list . (printf "%s-proxy" $name))) | quote }}]
-          volumeMounts: [{name: api, mountPath: /api}]
-      serviceAccountName: {{ $name }}-hooks
-      volumes:
-        - {{- include "kvorum.apiVolume" . | nindent 10 }}
+          {{- include "kvorum.hookAccess" . }}
 {{- end }}
 ---
 {{ include "kvorum.job" (list . "shrink" (include "kvorum.hook" (list "pre-upgrade,pre-rollback" 1))) }}
-          env:
             {{- include "kvorum.adminEnv" (list . $name) | nindent 12 }}
           volumeMounts: [{name: api, mountPath: /api}, {name: admin, mountPath: /admin}]
       serviceAccountName: {{ $name }}-hooks
       volumes:
-        - {{ include "kvorum.certificate" (list . "admin") }}
+        # The first sync runs this hook too, before cert-manager has written the Secret.
+        - {name: admin, secret: {secretName: {{ include "kvorum.secret" (list . "admin") }}, defaultMode: 288, optional: true}}
         - {{- include "kvorum.apiVolume" . | nindent 10 }}
 ---
 {{ include "kvorum.job" (list . "settle" (include "kvorum.hook" (list "post-install,post-upgrade,post-rollback" 0))) }}
+            {{- include "kvorum.adminEnv" (list . $name) | nindent 12 }}
           {{- if .Values.auth.enabled }}
           args: [--enable-auth]
           {{- end }}
-          env:
-            {{- include "kvorum.adminEnv" (list . $name) | nindent 12 }}
-          volumeMounts: [{name: admin, mountPath: /admin}]
-      volumes: [{{ include "kvorum.certificate" (list . "admin") }}]
+          volumeMounts: [{name: api, mountPath: /api}, {name: admin, mountPath: /admin}]
+      serviceAccountName: {{ $name }}-bootstrap
+      volumes:
+        - {{ include "kvorum.certificate" (list . "admin") }}
+        - {{- include "kvorum.apiVolume" . | nindent 10 }}
+{{- /* `kubectl apply` would run the test in the middle of every rollout. */}}
+{{- if include "kvorum.isHelm" . }}
 ---
 {{ include "kvorum.job" (list . "test" (include "kvorum.hook" (list "test" 0))) }}
-          env:
             {{- include "kvorum.adminEnv" (list . $name) | nindent 12 }}
           volumeMounts: [{name: admin, mountPath: /admin}]
       volumes: [{{ include "kvorum.certificate" (list . "admin") }}]
+{{- end }}
+{{- end }}

@@ -1,18 +1,12 @@
-{{- $name := .Release.Name }}
+{{- include "kvorum.render" (list . "kvorum.objects.members") }}
+{{- define "kvorum.objects.members" }}
+{{- $name := include "kvorum.name" . }}
 {{- $labels := include "kvorum.labels" (list . "member") }}
 {{- $hasSecret := eq .Values.tls.source "clusterSecret" }}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,39}$" $name) }}
 {{- fail "the release name becomes a host name: begin it with a letter, and use no dots and at most 40 characters" }}
 {{- end }}
-apiVersion: v1
-kind: Service
-metadata:
-  name: {{ $name }}
-  labels: {{ $labels }}
-spec:
-  selector: {{ $labels }}
-  ports:
-    - {name: client, port: 2379}
+{{ include "kvorum.service" (list . $name "member" .Values.service) }}
 ---
 # The members' DNS names, which must resolve before the pods are ready.
 apiVersion: v1
@@ -38,9 +32,9 @@ spec:
   podSelector: {matchLabels: {{ $labels }}}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: 2380}]
+    - ports: [{port: 2380, protocol: TCP}]
       from: [{podSelector: {matchLabels: {{ $labels }}}}]
-    - ports: [{port: 2379}, {port: 2381}]
+    - ports: [{port: 2379, protocol: TCP}, {port: 2381, protocol: TCP}]
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -63,9 +57,9 @@ spec:
   selector: {matchLabels: {{ $labels }}}
   template:
     metadata:
-      labels: {{ $labels }}
+      # The added label distinguishes these pods from those of chart 1.0, which kept no bootstrap record.
+      labels: {{ set (fromYaml $labels) "kvorum/bootstrap" "recorded" | toJson }}
     spec:
-      {{- include "kvorum.pod" . | nindent 6 }}
       affinity:
         {{- with .Values.affinity }}
         {{- toYaml . | nindent 8 }}
@@ -74,6 +68,9 @@ spec:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm: {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {{ $labels }}}}
+            {{- range dig "affinity" "podAntiAffinity" "preferredDuringSchedulingIgnoredDuringExecution" list (.Values.pod | default dict) }}
+            - {{ toJson . }}
+            {{- end }}
         {{- end }}
       containers:
         - name: kvorum
@@ -87,7 +84,7 @@ spec:
             - --listen-metrics-urls=http://0.0.0.0:2381
             {{- if $hasSecret }}
             - --cluster-secret=/cluster/cluster.pem
-            - --certificate-hosts={{ include "kvorum.hosts" (list . $name) }}
+            - --certificate-hosts={{ include "kvorum.hosts" (list . $name) }},{{ include "kvorum.dnsNames" (list . (printf "$(POD).%s-peers" $name)) }}
             {{- else }}
             - --cert-file=/member/tls.crt
             - --key-file=/member/tls.key
@@ -100,11 +97,17 @@ spec:
             - --peer-skip-client-san-verification
             {{- end }}
             {{- range .Values.args }}
+            {{- if or (eq $.Values.tls.source "existing") (not (regexMatch "^--?certificate-hosts=" .)) }}
             - {{ quote . }}
+            {{- end }}
             {{- end }}
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             {{- include "kvorum.adminEnv" (list . (printf "$(POD).%s" (include "kvorum.domain" .))) | nindent 12 }}
+            {{- if .Values.auth.enabled }}
+            # An upgrade may keep an older image, which would reject the flag.
+            - {name: ETCD_ENABLE_AUTH, value: "true"}
+            {{- end }}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -144,3 +147,4 @@ spec:
       metadata: {name: data}
       spec:
         {{- include "kvorum.claim" (list . .Values.storage.size) | nindent 8 }}
+{{- end }}

@@ -1,3 +1,5 @@
+{{- include "kvorum.render" (list . "kvorum.objects.prometheus") }}
+{{- define "kvorum.objects.prometheus" }}
 {{- if .Values.prometheus.scrape }}
 {{- /* The alerts and the dashboard select these jobs, and group by `cluster`. */}}
 {{- range $component, $job := dict "member" "etcd" "proxy" "kvorum-proxy" "backup" "kvorum-backup" }}
@@ -5,7 +7,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ $.Release.Name }}-{{ $component }}
+  name: {{ include "kvorum.name" $ }}-{{ $component }}
   labels: {{ toJson $.Values.prometheus.labels }}
 spec:
   selector: {matchLabels: {{ include "kvorum.labels" (list $ $component) }}}
@@ -14,7 +16,7 @@ spec:
       path: {{ ternary "/proxy/metrics" "/metrics" (eq $component "proxy") }}
       relabelings:
         - {targetLabel: job, replacement: {{ $job }}}
-        - {targetLabel: cluster, replacement: {{ $.Release.Namespace }}/{{ $.Release.Name }}}
+        - {targetLabel: cluster, replacement: {{ $.Release.Namespace }}/{{ include "kvorum.name" $ }}}
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
 {{- end }}
 {{- end }}
@@ -23,8 +25,9 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "kvorum.name" . }}
   labels: {{ toJson .Values.prometheus.labels }}
 spec:
   {{- .Files.Get "alerts.yml" | nindent 2 }}
+{{- end }}
 {{- end }}

@@ -1,15 +1,9 @@
+{{- include "kvorum.render" (list . "kvorum.objects.proxy") }}
+{{- define "kvorum.objects.proxy" }}
 {{- if .Values.proxy.replicas }}
-{{- $name := printf "%s-proxy" .Release.Name }}
+{{- $name := printf "%s-proxy" (include "kvorum.name" .) }}
 {{- $labels := include "kvorum.labels" (list . "proxy") }}
-apiVersion: v1
-kind: Service
-metadata:
-  name: {{ $name }}
-  labels: {{ $labels }}
-spec:
-  selector: {{ $labels }}
-  ports:
-    - {name: client, port: 2379}
+{{ include "kvorum.service" (list . $name "proxy" .Values.proxy.service) }}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -23,7 +17,6 @@ spec:
     metadata:
       labels: {{ $labels }}
     spec:
-      {{- include "kvorum.pod" . | nindent 6 }}
       containers:
         - name: proxy
           {{- include "kvorum.container" . | nindent 10 }}
@@ -31,7 +24,7 @@ spec:
           args:
             - grpc-proxy
             - start
-            - --endpoints=https://{{ .Release.Name }}:2379
+            - --endpoints=https://{{ include "kvorum.name" . }}:2379
             - --listen-addr=0.0.0.0:2379
             - --advertise-client-url=https://{{ $name }}.{{ .Release.Namespace }}.svc:2379
             - --metrics-addr=http://0.0.0.0:2381
@@ -56,4 +49,5 @@ spec:
             timeoutSeconds: 5
           volumeMounts: [{name: proxy, mountPath: /proxy}, {name: temporary, mountPath: /tmp}]
       volumes: [{{ include "kvorum.certificate" (list . "proxy") }}, {name: temporary, emptyDir: {}}]
+{{- end }}
 {{- end }}
