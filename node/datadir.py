@@ -14,6 +14,7 @@ member/run       link to the run directory
 import fcntl
 import os
 import re
+import shlex
 import stat
 import time
 from pathlib import Path
@@ -131,7 +132,7 @@ def reject_etcd(data_dir: str) -> None:
     if (member / "snap" / "db").is_file() and not (member / "identity").exists():
         raise DataDirError(
             f"{data_dir} is an etcd data directory: convert it with "
-            f"`kvorumutl migrate --from {data_dir} --data-dir NEW_DIR`"
+            f"`kvorumutl migrate --from {shlex.quote(data_dir)} --data-dir NEW_DIR`"
         )
 
 
@@ -239,6 +240,11 @@ def _warn_of_foreign_files(data_dir: str, log: Logger) -> None:
     for path in sorted(Path(data_dir).iterdir()):
         if path.name not in _KNOWN_ENTRIES and not is_discarded_copy(path.name):
             log.warn("found invalid file under data directory", filename=path.name, data_dir=data_dir)
+
+
+def format_arguments(data_dir: str, wal_dir: str, wal_flag: str = "--wal-dir") -> str:
+    """A member's directories, for a command that a message advises."""
+    return shlex.join([data_dir, f"{wal_flag}={wal_dir}"] if wal_dir else [data_dir])
 
 
 def format_syscall_error(call: str, path: Path, error: OSError) -> str:

@@ -34,7 +34,7 @@ def read_state(config: Config) -> DiskState:
         datadir.has_wal(config.wal_path),
         datadir.has_database(config.db_path),
         _candidate_id(config),
-        tuple(fence for _, fence, is_void in _fence_files(config) if not is_void),
+        read_fences(config.data_dir, config.wal_path),
         identity is not None and datadir.was_discarding(config.data_dir, identity.member_id),
     )
 
@@ -57,8 +57,8 @@ def evaluate(config: Config, finding: Finding = NO_FINDING) -> tuple[DiskState, 
 def describe_loss(config: Config, member_id: int, reason: str) -> str:
     return (
         f"member {member_id:x} cannot vote with the data in {config.data_dir} (WAL {config.wal_path}): {reason}; "
-        f"if the cluster has a quorum, run `kvorumctl member remove {member_id:x}`, move this data directory away "
-        "and add the member again; otherwise recover from quorum loss, or restore a backup"
+        f"if a cluster with a quorum still lists it, run `kvorumctl member remove {member_id:x}`; then move that data "
+        "away and add the member again; without a quorum, recover from quorum loss or restore a backup"
     )
 
 
@@ -92,6 +92,10 @@ def _candidate_id(config: Config) -> int:
         raise DataDirError(f"cannot access data directory: {text}") from None
 
 
+def read_fences(data_dir: str, wal_path: str) -> tuple[Fence, ...]:
+    return tuple(fence for _, fence, is_void in _fence_files(data_dir, wal_path) if not is_void)
+
+
 def write_fence(data_dir: str, fence: Fence, lost_segment: os.stat_result | None = None) -> None:
     suffix = _suffix_of(lost_segment) if lost_segment else ""
     datadir.write_durably(Path(data_dir, "member", f"fence-{fence.cause}-{fence.member_id:x}{suffix}"), b"")
@@ -99,15 +103,15 @@ def write_fence(data_dir: str, fence: Fence, lost_segment: os.stat_result | None
 
 def remove_fences(config: Config, *, only_void: bool = False) -> None:
     """A void fence must be removed before the member runs, because the next write changes its segment."""
-    for path, _, is_void in list(_fence_files(config)):
+    for path, _, is_void in list(_fence_files(config.data_dir, config.wal_path)):
         if is_void or not only_void:
             datadir.remove_durably(path)
 
 
-def _fence_files(config: Config) -> Iterator[tuple[Path, Fence, bool]]:
-    for path in sorted(datadir.list_directory(f"{config.data_dir}/member")):
+def _fence_files(data_dir: str, wal_path: str) -> Iterator[tuple[Path, Fence, bool]]:
+    for path in sorted(datadir.list_directory(f"{data_dir}/member")):
         if path.suffix != ".tmp" and (match := _FENCE.fullmatch(path.name)):
-            segments = datadir.wal_segments(config.wal_path) if match[3] else ()
+            segments = datadir.wal_segments(wal_path) if match[3] else ()
             is_void = any(_suffix_of(segment.stat()) == match[3] for segment in segments)
             yield path, Fence(FenceCause(match[1]), int(match[2], 16)), is_void
 

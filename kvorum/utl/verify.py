@@ -12,6 +12,8 @@ from kvorum.node.apply.mvcc.database import ROWS_END, Cursor
 from kvorum.node.apply.mvcc.errors import REMEDY
 from kvorum.node.apply.mvcc.rows import CURRENT
 from kvorum.node.datadir import DataDirError
+from kvorum.node.disk_state import read_fences
+from kvorum.node.eligibility import REASONS
 from kvorum.node.identity import MemberIdentity, read_identity
 from kvorum.node.raft import data_check
 from kvorum.node.raft.wal.read_only import read_log
@@ -32,7 +34,8 @@ def verify(invocation: Invocation) -> None:
             return
     message = f"{data_dir} is damaged: {REMEDY}"
     if passed[-1] and not all(passed):
-        message += f". If no other member has the data, try `kvorumutl snapshot restore {data_dir}`"
+        arguments = datadir.format_arguments(data_dir, invocation.flags["wal-dir"], "--from-wal-dir")
+        message += f". If no other member has the data, try `kvorumutl snapshot restore {arguments}`"
     raise CommandFailed(message)
 
 
@@ -62,7 +65,9 @@ class _Checks:
         self._identity = read_identity(self._data_dir)
         if self._identity is None:
             raise DataDirError(f"{self._data_dir}/member/identity is missing")
-        return f"member {self._identity.member_id:x} of cluster {self._identity.cluster_id:x}"
+        member_id, fences = self._identity.member_id, read_fences(self._data_dir, self._wal_path)
+        note = "".join(f"; it must not vote: {REASONS[cause]}" for cause, id_ in fences if id_ == member_id)
+        return f"member {member_id:x} of cluster {self._identity.cluster_id:x}{note}"
 
     def wal(self) -> str:
         self._replay = read_log(Path(self._wal_path))

@@ -199,7 +199,7 @@ def _rate_obstacle(member_id: int, view: LeaderView) -> str:
         interval = format_duration(round(view.repair_interval_s * 1e9))
         return (
             f"another member was repaired within --repair-interval ({interval}); "
-            "to repair this one now, stop it and move its data directory away"
+            "to repair this one now, stop it and move its data directory and any --wal-dir away"
         )
     return ""
 

@@ -17,7 +17,7 @@ from kvorum.base.runtime.cpu_pressure import CpuPressure
 from kvorum.base.runtime.lifeline import Lifeline
 from kvorum.base.telemetry.log import Logger
 from kvorum.node import snapshot_files as snapshot_files
-from kvorum.node.datadir import DataDirError
+from kvorum.node.datadir import DataDirError, format_arguments
 from kvorum.node.disk_state import write_fence
 from kvorum.node.eligibility import REASONS, Action, Fence, FenceCause
 from kvorum.node.links.frames import Process
@@ -303,7 +303,8 @@ def _run(child: ChildContext, activity: DiskActivity, watchdog: DiskWatchdog) ->
         if child.config.join and isinstance(error, LogDamaged | DataMissing) and not isinstance(error, LogUnreadable):
             child.lifeline.report_damage(str(error), in_store=isinstance(error, StoreBehind))
         else:
-            hint = f"`kvorumutl verify {child.config.data_dir}` shows what can be recovered"
+            arguments = format_arguments(child.config.data_dir, child.config.wal_dir)
+            hint = f"`kvorumutl verify {arguments}` shows what can be recovered"
             child.lifeline.report_fatal(f"{error}; {hint}")
         raise
     snapshot_files.recover_snapshots(child.config.snap_path, log.snapshot.index, snapshot_files.Files())

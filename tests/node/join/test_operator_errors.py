@@ -1,12 +1,14 @@
 """Real members whose disks are wiped, swapped, cloned or reverted. The tests run the commands that they advise."""
 
 import re
+import shlex
 import shutil
 import socket
 import subprocess
 
 import pytest
 
+from loadtest.harness.replicas import tool_path
 from tests import commands
 from tests.node.join.damage import DAMAGES, fill
 from tests.node.join.machines import checked_writes, machines, restore
@@ -311,6 +313,7 @@ def test_reverted_member_never_votes_again_and_is_replaced(tmp_path, has_join):
             cluster.ctl(f"move-leader {cluster.id_of(other):x}", leader)
             reverted.launch()
             assert_stops(reverted, "lacks entries that it has acknowledged")
+            assert "it must not vote" in commands.output([tool_path("kvorumutl"), "verify", reverted.data_dir])
             replace_by_hand(cluster, reverted, leader)
         cluster.wait_until_voter(reverted, old_id)
         assert "AssertionError" not in reverted.log_path.read_text()
@@ -358,3 +361,24 @@ def test_old_volume_of_a_replaced_member_rejoins_with_the_advised_commands(tmp_p
         follow_advice(cluster, member.get("/readyz")[1], leader)
         cluster.wait_until_voter(member, successor_id)
         assert member.discarded == [f"discarded-{old_id:x}"]
+
+
+@full
+def test_advised_commands_salvage_a_single_member_with_a_damaged_separate_wal(tmp_path):
+    def run_advice(text, status):
+        (line,) = re.findall(r"`kvorumutl ([^`]*)`", text)
+        return commands.run([tool_path("kvorumutl"), *shlex.split(line)], status, cwd=tmp_path)
+
+    with machines(tmp_path / "with space", 1, secure=False) as cluster:
+        (member,) = create(cluster, has_join=False)
+        fill(cluster.client)
+        member.stop()
+        DAMAGES["WAL"](member)
+        member.flags["wal-dir"] = str((member.data_dir / "member/wal").rename(tmp_path / "own wal"))
+        member.launch()
+        assert_stops(member, "shows what can be recovered")
+        verified = run_advice(member.log_tail(1), 1)
+        assert "write-ahead log damaged" in verified.stdout
+        run_advice(verified.stderr, 0)
+        (restored,) = tmp_path.glob("default.*")
+        assert " 4 keys" in commands.output([tool_path("kvorumutl"), "verify", restored])
