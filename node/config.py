@@ -280,6 +280,8 @@ class Config:
     audit: AuditSettings | None = None
     join: Join | None = None
     enable_auth: bool = False
+    started_with_force: bool = False
+    """Whether --force-new-cluster is set, also after `force_new_cluster` has been cleared."""
 
     @property
     def request_timeout_s(self) -> float:

@@ -63,6 +63,10 @@ REPLICA: Final = Command(
             "promote",
             "Fail over to a replica whose source is lost, or activate a retired cluster.",
             _all_keyspaces("Promote the replica of"),
+            switch(
+                "restored", "Promote the keyspaces that a restore or --force-new-cluster has retired, and no others."
+            ),
+            switch("dry-run", "With --restored, only list those keyspaces."),
             switch("force", "Accept the loss of unreplicated writes (required)."),
             number("bump-revision", "Amount added to the revision; it must exceed the lost revisions.", 1_000_000_000),
             switch("keep-leases", "Keep the leases of a retired cluster, although a lock could be held twice."),

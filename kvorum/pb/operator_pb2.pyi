@@ -11,7 +11,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class CatalogEntry(_message.Message):
-    __slots__ = ("id", "lineage", "state", "epoch", "version", "attempt", "replicator", "progress", "name", "settings", "imported_row")
+    __slots__ = ("id", "lineage", "state", "epoch", "version", "attempt", "replicator", "progress", "name", "settings", "imported_row", "restored")
     class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ACTIVE: _ClassVar[CatalogEntry.State]
@@ -24,6 +24,13 @@ class CatalogEntry(_message.Message):
     FROZEN: CatalogEntry.State
     RETIRED: CatalogEntry.State
     IMPORTING: CatalogEntry.State
+    class Restored(_message.Message):
+        __slots__ = ("state", "epoch")
+        STATE_FIELD_NUMBER: _ClassVar[int]
+        EPOCH_FIELD_NUMBER: _ClassVar[int]
+        state: CatalogEntry.State
+        epoch: int
+        def __init__(self, state: _Optional[_Union[CatalogEntry.State, str]] = ..., epoch: _Optional[int] = ...) -> None: ...
     ID_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -35,6 +42,7 @@ class CatalogEntry(_message.Message):
     NAME_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     IMPORTED_ROW_FIELD_NUMBER: _ClassVar[int]
+    RESTORED_FIELD_NUMBER: _ClassVar[int]
     id: int
     lineage: int
     state: CatalogEntry.State
@@ -46,7 +54,8 @@ class CatalogEntry(_message.Message):
     name: str
     settings: Settings
     imported_row: bytes
-    def __init__(self, id: _Optional[int] = ..., lineage: _Optional[int] = ..., state: _Optional[_Union[CatalogEntry.State, str]] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., attempt: _Optional[_Union[Attempt, _Mapping[str, object]]] = ..., replicator: _Optional[str] = ..., progress: _Optional[_Union[Progress, _Mapping[str, object]]] = ..., name: _Optional[str] = ..., settings: _Optional[_Union[Settings, _Mapping[str, object]]] = ..., imported_row: _Optional[bytes] = ...) -> None: ...
+    restored: CatalogEntry.Restored
+    def __init__(self, id: _Optional[int] = ..., lineage: _Optional[int] = ..., state: _Optional[_Union[CatalogEntry.State, str]] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., attempt: _Optional[_Union[Attempt, _Mapping[str, object]]] = ..., replicator: _Optional[str] = ..., progress: _Optional[_Union[Progress, _Mapping[str, object]]] = ..., name: _Optional[str] = ..., settings: _Optional[_Union[Settings, _Mapping[str, object]]] = ..., imported_row: _Optional[bytes] = ..., restored: _Optional[_Union[CatalogEntry.Restored, _Mapping[str, object]]] = ...) -> None: ...
 
 class Settings(_message.Message):
     __slots__ = ("quota_bytes", "retention_seconds", "retention_revisions", "weight", "common_names", "authorities", "revoked_certificates", "requests_per_second", "write_bytes_per_second", "read_bytes_per_second", "watches")
@@ -137,10 +146,12 @@ class ShareResponse(_message.Message):
     def __init__(self, workers: _Optional[int] = ..., shares: _Optional[_Iterable[_Union[RateShare, _Mapping[str, object]]]] = ..., rejected_calls: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReportBackupRequest(_message.Message):
-    __slots__ = ("age_ms",)
+    __slots__ = ("age_ms", "is_unconfirmed")
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    IS_UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
     age_ms: int
-    def __init__(self, age_ms: _Optional[int] = ...) -> None: ...
+    is_unconfirmed: bool
+    def __init__(self, age_ms: _Optional[int] = ..., is_unconfirmed: _Optional[bool] = ...) -> None: ...
 
 class ReportBackupResponse(_message.Message):
     __slots__ = ()

@@ -122,8 +122,8 @@ def _create_store_and_wal(member: NewMember, identity: MemberIdentity, fill: Fil
             )
         if named := stored_ids(database):
             log.warn(
-                "named keyspaces start retired: for each, make sure that no other copy is active, "
-                "then run `kvorumctl --keyspace=NAME replica promote --force`",
+                "named keyspaces start retired: make sure that no other copy of them is active, "
+                "then run `kvorumctl replica promote --restored --force`",
                 keyspaces=len(named),
             )
     finally:

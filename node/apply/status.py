@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from kvorum.node.apply.builder import ApplyComponents
 from kvorum.node.apply.machine import alarms
 from kvorum.node.links.stats import MetricValues
+from kvorum.node.membership import Membership
+from kvorum.pb.internal_pb2 import Cause
 from kvorum.pb.operator_pb2 import CatalogEntry, Progress
 
 
@@ -19,6 +22,7 @@ def build_state_report(components: ApplyComponents, now: float) -> dict[str, Any
         quota_bytes = -1
     active = machine.alarms.active()
     keyspace = keyspace_report(machine.replica.entry, store.revision)
+    listed = child.config.join.peer_urls if child.config.join else ()
     return {
         "cluster_id": child.cluster_id,
         "member_id": child.member_id,
@@ -45,10 +49,22 @@ def build_state_report(components: ApplyComponents, now: float) -> dict[str, Any
             "kvorum_parked_requests": sum(len(queue.requests) for queue in machine.parking.queues.values()),
             "kvorum_store_failing": int(bool(health.corruption or health.error)),
             "etcd_debugging_server_alarms": alarms.alarms_metric(active),
-            **components.keyspace_metrics.snapshot(now),
+            **components.keyspace_metrics.snapshot(now, machine.named.digest),
+            "kvorum_force_new_cluster": int(child.config.started_with_force),
+            "kvorum_join_missing_members": [[[url], 1] for url in missing_members(listed, membership)],
             **(components.audit_log.metrics() if components.audit_log else {}),
         },
     }
+
+
+def missing_members(listed: Sequence[str], membership: Membership) -> list[str]:
+    """The peer URLs of --join that have no member, except those that an operator has removed.
+
+    The list may call a member by another name, so none counts as missing while there are enough members.
+    """
+    removed = (one for one in membership.join.departures if one.cause in (Cause.BARRED, Cause.RELEASED))
+    expected, members = set(listed).difference(*(one.peer_urls for one in removed)), membership.members()
+    return sorted(expected.difference(*(one.peerURLs for one in members))) if len(members) < len(expected) else []
 
 
 def v2_metrics(counts: dict[str, int]) -> MetricValues:

@@ -223,6 +223,7 @@ def build_config(
         initial_cluster_token=values.text("initial-cluster-token"),
         initial_cluster_state=ClusterState(state),
         force_new_cluster=values.switch("force-new-cluster"),
+        started_with_force=values.switch("force-new-cluster"),
         strict_reconfig_check=values.switch("strict-reconfig-check"),
         max_learners=min(max(values.number("max-learners"), 0), LEARNERS_MAX),
         heartbeat_interval_s=values.number("heartbeat-interval") / 1000,

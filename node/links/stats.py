@@ -193,6 +193,14 @@ _APPLY: Final = (
     gauge("kvorum_replica_caught_up_timestamp_seconds", "Unix time up to which a replica has all writes; 0 if none."),
     gauge("kvorum_replica_verified_timestamp_seconds", "Unix time of a replica's last matching HashKV; 0 if none."),
     gauge("kvorum_replica_failed", "1 if replication has stopped and the replica must be seeded again."),
+    gauge("kvorum_force_new_cluster", "1 if the member was started with --force-new-cluster, otherwise 0."),
+    gauge("kvorum_join_missing_members", "1 for each address in --join whose member is missing.", "peer_url"),
+    gauge(
+        "kvorum_keyspaces_in_condition",
+        "Named keyspaces that need attention: restored, frozen, no_space, replica_stopped or incomplete.",
+        "condition",
+    ),
+    gauge("kvorum_keyspace_condition", "1 for the first ten keyspaces in each condition.", "keyspace", "condition"),
     gauge("kvorum_keyspaces", "Named keyspaces in each state.", "state"),
     gauge("kvorum_keyspaces_caught_up_timestamp_seconds", "Unix time up to which all named replicas have all writes."),
     gauge("kvorum_keyspace_used_bytes", "Size of a named keyspace, to which its quota applies.", "keyspace", "state"),
@@ -270,6 +278,7 @@ _MEMBER: Final = (
     counter("kvorum_log_dropped_lines_total", "Log lines dropped because an output was full, closed or not read."),
     counter("kvorum_audit_log_dropped_records_total", "Audit records lost because the file was unwritable or slow."),
     counter("kvorum_audit_log_write_errors_total", "Failed attempts to write the audit log."),
+    gauge("kvorum_cluster_secret_usable", "1 if the member could start with its cluster secret, otherwise 0.", "file"),
     gauge(
         "kvorum_certificate_expiry_timestamp_seconds",
         "Earliest expiry of the certificates in a TLS file; 0 if the file cannot be used.",

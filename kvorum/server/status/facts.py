@@ -17,7 +17,9 @@ CERTIFICATE_EXPIRY: Final = "kvorum_certificate_expiry_timestamp_seconds"
 
 REPORTED_SERIES: Final = (
     *(FSYNC, CERTIFICATE_EXPIRY, "etcd_network_active_peers"),
-    *("kvorum_repair_needed", "kvorum_repairs_in_progress"),
+    *("kvorum_repair_needed", "kvorum_repairs_in_progress", "kvorum_join_missing_members"),
+    *("kvorum_force_new_cluster", "kvorum_cluster_secret_usable", "etcd_network_known_peers"),
+    *("kvorum_keyspaces", "kvorum_keyspaces_in_condition", "kvorum_keyspaces_caught_up_timestamp_seconds"),
 )
 """The metrics that a member adds to its report for the console, whose other fields supply the remaining facts."""
 
@@ -36,6 +38,8 @@ _NUMBERS: Final = {
     "kvorum_repair_needed": ("needs_repair", bool),
     "kvorum_replica_caught_up_timestamp_seconds": ("caught_up_at", float),
     "kvorum_replica_failed": ("has_replica_failed", bool),
+    "kvorum_force_new_cluster": ("is_forced", bool),
+    "kvorum_keyspaces_caught_up_timestamp_seconds": ("keyspaces_caught_up_at", float),
 }
 """The field of `Facts`, and its type, for each metric without labels."""
 
@@ -92,7 +96,21 @@ class Facts:
     caught_up_at: float = 0.0
     has_replica_failed: bool = False
     backup: Mapping[str, Any] | None = None
-    """The continuous backup's last report to this member: `age_s` and `reported_s_ago`."""
+    """The continuous backup's last report to this member: `age_s`, `reported_s_ago` and possibly `unconfirmed`."""
+
+    is_forced: bool = False
+    """Whether it was started with --force-new-cluster."""
+    unusable_secret: str = ""
+    has_removed_members: bool = False
+    missing_members: set[str] = field(default_factory=set)
+    """The peer URLs in its --join list that have no member."""
+    keyspaces: dict[str, int] = field(default_factory=dict)
+    """The number of named keyspaces in each state."""
+    conditions: dict[str, int] = field(default_factory=dict)
+    """The number of named keyspaces in each condition that needs attention."""
+    condition_names: dict[str, list[str]] = field(default_factory=dict)
+    """The names of the first few, if the caller may list keyspaces."""
+    keyspaces_caught_up_at: float = 0.0
 
     @property
     def label(self) -> str:
@@ -112,20 +130,34 @@ class Facts:
                 self.certificates[labels["file"]] = value
             elif name == "etcd_network_active_peers" and not value:
                 self.disconnected.add(labels["Remote"])
-            elif not value:
-                continue
-            elif name == "etcd_server_id":
-                self.id = labels["server_id"]
-            elif name == "kvorum_version":
-                self.release = labels["version"]
-            elif name == "etcd_server_version":
-                self.api_version = labels["server_version"]
-            elif name == "etcd_debugging_server_alarms":
-                self.alarms.add(Alarm(labels["server_id"], labels["alarm_type"]))
-            elif name == "kvorum_repairs_in_progress":
-                self.repairs[labels["peer_url"]] = labels["step"]
-            elif name == "kvorum_keyspace_state":
-                self.state = labels["state"]
+            elif name == "etcd_network_known_peers" and not value:
+                self.has_removed_members = True
+            elif name == "kvorum_cluster_secret_usable" and not value:
+                self.unusable_secret = labels["file"]
+            elif value:
+                self._add_nonzero(name, labels, value)
+
+    def _add_nonzero(self, name: str, labels: Mapping[str, str], value: float) -> None:
+        if name == "etcd_server_id":
+            self.id = labels["server_id"]
+        elif name == "kvorum_version":
+            self.release = labels["version"]
+        elif name == "etcd_server_version":
+            self.api_version = labels["server_version"]
+        elif name == "etcd_debugging_server_alarms":
+            self.alarms.add(Alarm(labels["server_id"], labels["alarm_type"]))
+        elif name == "kvorum_repairs_in_progress":
+            self.repairs[labels["peer_url"]] = labels["step"]
+        elif name == "kvorum_keyspace_state":
+            self.state = labels["state"]
+        elif name == "kvorum_join_missing_members":
+            self.missing_members.add(labels["peer_url"])
+        elif name == "kvorum_keyspaces":
+            self.keyspaces[labels["state"]] = int(value)
+        elif name == "kvorum_keyspaces_in_condition":
+            self.conditions[labels["condition"]] = int(value)
+        elif name == "kvorum_keyspace_condition":
+            self.condition_names.setdefault(labels["condition"], []).append(labels["keyspace"])
 
     def add_errors(self, errors: Iterable[str]) -> None:
         """Sorts the errors of a Status response into alarms and storage errors."""

@@ -28,12 +28,43 @@ _RENEWED_FILE: Final = re.compile(r".*/fixtures/secret/(client|peer)\.pem")
 
 _ALARM_STEPS: Final = {
     "NOSPACE": "Delete keys and compact, or raise --quota-backend-bytes. Then run `kvorumctl alarm disarm`.",
-    "CORRUPT": "Compare `kvorumctl endpoint hashkv --cluster`. Replace the member that differs, and disarm the alarm.",
+    "CORRUPT": (
+        "Compare `kvorumctl endpoint hashkv --cluster`. Replace the member that differs. "
+        "Then run `kvorumctl alarm disarm`."
+    ),
 }
 _STATE_STEPS: Final = {
-    "frozen": "Run `kvorumctl replica cutover` again to finish the cutover, or `kvorumctl replica abort`.",
+    "frozen": "Repeat the cutover's command, or run `kvorumctl replica abort --endpoints=TARGET --source=SOURCE`.",
     "retired": "Use the cluster that has taken over. If there is none, run `kvorumctl replica promote --force`.",
 }
+_CONDITIONS: Final = {
+    "restored": (
+        "retired by a restore or --force-new-cluster, and rejecting clients",
+        "List them with `kvorumctl replica promote --restored --dry-run`. For any that another cluster serves, run "
+        "`kvorumctl replica retire --keyspace=NAME`. Then run `kvorumctl replica promote --restored --force`.",
+    ),
+    "frozen": (
+        "frozen by a move or cutover, and rejecting clients",
+        "If its command is no longer running, repeat it. `kvorumctl keyspace list` shows the states.",
+    ),
+    "replica_stopped": (
+        "no longer replicated",
+        "`kvorumctl replica status --all-keyspaces` shows them. Restart their replicator with --reseed.",
+    ),
+    "no_space": (
+        "at the quota (NOSPACE), and rejecting writes",
+        "Find them with `kvorumctl keyspace list`, and run `kvorumctl keyspace update NAME --quota=SIZE`. "
+        "Or the tenant deletes keys, compacts and disarms the alarm.",
+    ),
+    "incomplete": (
+        "not completely imported or replicated yet",
+        "If its command is no longer running, repeat it. `kvorumctl keyspace list` shows the states.",
+    ),
+}
+"""The text and next step for each condition of named keyspaces."""
+
+NOTICES: Final = frozenset({"keyspaces_no_space", "keyspaces_incomplete", "even_voters", "mixed_releases"})
+"""The kinds that are shown, but leave the cluster healthy: they are a tenant's doing, or may be intended."""
 
 
 @dataclass(frozen=True)
@@ -71,7 +102,8 @@ class Cluster:
 
     def summary(self) -> dict[str, Any]:
         """The summary as JSON values. An unknown fact is None."""
-        problems = [asdict(problem) for problem in self._problems()]
+        found = [asdict(problem) for problem in self._problems()]
+        problems = [problem for problem in found if problem["kind"] not in NOTICES]
         is_known = not self._membership_error
         expiries = [expiry for member in self._responding for expiry in member.certificates.values()]
         spare_voters = len(self._healthy_voters) - self._quorum
@@ -87,7 +119,9 @@ class Cluster:
             "alarms": [alarm._asdict() for alarm in sorted(self._newest.alarms)],
             "certificates_expire_in_s": round(min(expiries) - self._now_unix_s) if expiries else None,
             "backup": self._backup,
+            "keyspaces": self._newest.keyspaces,
             "problems": problems,
+            "notices": [problem for problem in found if problem["kind"] in NOTICES],
         }
 
     def can_stop(self, member: Facts) -> tuple[bool, str]:
@@ -203,10 +237,54 @@ class Cluster:
             yield Problem("repair", f"the member at {url} {doing}", step)
         for member in self._responding:
             yield from self._member_warnings(member)
+        if self._has_leader and not self._membership_error and not self._newest.repairs:
+            yield from self._membership_problems()
         yield from self._replication_problems()
+        yield from self._keyspace_problems()
+        if len(releases := sorted({member.release for member in self._responding if member.release})) > 1:
+            step = "Finish the rolling upgrade. New features wait until every member has them."
+            yield Problem("mixed_releases", f"the members run different releases: {', '.join(releases)}", step)
+
+    def _membership_problems(self) -> Iterator[Problem]:
+        """The signs of a replacement or a recovery that was left unfinished."""
+        voters = len(self._voters)
+        # While the lists of --join are being changed, only an address that all of them have is expected.
+        if missing := set.intersection(*(member.missing_members for member in self._responding)):
+            step = "Start each missing member, or read its log. If it will never return, take it out of --join."
+            yield Problem("missing_members", f"--join lists {', '.join(sorted(missing))}, without a member", step)
+        elif voters % 2 == 0 and self._newest.has_removed_members:
+            step = (
+                "To finish a replacement, run `kvorumctl member add NAME --learner --peer-urls=URL`, and start that "
+                "member with an empty data directory."
+            )
+            if learner := next((member for member in self._members if member.is_learner), None):
+                step = f"To make {learner.label} a voter, run `kvorumctl member promote {learner.id}`."
+                if self._fault(learner) is not None:  # with --join, its ID changes when it starts
+                    step = f"Start the learner {learner.label}, let it catch up, and check the status again."
+            text = f"a member was removed, and {voters} voters tolerate no more failures than {voters - 1}"
+            yield Problem("two_voters" if voters == 2 else "even_voters", text, step)
+
+    def _keyspace_problems(self) -> Iterator[Problem]:
+        newest = self._newest
+        for condition, (text, step) in _CONDITIONS.items():
+            if count := newest.conditions.get(condition):
+                subject = "1 keyspace is" if count == 1 else f"{count} keyspaces are"
+                names = newest.condition_names.get(condition, [])
+                listed = f": {', '.join(names)}{' and others' if count > len(names) else ''}" if names else ""
+                yield Problem(f"keyspaces_{condition}", f"{subject} {text}{listed}", step)
+        if newest.keyspaces_caught_up_at and (behind_s := self._now_unix_s - newest.keyspaces_caught_up_at) > STALE_S:
+            step = "`kvorumctl replica status --all-keyspaces` shows which. Check that its replicator is running."
+            yield Problem("keyspaces_behind", f"a keyspace's replica is {format_age(behind_s)} behind its source", step)
 
     def _member_warnings(self, member: Facts) -> Iterator[Problem]:
         """The problems despite which a member counts as healthy."""
+        if member.is_forced:
+            text = f"{member.label} runs with --force-new-cluster, which removes all other members at every start"
+            yield Problem("force_new_cluster", text, "Remove that setting, and then restart the member.", member.id)
+        if member.unusable_secret:
+            text = f"{member.label} cannot use its cluster secret {member.unusable_secret}, and would fail to start"
+            step = "Copy the file from another member, readable for the member's user. No restart is needed."
+            yield Problem("secret", text, step, member.id)
         for peer in self._responding:
             if peer.id in member.disconnected and (member.id < peer.id or member.id not in peer.disconnected):
                 step = "Check the network and the peer certificates; their logs have the error."
@@ -238,6 +316,9 @@ class Cluster:
         elif newest.state == "replica" and (behind_s := self._now_unix_s - newest.caught_up_at) > STALE_S:
             text = f"is {format_age(behind_s)} behind its source" if newest.caught_up_at else "has never caught up"
             yield Problem("replica", f"the replica {text}", "Check that `kvorumctl replica follow` is running.")
+        if backup and backup.get("unconfirmed"):
+            step = "Check the keys. Restore from an export, or restart the backup with the --confirm-source of its log."
+            yield Problem("backup_unconfirmed", "the cluster may have lost data that its backup has", step)
         step = "Check that `kvorumctl backup follow` is running, and read its log."
         if backup and backup["reported_s_ago"] > STALE_S:
             yield Problem("backup", f"the backup last reported {format_age(backup['reported_s_ago'])} ago", step)

@@ -315,7 +315,7 @@ class ContinuousBackup:
         while True:
             age_ms = self._unix_host.now_ms() - writer.restorable_ms if writer.restorable_ms else None
             try:
-                await report_age(cluster.connection, age_ms)
+                await report_age(cluster.connection, age_ms, is_unconfirmed=writer.index.HasField("doubt"))
             except ReplicationError as error:
                 self.on_source_error(error)
             await asyncio.sleep(REPORT_S)

@@ -16,9 +16,10 @@ from kvorum.tools.source.interfaces import Connection, ReplicationError
 REPORT_BACKUP: Final = Method(methods.OPERATOR_REPORT_BACKUP, ReportBackupRequest, ReportBackupResponse)
 
 
-async def report_age(connection: Connection, age_ms: int | None) -> None:
+async def report_age(connection: Connection, age_ms: int | None, *, is_unconfirmed: bool = False) -> None:
     """Sends the age of the newest restorable time, or None before the first snapshot. Raises ReplicationError."""
     request = ReportBackupRequest(age_ms=None if age_ms is None else max(age_ms, 0))  # the clock may have been set back
+    request.is_unconfirmed = is_unconfirmed
     try:
         await connection.call(REPORT_BACKUP, request)
     except ReplicationError as error:

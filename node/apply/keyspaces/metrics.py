@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from heapq import nlargest
 from math import inf
 from typing import Final
 
+from kvorum.base.protocol.restored import awaiting_promotion, state_before_restore
 from kvorum.base.protocol.shared_reports import current_progress, shared_reports
 from kvorum.node.apply.machine.named import NamedKeyspace
 from kvorum.node.links.stats import MetricValues
@@ -20,15 +21,16 @@ MAX_SELECTED: Final = 100
 SELECT_INTERVAL_S: Final = 30.0
 """With more keyspaces, the interval between selections, which take 2 us per keyspace."""
 
+MAX_NAMED: Final = 10
+"""The number of keyspaces that have a series for each condition."""
+
 _STATES: Final = {number: name.lower() for name, number in CatalogEntry.State.items()}
 
 _SERIES: Final[dict[str, Callable[[NamedKeyspace], float]]] = {
     "kvorum_keyspace_used_bytes": lambda keyspace: keyspace.used_bytes,
     "kvorum_keyspace_quota_bytes": lambda keyspace: keyspace.quota_bytes,
     "kvorum_keyspace_keys": lambda keyspace: len(keyspace.store.mvcc.current.index),
-    "kvorum_keyspace_no_space": lambda keyspace: int(
-        keyspace.alarms.any_active and bool(keyspace.alarms.active(AlarmType.NOSPACE))
-    ),
+    "kvorum_keyspace_no_space": lambda keyspace: int(_is_full(keyspace)),
     "kvorum_keyspace_writes_total": lambda keyspace: keyspace.writes,
     "kvorum_keyspace_busy_seconds_total": lambda keyspace: keyspace.busy_s,
     "kvorum_keyspace_parked_requests_total": lambda keyspace: keyspace.parked_requests,
@@ -43,17 +45,24 @@ class KeyspaceMetrics:
         self._selected_at = -inf
         self._busy_s: dict[int, float] = {}
         self._states: Counter[int] = Counter()
-        self._oldest_replica_ms = 0
+        self._oldest_replica_ms = self._digest = 0
+        self._conditions: dict[str, list[str]] = {}
 
-    def snapshot(self, now: float) -> MetricValues:
-        if len(self._keyspaces) <= MAX_SELECTED or now >= self._selected_at + SELECT_INTERVAL_S:
-            self._selected_at = now
+    def snapshot(self, now: float, digest: int = 0) -> MetricValues:
+        """`digest` is the catalog's, so that an operator's change shows at once."""
+        is_due = now >= self._selected_at + SELECT_INTERVAL_S or digest != self._digest
+        if is_due or len(self._keyspaces) <= MAX_SELECTED:
+            self._selected_at, self._digest = now, digest
             self._select()
         keyspaces = filter(None, map(self._keyspaces.get, self._selected))
         labelled = {(keyspace.name, _STATES[keyspace.replica.entry.state]): keyspace for keyspace in keyspaces}
         return {
             "kvorum_keyspaces": [[[name], self._states[state]] for state, name in _STATES.items()],
             "kvorum_keyspaces_caught_up_timestamp_seconds": self._oldest_replica_ms / 1000,
+            "kvorum_keyspaces_in_condition": [[[kind], len(names)] for kind, names in self._conditions.items()],
+            "kvorum_keyspace_condition": [
+                [[name, kind], 1] for kind, names in self._conditions.items() for name in names[:MAX_NAMED]
+            ],
             **{
                 name: [[list(labels), value(keyspace)] for labels, keyspace in labelled.items()]
                 for name, value in _SERIES.items()
@@ -68,12 +77,37 @@ class KeyspaceMetrics:
         shared = shared_reports(replicas)
         times = (current_progress(entry, shared).caught_up_ms for entry in replicas if not entry.progress.source_moved)
         self._oldest_replica_ms = min(times, default=0)
+        self._conditions = _conditions(keyspaces)
         before = self._busy_s
         self._busy_s = {keyspace.id: keyspace.busy_s for keyspace in keyspaces}
         busiest = nlargest(MAX_SELECTED, self._busy_s, key=lambda key: self._busy_s[key] - before.get(key, 0))
         self._selected = sorted(
             {*busiest, *(keyspace.id for keyspace in nlargest(MAX_SELECTED, keyspaces, key=_fullness))}
         )
+
+
+def _is_full(keyspace: NamedKeyspace) -> bool:
+    return keyspace.alarms.any_active and bool(keyspace.alarms.active(AlarmType.NOSPACE))
+
+
+def _conditions(keyspaces: Collection[NamedKeyspace]) -> dict[str, list[str]]:
+    """The sorted names of the keyspaces that need an operator's attention, by condition."""
+    entries = [keyspace.replica.entry for keyspace in keyspaces]
+    inactive = [entry for entry in entries if entry.state != CatalogEntry.ACTIVE and not entry.progress.source_moved]
+    replicas = [entry for entry in inactive if entry.state == CatalogEntry.REPLICA]
+    in_use = {entry.name for entry in entries if entry.state != CatalogEntry.RETIRED}
+    retired = [entry for entry in inactive if entry.name not in in_use]
+    full = (keyspace.replica.entry for keyspace in keyspaces if _is_full(keyspace))
+    found = {
+        "restored": awaiting_promotion(entries),
+        "frozen": [entry for entry in entries if entry.state == CatalogEntry.FROZEN],
+        "no_space": [entry for entry in full if entry.state != CatalogEntry.RETIRED],
+        "replica_stopped": [entry for entry in replicas if entry.progress.error]
+        + [entry for entry in retired if state_before_restore(entry) == CatalogEntry.REPLICA],
+        "incomplete": [entry for entry in inactive if entry.state == CatalogEntry.IMPORTING]
+        + [entry for entry in replicas if not (entry.progress.caught_up_ms or entry.progress.shared_caught_up_ms)],
+    }
+    return {kind: sorted({entry.name for entry in matches}) for kind, matches in found.items()}
 
 
 def _fullness(keyspace: NamedKeyspace) -> tuple[bool, float]:

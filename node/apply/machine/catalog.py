@@ -105,12 +105,14 @@ def transition(before: CatalogEntry, request: ChangeRequest, revision: int, leas
             if request.HasField("attempt"):
                 require(entry.state == FROZEN, "the keyspace is not frozen")
                 _advance_attempt(entry, request, Attempt.PROMOTED)
+            entry.ClearField("restored")
             entry.state = RETIRED
         case ChangeRequest.FORCE:
             require(request.epoch > entry.epoch, f"the epoch must be above {entry.epoch}")
             require(0 < request.bump_revision < MAX_NUMBER - revision, "the revision bump is out of range")
             require(entry.state == RETIRED or not request.keep_leases, "only a retired keyspace can keep its leases")
             entry.ClearField("attempt")
+            entry.ClearField("restored")
             entry.state, entry.epoch = ACTIVE, request.epoch
         case ChangeRequest.UPDATE:
             check_settings(request.settings)
@@ -143,6 +145,8 @@ def check_settings(settings: Settings) -> None:
 def retired_entry(before: CatalogEntry) -> CatalogEntry:
     """The entry after a restore or --force-new-cluster: the data may predate a cutover."""
     entry = _next_version(before)
+    if before.state != RETIRED:
+        entry.restored.CopyFrom(CatalogEntry.Restored(state=before.state, epoch=before.epoch))
     entry.state = RETIRED
     return entry
 

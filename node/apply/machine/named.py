@@ -370,6 +370,11 @@ class NamedKeyspaces:
         self._dirty[keyspace] = None
         return keyspace.replica.describe(b"", keyspace.usage())
 
+    @property
+    def digest(self) -> int:
+        """It changes with the version of any catalog entry."""
+        return self._digest
+
     def retire_all(self) -> None:
         for keyspace in self.by_id.values():
             self._dirty[keyspace] = None

@@ -12,12 +12,14 @@ class BackupAge:
         self._now = now
         self._reported_at: float | None = None
         self._age_s: float | None = None
+        self._is_unconfirmed = False
 
     def record(self, body: bytes) -> bytes:
         """ReportBackupRequest to its empty response."""
         request = ReportBackupRequest.FromString(body)
         self._reported_at = self._now()
         self._age_s = request.age_ms / 1000 if request.HasField("age_ms") else None
+        self._is_unconfirmed = request.is_unconfirmed
         return b""
 
     def report(self) -> dict[str, float | None] | None:
@@ -25,4 +27,5 @@ class BackupAge:
         if self._reported_at is None:
             return None
         elapsed_s = self._now() - self._reported_at
-        return {"age_s": None if self._age_s is None else self._age_s + elapsed_s, "reported_s_ago": elapsed_s}
+        ages = {"age_s": None if self._age_s is None else self._age_s + elapsed_s, "reported_s_ago": elapsed_s}
+        return {**ages, "unconfirmed": True} if self._is_unconfirmed else ages

@@ -40,11 +40,16 @@ class LocalMemberView:
         """The member's certificate files with their keys, for `certificate_metrics`."""
         clients, peers = self._child.config.client_tls, self._child.config.peer_tls
         listeners = [tls for tls in (clients, peers) if tls is not None]
-        return [
+        files = [
             *((tls.trusted_ca_file, "") for tls in listeners),
             *((tls.cert_file, tls.key_file) for tls in listeners),
             (peers.client_cert_file, peers.client_key_file),
         ]
+        if (join := self._child.config.join) is not None and join.secret_file:
+            from kvorum.base.wire.tls.expiry import CLUSTER_SECRET  # a member without TLS does not load ssl
+
+            files.append((join.secret_file, CLUSTER_SECRET))
+        return files
 
     def processes(self) -> Sequence[int]:
         return self._processes

@@ -3,7 +3,9 @@
 import pytest
 
 from kvorum.errors import MEMBER_WAITING, NO_LEADER
+from kvorum.node.apply.reads.backup_age import BackupAge
 from kvorum.node.links.stats import SERIES
+from kvorum.pb.operator_pb2 import ReportBackupRequest
 from kvorum.server.status.facts import REPORTED_SERIES, Alarm, Facts
 from kvorum.server.status.summary import DAY_S, MAX_LAG_ENTRIES, Cluster
 
@@ -154,3 +156,38 @@ def test_status_errors_are_sorted_into_alarms_and_storage_errors():
 
 def test_reported_series_exist():
     assert set(REPORTED_SERIES) <= set(SERIES)
+
+
+@pytest.mark.parametrize(
+    ("sample", "problems", "notices"),
+    [
+        (("kvorum_force_new_cluster", {}, 1), ["force_new_cluster"], []),
+        (("kvorum_cluster_secret_usable", {"file": "f"}, 0), ["secret"], []),
+        (("kvorum_cluster_secret_usable", {"file": "f"}, 1), [], []),
+        (("kvorum_keyspaces_in_condition", {"condition": "restored"}, 2), ["keyspaces_restored"], []),
+        (("kvorum_keyspaces_in_condition", {"condition": "restored"}, 0), [], []),
+        (("kvorum_keyspaces_in_condition", {"condition": "no_space"}, 1), [], ["keyspaces_no_space"]),
+        (("kvorum_keyspaces_caught_up_timestamp_seconds", {}, NOW - 90), ["keyspaces_behind"], []),
+        (("kvorum_keyspaces_caught_up_timestamp_seconds", {}, NOW - 40), [], []),
+        (("kvorum_version", {"version": "2.0"}, 1), [], ["mixed_releases"]),
+        (("kvorum_join_missing_members", {"peer_url": "only in one list"}, 1), [], []),
+    ],
+)
+def test_metric_causes_a_problem_or_a_notice_and_forbids_no_stop(sample, problems, notices):
+    facts = members()
+    facts[0].add_metrics([sample])
+    assert (kinds(facts), [notice["kind"] for notice in summary(facts)["notices"]]) == (problems, notices)
+    assert (summary(facts)["healthy"], stoppable(facts)) == (not problems, "abc")
+
+
+@pytest.mark.parametrize(("names", "expected"), [("ab", ["two_voters"]), ("abc", []), ("abcd", ["even_voters"])])
+def test_even_number_of_voters_after_a_removal_is_reported(names, expected):
+    facts = members(names)
+    facts[0].add_metrics([("etcd_network_known_peers", {"Remote": "f"}, 0)])
+    assert [one["kind"] for one in summary(facts)["problems"] + summary(facts)["notices"]] == expected
+
+
+def test_unconfirmed_backup_is_a_problem():
+    backup = BackupAge(lambda: 0)
+    backup.record(ReportBackupRequest(age_ms=1, is_unconfirmed=True).SerializeToString())
+    assert kinds(members(a={"backup": backup.report()})) == ["backup_unconfirmed"]

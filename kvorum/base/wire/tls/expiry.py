@@ -1,11 +1,17 @@
-"""Measures when the certificates in a server's TLS files expire. Imported in a thread at the first scrape."""
+"""Measures when the certificates in a server's TLS files expire. It reads them, so call it in a thread."""
 
 import ssl
+import time
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Final
 
 from kvorum.base.telemetry.series import MetricValues
 from kvorum.base.wire.tls.files import load_pair
+
+CLUSTER_SECRET: Final = "\0"
+"""In place of a key file's name, this marks a cluster secret."""
+_MAX_SECRET_BYTES: Final = 64 * 1024
 
 
 def certificate_metrics(files: Iterable[tuple[str, str]]) -> MetricValues:
@@ -13,8 +19,28 @@ def certificate_metrics(files: Iterable[tuple[str, str]]) -> MetricValues:
 
     A server reloads its TLS files at the next handshake, so the files say what a client would get.
     """
-    samples = [[[path], _expiry_s(path, key)] for path, key in dict(files).items() if path]
-    return {"kvorum_certificate_expiry_timestamp_seconds": samples} if samples else {}
+    keys = {path: key for path, key in files if path}
+    metrics: MetricValues = {
+        "kvorum_certificate_expiry_timestamp_seconds": [
+            [[path], _expiry_s(path, key)] for path, key in keys.items() if key != CLUSTER_SECRET
+        ],
+        "kvorum_cluster_secret_usable": [
+            [[path], int(_is_usable_secret(Path(path)))] for path, key in keys.items() if key == CLUSTER_SECRET
+        ],
+    }
+    return {name: samples for name, samples in metrics.items() if samples}
+
+
+def _is_usable_secret(path: Path) -> bool:
+    from kvorum.base.net.cluster_secret import BadSecret, ClusterSecret  # it loads the X.509 library
+
+    try:
+        if not path.is_file():  # opening a pipe would block
+            return False
+        with path.open("rb") as file:
+            return ClusterSecret.parse(file.read(_MAX_SECRET_BYTES)).peer_cas[0].expiry_s > time.time()
+    except (OSError, BadSecret):
+        return False
 
 
 def _expiry_s(path: str, key: str) -> float:

@@ -13,7 +13,7 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, CommandFai
 from kvorum.base.cli.tables import format_size
 from kvorum.base.cli.terminal import format_columns
 from kvorum.ctl.session import Session
-from kvorum.ctl.subcommands.cluster.survey import Survey, survey
+from kvorum.ctl.subcommands.cluster.survey import MISSING_METRICS, Survey, survey
 from kvorum.server.status.facts import Facts
 from kvorum.server.status.summary import Cluster, format_age
 
@@ -65,8 +65,12 @@ def format_summary(summary: dict[str, Any], width: int, session: Session) -> str
             f"Certificates: {'none reported' if expiry_s is None else _format_expiry(expiry_s)}",
             f"Backup: {_format_backup(backup) if backup else 'none reported'}",
         ]
+    if keyspaces := summary.get("keyspaces"):
+        lines.append(f"Keyspaces: {', '.join(f'{count} {state}' for state, count in keyspaces.items())}")
+    is_partial = any(fact.startswith(MISSING_METRICS) for fact in summary["missing"])
+    verdict = "The available facts show no problem." if is_partial else "All is well."
     lines += [f"Not available: {fact}" for fact in summary["missing"]]
-    return "\n".join([table, *lines, _format_problems(summary) or "\nAll is well.\n"])
+    return "\n".join([table, *lines, _format_problems(summary) or f"\n{verdict}\n"])
 
 
 def _row(member: dict[str, Any]) -> tuple[str, ...]:
@@ -89,4 +93,7 @@ def _format_backup(backup: dict[str, Any]) -> str:
 
 
 def _format_problems(summary: dict[str, Any]) -> str:
-    return "".join(f"\nProblem: {each['text']}\n   Next: {each['next_step']}\n" for each in summary["problems"])
+    groups = ("Problem", summary["problems"]), (" Notice", summary.get("notices", ()))
+    return "".join(
+        f"\n{label}: {one['text']}\n   Next: {one['next_step']}\n" for label, group in groups for one in group
+    )

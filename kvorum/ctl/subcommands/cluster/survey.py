@@ -26,6 +26,7 @@ from kvorum.tools.scrape import Sample, http_context, read_metrics
 DEFAULT_TIMEOUT_S: Final = 5.0
 MAX_URLS: Final = 64
 """The members supply the URLs to query, and each URL takes a thread and two connections."""
+MISSING_METRICS: Final = "the metrics of"
 _NO_RESPONSE: Final = "timed out"
 
 
@@ -63,6 +64,10 @@ class Responses:
         member_id = f"{status.header.member_id:x}"
         if facts.id != member_id:  # behind a load balancer, the metrics may be those of another member
             facts = Facts(id=member_id, endpoint=self.url)
+            if self.report.get("id") == member_id:
+                facts.add_metrics(self.report.get("metrics", ()))
+                facts.state = (self.report.get("keyspace") or {}).get("state", facts.state)
+                facts.caught_up_at = (self.report.get("keyspace") or {}).get("caught_up_at", 0)
         facts.api_version = status.version
         facts.has_leader, facts.is_leader = bool(status.leader), status.leader == status.header.member_id
         facts.term, facts.committed, facts.applied = status.raftTerm, status.raftIndex, status.raftAppliedIndex
@@ -90,7 +95,7 @@ def combine(endpoints: Sequence[Responses], login_error: str = "") -> Survey:
         raise CommandFailed(f"{' and '.join(clusters.values())} belong to different clusters")
     found = [(endpoint, endpoint.facts()) for endpoint in direct]
     missing = [
-        f"the metrics of {endpoint.url}, with its disk latency, repairs and certificates: {endpoint.samples}"
+        f"{MISSING_METRICS} {endpoint.url}, with its disk latency, repairs and certificates: {endpoint.samples}"
         for endpoint, facts in found
         if isinstance(endpoint.samples, str) and not facts.error
     ]

@@ -22,7 +22,7 @@ from kvorum.ctl.text.replica_status import (
     retirement_warning,
     status_of,
 )
-from kvorum.pb.operator_pb2 import CatalogEntry
+from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest
 from kvorum.tools.replication import recovery
 from kvorum.tools.replication.claim import Claim
 from kvorum.tools.replication.cutover import Cutover, CutoverOptions
@@ -192,11 +192,18 @@ async def _can_abort_normally(target: Awaitable[OperatorClient], attempt_ids: li
 @operator_command
 async def promote(context: OperatorContext) -> None:
     bump, keep_leases = context.flags["bump-revision"], context.flags["keep-leases"]
-    if not context.flags["force"]:
+    if context.flags["dry-run"] and not context.flags["restored"]:
+        raise CommandFailed("--dry-run requires --restored", EXIT_BAD_ARGUMENTS)
+    if not context.flags["force"] and not context.flags["dry-run"]:
         hint = "While the source is available, `replica cutover` loses nothing."
+        if context.flags["restored"]:
+            hint = "--dry-run lists the keyspaces."
         raise CommandFailed("promote can lose writes, and requires --force", EXIT_BAD_ARGUMENTS, hint)
     if bump <= 0:
         raise CommandFailed("--bump-revision must be positive", EXIT_BAD_ARGUMENTS)
+    if context.flags["restored"]:
+        await replica_all.promote_restored(context, bump, keep_leases)
+        return
     if replica_all.is_selected(context):
         await replica_all.promote(context, bump)
         return
@@ -226,6 +233,8 @@ async def retire(context: OperatorContext) -> None:
             + retirement_warning(description, await _other_keyspaces(context))
         )
         await recovery.retire(target, description.entry)
+    elif description.entry.HasField("restored"):  # from now on, `promote --restored` leaves it out
+        await target.change(description.entry, ChangeRequest.RETIRE, lambda entry: not entry.HasField("restored"))
     context.session.write(f"The {_subject(context)} is retired\n")
 
 

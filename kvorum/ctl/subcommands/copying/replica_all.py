@@ -12,11 +12,13 @@ from typing import Any, Final, NoReturn
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.cli.progress_bar import ProgressBar
+from kvorum.base.protocol.restored import awaiting_promotion
 from kvorum.ctl.operator_commands import SETTINGS
 from kvorum.ctl.subcommands.copying.operator import LOG_PROGRESS_S, OperatorContext, log
 from kvorum.ctl.subcommands.copying.replica_shell import command_line
 from kvorum.ctl.text.replica_status import cluster_promotion_warning, format_cluster_status, format_pause, status_of
 from kvorum.pb.operator_pb2 import CatalogEntry
+from kvorum.tools.replication import recovery
 from kvorum.tools.replication.cutover import CutoverOptions
 from kvorum.tools.replication.importing import Importer, ProgressMeter
 from kvorum.tools.replication.leftovers import list_names
@@ -179,6 +181,38 @@ async def promote(context: OperatorContext, bump_revision: int) -> None:
         for result in others:
             results.add(result)
         await switch.promote_all(inventory, replicas, bump_revision, results)
+
+
+async def promote_restored(context: OperatorContext, bump_revision: int, keep_leases: bool) -> None:
+    """Each promotion is conditional on the entry that was listed, so one that has changed since then fails."""
+    if context.session.keyspace or context.flags["all-keyspaces"]:
+        raise CommandFailed("--restored cannot be combined with --keyspace or --all-keyspaces", EXIT_BAD_ARGUMENTS)
+    inventory, is_dry_run = await Inventory.read(context.keyspaces), context.flags["dry-run"]
+    copies = {(copy.entry.name, copy.entry.id): copy for name in inventory.names for copy in inventory.copies(name)}
+    entries = awaiting_promotion([copy.entry for copy in copies.values()])
+    chosen = {entry.name or DEFAULT: copies[entry.name, entry.id] for entry in entries}
+    if frozen := [name for name, copy in chosen.items() if copy.entry.restored.state == CatalogEntry.FROZEN]:
+        log(f"Warning: these were in a move or cutover, and are probably active elsewhere: {', '.join(frozen)}")
+    if chosen and not is_dry_run:
+        leases = (
+            f"All leases are revoked, and their {sum(one.leased_keys for one in chosen.values())} keys are deleted."
+        )
+        await context.confirm(
+            f"These keyspaces become active: {', '.join(chosen)}\n"
+            f"- {'Leases are kept, so two clients may hold one lock.' if keep_leases else leases}\n"
+            f"- Each revision rises by {bump_revision} and all history is compacted, so watchers must list again.\n"
+            "- If one has moved since the backup, two clusters will accept its writes. `replica retire` excludes it."
+        )
+
+    async def step(name: str, host: Host) -> Result:
+        if is_dry_run:
+            return Result.of(chosen[name], "retired")
+        entry = chosen[name].entry
+        after = await recovery.force_promotion(inventory.open(entry), entry, bump_revision, keep_leases, host.now_ms())
+        return Result.of(after, "promoted")
+
+    async with _reporting(context, "Run the command again.", "No keyspace awaits promotion after a restore") as results:
+        await results.run({name: partial(step, name) for name in chosen}, switch.CONCURRENCY)
 
 
 async def move(context: OperatorContext) -> None:

@@ -102,9 +102,9 @@ export async function open(main, signal) {
   }
 
   /** The member computes the summary, with the same code as `kvorumctl cluster status`. */
-  function summary({ healthy, headline, problems, certificates_expire_in_s: expiry }) {
+  function summary({ healthy, headline, problems, notices = [], certificates_expire_in_s: expiry }) {
     const certificates = expiry > 0 ? ` The first certificate expires in ${duration(expiry)}.` : "";
-    return [h("p", { className: "notice" }, healthy && h("strong", {}, "All is well. "), headline, certificates), ...problems.map(problem)];
+    return [h("p", { className: "notice" }, healthy && !notices.length && h("strong", {}, "All is well. "), headline, certificates), ...[...problems, ...notices].map(problem)];
   }
 
   function problem({ kind, text, next_step: nextStep, member_id: id, alarm }) {
