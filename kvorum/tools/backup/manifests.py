@@ -95,6 +95,12 @@ async def _last_from(objects: Objects, sequence: int) -> int:
     return sequence
 
 
+async def _last_if_followed(objects: Objects, sequence: int) -> int:
+    """Like `_last_from`, but with few reads for a sequence that is probably the last, as in a new backup."""
+    following = await _highest_present(objects, range(sequence + 1, sequence + 3))
+    return await _last_from(objects, following) if following else sequence
+
+
 async def load_last(objects: Objects, sequence: int) -> layout.Committed:
     """Loads the state of the manifest that `newest_sequence` has found. Raises MissingObject if later ones are lost."""
     committed = await layout.load(objects, sequence)
@@ -119,7 +125,10 @@ async def newest_sequence(objects: Objects) -> int:
     last = 0
     for _ in range(_ATTEMPTS):
         floor = await find_floor(objects)
-        found = await _last_from(objects, floor)
+        if floor:
+            found = await _last_from(objects, floor)
+        else:
+            found = await _last_if_followed(objects, 1) if await exists(objects, 1) else 0
         with suppress(MissingObject):
             if found:
                 manifest, last = await layout.read_manifest(objects, found), found
@@ -139,7 +148,7 @@ async def _search_without_signposts(objects: Objects, known: int) -> int:
     listed: int | None = None
     with suppress(TimeoutError, StoreUnavailable):  # it is repeated below if nothing else succeeds
         listed = await asyncio.wait_for(_highest_listed(objects, layout.MANIFESTS), LISTING_S)
-    last = await _last_from(objects, start) if (start := max(known, listed or 0)) else 0
+    last = await _last_if_followed(objects, start) if (start := max(known, listed or 0)) else 0
     # The name of an index has the sequence of the manifest that was to commit it.
     indexed = await _highest_listed(objects, layout.INDEXES)
     # A new backup's manifest has no predecessor. One of format 1 is rather all that short listings show of an old one.
@@ -150,7 +159,7 @@ async def _search_without_signposts(objects: Objects, known: int) -> int:
         return await _last_from(objects, found)
     if listed is None and (highest := await _highest_listed(objects, layout.MANIFESTS)) > last:
         return await _last_from(objects, highest)
-    last = await _last_from(objects, last)  # a new backup may have advanced meanwhile
+    last = await _last_if_followed(objects, last)  # a new backup may have advanced meanwhile
     if (indexed > last + 1 or (last == 1 and not is_new)) and not await exists(objects, last - 1):
         # A writer that continued from an old manifest would take all later objects for garbage.
         raise MissingObject(layout.manifest_name(max(indexed, last + 1)))
