@@ -180,8 +180,6 @@ class Join:
     repair_interval_s: float
     certificate_hosts: tuple[str, ...] = ()
     """Hosts that the certificates from the cluster secret name besides those of the member's URLs."""
-    started_with_force: bool = False
-    """Whether --force-new-cluster is set. The supervisor clears `Config.force_new_cluster` once that is done."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,7 +279,7 @@ class Config:
     join: Join | None = None
     enable_auth: bool = False
     started_with_force: bool = False
-    """Whether --force-new-cluster is set, also after `force_new_cluster` has been cleared."""
+    """Whether --force-new-cluster is set. The supervisor clears `force_new_cluster` once that is done."""
 
     @property
     def request_timeout_s(self) -> float:

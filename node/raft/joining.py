@@ -120,7 +120,7 @@ class Joining:
         # Only a single voter itself can commit the correction. If just its scheme differs, it is the same machine.
         is_single_voter = membership.conf_state().voters == (self._id,)
         is_same_machine = not {url.host for url in own}.isdisjoint(parse_url(url).host for url in registered)
-        if not (self._settings.started_with_force or (is_single_voter and is_same_machine)):
+        if not (self._config.started_with_force or (is_single_voter and is_same_machine)):
             return registered
         self._logger.warn(
             "this member does not advertise its registered peer URL",
@@ -259,7 +259,7 @@ class Joining:
         """A member is not removed for damage either while it could not rejoin afterwards."""
         if self.damage:
             return "the leader's own data is damaged"
-        if self._settings.started_with_force:  # its next start would remove the newcomers, which might carry on alone
+        if self._config.started_with_force:  # its next start would remove the newcomers, which might carry on alone
             return "the leader runs with --force-new-cluster; restart it without that flag"
         if self._store is None:
             return _NOT_CAUGHT_UP
