@@ -86,7 +86,7 @@ def is_early_job(item):
 def member_config(values):
     (container,) = render(values)["StatefulSet/db"]["spec"]["template"]["spec"]["containers"]
     words = [word.replace("$(POD)", "db-0") for word in container["args"]]
-    variables = {variable["name"]: variable.get("value", "") for variable in container["env"]}
+    variables = render(values)[f"ConfigMap/{container['envFrom'][0]['configMapRef']['name']}"].get("data", {})
     started = parse(["kvorum", *words], variables, read_file=lambda name: Path(name).read_bytes())
     assert isinstance(started, Start), started
     return started.config
@@ -173,7 +173,8 @@ def test_early_hooks_wait_for_no_secret_or_claim(variant):
 
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_manifests_have_no_claim_or_record_that_a_tool_could_prune_or_wait_for(variant):
-    assert not [name for name in render(VARIANTS[variant]) if name.startswith(("PersistentVolumeClaim", "ConfigMap"))]
+    names = [name for name in render(VARIANTS[variant]) if name.startswith(("PersistentVolumeClaim", "ConfigMap"))]
+    assert set(names) <= {"ConfigMap/db-members"}
 
 
 def test_members_enable_authentication_without_a_hook():
@@ -251,10 +252,10 @@ def test_chart_works_as_a_subchart(tmp_path):
     assert render("kvorum.enabled=false", chart=tmp_path) == {}
 
 
-def test_scaling_restarts_no_member():
+def test_scaling_or_enabling_authentication_restarts_no_member():
     installed = render("replicas=3")["StatefulSet/db"]["spec"]["template"]
-    for replicas in (1, 5):
-        assert render(f"replicas={replicas}", "--is-upgrade")["StatefulSet/db"]["spec"]["template"] == installed
+    for values in ("replicas=1", "replicas=5", "auth.enabled=true"):
+        assert render(values, "--is-upgrade")["StatefulSet/db"]["spec"]["template"] == installed
 
 
 def test_only_members_mount_the_cluster_secret():

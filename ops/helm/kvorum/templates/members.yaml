@@ -45,6 +45,17 @@ spec:
   maxUnavailable: 1
   selector: {matchLabels: {{ $labels }}}
 ---
+# As a flag, this setting would restart running members, for which the hook enables authentication. An older image
+# would also reject the flag.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-members
+  labels: {{ $labels }}
+{{- if .Values.auth.enabled }}
+data: {ETCD_ENABLE_AUTH: "true"}
+{{- end }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -104,10 +115,7 @@ spec:
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             {{- include "kvorum.adminEnv" (list . (printf "$(POD).%s" (include "kvorum.domain" .))) | nindent 12 }}
-            {{- if .Values.auth.enabled }}
-            # An upgrade may keep an older image, which would reject the flag.
-            - {name: ETCD_ENABLE_AUTH, value: "true"}
-            {{- end }}
+          envFrom: [{configMapRef: {name: {{ $name }}-members}}]
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
