@@ -3,7 +3,7 @@ that it does not."""
 
 import json
 import subprocess
-from contextlib import closing, contextmanager
+from contextlib import closing
 
 import pytest
 
@@ -14,6 +14,7 @@ from loadtest.harness.launcher import Kind, Server, running, wait_until
 from loadtest.harness.replicas import tool_path
 from tests.commands import kvorumctl_command, run
 from tests.kvorum.utl import commands as utl
+from tests.ops.restoring import restored
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
 
@@ -85,16 +86,6 @@ def source(tmp_path_factory):
         assert server_data_kinds(server) == DEFAULT_KEYSPACE_DATA | NAMED_KEYSPACE_DATA | V2_DATA
         path = tmp_path_factory.mktemp("saved") / "snapshot.db"
         yield server, path, ctl(server, f"snapshot save {path}")
-
-
-@contextmanager
-def restored(file, directory, *flags, kind=Kind.KVORUM):
-    directory.mkdir(exist_ok=True)
-    with closing(Server(kind, directory, FLAGS if kind is Kind.KVORUM else {})) as server:
-        result = utl.restore(kind, file, server, *flags)
-        assert result.returncode == 0, result.stderr
-        server.start()
-        yield server, result.stderr
 
 
 def activate(server):

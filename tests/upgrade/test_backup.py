@@ -9,22 +9,20 @@ import pytest
 from kvorum import Client
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind, server_environment
+from loadtest.harness.replicas import restore
 from tests.kvorum.tools.backup.live import TIMEOUT_S, TIMEOUTS, following, offline, timelines, wait_for_revision
 from tests.kvorum.tools.backup.snapshots import live_keys, opened
-from tests.kvorum.tools.backup.test_live import restore
 from tests.servers import COMMON_FLAGS, FAST_ELECTIONS
 from tests.upgrade.harness import writing
-from tests.upgrade.releases import export_source_tree, use_source_tree
+from tests.upgrade.releases import WITH_JOIN, export_source_tree, use_source_tree
 from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.full]
 
-WITHOUT_ORIGIN = "746a44b"
-
 
 @pytest.mark.parametrize("members_first", [1, 3])
 def test_backup_of_the_previous_release_exports_and_continues_through_a_rolling_upgrade(tmp_path, members_first):
-    backup, tree, acknowledged = tmp_path / "backup", export_source_tree(WITHOUT_ORIGIN, tmp_path), {}
+    backup, tree, acknowledged = tmp_path / "backup", export_source_tree(WITH_JOIN, tmp_path), {}
     old = [sys.executable, "-c", "from kvorum.ctl.command import main; main()", "backup"]
     options = {"env": {**server_environment(), "PYTHONPATH": str(tree)}, "cwd": tree}
 

@@ -27,7 +27,7 @@ from tests import commands
 from tests.kvorum.ctl.in_process import ctl
 from tests.kvorum.tools.backup.live import running
 from tests.node.join.machines import machines
-from tests.ops.test_copying import restored
+from tests.ops.restoring import restored
 from tests.servers import start_kvorum
 from tests.waiting import wait_for
 

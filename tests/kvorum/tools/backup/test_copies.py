@@ -8,30 +8,10 @@ import pytest
 from kvorum.tools.backup import layout, manifests, salvage
 from kvorum.tools.backup.interfaces import MissingObject
 from kvorum.tools.backup.reader import NotInBackup, Target
+from tests.kvorum.tools.backup.copies import FOLDERS, copy_folders, states_of_a_running_backup
 from tests.kvorum.tools.backup.snapshots import live_keys, opened
 from tests.kvorum.tools.backup.world import BackupWorld, fail_snapshots, following
 from tests.kvorum.tools.replication.harness import simulated
-
-FOLDERS = (layout.BASES, layout.CHANGES, layout.INDEXES, layout.MANIFESTS)
-
-
-async def states_of_a_running_backup(world, pause_s, retention_ms):
-    """The objects at four times, each with the revision of keyspace "a" that they have."""
-    follow, states = await following(world, retention_ms=retention_ms), []
-    for _ in FOLDERS:
-        for _ in range(pause_s):
-            revision = world.write("a")
-            await asyncio.sleep(1)
-        states.append((dict(world.bucket.objects), revision))
-    await follow.stop()
-    return states
-
-
-def copy_folders(world, order, states):
-    copied = zip((*order, layout.SIGNPOSTS), (*states, states[-1]), strict=True)
-    world.bucket.objects = {
-        name: data for folder, (objects, _) in copied for name, data in objects.items() if name.startswith(folder)
-    }
 
 
 @pytest.mark.parametrize("retention_ms", [600_000, 20_000], ids=["one base", "a new base meanwhile"])

@@ -10,7 +10,7 @@ from kvorum.tools.backup.interfaces import MissingObject
 from kvorum.tools.backup.reader import Backup, Target
 from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.verify import verify
-from tests.kvorum.tools.backup.test_copies import copy_folders, states_of_a_running_backup
+from tests.kvorum.tools.backup.copies import copy_folders, states_of_a_running_backup
 from tests.kvorum.tools.backup.world import Access, BackupWorld, following, inline
 from tests.kvorum.tools.replication.harness import simulated
 

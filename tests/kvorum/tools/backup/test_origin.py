@@ -1,7 +1,6 @@
 """A source that has lost its data must not replace the backup. These tests run on the simulated clock."""
 
 import asyncio
-import os
 import re
 
 import pytest
@@ -11,26 +10,9 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.tools.backup import origin
 from kvorum.tools.backup.interfaces import WrongBackup
 from kvorum.tools.backup.reader import Target
+from tests.kvorum.tools.backup.wipes import fill, is_running, start_application, token_in, wipe
 from tests.kvorum.tools.backup.world import BackupWorld, Follow, following
 from tests.kvorum.tools.replication.harness import simulated
-
-is_running = pytest.mark.parametrize("is_running", [True, False], ids=["running", "stopped"])
-
-
-def fill(world, count, value=b"real"):
-    return [world.write("", b"%03d" % number, value) for number in range(count)][-1]
-
-
-async def wipe(world, follow, wiped, is_running):
-    """A running backup sees no failed call in between. The caller writes before it next waits."""
-    if not is_running:
-        await follow.stop()
-    world.endpoints["0"] = wiped
-    world.records.pop("")
-
-
-def token_in(text):
-    return re.search(r"--confirm-source=(\w+)", text)[1]
 
 
 async def rejection(follow):
@@ -222,12 +204,6 @@ async def test_source_that_was_compacted_at_the_last_revision_is_compared_by_its
     world.compact_at("", fill(world, 10, b"other"))
     await rejection(Follow(world))
     assert await world.exported_keys(Target(), tmp_path) == (real, [])
-
-
-def start_application(world, writes):
-    """Each letter is a write with a constant (c) or a random (r) value."""
-    for number, kind in enumerate(writes):
-        world.write("", b"start/%d" % number, os.urandom(8) if kind == "r" else b"constant")
 
 
 @is_running

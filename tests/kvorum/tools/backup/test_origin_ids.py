@@ -13,7 +13,7 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.internal_pb2 import Publish
 from kvorum.tools.backup.interfaces import WrongBackup
 from kvorum.tools.backup.reader import Target
-from tests.kvorum.tools.backup.test_origin import fill, is_running, start_application, token_in, wipe
+from tests.kvorum.tools.backup.wipes import fill, is_running, start_application, token_in, wipe
 from tests.kvorum.tools.backup.world import BackupWorld, Follow, following
 from tests.kvorum.tools.replication.harness import simulated
 from tests.node.apply.entries import MEMBER

@@ -1,12 +1,9 @@
 """How obstore's errors are classified and worded, against a server on loopback with one canned response."""
 
 import asyncio
-import contextlib
 import datetime
 import socket
 import ssl
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 
 import pytest
@@ -17,6 +14,7 @@ from kvorum.tools.backup.stores.urls import open_store
 from loadtest.harness.launcher import Port
 from ops.certificates import CA_NAME, CertificateSpec, Validity, ensure_certificates
 from tests.kvorum.tools.backup.seaweed import SECRET, use_endpoint
+from tests.kvorum.tools.backup.stores.canned_s3 import serving
 from tests.kvorum.tools.backup.stores.contract import names
 
 CALLS = {
@@ -25,42 +23,6 @@ CALLS = {
     "delete": lambda store: store.delete("a/1"),
     "names": lambda store: names(store, "a"),
 }
-
-
-class Handler(BaseHTTPRequestHandler):
-    def respond(self):
-        self.rfile.read(int(self.headers.get("content-length", 0)))
-        self.server.headers = self.headers
-        status, code = self.server.response
-        message = f"{self.server.message} {SECRET} {self.headers['authorization']}\n{self.headers}"
-        body = f"<?xml?>\n<Error><Code>{code}</Code><Message>{message}</Message></Error>".encode()
-        if self.server.has_empty_lists and "list-type" in self.path:
-            status, body = 200, b"<ListBucketResult></ListBucketResult>"
-        self.send_response(status)
-        self.send_header("content-length", str(len(body)))
-        self.send_header("etag", '"1"')
-        self.end_headers()
-        self.wfile.write(body)
-
-    do_GET = do_PUT = do_DELETE = respond
-
-    def log_message(self, *_):
-        pass
-
-
-@contextlib.contextmanager
-def serving(context=None):
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        server.has_empty_lists, server.message = False, ""
-        if context is not None:
-            server.socket = context.wrap_socket(server.socket, server_side=True)
-        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
-        try:
-            yield server
-        finally:
-            server.shutdown()
-            thread.join()
 
 
 @pytest.fixture(scope="module")

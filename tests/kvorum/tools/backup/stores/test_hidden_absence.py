@@ -11,7 +11,7 @@ from kvorum.tools.backup.interfaces import BackupError, MissingObject
 from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.stores.urls import open_store
 from tests.kvorum.tools.backup.seaweed import use_endpoint
-from tests.kvorum.tools.backup.stores.test_bucket_errors import serving
+from tests.kvorum.tools.backup.stores.canned_s3 import serving
 
 ENTRY = "<Contents><Key>{}</Key><Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
 
