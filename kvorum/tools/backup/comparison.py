@@ -66,6 +66,7 @@ def compare_keys(file: SnapshotFile, moment: Moment) -> Continuity:
     """Compares the snapshot with the moment's live keys. Only the keys that differ are held in memory."""
     missing: dict[bytes, tuple[int, int, int]] = {}
     foreign: set[bytes] = set()
+    updated: dict[bytes, tuple[int, range]] = {}
     for (row, data), is_in_source, is_in_backup in _join(file.history(lambda _bytes: None), moment.history.live_rows()):
         kv, revision, is_deletion = KeyValue.FromString(data), int.from_bytes(row[:8]), len(row) > MARK_BYTES
         if not is_in_source:
@@ -74,15 +75,30 @@ def compare_keys(file: SnapshotFile, moment: Moment) -> Continuity:
             foreign.add(kv.key)  # a later row shows if this is only an old version
         elif revision <= max(moment.revision, file.compact_revision):
             foreign.discard(kv.key)
+            if not is_deletion and kv.create_revision <= moment.revision < revision:
+                # Each later revision has raised the key's version by one at most.
+                updated[kv.key] = kv.create_revision, range(kv.version - (revision - moment.revision), kv.version)
             if revision > moment.revision and kv.key in missing:
                 created, version, _ = missing[kv.key]
                 if is_deletion or (kv.create_revision == created and kv.version > version):
                     del missing[kv.key]
     if foreign or (missing and file.compact_revision <= moment.revision):
         return Continuity.LOST
+    if updated and file.compact_revision > moment.revision + 1 and not _has_earlier_versions(moment, updated):
+        return Continuity.LOST
     if not all(lease for _, _, lease in missing.values()):
         return Continuity.UNKNOWN
     return Continuity.ADVANCED if missing or file.compact_revision > moment.revision + 1 else Continuity.INTACT
+
+
+def _has_earlier_versions(moment: Moment, updated: dict[bytes, tuple[int, range]]) -> bool:
+    """Returns whether the moment has each of these keys, with that create revision and one of those versions."""
+    found = 0
+    for _, data in moment.history.live_rows():
+        if (kv := KeyValue.FromString(data)).key in updated:
+            created, versions = updated[kv.key]
+            found += kv.create_revision == created and kv.version in versions
+    return found == len(updated)
 
 
 def _join(source: Iterator[Row], backup: Iterator[Row]) -> Iterator[tuple[Row, bool, bool]]:

@@ -140,3 +140,16 @@ async def test_slow_reader_opens_what_was_newest_at_its_start(clusters, request_
         assert backup.timelines("a")[0].head.revision >= newest and backup.warnings() == []
     writing.cancel()
     await follow.stop()
+
+
+@simulated
+async def test_copy_that_includes_the_reserve_exports_all_its_changes_and_verifies_without_it(clusters, tmp_path):
+    world = BackupWorld(clusters, "a")
+    states = await states_of_a_running_backup(world, 3, 600_000)
+    for objects, _ in states:
+        copy_folders(world, (layout.MANIFESTS, layout.INDEXES, layout.CHANGES, layout.BASES), states)
+        world.bucket.objects |= {name: data for name, data in objects.items() if name.startswith(layout.RESERVE)}
+        assert (await world.assert_exports("a", Target(), tmp_path)).revision == states[2][1]
+        assert "leave out reserve/" in (await world.export_cluster(Target(), tmp_path))[1][0]
+        lose(world, layout.RESERVE, slice(None))
+        await world.assert_verifies()

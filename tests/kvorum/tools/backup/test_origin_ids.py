@@ -147,3 +147,22 @@ async def test_backup_adopts_the_origin_after_an_upgrade_without_a_gap(new_clust
     world.write("")
     assert await outlast_retention(world, follow, is_running, tmp_path) == []
     assert [(one.id, one.head.revision, one.origin.id) for one in (await world.backup()).timelines("")] == [(1, 7, 7)]
+
+
+@pytest.mark.parametrize("is_reverted", [False, True], ids=["deleted keys", "reverted"])
+@pytest.mark.parametrize("hot_key", [b"000", b"new"])
+@simulated
+async def test_versions_reveal_a_reverted_disk_after_all_its_other_writes_are_compacted(
+    new_cluster, clusters, tmp_path, hot_key, is_reverted
+):
+    world = BackupWorld([started(new_cluster(1), origin_id=7), *clusters[1:]])
+    head = fill(world, 10)
+    await (follow := await following(world)).stop()
+    if is_reverted:
+        await wipe(world, follow, started(new_cluster(1), origin_id=7), is_running=True)
+        fill(world, 2)
+    else:
+        world.call("", rpc.DeleteRangeRequest(key=b"002", range_end=b"1"))
+    world.compact_at("", [world.write("", hot_key) for _ in range(20)][-1])
+    assert bool(await outlast_retention(world, None, False, tmp_path)) == is_reverted
+    assert ((head, head) in await world.periods("")) == is_reverted
