@@ -4,15 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvorum.pb.operator_pb2 import CatalogEntry
+from kvorum.pb.operator_pb2 import Attempt, CatalogEntry
 
 _SERVING = (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)
 
 
 def state_before_restore(entry: CatalogEntry) -> int | None:
-    """Returns None unless a restore has retired the copy. An earlier release promotes without clearing the field."""
+    """Returns RETIRED if an operator has retired the copy, and None if no restore has either.
+
+    An earlier release promotes without clearing the field, so the epoch must match.
+    """
     is_current = entry.HasField("restored") and entry.restored.epoch == entry.epoch
     return entry.restored.state if is_current and entry.state == CatalogEntry.RETIRED else None
+
+
+def has_unknown_cause(entry: CatalogEntry) -> bool:
+    """Returns whether an earlier release has retired the copy, for a restore or an operator: it recorded neither."""
+    has_moved = entry.attempt.phase == Attempt.PROMOTED and entry.attempt.target_id != entry.id
+    return entry.state == CatalogEntry.RETIRED and not has_moved and state_before_restore(entry) is None
 
 
 def awaiting_promotion(entries: Sequence[CatalogEntry]) -> list[CatalogEntry]:

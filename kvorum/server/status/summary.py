@@ -43,6 +43,11 @@ _CONDITIONS: Final = {
         "List them with `kvorumctl replica promote --restored --dry-run`. For any that another cluster serves, run "
         "`kvorumctl replica retire --keyspace=NAME`. Then run `kvorumctl replica promote --restored --force`.",
     ),
+    "retired": (
+        "retired by an earlier release, possibly in a restore, and rejecting clients",
+        "If no other cluster serves it, run `kvorumctl replica promote --force --keyspace=NAME`. "
+        "To keep it retired, run `kvorumctl replica retire --keyspace=NAME`.",
+    ),
     "frozen": (
         "frozen by a move or cutover, and rejecting clients",
         "If its command is no longer running, repeat it. `kvorumctl keyspace list` shows the states.",
@@ -63,7 +68,9 @@ _CONDITIONS: Final = {
 }
 """The text and next step for each condition of named keyspaces."""
 
-NOTICES: Final = frozenset({"keyspaces_no_space", "keyspaces_incomplete", "even_voters", "mixed_releases"})
+NOTICES: Final = frozenset(
+    {"keyspaces_no_space", "keyspaces_incomplete", "keyspaces_retired", "even_voters", "mixed_releases"}
+)
 """The kinds that are shown, but leave the cluster healthy: they are a tenant's doing, or may be intended."""
 
 
@@ -255,7 +262,7 @@ class Cluster:
         elif voters % 2 == 0 and self._newest.has_removed_members:
             step = (
                 "To finish a replacement, run `kvorumctl member add NAME --learner --peer-urls=URL`, and start that "
-                "member with an empty data directory."
+                "member with an empty data directory. To shrink the cluster instead, remove one more voter."
             )
             if learner := next((member for member in self._members if member.is_learner), None):
                 step = f"To make {learner.label} a voter, run `kvorumctl member promote {learner.id}`."

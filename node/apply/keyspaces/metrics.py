@@ -8,7 +8,7 @@ from heapq import nlargest
 from math import inf
 from typing import Final
 
-from kvorum.base.protocol.restored import awaiting_promotion, state_before_restore
+from kvorum.base.protocol.restored import awaiting_promotion, has_unknown_cause, state_before_restore
 from kvorum.base.protocol.shared_reports import current_progress, shared_reports
 from kvorum.node.apply.machine.named import NamedKeyspace
 from kvorum.node.links.stats import MetricValues
@@ -97,9 +97,11 @@ def _conditions(keyspaces: Collection[NamedKeyspace]) -> dict[str, list[str]]:
     replicas = [entry for entry in inactive if entry.state == CatalogEntry.REPLICA]
     in_use = {entry.name for entry in entries if entry.state != CatalogEntry.RETIRED}
     retired = [entry for entry in inactive if entry.name not in in_use]
+    explained = {entry.name for entry in entries if not has_unknown_cause(entry)}
     full = (keyspace.replica.entry for keyspace in keyspaces if _is_full(keyspace))
     found = {
         "restored": awaiting_promotion(entries),
+        "retired": [entry for entry in retired if entry.name not in explained],
         "frozen": [entry for entry in entries if entry.state == CatalogEntry.FROZEN],
         "no_space": [entry for entry in full if entry.state != CatalogEntry.RETIRED],
         "replica_stopped": [entry for entry in replicas if entry.progress.error]

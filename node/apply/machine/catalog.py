@@ -105,7 +105,9 @@ def transition(before: CatalogEntry, request: ChangeRequest, revision: int, leas
             if request.HasField("attempt"):
                 require(entry.state == FROZEN, "the keyspace is not frozen")
                 _advance_attempt(entry, request, Attempt.PROMOTED)
-            entry.ClearField("restored")
+                entry.ClearField("restored")
+            else:
+                entry.restored.CopyFrom(CatalogEntry.Restored(state=RETIRED, epoch=entry.epoch))
             entry.state = RETIRED
         case ChangeRequest.FORCE:
             require(request.epoch > entry.epoch, f"the epoch must be above {entry.epoch}")

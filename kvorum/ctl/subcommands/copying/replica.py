@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
+from kvorum.base.protocol.restored import has_unknown_cause, state_before_restore
 from kvorum.ctl.operator_commands import SEED
 from kvorum.ctl.subcommands.copying import replica_all
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, log, operator_command, prompt_yes_no, show_progress
@@ -233,9 +234,15 @@ async def retire(context: OperatorContext) -> None:
             + retirement_warning(description, await _other_keyspaces(context))
         )
         await recovery.retire(target, description.entry)
-    elif description.entry.HasField("restored"):  # from now on, `promote --restored` leaves it out
-        await target.change(description.entry, ChangeRequest.RETIRE, lambda entry: not entry.HasField("restored"))
+    elif _may_be_restored(description.entry):  # from now on, the status and `promote --restored` leave it out
+        await target.change(
+            description.entry, ChangeRequest.RETIRE, lambda entry: state_before_restore(entry) == CatalogEntry.RETIRED
+        )
     context.session.write(f"The {_subject(context)} is retired\n")
+
+
+def _may_be_restored(entry: CatalogEntry) -> bool:
+    return has_unknown_cause(entry) or state_before_restore(entry) not in (None, CatalogEntry.RETIRED)
 
 
 async def _other_keyspaces(context: OperatorContext) -> list[CatalogEntry]:
