@@ -86,7 +86,7 @@ __all__ = [
     "Unavailable", "Watch", "WatchReplies", "Written", "exists", "missing",
 ]  # fmt: skip
 
-__version__: Final = "0.16.2"
+__version__: Final = "0.17.0"
 
 API_VERSION: Final = "3.7.0"
 """The version of etcd's API that kvorum implements, as `/version`, `Status` and `--version` report it."""

@@ -397,12 +397,12 @@ PLANTED = [
     (only_the_leader_enforces_quotas, Theme.TENANTS, 18),
     (operator_waits_for_every_parked_request, Theme.TENANTS, 1),
     (rejoins_under_the_old_id, Theme.JOIN, 5),
-    (creates_cluster_while_a_listed_member_is_silent, Theme.JOIN, 7),
-    (discards_data_before_the_removal_is_committed, Theme.JOIN, 14),
-    (reseeds_from_a_corrupt_leader, Theme.JOIN, 12),
-    (restarts_a_wiped_member_under_its_cached_identity, Theme.JOIN, 1),
-    (forgets_its_removal_at_a_restart, Theme.JOIN, 1),
-    (clone_votes_without_confirming_its_address, Theme.JOIN, 1),
+    (creates_cluster_while_a_listed_member_is_silent, Theme.JOIN, 44),
+    (discards_data_before_the_removal_is_committed, Theme.JOIN, 15),
+    (reseeds_from_a_corrupt_leader, Theme.JOIN, 14),
+    (restarts_a_wiped_member_under_its_cached_identity, Theme.JOIN, 4),
+    (forgets_its_removal_at_a_restart, Theme.JOIN, 2),
+    (clone_votes_without_confirming_its_address, Theme.JOIN, 3),
 ]
 IN_MAKE_TEST = (
     responds_before_wal_sync,
