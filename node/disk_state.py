@@ -46,19 +46,24 @@ def evaluate(config: Config, finding: Finding = NO_FINDING) -> tuple[DiskState, 
     if verdict.action is not Action.STOP:
         return disk, verdict
     if disk.identity is None:
-        raise DataDirError(
-            f"data directory {config.data_dir} has no identity file but contains data ({config.wal_path}, "
-            f"{config.db_path}): it belongs to another program or member, or is incomplete; "
-            "put the missing files back, or move that data away"
-        )
+        raise DataDirError(describe_missing_identity(config))
     raise DataDirError(describe_loss(config, disk.identity.member_id, verdict.reason))
+
+
+def describe_missing_identity(config: Config) -> str:
+    return (
+        f"data directory {config.data_dir} has no identity file but contains data ({config.wal_path}, "
+        f"{config.db_path}): it belongs to another program or member, or is incomplete; "
+        "put the missing files back, or move that data away"
+    )
 
 
 def describe_loss(config: Config, member_id: int, reason: str) -> str:
     return (
         f"member {member_id:x} cannot vote with the data in {config.data_dir} (WAL {config.wal_path}): {reason}; "
         f"if a cluster with a quorum still lists it, run `kvorumctl member remove {member_id:x}`; then move that data "
-        "away and add the member again; without a quorum, recover from quorum loss or restore a backup"
+        "away and add the member again; without a quorum, recover from quorum loss with --force-new-cluster, "
+        "or restore a backup while the member is stopped"
     )
 
 

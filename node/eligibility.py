@@ -52,7 +52,7 @@ class Problem(Enum):
     STORE_DAMAGED = auto()
     WAL_DAMAGED = auto()
     OTHER_ADDRESS = auto()
-    """The member does not advertise any of its registered peer URLs."""
+    """The member does not advertise, or does not listen on, any of its registered peer URLs."""
 
 
 class Finding(NamedTuple):
@@ -74,14 +74,13 @@ class Action(Enum):
     """Vote and replicate with the WAL, without the store and without clients."""
     CONFIRM_ADDRESS = auto()
     AWAIT_REPAIR = auto()
+    AWAIT_OPERATOR = auto()
     FINISH_DISCARD = auto()
     EXIT_REMOVED = auto()
     STOP = auto()
 
 
 VOTING: Final = frozenset((Action.CREATE_WAL, Action.RUN, Action.WITNESS))
-
-NO_IDENTITY: Final = "it has data, but no identity"
 
 
 class Verdict(NamedTuple):
@@ -92,10 +91,12 @@ class Verdict(NamedTuple):
 
 def decide(disk: DiskState, finding: Finding = NO_FINDING, *, has_join: bool, is_forced: bool = False) -> Verdict:
     """`is_forced` is --force-new-cluster: the operator accepts this log, whatever it lacks, as the only one."""
-    if disk.identity is None:
-        return Verdict(Action.STOP, NO_IDENTITY) if disk.has_wal or disk.has_store else Verdict(Action.NEW_IDENTITY)
     # A member that rejoined with --force-new-cluster still set would split the cluster at its next start.
     may_repair = has_join and not is_forced
+    if disk.identity is None:
+        if not (disk.has_wal or disk.has_store):
+            return Verdict(Action.NEW_IDENTITY)
+        return Verdict(Action.AWAIT_OPERATOR if may_repair else Action.STOP, "it has data, but no identity")
     if disk.was_discarding:
         return Verdict(Action.FINISH_DISCARD if may_repair else Action.STOP, "a repair has moved part of its data")
     unusable = Action.AWAIT_REPAIR if may_repair else Action.STOP

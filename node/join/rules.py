@@ -46,7 +46,7 @@ class LeaderView(NamedTuple):
     healthy: Collection[int]
     """Those of them whose connection has lasted for some seconds."""
     recently_seen: Collection[int]
-    """The members that were connected, or were added, within the last seconds."""
+    """The members that were connected, added or removed within the last seconds, or have sent a request."""
     matches: Mapping[int, int]
     last_change_index: int
     max_learners: int
@@ -188,7 +188,7 @@ def _rate_obstacle(member_id: int, view: LeaderView) -> str:
     """A bug that looks like damage would otherwise make every member discard its data in turn."""
     membership = view.membership
     for departure in membership.join.departures:
-        if departure.cause == Cause.DAMAGED:
+        if departure.cause == Cause.DAMAGED and departure.id in view.recently_seen:
             return f"the repair of the member at {', '.join(departure.peer_urls)} is still in progress"
     for learner in membership.joining():
         if learner.ID != member_id and learner.ID in view.recently_seen:
@@ -218,6 +218,8 @@ def _quorum_obstacle(member: Member, view: LeaderView) -> str:
 def readmit_hint(request: JoinRequest, view: LeaderView) -> str:
     """The commands that succeed in this state: `member add` needs a free peer URL, and a quorum of the new size."""
     urls = set(request.peer_urls)
+    if view.obstacle:
+        return view.obstacle
     successors = [member for member in view.membership.members() if not urls.isdisjoint(member.peerURLs)]
     voters = [voter for voter in view.membership.voters() if voter not in successors]
     down = [voter for voter in voters if voter.ID not in view.connected]

@@ -17,7 +17,7 @@ from kvorum.base.wire.server import Server
 from kvorum.errors import ApiError, Code, Status
 from kvorum.node import datadir, tls
 from kvorum.node.config import Config
-from kvorum.node.disk_state import DirectoryChanged, evaluate
+from kvorum.node.disk_state import DirectoryChanged, describe_missing_identity, evaluate
 from kvorum.node.eligibility import NO_FINDING, VOTING, Action
 from kvorum.node.identity import MemberIdentity
 from kvorum.node.join import calls, waiting
@@ -26,9 +26,6 @@ from kvorum.node.join.ports import LIMITS, WaitingPorts
 from kvorum.node.join.steps import StepLog
 from kvorum.node.join.waiting import (
     POLL_INTERVAL_S,
-    Candidate,
-    OldData,
-    OtherAddress,
     Settings,
     Steps,
     T,
@@ -66,8 +63,10 @@ def wait_for_identity(
     files.remember_state()
     disk, verdict = evaluate(config, finding)
     identity = disk.identity
-    state: OldData | OtherAddress | Candidate | None
-    if identity is None:
+    state: waiting.State | None
+    if verdict.action is Action.AWAIT_OPERATOR:
+        state = waiting.UnknownData(describe_missing_identity(config))
+    elif identity is None:
         state = files.load_candidate()
     elif verdict.action in VOTING:
         return identity

@@ -76,7 +76,7 @@ class JoinService:
             reached_urls = [
                 query.url
                 for query, status in zip(queries, statuses, strict=True)
-                if isinstance(status, JoinStatus) and status.id == request.id
+                if isinstance(status, JoinStatus) and (status.id, status.instance) == (request.id, request.instance)
             ]
         return self._driver().on_join_request(request, reached_urls)
 

@@ -1,6 +1,6 @@
 """A member with --join that cannot start yet. This module is pure: `server.py` and the simulator send its calls.
 
-A waiting member is in one of three states, and leaves them only in this order:
+Apart from `UnknownData`, a waiting member is in one of three states, and leaves them only in this order:
 
     other address    It does not advertise its registered peer URLs, so its disk may be a copy. It starts with its data
                      once one of those URLs reaches it.
@@ -98,10 +98,23 @@ class OldData(NamedTuple):
     damage: str
     has_served: bool
 
+    @property
+    def is_copy(self) -> bool:
+        return self.damage == REASONS[FenceCause.COPY]
+
 
 class OtherAddress(NamedTuple):
     identity: MemberIdentity
     registered_urls: tuple[str, ...]
+
+
+class UnknownData(NamedTuple):
+    """Data without an identity, as while only one of two volumes is mounted. Only an operator can end this state."""
+
+    reason: str
+
+
+State = OldData | OtherAddress | Candidate | UnknownData
 
 
 def state_for(identity: MemberIdentity, verdict: Verdict, *, has_served: bool) -> OldData | OtherAddress:
@@ -133,7 +146,7 @@ class WaitingMember:
     def __init__(
         self,
         settings: Settings,
-        state: OldData | OtherAddress | Candidate | None,
+        state: State | None,
         disk: Disk,
         new_id: Callable[[], int],
         log: StepLog,
@@ -143,7 +156,8 @@ class WaitingMember:
         self._new_id = new_id
         self._log = log
         self._state = state or self._new_candidate()
-        self._instance = new_id() if isinstance(state, OtherAddress) else 0
+        may_be_copy = isinstance(state, OtherAddress) or (isinstance(state, OldData) and state.is_copy)
+        self._instance = new_id() if may_be_copy else 0
         self._calling_cluster = (0, 0)  # its ID, and the polls for which it still counts
         self.identity: MemberIdentity | None = None
         """Set, and durable, once the member may start."""
@@ -162,6 +176,8 @@ class WaitingMember:
 
     def status(self) -> JoinStatus:
         settings, state = self._settings, self._state
+        if isinstance(state, UnknownData):
+            raise _retry(state.reason)
         status = JoinStatus(name=settings.name, peer_urls=settings.peer_urls, listed_urls=settings.listed_urls)
         status.instance = self._instance
         if isinstance(state, Candidate) and self.identity is None:
@@ -199,6 +215,8 @@ class WaitingMember:
         if isinstance(state, OldData):
             reason = yield from self._poll_with_data(state, statuses, failures)
             self.reason = f"{_describe_problem(state)}; {reason}" if reason else "it has discarded its data"
+        elif isinstance(state, UnknownData):
+            self.reason = state.reason
         elif isinstance(state, OtherAddress):
             self.reason = yield from self._confirm_address(state, statuses)
         else:
@@ -220,18 +238,23 @@ class WaitingMember:
             # The original keeps voting, so this copy stays outdated even if it takes over that address later.
             self._disk.save_fence(Fence(FenceCause.COPY, member_id))
             self._state = OldData(identity, REASONS[FenceCause.COPY], has_served=False)
+        elif not owners and not set(self._settings.peer_urls).isdisjoint(state.registered_urls):
+            self.identity = identity  # behind NAT, a member may be unable to call the URL that it advertises
+            return "it is starting"
         else:
             return (
                 f"its data belongs to member {member_id:x}, whose peer URL {', '.join(state.registered_urls)} does not "
-                "reach it; if the disk is a copy, empty the data directory; if the member's address or scheme has "
-                f"changed, {update_hint(member_id, self._settings.peer_urls)}; "
-                "without a quorum, first start one member with --force-new-cluster"
+                f"reach it; {_address_advice(state, self._settings.peer_urls, running)}"
             )
         return _describe_problem(self._state)
 
     def _poll_with_data(self, old: OldData, statuses: Statuses, failures: str) -> Steps[str]:
         member_id, cluster_id = old.identity.member_id, old.identity.cluster_id
         statuses = {url: status for url, status in statuses.items() if status.cluster_id == cluster_id}
+        if old.damage and any(member_id in status.removed for status in statuses.values()):
+            # The data may become usable again, as when its WAL's volume returns.
+            self._disk.save_fence(Fence(FenceCause.REMOVED, member_id))
+            old = self._state = old._replace(damage="")
         if obstacle := self._disk.discard_obstacle():
             return obstacle
         if not any(member_id in status.removed and self._added_member(status) for status in statuses.values()):
@@ -305,6 +328,7 @@ class WaitingMember:
         return JoinRequest(
             cluster_id=cluster_id,
             id=member_id,
+            instance=self._instance,
             name=self._settings.name,
             peer_urls=self._settings.peer_urls,
             capabilities=sorted(THIS_RELEASE.capabilities),
@@ -318,6 +342,8 @@ class WaitingMember:
     def _candidate(self) -> Candidate:
         if self.identity is not None:
             raise _retry("the member is starting")
+        if isinstance(self._state, UnknownData):
+            raise _reject(self._state.reason)
         if not isinstance(self._state, Candidate):
             raise _reject(f"{self._settings.name} has data of cluster {self._state.identity.cluster_id:x}")
         return self._state
@@ -448,8 +474,24 @@ def _check_leader_urls(statuses: Statuses) -> Steps[str]:
     return ""
 
 
+def _address_advice(state: OtherAddress, own_urls: Sequence[str], running: Sequence[JoinStatus]) -> str:
+    member_id = state.identity.member_id
+    for other in _initial_members(running[0].members) if running else state.identity.members:
+        if other.id != member_id and not set(own_urls).isdisjoint(other.peer_urls):
+            return f"this address belongs to member {other.id:x}, so mount each volume on its own machine"
+    update = update_hint(member_id, own_urls)
+    if not any(status.leader for status in running):
+        update = (
+            f"restore the quorum or else start one member with --force-new-cluster, then {update}, "
+            "then restart without that flag"
+        )
+    if {parse_url(url).host for url in own_urls} & {parse_url(url).host for url in state.registered_urls}:
+        return f"it advertises {', '.join(own_urls)}: after a restore, repeat that with such URLs; otherwise {update}"
+    return f"if the disk is a copy, empty the data directory; if the member has moved, {update}"
+
+
 def _describe_problem(old: OldData) -> str:
-    if old.damage == REASONS[FenceCause.COPY]:
+    if old.is_copy:
         return f"{old.damage}: empty the data directory to join as a new member"
     return f"its data is damaged ({old.damage})" if old.damage else "it was removed from the cluster"
 

@@ -35,6 +35,15 @@ class SharedIndexes:
     def count_apply_tick(self) -> None:
         self._numbers[2] += 1
 
+    @property
+    def wal_end(self) -> tuple[int, int]:
+        """A segment's sequence number and the end of its synced records, as of raft's last tick."""
+        return divmod(self._numbers[3], 1 << 32)
+
+    @wal_end.setter
+    def wal_end(self, end: tuple[int, int]) -> None:
+        self._numbers[3] = end[0] << 32 | end[1]
+
     def released_batches(self, front: int) -> int:
         """How many batches of reads from the front with this address raft has forwarded to apply."""
         return self._numbers[front]  # addresses start at 16, after the slots above

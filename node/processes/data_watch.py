@@ -28,13 +28,23 @@ MAX_SETTLE_ROUNDS: Final = 60
 class DataWatch:
     """Watches the data directory for as long as the member runs under one identity."""
 
-    def __init__(self, config: Config, identity: MemberIdentity, lock_fd: int, log: Logger) -> None:
+    def __init__(
+        self,
+        config: Config,
+        identity: MemberIdentity,
+        lock_fd: int,
+        log: Logger,
+        wal_end: Callable[[], tuple[int, int]] = lambda: (0, 0),
+    ) -> None:
         self._config = config
         self._identity = identity
         self._log = log
         self._wal_dir, self._store_lock = Path(config.wal_path), Path(config.db_path, "LOCK")
         self._fds = {Path(config.data_dir, "member", "lock"): os.dup(lock_fd)}
         self._segment: Path | None = None  # the newest one of the WAL
+        self._wal_end = wal_end
+        self._checked_end = (0, 0)
+        self._was_overwritten = False
         self._next_check_s = 0.0
         self._has_store = False
         self._error = ""
@@ -80,6 +90,8 @@ class DataWatch:
 
     def _follow_wal(self) -> bool:
         """Moves on to the WAL's newest segment. Returns False if this is not the WAL that the member has written."""
+        if self._is_overwritten():
+            return False
         is_new = Path(self._config.data_dir, CANDIDATE).exists()  # first, because raft deletes it after creating a WAL
         segments, known = datadir.wal_segments(self._config.wal_path), self._segment
         if not segments:
@@ -94,16 +106,27 @@ class DataWatch:
             self._close(known)
         return True
 
+    def _is_overwritten(self) -> bool:
+        """`cp` writes an old copy into the existing files. No record ends in a zero byte, but that copy has zeros where
+        the later records were. Raft may have appended since then, so the previous check's end is read too."""
+        if self._segment is not None and not self._was_overwritten:
+            end = self._wal_end()
+            self._was_overwritten = any(
+                os.pread(self._fds[self._segment], 1, offset - 1) in (b"", b"\0")
+                for sequence, offset in (self._checked_end, end)
+                if offset and self._segment.name.startswith(f"{sequence:016x}-")
+            )
+            self._checked_end = max(self._checked_end, end)
+        return self._was_overwritten
+
     def fence_if_lost(self) -> bool:
         """After a change, and once the member's processes have exited: records the loss of the WAL, so that no later
         start bootstraps or votes with an old copy. Returns whether it is lost. Raises DataDirError and OSError."""
         if self._follow_wal():
             return False
         config = self._config
-        if not Path(config.data_dir).absolute().parent.is_dir():  # the whole installation or test directory is deleted
-            raise DataDirError(f"the directory that contained {config.data_dir} was deleted while the member ran")
         datadir.prepare(config.data_dir, "", self._log)
-        segment = os.fstat(self._fds[self._segment]) if self._segment else None
+        segment = os.fstat(self._fds[self._segment]) if self._segment and not self._was_overwritten else None
         write_fence(config.data_dir, Fence(FenceCause.REPLACED, self._identity.member_id), segment)
         return True
 
@@ -114,7 +137,7 @@ class DataWatch:
     def _open(self, path: Path) -> bool:
         if path not in self._fds:
             with suppress(FileNotFoundError):
-                self._fds[path] = os.open(path, os.O_PATH | os.O_CLOEXEC)
+                self._fds[path] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         return path in self._fds
 
     def _close(self, path: Path | None) -> None:

@@ -99,8 +99,9 @@ class Supervisor:
             url for id_, _, urls in identity.members if id_ == identity.member_id for url in urls
         )
         self._is_address_confirmed = is_address_confirmed
+        self._initial_finding = NO_FINDING
         self._verdict = Verdict(Action.RUN)  # for this generation
-        self._data = DataWatch(config, identity, lock_fd, log)
+        self._data = DataWatch(config, identity, lock_fd, log, lambda: self._indexes.wal_end)
         self._lock = InheritedFd(lock_fd)
         self._log = log
         self._on_ready = on_ready
@@ -146,6 +147,9 @@ class Supervisor:
             self._monitor(check, 0)
         finally:
             self._kill_all()
+        self._initial_finding = check.finding
+        if check.finding != NO_FINDING:  # with --join, a store that cannot be read is repaired
+            return
         reason = check.reason
         if check.state is GenerationState.FAILED:
             reason = f"{self._identity.member_id:x} failed to fetch hash ({reason})"
@@ -195,7 +199,7 @@ class Supervisor:
     def _run_generations(self) -> ExitStatus:
         restarts = RestartPolicy()
         number = 0
-        finding = NO_FINDING
+        finding = self._initial_finding
         while True:
             if (status := self._check_eligibility(finding)) is not None:
                 return status

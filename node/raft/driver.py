@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 from kvorum.node.config import Config
+from kvorum.node.eligibility import FenceCause
 from kvorum.node.links.frames import (
     APPLIED,
     DISK_PRESSURE,
@@ -252,7 +253,7 @@ class Driver:
             if message.type in REVEALING_TYPES and proves_loss(node, message):
                 text = "a peer reports entries that this member's WAL has lost"
                 self._logger.error(text, remote_peer_id=f"{sender:x}", last_index=node.last_index)
-                self._lifecycle.on_log_loss()
+                self._lifecycle.on_outdated(FenceCause.BEHIND)
                 return
             try:
                 node.step(message)
@@ -312,6 +313,9 @@ class Driver:
         """A peer reports that this member was removed; the entry itself may never arrive."""
         if self._reconfiguration.confirm_removal() or self._lifecycle.active_node is None:
             self._lifecycle.on_removed()
+
+    def on_moved(self) -> None:
+        self._lifecycle.on_outdated(FenceCause.COPY)
 
     def tick(self) -> None:
         """A heartbeat interval has passed."""

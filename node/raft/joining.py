@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from kvorum.base.net.urls import parse_url
+from kvorum.base.net.urls import Url, parse_url
 from kvorum.node.capabilities import JOIN
 from kvorum.node.config import Config
 from kvorum.node.join import rules
@@ -61,6 +61,15 @@ _STEPS: Final = {
     (Op.MEMBER_REMOVE, Cause.ABANDONED): ("abandoned", "join.Abandon", "removed a joining member that is down"),
 }
 """The metric's label, the audit log's method and the log message of each automatic change."""
+
+
+def _is_listened_on(url: Url, listen_urls: Collection[Url]) -> bool:
+    if url.is_unix:
+        return url in listen_urls
+    host, port = url.address
+    return any(
+        not own.is_unix and own.address in ((host, port), ("0.0.0.0", port), ("::", port)) for own in listen_urls
+    )
 
 
 class _Deferred(NamedTuple):
@@ -116,7 +125,9 @@ class Joining:
         member, own = membership.get(self._id), self._config.initial_advertise_peer_urls
         registered = tuple(member.peerURLs) if member is not None else self._host.initial_urls
         if not set(map(str, own)).isdisjoint(registered):
-            return ()
+            # A clone may keep its original's advertised URLs, and listen elsewhere.
+            is_local = any(_is_listened_on(parse_url(url), self._config.listen_peer_urls) for url in registered)
+            return () if is_local or self._config.started_with_force else registered
         # Only a single voter itself can commit the correction. If just its scheme differs, it is the same machine.
         is_single_voter = membership.conf_state().voters == (self._id,)
         is_same_machine = not {url.host for url in own}.isdisjoint(parse_url(url).host for url in registered)
@@ -166,6 +177,9 @@ class Joining:
             return rules.wait(f"the leader belongs to cluster {self._host.cluster_id:x}")
         if node is None:
             return rules.wait("the leader is restarting")
+        for departure in self._reconfiguration.membership.join.departures:
+            if not set(request.peer_urls).isdisjoint(departure.peer_urls):
+                self._seen_at[departure.id] = self._now()
         if request.damage and (member := self._reconfiguration.membership.get(request.id)) is not None:
             if reason := rules.identity_obstacle(member, reached_urls, self._reconfiguration.connected_since()):
                 return rules.wait(reason)
@@ -276,10 +290,9 @@ class Joining:
 
     def _track_members(self, now: float) -> None:
         connected = self._reconfiguration.connected_since()
-        self._seen_at = {
-            member.ID: now if member.ID in connected else self._seen_at.get(member.ID, now)
-            for member in self._reconfiguration.membership.members()
-        }
+        membership = self._reconfiguration.membership
+        ids = [member.ID for member in membership.members()] + [left.id for left in membership.join.departures]
+        self._seen_at = {id_: now if id_ in connected else self._seen_at.get(id_, now) for id_ in ids}
 
     def _promote(self, node: RawNode, now: float) -> None:
         """A learner publishes its version only after it has applied the log, so that covers its store too."""
@@ -302,6 +315,7 @@ class Joining:
         self._reconfiguration.propose_change(node, start.internal_change(self._id, 1, *decision))
 
     def _on_change(self, node: RawNode, op: int, change: MemberChange, member: Member) -> None:
+        self._seen_at.pop(member.ID, None)
         step = _STEPS.get((Op(op), change.cause))
         if step is not None and node.is_leader:
             label, method, text = step

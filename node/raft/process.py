@@ -256,6 +256,7 @@ class RaftProcess:
             self._next_tick_at = now  # skip missed ticks: no messages were received during them either
         self._next_tick_at += self._interval_s
         self._timer = self._loop.call_at(self._next_tick_at, self._on_tick)
+        self._child.indexes.wal_end = self._log.synced_end
         try:
             self.driver.tick()
         except BaseException as error:

@@ -31,6 +31,9 @@ class TransportHandlers(Protocol):
     def on_removed(self) -> None:
         """A peer reports that this member was permanently removed."""
 
+    def on_moved(self) -> None:
+        """A peer reports that this member now runs on another machine, so this disk is outdated."""
+
 
 class Transport(Protocol):
     """The peer transport. Delivery is at most once, and ordered per member and kind."""

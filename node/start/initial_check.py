@@ -13,6 +13,7 @@ from kvorum.base.telemetry.log import Logger
 from kvorum.node import snapshot_files as snapshot_files
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.errors import corruption_cause
 from kvorum.node.apply.mvcc.hashing import HashRun
 from kvorum.node.corruption import Finding, PeerHash, StoreHash, compare_hashes, comparison_log_fields
 from kvorum.node.membership import TABLE, Membership
@@ -69,7 +70,13 @@ def main(child: ChildContext) -> None:
         child.lifeline.report_finished("")
         return
     with child.lifeline.long_operation("comparing hashes with peers"):
-        local_hash, peers = read_hash_and_members(child.config.db_path)
+        try:
+            local_hash, peers = read_hash_and_members(child.config.db_path)
+        except Exception as error:
+            if child.config.join is None or corruption_cause(error) is None:
+                raise
+            child.lifeline.report_damage(f"{child.config.db_path}: {error}", in_store=True)
+            return
 
         def fetch_hash(url: str, revision: int) -> PeerHash | str:
             return remote_http.fetch_hash(url, child.cluster_id, revision, child.config.peer_tls, timeout_s)

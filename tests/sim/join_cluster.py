@@ -44,6 +44,7 @@ class JoinCluster(Cluster):
         config = replace(
             member_config(self._base, self.settings, machine.name),
             initial_advertise_peer_urls=(parse_url(machine.url),),
+            listen_peer_urls=(parse_url(machine.url),),
             join=Join(machine.listed_urls, "", repair_interval_s=3.0),
         )
         remotes = {other.id: other.peer_urls for other in identity.members if other.id != identity.member_id}

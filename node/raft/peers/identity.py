@@ -24,6 +24,8 @@ URLS_INDEX: Final = "kvorum-from-urls-index"
 ADVERTISED_URLS: Final = "kvorum-from-advertised-urls"
 """The peer URLs in the sender's settings. Those of a clone on another machine differ from the registered ones."""
 
+MEMBER_MOVED: Final = "the member has moved, and another machine runs under its ID"
+
 URLS_MAX: Final = 16
 URL_MAX_BYTES: Final = 1024
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final, Protocol
 
 from kvorum.base.telemetry.log import Level
@@ -21,6 +21,7 @@ from kvorum.node.raft.peers.channel import MESSAGE_BYTES, UNSENT_BYTES
 from kvorum.node.raft.peers.codec import decode
 from kvorum.node.raft.peers.identity import (
     ADVERTISED_URLS,
+    MEMBER_MOVED,
     PeerIdentity,
     StreamRejected,
     sender_urls,
@@ -59,6 +60,7 @@ PEER_SERVER_LIMITS: Final = ServerLimits(
 class IncomingContext(Protocol):
     identity: PeerIdentity
     removed: Collection[int]
+    membership_index: Callable[[], int]
 
     def is_known(self, member: int) -> bool:
         """Whether this is a known cluster member."""
@@ -140,6 +142,9 @@ class IncomingStreams:
         if previous is None or not advertised or not registered.isdisjoint(advertised):
             return
         if urls := registered.intersection(sender_urls(previous.stream.head.metadata, ADVERTISED_URLS)):
+            is_older = 0 < sender_urls_index(head.metadata) < self.context.membership_index()
+            if is_older and registered.isdisjoint(sender_urls(head.metadata)):  # its disk predates a `member update`
+                raise StreamRejected(Code.FAILED_PRECONDITION, MEMBER_MOVED)
             text = f"member {sender:x} is already connected from {min(urls)}; is this a copy of its disk?"
             raise StreamRejected(Code.FAILED_PRECONDITION, text)
 

@@ -30,7 +30,7 @@ from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.core.messages import payload_bytes
 from kvorum.node.raft.peers.channel import BULK_QUEUE_BYTES, MESSAGE_BYTES
 from kvorum.node.raft.peers.codec import encode
-from kvorum.node.raft.peers.identity import PeerIdentity
+from kvorum.node.raft.peers.identity import MEMBER_MOVED, PeerIdentity
 
 MESSAGES: Final = "/kvorum.Peer/Messages"
 ENTRIES: Final = "/kvorum.Peer/Entries"
@@ -84,6 +84,9 @@ class PeerContext(Protocol):
 
     def on_reported_removed(self, member: int) -> None:
         """The peer reports that this member was removed from the cluster."""
+
+    def on_reported_moved(self) -> None:
+        """The peer reports that this member now runs on another machine."""
 
     def log_limited(self, level: Level, member: int, text: str, **fields: object) -> None:
         """Logs a message, rate-limited per member and text."""
@@ -252,6 +255,8 @@ class Peer:
         self._timer = context.loop.call_later(backoff_s * random.uniform(0.8, 1.2), self.connect)
         if code == Code.FAILED_PRECONDITION and text == MEMBER_REMOVED:
             context.on_reported_removed(self.member)
+        elif code == Code.FAILED_PRECONDITION and text == MEMBER_MOVED:
+            context.on_reported_moved()
 
     def _disconnect(self) -> None:
         for call in self._calls:

@@ -95,7 +95,7 @@ class PeerTransport:
         self._peers: dict[int, Peer] = {}
         self._unknown_peers: set[int] = set()  # peers with open streams that are not known members yet
         self._members = members
-        self._membership_index = membership_index
+        self.membership_index = membership_index
         self._advertised_urls = format_urls(advertised_urls)
         self._url_indexes: dict[int, int] = {}  # for peers that have sent their own URLs, the log index of those
         self._incoming = IncomingStreams(self)
@@ -156,7 +156,7 @@ class PeerTransport:
                 peer = self._peers[member] = Peer(member, member_urls, self)
                 if self._handlers is not None and not self._closed:
                     peer.connect()
-            elif self._url_indexes.get(member, 0) <= self._membership_index():
+            elif self._url_indexes.get(member, 0) <= self.membership_index():
                 existing.set_urls(member_urls)
         self._incoming.close_removed(self.removed)
 
@@ -228,7 +228,7 @@ class PeerTransport:
     def metadata(self, member: int) -> dict[str, str]:
         identity = self.identity
         urls = [format_urls(known.peerURLs) for known in self._members() if known.ID == identity.member_id]
-        index = self._membership_index()
+        index = self.membership_index()
         optional = {
             URLS: "".join(urls),
             URLS_INDEX: f"{index:x}" if index else "",
@@ -259,6 +259,10 @@ class PeerTransport:
             self._reported_removed = True
             self.loop.call_soon(self._handlers.on_removed)
 
+    def on_reported_moved(self) -> None:
+        if self._handlers is not None:
+            self.loop.call_soon(self._handlers.on_moved)
+
     def log_limited(self, level: Level, member: int, text: str, **fields: object) -> None:
         """`member` is 0 if the message concerns no specific member."""
         now = time.monotonic()
@@ -285,7 +289,7 @@ class PeerTransport:
         """A member that has missed a change of the leader's URLs needs the new ones to receive that change."""
         peer = self._peers.get(member)
         if peer is not None:
-            if urls and index > max(self._membership_index(), self._url_indexes.get(member, 0)):
+            if urls and index > max(self.membership_index(), self._url_indexes.get(member, 0)):
                 self._url_indexes[member] = index
                 peer.set_urls(urls)
             peer.reconnect_now()

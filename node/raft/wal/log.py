@@ -209,6 +209,11 @@ class WriteAheadLog:
     def last_term(self) -> int:
         return self._entries.last_term
 
+    @property
+    def synced_end(self) -> tuple[int, int]:
+        """A segment's sequence number, and the offset after its last durable record."""
+        return self._synced
+
     def term_of(self, index: int) -> int | None:
         """The term of an entry held, or of the one just before the first; None when the log does not know it."""
         entries = self._entries

@@ -112,8 +112,14 @@ def test_member_with_data_starts_at_once_and_data_without_an_identity_is_not_rep
     found = member_with_data(tmp_path, 1)
     assert wait_for_identity(found, [], None, LogCapture().logger, pytest.fail).member_id == 1
     (tmp_path / "member/identity").unlink()
-    with pytest.raises(DataDirError, match="has no identity file but contains data"):
-        wait_for_identity(found, [], None, LogCapture().logger, pytest.fail)
+
+    def stop_waiting(reason):
+        if reason:
+            raise Crash(reason)
+
+    with pytest.raises(Crash, match="has no identity file but contains data"):
+        wait_for_identity(found, [], None, LogCapture().logger, stop_waiting)
+    assert datadir.has_wal(found.wal_path) and not (tmp_path / datadir.CANDIDATE).exists()
 
 
 def test_peer_port_proves_membership_only_with_mtls_and_a_ca_of_its_own(tmp_path):

@@ -204,6 +204,7 @@ def test_two_members_whose_stores_do_not_open_keep_the_quorum(tmp_path):
         wait_for(lambda: all((member.data_dir / "member/membership").exists() for member in damaged))
         for member in cluster.members:
             member.stop()
+        damaged[0].flags["feature-gates"] = "InitialCorruptCheck=true"
         for member in damaged:
             DAMAGES["missing table"](member)
             member.launch()
@@ -220,7 +221,7 @@ def test_two_members_whose_stores_do_not_open_keep_the_quorum(tmp_path):
         cluster.ctl("put later kept", repaired)
         assert cluster.ctl("get key", repaired) == "key\nkept\n"
         witness.stop()
-        assert not witness.log_records("process failed")[1:], "only apply fails"
+        assert all(record["process"] == "kvorum-apply" for record in witness.log_records("stacktrace"))
 
 
 def copy_disk(member, target):
@@ -270,6 +271,9 @@ def test_member_that_has_moved_votes_under_its_id_after_member_update(tmp_path, 
         moved.wait_ready(DEADLINE_S)
         moved.restart(DEADLINE_S)
         assert f"{member_id:x}, started, {moved.name}, {moved.peer_url}" in cluster.ctl("member list", moved)
+        if size > 1 and not is_updated_first:  # the old machine returns, and its log lacks the update
+            members[-1].launch()
+            members[-1].wait_until_waiting("its disk is a copy")
 
 
 @full
@@ -382,3 +386,82 @@ def test_advised_commands_salvage_a_single_member_with_a_damaged_separate_wal(tm
         run_advice(verified.stderr, 0)
         (restored,) = tmp_path.glob("default.*")
         assert " 4 keys" in commands.output([tool_path("kvorumutl"), "verify", restored])
+
+
+@full
+def test_old_disk_that_is_copied_over_a_running_member_stops_it(tmp_path):
+    with machines(tmp_path, 1, secure=False) as cluster:
+        (member,) = create(cluster, has_join=False)
+        copy_disk(member, tmp_path / "old")
+        member.start(DEADLINE_S)
+        cluster.ctl("put later kept")
+        commands.run(["cp", "-a", f"{tmp_path}/old/member/wal", f"{member.data_dir}/member"])
+        assert_stops(member, REPLACED)
+
+
+@full
+def test_clone_that_advertises_the_leaders_url_waits(tmp_path):
+    with machines(tmp_path, 1, secure=False) as cluster:
+        (original,), clone = create(cluster), cluster.new_machine()
+        copy_disk(original, clone.data_dir)
+        original.start(DEADLINE_S)
+        clone.flags["initial-advertise-peer-urls"] = original.peer_url
+        clone.launch()
+        clone.wait_until_waiting("its disk is a copy")
+
+
+@full
+def test_swapped_volumes_wait_until_they_are_swapped_back(tmp_path):
+    def swap_and_start():
+        for member in cluster.members:
+            member.kill()
+        first.data_dir.rename(tmp_path / "volume")
+        second.data_dir.rename(first.data_dir)
+        (tmp_path / "volume").rename(second.data_dir)
+        for member in cluster.members:
+            member.launch()
+
+    with machines(tmp_path, 2, secure=False) as cluster:
+        first, second = create(cluster)
+        ids = cluster.voters()
+        swap_and_start()
+        for member in cluster.members:
+            member.wait_until_waiting("mount each volume on its own machine")
+        swap_and_start()
+        wait_for(lambda: cluster.voters() == ids)
+
+
+@full
+def test_members_restored_with_plaintext_urls_advise_another_restore(tmp_path):
+    def restore_all(scheme):
+        urls = {member: member.peer_url.replace("https", scheme) for member in cluster.members}
+        initial = ",".join(f"{member.name}={url}" for member, url in urls.items())
+        for member, url in urls.items():
+            member.kill()
+            member.wipe()
+            restore(
+                member, tmp_path / "backup.db", f"--initial-cluster={initial}", f"--initial-advertise-peer-urls={url}"
+            )
+        for member in urls:
+            member.launch()
+
+    with machines(tmp_path, 2) as cluster:
+        first, _ = create(cluster)
+        cluster.ctl(f"snapshot save {tmp_path}/backup.db", first)
+        restore_all("http")
+        first.wait_until_waiting(f"it advertises {first.peer_url}: after a restore, repeat that")
+        restore_all("https")
+        cluster.wait_until_voter(first)
+
+
+@full
+def test_member_with_only_its_wal_volume_waits_for_the_other_and_rejects_init(tmp_path):
+    with machines(tmp_path, 1, {"wal-dir": str(tmp_path / "wal")}, secure=False) as cluster:
+        (member,) = create(cluster)
+        member.data_dir.rename(tmp_path / "volume")
+        member.wait_until_waiting("has no identity file")
+        assert "has no identity file" in cluster.ctl("cluster init", status=1)
+        member.data_dir.rename(tmp_path / "hidden")
+        (tmp_path / "volume").rename(member.data_dir)
+        cluster.wait_until_voter(member)
+        assert cluster.client.get("key").value == b"kept"

@@ -47,7 +47,8 @@ class Leader:
 
     def _view(self):
         up = {member.ID for member in self.membership.members()} - self.down
-        view = LeaderView(self.membership, up, up, up, dict.fromkeys(up, 5), 5, 1, 10 * DAY_S, DAY_S, "")
+        seen = up | {departure.id for departure in self.membership.join.departures} - self.down
+        view = LeaderView(self.membership, up, up, seen, dict.fromkeys(up, 5), 5, 1, 10 * DAY_S, DAY_S, "")
         return view._replace(**self.options)
 
     def _outcome(self, decision):
@@ -125,6 +126,24 @@ def test_discards_happen_one_at_a_time_and_once_per_interval():
         assert "--repair-interval (24h0m0s)" in leader.discard(4)
     leader.options = {"unix_s": 11 * DAY_S}
     assert leader.discard(4) == "DAMAGED"
+
+
+@pytest.mark.parametrize("has_rejoined", [False, True])
+def test_member_that_dies_during_its_repair_does_not_block_the_next_one(has_rejoined):
+    leader = Leader(5)
+    leader.options["repair_interval_s"] = 0
+    assert leader.discard(5) == "DAMAGED"
+    leader.down = {5, NEW}
+    if has_rejoined:
+        assert (leader.admit(5), leader.discard(4)) == ("JOINED", "ABANDONED")
+    assert leader.discard(4) == "DAMAGED"
+
+
+def test_member_add_is_not_advised_while_the_leader_admits_no_member():
+    leader = Leader()
+    leader.apply(Op.MEMBER_REMOVE, ID=3)
+    leader.options["obstacle"] = "restart it without that flag"
+    assert "without that flag" in (reason := leader.discard(3)) and "member add" not in reason
 
 
 def test_operator_removal_bars_the_address_until_member_add():

@@ -92,6 +92,22 @@ def test_change_that_leaves_the_wal_is_noticed_without_a_fence(tmp_path, data, s
     assert evaluate(settings)[1].action is Action.RUN
 
 
+@pytest.mark.parametrize(("content", "end"), [(b"da", 4), (b"da\0\0", 4), (b"da\0\0more", 8)])
+def test_old_copy_that_is_written_into_the_same_file_is_fenced(data, settings, watch, content, end):
+    watch._wal_end = lambda: (1, 4)
+    assert not watch.has_changed()
+    (data / NEWEST).write_bytes(content)
+    watch._wal_end = lambda: (1, end)
+    assert watch.has_changed() and watch.fence_if_lost()
+    with pytest.raises(DataDirError, match="deleted, replaced or mounted over"):
+        evaluate(settings)
+
+
+def test_deleted_parent_directory_is_fenced_too(tmp_path, data, watch):
+    delete(tmp_path)
+    assert watch.has_changed() and watch.fence_if_lost() and list(data.glob("member/fence-replaced-*"))
+
+
 def test_other_identity_is_noticed(data, watch):
     write_identity(str(data), IDENTITY._replace(member_id=0xB))
     assert watch.has_changed()
