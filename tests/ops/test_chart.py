@@ -135,6 +135,8 @@ def test_values_schema_names_exactly_the_values():
         ("service.type=Public", "type"),
         ("extraVolumes[0].name=admin", "already has the name"),
         ("bootstrap.from=snapshot,args={--wal-dir=/wal}", "its own data directory"),
+        ("auth.enabled=true,args={--enable-auth}", "remove that flag"),
+        ("affinity.nodeAffinity.required.terms=a,pod.affinity.nodeAffinity.required.terms=b", "keep one of them"),
         ("replica=3", "replica"),
         ("tls.secrets.peer=own", "requires tls.source"),
         ("backup.url=/backup/db", "requires backup.claim"),
@@ -207,6 +209,12 @@ def test_pod_fields_merge_with_those_of_the_chart():
         assert (pod["serviceAccountName"] == "bucket") != name.startswith("Job/")
         assert len(pod["containers"]) == (1 if "restartPolicy" in pod else 2)
     assert [volume["name"] for volume in found["StatefulSet/db"]["volumes"]] == ["admin", "cluster", "own"]
+
+
+def test_members_get_the_terms_of_both_affinity_values():
+    rule = "preferredDuringSchedulingIgnoredDuringExecution"
+    found = dict(pods(render(f"affinity.nodeAffinity.{rule}[0].weight=1,pod.affinity.nodeAffinity.{rule}[0].weight=2")))
+    assert found["StatefulSet/db"]["affinity"] == {"nodeAffinity": {rule: [{"weight": 1}, {"weight": 2}]}}
 
 
 def test_custom_values_reach_every_object_and_pod():

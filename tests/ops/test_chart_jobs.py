@@ -1,6 +1,7 @@
 """The steps of the chart's Jobs, against fakes. tests/kubernetes runs them on a real cluster."""
 
 import base64
+import json
 from copy import deepcopy
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,6 +14,7 @@ from kvorum.base.net.cluster_secret import ClusterSecret
 from kvorum.client.values import Member
 from kvorum.node.identity import MemberIdentity, read_identity, write_identity
 from ops.kubernetes import chart_jobs
+from ops.kubernetes.chart_api import NEVER_PRUNE, new_metadata, with_common_metadata
 from ops.kubernetes.chart_jobs import Failed, Release
 from ops.kubernetes.chart_state import CLAIMS, CLUSTER, Record, protect_snapshot_claim
 from tests.ops.fake_kubernetes import FakeApi, labels_of
@@ -255,3 +257,11 @@ def test_restore_takes_the_newest_complete_snapshot(tmp_path):
     for name in ("snapshot-20260102T000000Z.db", "snapshot-20260101T000000Z.db", ".part.db"):
         (tmp_path / name).touch()
     assert restore(tmp_path, f"--snapshot={tmp_path}").name == "snapshot-20260102T000000Z.db"
+
+
+def test_common_metadata_cannot_expose_an_object_to_pruning_or_hide_it_from_selectors(monkeypatch):
+    common = {"labels": {"component": "other", "team": "a"}, "annotations": dict.fromkeys(NEVER_PRUNE, "other")}
+    monkeypatch.setenv("CHART_METADATA", json.dumps(common))
+    claim = new_metadata("data-db-0", {"component": "member"})
+    assert claim["labels"] == {"component": "member", "team": "a"}
+    assert claim["annotations"] == with_common_metadata({"name": "db-cluster"})["annotations"] == NEVER_PRUNE

@@ -72,7 +72,17 @@ spec:
       labels: {{ set (fromYaml $labels) "kvorum/bootstrap" "recorded" | toJson }}
     spec:
       affinity:
-        {{- with .Values.affinity }}
+        {{- with $affinity := deepCopy (.Values.affinity | default dict) }}
+        {{- range $kind, $rules := dig "affinity" dict ($.Values.pod | default dict) }}
+        {{- range $rule, $terms := $rules }}
+        {{- $own := dig $kind $rule nil $affinity }}
+        {{- if kindIs "slice" $own }}
+        {{- $_ := set (get $affinity $kind) $rule (concat $own $terms) }}
+        {{- else if and $own (not (deepEqual $own $terms)) }}
+        {{- fail (printf "affinity and pod.affinity both set %s.%s: keep one of them" $kind $rule) }}
+        {{- end }}
+        {{- end }}
+        {{- end }}
         {{- toYaml . | nindent 8 }}
         {{- else }}
         podAntiAffinity:
@@ -108,6 +118,9 @@ spec:
             - --peer-skip-client-san-verification
             {{- end }}
             {{- range .Values.args }}
+            {{- if and $.Values.auth.enabled (regexMatch "^--?enable-auth(=|$)" .) }}
+            {{- fail "auth.enabled sets --enable-auth: remove that flag from args" }}
+            {{- end }}
             {{- if or (eq $.Values.tls.source "existing") (not (regexMatch "^--?certificate-hosts=" .)) }}
             - {{ quote . }}
             {{- end }}
