@@ -32,7 +32,7 @@ def read_state(config: Config) -> DiskState:
     return DiskState(
         identity,
         datadir.has_wal(config.wal_path),
-        datadir.has_database(config.db_path),
+        identity is None and datadir.has_database(config.db_path),
         _candidate_id(config),
         read_fences(config.data_dir, config.wal_path),
         identity is not None and datadir.was_discarding(config.data_dir, identity.member_id),
@@ -47,7 +47,11 @@ def evaluate(config: Config, finding: Finding = NO_FINDING) -> tuple[DiskState, 
         return disk, verdict
     if disk.identity is None:
         raise DataDirError(describe_missing_identity(config))
-    raise DataDirError(describe_loss(config, disk.identity.member_id, verdict.reason))
+    raise DataDirError(f"{describe_loss(config, disk.identity.member_id, verdict.reason)}; {verify_hint(config)}")
+
+
+def verify_hint(config: Config) -> str:
+    return f"`kvorumutl verify {datadir.format_arguments(config.data_dir, config.wal_dir)}` shows what can be recovered"
 
 
 def describe_missing_identity(config: Config) -> str:

@@ -39,6 +39,7 @@ class DiskState(NamedTuple):
     identity: MemberIdentity | None = None
     has_wal: bool = False
     has_store: bool = False
+    """It matters only without an identity. Otherwise apply judges the store."""
     candidate_id: int = 0
     """An ID under which this member has never voted, or 0."""
     fences: tuple[Fence, ...] = ()

@@ -17,8 +17,8 @@ from kvorum.base.runtime.cpu_pressure import CpuPressure
 from kvorum.base.runtime.lifeline import Lifeline
 from kvorum.base.telemetry.log import Logger
 from kvorum.node import snapshot_files as snapshot_files
-from kvorum.node.datadir import DataDirError, format_arguments
-from kvorum.node.disk_state import write_fence
+from kvorum.node.datadir import DataDirError
+from kvorum.node.disk_state import verify_hint, write_fence
 from kvorum.node.eligibility import REASONS, Action, Fence, FenceCause
 from kvorum.node.links.frames import Process
 from kvorum.node.links.link_zmq import Links
@@ -304,9 +304,7 @@ def _run(child: ChildContext, activity: DiskActivity, watchdog: DiskWatchdog) ->
         if child.config.join and isinstance(error, LogDamaged | DataMissing) and not isinstance(error, LogUnreadable):
             child.lifeline.report_damage(str(error), in_store=isinstance(error, StoreBehind))
         else:
-            arguments = format_arguments(child.config.data_dir, child.config.wal_dir)
-            hint = f"`kvorumutl verify {arguments}` shows what can be recovered"
-            child.lifeline.report_fatal(f"{error}; {hint}")
+            child.lifeline.report_fatal(f"{error}; {verify_hint(child.config)}")
         raise
     snapshot_files.recover_snapshots(child.config.snap_path, log.snapshot.index, snapshot_files.Files())
     witness_start = None

@@ -10,8 +10,7 @@ from kvorum.base.net.resolver import Resolve
 from kvorum.base.runtime.exit import PermanentFailure, StartFailed
 from kvorum.base.telemetry.log import Level, Logger
 from kvorum.node.config import ClusterState, Config
-from kvorum.node.disk_state import claim_identity, describe_loss, evaluate
-from kvorum.node.eligibility import Action
+from kvorum.node.disk_state import claim_identity, describe_loss, evaluate, read_state
 from kvorum.node.identity import MemberIdentity
 from kvorum.node.start import first_start
 from kvorum.node.start.first_start import Members
@@ -43,18 +42,19 @@ class RemoteLookups(NamedTuple):
 def load_or_create_identity(config: Config, lookups: RemoteLookups, log: Logger) -> MemberIdentity:
     """Reads the identity from the data directory, or derives it from the flags and stores it.
 
-    Raises StartFailed, DataDirError and DirectoryChanged.
+    The supervisor decides whether it may vote. Raises StartFailed, DataDirError and DirectoryChanged.
     """
-    disk, verdict = evaluate(config)
+    disk = read_state(config)
     if config.force_new_cluster and not disk.has_wal:
         log.warn("--force-new-cluster requires existing data, but this member has none")
     identity = disk.identity
     if identity is None:
+        evaluate(config)  # data without an identity must fail before discovery registers this member
         identity = _create_identity(config, lookups, log)
         if identity.bootstrapped:
             _check_not_bootstrapped(identity, lookups, log)
         claim_identity(config, identity)
-    elif identity.bootstrapped and verdict.action is Action.CREATE_WAL:  # it stopped before creating its WAL
+    elif identity.bootstrapped and not disk.has_wal:  # it stopped before creating its WAL, or the WAL was deleted
         _check_not_bootstrapped(identity, lookups, log)
     return identity
 

@@ -72,8 +72,7 @@ def test_missing_wal_fails_startup(tmp_path: Path) -> None:
         server.stop()  # so that the store is on disk
         shutil.rmtree(server.data_dir / "member" / "wal")
         message = startup_error(server)
-        assert f"{server.data_dir}/member/db is at entry" in message
-        assert f"{server.data_dir}/member/wal ends at entry 0" in message
+        assert f"data in {server.data_dir} (WAL {server.data_dir}/member/wal): its WAL is missing" in message
 
 
 def test_missing_database_is_rebuilt_from_complete_wal(tmp_path: Path) -> None:

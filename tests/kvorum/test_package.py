@@ -63,8 +63,9 @@ def test_wheel_has_kvorum_as_its_only_top_level_package(wheel):
 
 def test_containerfile_uses_only_files_allowed_by_dockerignore(tmp_path):
     sources = copy_sources(tmp_path / "src")
-    used = re.findall(r"/src/([\w./-]+)", ROOT.joinpath("ops/container/Containerfile").read_text())
-    assert used and [name for name in used if not sources.joinpath(name).is_file()] == []
+    used = re.findall(r"/src/([\w./*-]+)", ROOT.joinpath("ops/container/Containerfile").read_text())
+    files = [path.relative_to(ROOT) for pattern in used for path in list(ROOT.glob(pattern)) or [ROOT / pattern]]
+    assert files and [file for file in files if not sources.joinpath(file).is_file()] == []
 
 
 @pytest.mark.full
