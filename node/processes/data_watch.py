@@ -44,7 +44,7 @@ class DataWatch:
         self._segment: Path | None = None  # the newest one of the WAL
         self._wal_end = wal_end
         self._checked_end = (0, 0)
-        self._was_overwritten = False
+        self._was_new = self._was_overwritten = False
         self._next_check_s = 0.0
         self._has_store = False
         self._error = ""
@@ -94,8 +94,9 @@ class DataWatch:
             return False
         is_new = Path(self._config.data_dir, CANDIDATE).exists()  # first, because raft deletes it after creating a WAL
         segments, known = datadir.wal_segments(self._config.wal_path), self._segment
-        if not segments:
-            return is_new and known is None
+        self._was_new |= is_new
+        if not segments:  # a WAL that was missing from the start needs no fence, and its volume may yet be mounted
+            return known is None and is_new == self._was_new
         if known is not None and not self._is_same(known):
             # Raft deletes a segment only after it has created a later one, which may have happened since the listing.
             segments = datadir.wal_segments(self._config.wal_path)

@@ -73,6 +73,7 @@ def test_missing_wal_fails_startup(tmp_path: Path) -> None:
         shutil.rmtree(server.data_dir / "member" / "wal")
         message = startup_error(server)
         assert f"data in {server.data_dir} (WAL {server.data_dir}/member/wal): its WAL is missing" in message
+        assert not list(server.data_dir.glob("member/fence-*"))
 
 
 def test_missing_database_is_rebuilt_from_complete_wal(tmp_path: Path) -> None:
