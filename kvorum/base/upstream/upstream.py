@@ -96,7 +96,8 @@ class AwaitableCall(PendingCall):
     text: str
     _wake: Callable[[AwaitableCall], object]
     _context: Context
-    _cancelled: bool
+    _cancelled: tuple[object, ...] | None
+    """The arguments of the CancelledError. anyio recognizes its own cancellations by their message."""
 
     @property
     def sent(self) -> bool:
@@ -132,7 +133,7 @@ class AwaitableCall(PendingCall):
 
     def __await__(self) -> Generator[AwaitableCall, None, None]:
         self._asyncio_future_blocking = True
-        self._cancelled = False
+        self._cancelled = None
         return iter((self,))  # type: ignore[return-value]  # as good here as a generator, and faster
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
@@ -143,14 +144,14 @@ class AwaitableCall(PendingCall):
         self._context = context
 
     def result(self) -> None:
-        if self._cancelled:
-            raise asyncio.CancelledError
+        if self._cancelled is not None:
+            raise asyncio.CancelledError(*self._cancelled)
 
     def cancel(self, msg: object = None) -> bool:
         """The task that waits was cancelled: end the call."""
         if self.done is None:
             return False
-        self._cancelled = True
+        self._cancelled = () if msg is None else (msg,)
         self.channel.cancel(self)
         return True
 
