@@ -53,7 +53,7 @@ FLAGS: Final = (
     switch("serve-keyspaces", "Serve each keyspace to the identities in its catalog entry, within its limits."),
     text(
         "operator-user",
-        f"Root user for keyspaces, as NAME:PASSWORD, or NAME with {PASSWORD_VARIABLE} set; default ${USER_VARIABLE}.",
+        f"The proxy's own root login: NAME:PASSWORD, or NAME with {PASSWORD_VARIABLE} set; default ${USER_VARIABLE}.",
     ),
     switch("validate-only", "Check the flags, the TLS files and --namespaces-file, and exit without serving."),
     text("advertise-client-url", "Proxy address to register and advertise to clients.", "127.0.0.1:23790"),
@@ -121,6 +121,8 @@ def start(call: Invocation) -> int:
             return 0
         if flags["enable-pprof"] and not config.enable_pprof:
             logger.warn("--enable-pprof has no effect: profiles are served only at --metrics-addr")
+        if config.operator_user and not _makes_own_calls(flags):
+            logger.warn("--operator-user has no effect without tenants, endpoint sync or registration")
         return serve(config, logger)
     except StartFailed as error:
         sys.stderr.write(f"{error}\n")
@@ -201,9 +203,13 @@ def _audit_settings(flags: ParsedFlags) -> AuditSettings | None:
     return AuditSettings(flags["audit-log-path"], flags["audit-log-reads"], rotation)
 
 
+def _makes_own_calls(flags: ParsedFlags) -> bool:
+    names = ("serve-keyspaces", "namespaces-file", "endpoints-auto-sync-interval", "resolver-prefix")
+    return any(flags[name] for name in names)
+
+
 def _operator_login(flags: ParsedFlags) -> tuple[str, str]:
-    has_tenants = flags["serve-keyspaces"] or flags["namespaces-file"]
-    login = flags["operator-user"] or (os.environ.get(USER_VARIABLE, "") if has_tenants else "")
+    login = flags["operator-user"] or (os.environ.get(USER_VARIABLE, "") if _makes_own_calls(flags) else "")
     user, colon, password = login.partition(":")
     password = password if colon else os.environ.get(PASSWORD_VARIABLE, "")
     if login and not (user and password):

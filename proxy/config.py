@@ -141,8 +141,6 @@ def _check_keyspace_flags(config: ProxyConfig) -> None:
             raise StartFailed(f"{flag} and --serve-keyspaces cannot be used together")
         if not config.advertise_client_url:
             raise StartFailed('invalid advertise-client-url "" with --serve-keyspaces')
-    elif config.operator_user and not config.namespaces_file:
-        raise StartFailed("--operator-user needs --serve-keyspaces or --namespaces-file")
 
 
 def _has_port_zero(address: str) -> bool:

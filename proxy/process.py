@@ -37,6 +37,7 @@ from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
 from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
 from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.listeners import BoundSocket
+from kvorum.proxy.readiness import READY_WORKERS, Readiness
 from kvorum.proxy.services import Services
 from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
 from kvorum.proxy.tls import certificate_files, reloading_listen_context, reloading_upstream_context
@@ -70,11 +71,13 @@ class Proxy:
 
         self.upstream = Upstream(Endpoints(config.endpoints, random.choice), dial_options(config, logger), logger)
         self._prober = HealthProber(self.upstream)
+        self.services = Services(worker, self.upstream, self.spawn, logger)
         self._sync: EndpointSync | None = None
         if config.endpoints_auto_sync_interval_s > 0:
-            self._sync = EndpointSync(self.upstream, config.endpoints_auto_sync_interval_s, logger)
+            self._sync = EndpointSync(
+                self.upstream, config.endpoints_auto_sync_interval_s, logger, self.services.operator.call
+            )
 
-        self.services = Services(worker, self.upstream, self.spawn, logger)
         self._worker_metrics = WorkerMetrics(worker.run_dir, worker.index, config.workers, self.metrics)
         self._profiles = None
         if worker.profile_dir is not None:
@@ -84,7 +87,14 @@ class Proxy:
             self._profiles = ProfileRoutes(worker.profile_dir, workers, SideThread(self._loop), logger)
         keyspaces = self.services.keyspaces
         routes = partial(
-            HttpRoutes, self.upstream, keyspaces, self.spawn, self._render_metrics, self._tls_of, self._profiles
+            HttpRoutes,
+            self.upstream,
+            keyspaces,
+            self.spawn,
+            self._render_metrics,
+            self._tls_of,
+            self._profiles,
+            readiness=Readiness(config.workers, self._worker_metrics.metrics),
         )
         pages, operator_pages = routes(is_client_port=True), routes(is_client_port=False)
         self._pages = (pages, operator_pages)
@@ -114,8 +124,10 @@ class Proxy:
         worker = self._worker
         self.services.start()
         await self._worker_metrics.open()
-        if self.services.keyspaces is not None:
-            await self.services.keyspaces.catalog.wait_for_first_polls()
+        async with asyncio.TaskGroup() as tasks:  # early clients wait in the accept queue
+            tasks.create_task(self.upstream.search.choose_first_endpoint())
+            if self.services.keyspaces is not None:
+                tasks.create_task(self.services.keyspaces.catalog.wait_for_first_polls())
         self._serve_socket(self.server, worker.clients, self._listen_tls)
         if worker.metrics is not None:
             url = worker.config.metrics_addr
@@ -204,7 +216,9 @@ class Proxy:
         self._listeners[server] = acceptor
 
     def _connection_metrics(self) -> MetricValues:
+        keyspaces = self.services.keyspaces
         return {
+            READY_WORKERS: int(self.server in self._listeners and (keyspaces is None or keyspaces.has_started)),
             "kvorum_grpc_proxy_endpoint_changes_total": self.upstream.endpoint_changes,
             "kvorum_grpc_proxy_endpoint_serving": int(self.upstream.serving),
             "kvorum_log_dropped_lines_total": dropped_lines(),

@@ -2,7 +2,7 @@
 
 Without `--resolver-prefix` a proxy lists only itself; without `--advertise-client-url` it forwards the call (PX1). A
 registration is a key with a lease that is renewed while the proxy runs, re-created if lost, and revoked at shutdown
-(PX25).
+(PX25). The transport adds the operator's token, and reports login errors.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.timers import CallLater
 from kvorum.base.upstream.interfaces import BasicTransport, Stream, UnaryTransport
+from kvorum.base.upstream.login import is_login_error
 from kvorum.base.upstream.replies import parsing_callback
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
 from kvorum.base.wire.grpc.calls import Fields, UnaryDone
@@ -104,6 +105,7 @@ class Registry:
         self._members: dict[bytes, Member] = {}
         self._stream: Stream | None = None
         self._stopped = False
+        self._last_error = ""
         self.on_deleted: Callable[[bytes], None] | None = None
 
     @property
@@ -130,8 +132,10 @@ class Registry:
     def _on_read(self, code: int, text: str, response: RangeResponse) -> None:
         if self._stopped:
             return
+        last_error, self._last_error = self._last_error, text
         if code:
-            self._logger.warn("cannot read the registered proxies", error=text)
+            if text != last_error and not is_login_error(text):
+                self._logger.warn("cannot read the registered proxies", error=text)
             self._call_later(RETRY_S, self.start)
             return
         previous_keys = set(self._members)
@@ -162,7 +166,7 @@ class Registry:
                 self._members.pop(event.kv.key, None)
                 self._notify_deleted(event.kv.key)
 
-    def _on_end(self) -> None:
+    def _on_end(self, _text: str) -> None:
         self._stream = None
         if not self._stopped:
             self._call_later(RETRY_S, self.start)
@@ -193,6 +197,8 @@ class Registration:
         self._attempt = 0
         self._stream: Stream | None = None
         self._is_renewing = False
+        self._was_denied = False
+        self._last_error = ""
         self._stopped = False
 
     def start(self) -> None:
@@ -244,11 +250,14 @@ class Registration:
         if code:
             self._fail(text)
         else:
+            self._last_error = ""
             key = self._key.decode("utf-8", "backslashreplace")
             self._logger.info("registered session", key=key, lease_ttl=self._ttl_s)
 
     def _fail(self, text: str) -> None:
-        self._logger.warn("failed to register", error=text)
+        if text != self._last_error and not is_login_error(text):
+            self._logger.warn("failed to register", error=text)
+        self._last_error = text
         self._attempt += 1
         self._call_later(RETRY_S, partial(self._retry_start, self._attempt))
 
@@ -271,27 +280,29 @@ class Registration:
         response = LeaseKeepAliveResponse.FromString(message)
         if self._stopped or response.ID != self._lease:
             return
-        self._is_renewing = False
+        self._is_renewing = self._was_denied = False
         if response.TTL > 0:
             self._renew_later(self._attempt)
         else:
             self._logger.warn("session expired; possible network partition or server restart")
             self.start()
 
-    def _on_end(self) -> None:
+    def _on_end(self, text: str) -> None:
         self._stream = None
         if self._is_renewing and not self._stopped:
             self._is_renewing = False
-            self._call_later(RETRY_S, partial(self._renew, self._attempt))
+            # An expired token has been replaced by now, and a short lease would not survive a pause.
+            was_denied, self._was_denied = self._was_denied, is_login_error(text)
+            self._call_later(0 if self._was_denied and not was_denied else RETRY_S, partial(self._renew, self._attempt))
 
 
 class _Handler:
-    def __init__(self, on_message: Callable[[bytes], None], on_end: Callable[[], None]) -> None:
+    def __init__(self, on_message: Callable[[bytes], None], on_end: Callable[[str], None]) -> None:
         self.on_message = on_message
         self._on_end = on_end
 
-    def on_end(self, _code: int, _text: str, _trailers: Any) -> None:
-        self._on_end()
+    def on_end(self, _code: int, text: str, _trailers: Any) -> None:
+        self._on_end(text)
 
     def on_writable(self) -> None:
         """The requests are too small to need flow control."""

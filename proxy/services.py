@@ -29,6 +29,8 @@ from kvorum.proxy.call_log import CallLog
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.keyspaces.service import KeyspaceService, Spawn
 from kvorum.proxy.metrics import Measure
+from kvorum.proxy.namespaces_file import NamespacesFile
+from kvorum.proxy.operator_login import LeasingLog, OperatorTransport, endpoints_operator
 from kvorum.proxy.pools import Pools
 from kvorum.proxy.registration import MemberList, Registration, Registry, encode_registration
 from kvorum.proxy.tenants.prefix.tracking import UsageTracker
@@ -46,6 +48,8 @@ class Services:
         self._worker = worker
         self._upstream = upstream
         self._logger = logger
+        self.operator = OperatorTransport(upstream, loop.call_later, logger if worker.index == 0 else None)
+        self.operator.set_account(endpoints_operator(config, worker.namespaces))
 
         # Caller identification.
         tenants = tokens = None
@@ -72,7 +76,7 @@ class Services:
                 LeasingKeys(os.fsencode(config.namespace), os.fsencode(config.leasing_prefix)),
                 now=time.monotonic,  # the loop's clock lags after a pause, when ownership may have expired
                 call_later=loop.call_later,
-                logger=logger,
+                logger=LeasingLog(logger),
             )
         callers = self.callers if tenants is None else self.callers.for_keyspace("")
         pools = Pools()
@@ -107,6 +111,13 @@ class Services:
             )
             tracker = UsageTracker(upstream, call_later=loop.call_later, now=loop.time, logger=logger)
             upstream.add_change_listener(tracker.reconnect)
+
+            def on_file(file: NamespacesFile) -> None:
+                operator = endpoints_operator(config, file)
+                self.operator.set_account(operator)
+                keyspaces.apply(file)
+                tracker.track(tenants.with_prefix, file.reader or operator)
+
             tenancy = TenantService(
                 config.namespaces_file,
                 worker.namespaces,
@@ -118,7 +129,7 @@ class Services:
                 logger,
                 requires_client_cert=requires_client_cert(config),
                 is_first_worker=worker.index == 0,
-                on_file=keyspaces.apply,
+                on_file=on_file,
             )
             backend.add(tenancy)
             backend.unary[LEASE_REVOKE] = tenancy.guard_revoke(backend.unary[LEASE_REVOKE])
@@ -197,11 +208,11 @@ class Services:
         call_later = asyncio.get_running_loop().call_later
         if config.resolver_prefix:
             prefix = os.fsencode(f"{config.namespace}{config.resolver_prefix}/")
-            registry = self._registry = Registry(self._upstream, prefix, call_later=call_later, logger=self._logger)
+            registry = self._registry = Registry(self.operator, prefix, call_later=call_later, logger=self._logger)
             self._upstream.add_change_listener(registry.reconnect)
             if self._worker.index == 0:
                 registration = self._registration = Registration(
-                    self._upstream,
+                    self.operator,
                     prefix + config.advertise_client_url.encode(),
                     encode_registration(config.advertise_client_url, name),
                     config.resolver_ttl_s,

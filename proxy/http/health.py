@@ -58,7 +58,9 @@ class _ProbeWatch:
     def on_message(self, message: bytes) -> None:
         reply = WatchResponse.FromString(message)
         if reply.created:
-            reason = reply.cancel_reason if reply.canceled and reply.cancel_reason not in _HEALTHY_ERRORS else None
+            reason = (
+                reply.cancel_reason if reply.canceled and not reply.cancel_reason.endswith(_HEALTHY_ERRORS) else None
+            )
             self._end(f"WATCH ERROR:{reason}" if reason else None)
 
     def on_end(self, code: int, text: str, trailers: codec.Metadata) -> None:

@@ -18,6 +18,7 @@ from kvorum.base.wire.exchange import JSON, NO_SNIFF, TEXT, Exchange, Request
 from kvorum.proxy.http import health
 from kvorum.proxy.http.fetch import FetchFailed, fetch
 from kvorum.proxy.keyspaces.service import KeyspaceService
+from kvorum.proxy.readiness import Readiness
 
 if TYPE_CHECKING:
     from kvorum.server.profiling.routes import ProfileRoutes, Rejection
@@ -39,7 +40,9 @@ class HttpRoutes:
         profiles: ProfileRoutes | None = None,
         *,
         is_client_port: bool,
+        readiness: Readiness,
     ) -> None:
+        self._readiness = readiness
         self._keyspaces = keyspaces
         self._is_client_port = is_client_port
         self._upstream = upstream
@@ -68,6 +71,8 @@ class HttpRoutes:
             exchange.respond(405, headers, b"Method Not Allowed\n")
         elif self.is_draining and path.endswith("/health"):
             _send_health(exchange, "the proxy is draining")
+        elif not self._readiness.is_reached and path.endswith("/health"):
+            self._spawn(self._check_once_ready(exchange))
         elif keyspaces is not None and keyspaces.is_serving and path.endswith("/health"):
             _send_health(exchange, None)  # a load balancer must not drop every proxy because one cluster is down
         elif keyspaces is not None and self._is_client_port and path.endswith("/metrics"):
@@ -84,6 +89,12 @@ class HttpRoutes:
             self._spawn(self._send_own_metrics(exchange))
         else:
             self._spawn(self._send_member_metrics(exchange))
+
+    async def _check_once_ready(self, exchange: Exchange) -> None:
+        if await self._readiness.wait():
+            self.handle(exchange)
+        else:
+            _send_health(exchange, "a worker is starting, or has not read the catalog of an active cluster")
 
     def _authorize_profile(self, request: Request, on_done: Callable[[Rejection | None], None]) -> None:
         """The proxy has no users of its own, so the listener distinguishes the operator from clients."""

@@ -22,8 +22,9 @@ from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.upstream.endpoint_sync import EndpointSync
 from kvorum.base.upstream.endpoints import Endpoints
 from kvorum.base.upstream.health import HealthProber
+from kvorum.base.upstream.login import is_wrong_password
 from kvorum.base.upstream.upstream import PendingCall, Upstream, encode_metadata
-from kvorum.base.wire.grpc.calls import Fields, RpcError
+from kvorum.base.wire.grpc.calls import Fields, RpcError, UnaryDone
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.errors import NOT_ACTIVE_MESSAGES, Code
 from kvorum.pb.operator_pb2 import Catalog, ListRequest, ShareResponse
@@ -49,7 +50,7 @@ _NO_OPERATOR: Final = "no operator login is set by --operator-user or the namesp
 
 def _is_rejection(error: RpcError) -> bool:
     """Whether the password is wrong, the user has none (A7, A8), or the user lacks the root role."""
-    return "authentication failed" in error.text or error.code == Code.PERMISSION_DENIED
+    return is_wrong_password(error.text) or error.code == Code.PERMISSION_DENIED
 
 
 class _ClusterUpstream(Upstream):
@@ -110,7 +111,14 @@ class Cluster:
         self.shares = SharePool(secrets.randbits(63) + 1, loop.time, self._share_wake.set)
         self._helpers: list[HealthProber | EndpointSync] = [HealthProber(self.upstream)]
         if config.endpoints_auto_sync_interval_s > 0:
-            self._helpers.append(EndpointSync(self.upstream, config.endpoints_auto_sync_interval_s, logger))
+            interval_s = config.endpoints_auto_sync_interval_s
+            self._helpers.append(EndpointSync(self.upstream, interval_s, logger, self._call_as_operator))
+
+    def _call_as_operator(
+        self, path: str, message: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None
+    ) -> None:
+        """The polls keep the token valid, and report login errors."""
+        self.upstream.call(path, message, done, metadata + self._token, timeout_s)
 
     def refresh(self, name: str) -> None:
         """Polls this keyspace's entries without waiting for the interval."""
@@ -135,6 +143,7 @@ class Cluster:
         finally:
             for helper in self._helpers:
                 helper.close()
+            self._helpers.clear()  # they refer to this cluster
             await self.upstream.close()
 
     async def _poll_forever(self) -> None:

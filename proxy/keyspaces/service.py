@@ -11,7 +11,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from google.protobuf.message import DecodeError
+
 from kvorum import errors
+from kvorum.base.protocol.methods import AUTHENTICATE
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.upstream.endpoints import Endpoint
@@ -21,6 +24,7 @@ from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.routes import StreamHandler, StreamOpen, UnaryHandler
 from kvorum.errors import ApiError, Code, Status
+from kvorum.pb.rpc_pb2 import AuthenticateRequest
 from kvorum.proxy.backend import Backend
 from kvorum.proxy.cache.range_cache import CachePool, RangeCache
 from kvorum.proxy.cache.shared import KEYSPACE_SLOTS, open_shared, remove_unmapped
@@ -33,11 +37,12 @@ from kvorum.proxy.keyspaces.held_calls import HeldCalls, HeldTotal
 from kvorum.proxy.keyspaces.survey import EndpointSurvey
 from kvorum.proxy.keyspaces.transport import KeyspaceTransport, NonHoldingTransport, hold_timeout_s
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, Retry
-from kvorum.proxy.namespaces_file import Account, ClusterEntry, NamespacesFile
+from kvorum.proxy.namespaces_file import ClusterEntry, NamespacesFile
+from kvorum.proxy.operator_login import default_operator
 from kvorum.proxy.pools import Pools
 from kvorum.proxy.registration import MemberList
 from kvorum.proxy.tenants.routing import Route, choose_route
-from kvorum.proxy.tenants.tenants import Tenants
+from kvorum.proxy.tenants.tenants import NOT_LOADED, REASSIGNED, Tenants
 from kvorum.proxy.worker_context import WorkerContext
 
 FIRST_POLL_S: Final = 1.0
@@ -105,6 +110,13 @@ class KeyspaceService:
         self._owners: dict[str, str] = {}
         self._keyspaces: dict[str, _Keyspace] = {}
         self._held = HeldTotal()
+        self._tenants = tenants
+        self._unidentified = _Keyspace(
+            "", HeldCalls(self._held, lambda: None, self._loop.time, self._loop.call_later), error=NOT_LOADED
+        )
+        """Holds the calls of unknown clients until all catalogs have been read."""
+        self.has_started = False
+        """Whether the first polls have given the tenants a cluster that serves them."""
         self._first_poll_until = 0.0
         self._dropped_backends = 0
         self._counts = Counter[str]()
@@ -131,9 +143,7 @@ class KeyspaceService:
         for name in [name for name in self._keyspaces if self._owners.get(name) != previous_owners.get(name)]:
             self._drop(name)
         self.is_used = bool(self._owners) or config.serve_keyspaces
-        operator = file.operator or (
-            Account(config.operator_user, config.operator_password) if config.operator_user else None
-        )
+        operator = default_operator(config, file)
         entries = file.clusters or (ClusterEntry("default", tuple(config.endpoints)),)
         self._entries = {
             item.name: replace(item, operator=item.operator or operator) for item in entries if self.is_used
@@ -201,8 +211,20 @@ class KeyspaceService:
     def _on_polled(self, names: Collection[str] | None) -> None:
         """Tenants change before routes, so that no client reaches a copy whose entry does not admit it."""
         self.catalog.update(names or ())
-        self.catalog.set_progress(knows_all_clusters=all(survey.has_run for survey, _ in self._surveys.values()))
+        is_settled = all(survey.is_settled for survey, _ in self._surveys.values())
+        self.catalog.set_progress(knows_all_clusters=is_settled)
+        if not self.has_started and is_settled and all(item.error is not None for item in self._clusters.values()):
+            self.has_started = self._can_serve()
         self._route_all(names)
+        self._unidentified.held.release()
+
+    def _can_serve(self) -> bool:
+        """One cluster that is down must not keep the proxy from the others' tenants, but a standby serves none."""
+        listings = self._tenants.directory.listings.values()
+        if self._tenants.with_prefix or any(listing.is_serving for listing in listings):
+            return True
+        are_read = all(cluster.has_been_read or cluster.has_no_catalog for cluster in self._clusters.values())
+        return self._knows_all_catalogs or (are_read and not listings)
 
     @property
     def _knows_all_catalogs(self) -> bool:
@@ -223,7 +245,7 @@ class KeyspaceService:
 
     def stop(self) -> None:
         """Closes long-lived streams at shutdown."""
-        for keyspace in self._keyspaces.values():
+        for keyspace in (*self._keyspaces.values(), self._unidentified):
             keyspace.held.release(errors.STOPPED)
             if keyspace.backend is not None:
                 keyspace.backend.stop(errors.STOPPED)
@@ -256,7 +278,7 @@ class KeyspaceService:
         def handle(
             connection: ServerConnection, stream_id: int, head: Head, message: bytes, held_since: float = 0
         ) -> None:
-            keyspace = self._find(connection, head) if self.is_used else None
+            keyspace = self._find(connection, head, message) if self.is_used else None
             if keyspace is None:
                 default(connection, stream_id, head, message)
             elif keyspace.backend is not None:
@@ -290,20 +312,26 @@ class KeyspaceService:
             if keyspace.backend is not None:
                 return keyspace.backend.streams[path](stream, head)
             held = HeldStream(stream, head)
-            retry(keyspace, held, head, self._loop.time(), None)
+            retry(stream.connection, held, head, self._loop.time(), None)
             return held
 
-        def retry(keyspace: _Keyspace, held: HeldStream, head: Head, held_since: float, error: Status | None) -> None:
+        def retry(
+            connection: ServerConnection, held: HeldStream, head: Head, held_since: float, error: Status | None
+        ) -> None:
             if error is not None:
                 held.release(error)
+            elif (keyspace := self._find(connection, head)) is None:
+                held.release(default)
             elif keyspace.backend is not None:
                 held.release(keyspace.backend.streams[path])
             else:
-                self._hold(keyspace, partial(retry, keyspace, held, head, held_since), 0, head, held_since)
+                self._hold(keyspace, partial(retry, connection, held, head, held_since), 0, head, held_since)
 
         return open_stream
 
-    def _find(self, connection: ServerConnection, head: Head) -> _Keyspace | None:
+    def _find(self, connection: ServerConnection, head: Head, message: bytes = b"") -> _Keyspace | None:
+        if not self._tenants.is_loaded and self._may_be_in_unread_catalog(connection, head, message):
+            return self._unidentified
         try:
             name = self._callers.resolve_or_wait(connection, head).keyspace
         except (ApiError, AdmissionPending):
@@ -314,6 +342,21 @@ class KeyspaceService:
             keyspace = self._keyspaces[name] = _Keyspace(name, held)
             self._route(name, keyspace)
         return keyspace
+
+    def _may_be_in_unread_catalog(self, connection: ServerConnection, head: Head, message: bytes) -> bool:
+        try:
+            self._callers.resolve_or_wait(connection, head)
+            if head.path != AUTHENTICATE:
+                return False
+            # Any client may log in to the default keyspace, but a failure there is final.
+            user = AuthenticateRequest.FromString(message).name
+            return self._tenants.find(user, connection.peer_common_name, head.authority) is None
+        except ApiError as error:
+            return error.status in (NOT_LOADED, REASSIGNED)
+        except AdmissionPending:
+            return not self.has_started  # the default keyspace would reject a token of another one
+        except DecodeError:
+            return False
 
     def _hold(self, keyspace: _Keyspace, retry: Retry, size_bytes: int, head: Head, held_since: float) -> None:
         wait_s, error = hold_timeout_s(head.timeout_s), keyspace.error

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
@@ -19,6 +20,8 @@ from kvorum.pb.rpc_pb2 import AuthStatusResponse
 
 INTERVAL_S: Final = 1.0
 TIMEOUT_S: Final = 2.0
+SETTLE_ROUNDS: Final = 3
+"""An endpoint that times out may be busy. After so many attempts it counts as down."""
 
 WITHOUT_KEYSPACES: Final = 0
 """Stands for the cluster ID of etcd, and of releases without keyspaces."""
@@ -49,6 +52,8 @@ class EndpointSurvey:
         self.has_run = len(self._endpoints) < 2
         self.is_complete = self.has_run
         """Whether no endpoint can belong to an unknown cluster."""
+        self.is_settled = self.has_run
+        """Whether each endpoint has responded or is down."""
 
     async def run(self) -> None:
         if self.is_complete:
@@ -56,10 +61,11 @@ class EndpointSurvey:
         muted = Logger((), Level.FATAL, LogFormat.JSON)  # the clusters' own connections log the same errors
         upstream = Upstream(Endpoints(self._endpoints, random.choice), self._dial_options, muted)
         try:
-            while True:
-                previous = dict(self._ids)
-                await asyncio.gather(*(self._identify(upstream, member) for member in self._endpoints))
-                if self._ids != previous or not self.has_run:
+            for rounds in itertools.count(1):
+                previous = dict(self._ids), self.is_settled
+                codes = await asyncio.gather(*(self._identify(upstream, member) for member in self._endpoints))
+                self.is_settled |= Code.DEADLINE_EXCEEDED not in codes or rounds >= SETTLE_ROUNDS
+                if (self._ids, self.is_settled) != previous or not self.has_run:
                     self.has_run = True
                     self.groups = group_by_cluster(self._endpoints, self._ids)
                     self.is_complete = len(self._ids) == len(self._endpoints)
@@ -68,24 +74,29 @@ class EndpointSurvey:
         finally:
             await upstream.close()
 
-    async def _identify(self, upstream: Upstream, endpoint: Endpoint) -> None:
+    async def _identify(self, upstream: Upstream, endpoint: Endpoint) -> int:
+        """Returns the status code."""
         if upstream.endpoints.health(endpoint) is Health.UP and upstream.channel(endpoint).connected:
-            return
+            return Code.OK
 
         def call(path: str, request: bytes) -> AwaitableCall:
             now = upstream.now()
             return upstream.call_awaitable(path, request, (), now, now + TIMEOUT_S, endpoint)
 
         await (listing := call(methods.OPERATOR_LIST, _NO_ENTRY))
+        if listing.code == Code.DEADLINE_EXCEEDED and not upstream.channel(endpoint).connected:
+            upstream.endpoints.on_unhealthy(endpoint)
+            return listing.code
         if listing.code == Code.UNIMPLEMENTED:
             self._ids[endpoint] = WITHOUT_KEYSPACES
         else:
             await (status := call(methods.AUTH_STATUS, b""))  # needs neither a login nor a quorum
             if status.code:
                 upstream.endpoints.on_unhealthy(endpoint)
-                return
+                return status.code
             try:
                 self._ids[endpoint] = AuthStatusResponse.FromString(status.reply_bytes).header.cluster_id
             except DecodeError:
                 self._ids[endpoint] = WITHOUT_KEYSPACES
         upstream.endpoints.on_up(endpoint)
+        return Code.OK

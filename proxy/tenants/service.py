@@ -33,7 +33,7 @@ from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.namespaces_file import NamespacesFile, NamespacesFileError, parse_namespaces_file
 from kvorum.proxy.tenants.prefix.leases import LeaseChecks
 from kvorum.proxy.tenants.prefix.tracking import UsageTracker
-from kvorum.proxy.tenants.tenants import NOT_LOADED, Tenants
+from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
 from kvorum.proxy.tls import upstream_context
 
@@ -194,8 +194,6 @@ class TenantService:
             tenant = self._tenants.for_user(user)
             if tenant is not None:
                 tenant.count_request(AUTHENTICATE)
-            elif not (self._tenants.is_loaded or self._tenants.find(None, connection.peer_common_name, head.authority)):
-                raise ApiError(NOT_LOADED)  # the login may be for a keyspace, and a failed one is final
         except DecodeError as error:
             connection.fail(stream_id, *unmarshal_error(error))
         except ApiError as error:
@@ -216,4 +214,3 @@ class TenantService:
         self._tokens.evict_unlisted()
         self._callers.invalidate()
         self._on_file(file)
-        self._tracker.track(self._tenants.with_prefix, file.reader)

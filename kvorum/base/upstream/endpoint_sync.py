@@ -9,6 +9,8 @@ from typing import Final
 from kvorum.base.protocol.methods import MEMBER_LIST
 from kvorum.base.telemetry.log_interface import Log
 from kvorum.base.upstream.endpoints import Endpoint, parse_endpoint
+from kvorum.base.upstream.interfaces import Call
+from kvorum.base.upstream.login import is_login_error
 from kvorum.base.upstream.replies import parsing_callback
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.pb.rpc_pb2 import Member, MemberListRequest, MemberListResponse
@@ -29,9 +31,14 @@ def endpoints_of(members: Sequence[Member]) -> tuple[Endpoint, ...]:
 
 
 class EndpointSync:
-    """Lists the members every `interval_s`. An error or an empty list changes nothing."""
+    """Lists the members every `interval_s`. An error or an empty list changes nothing.
 
-    def __init__(self, upstream: Upstream, interval_s: float, logger: Log) -> None:
+    `call` adds the credentials, and its owner reports login errors.
+    """
+
+    def __init__(self, upstream: Upstream, interval_s: float, logger: Log, call: Call) -> None:
+        self._call = call
+        self._last_error = ""
         self._upstream = upstream
         self._interval_s = interval_s
         self._logger = logger
@@ -44,11 +51,11 @@ class EndpointSync:
             self._timer = None
 
     def _list_members(self) -> None:
-        self._upstream.call(
+        self._call(
             MEMBER_LIST,
             REQUEST,
             parsing_callback(MemberListResponse, self._on_member_list),
-            None,
+            (),
             max(1.0, self._interval_s),
         )
 
@@ -56,8 +63,10 @@ class EndpointSync:
         if self._timer is None:
             return
         self._timer = self._loop.call_later(self._interval_s, self._list_members)
+        last_error, self._last_error = self._last_error, text
         if code:
-            self._logger.warn("cannot get the members of the cluster", code=code, error=text)
+            if text != last_error and not is_login_error(text):
+                self._logger.warn("cannot get the members of the cluster", code=code, error=text)
             return
         endpoints = endpoints_of(response.members)
         if endpoints:

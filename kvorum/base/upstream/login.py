@@ -18,6 +18,16 @@ _REJECTED_TOKEN: Final = (errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION, e
 """Includes a missing token: the login may have failed while no member was reachable."""
 
 
+def is_wrong_password(text: str) -> bool:
+    """Also true for an unknown user, and for one without a password (A7, A8)."""
+    return "authentication failed" in text
+
+
+def is_login_error(text: str) -> bool:
+    """Whether an error, or a watch's cancel reason, means that the caller needs another login."""
+    return is_wrong_password(text) or any(item.message in text for item in (*_REJECTED_TOKEN, errors.PERMISSION_DENIED))
+
+
 class Login:
     """One user's token, and the calls that use it. Calls have no token until `set_user` names a user.
 
@@ -47,10 +57,13 @@ class Login:
         """Ignores the responses to all calls in flight."""
         self._is_closed = True
 
-    def call(self, path: str, message: bytes, done: UnaryDone, *, is_retry: bool = False) -> None:
+    def call(
+        self, path: str, message: bytes, done: UnaryDone, *, timeout_s: float | None = None, is_retry: bool = False
+    ) -> None:
         """Makes a unary call. If its token is rejected, it is retried once with a new one."""
         if self._request.name and self.token is None:
-            self._waiting.append((partial(self.call, path, message, done, is_retry=is_retry), done))
+            send = partial(self.call, path, message, done, timeout_s=timeout_s, is_retry=is_retry)
+            self._waiting.append((send, done))
             if len(self._waiting) == 1:
                 on_login = parsing_callback(AuthenticateResponse, partial(self._on_login, self._request))
                 self._upstream.call(AUTHENTICATE, self._request.SerializeToString(), on_login, (), self._timeout_s)
@@ -59,16 +72,18 @@ class Login:
         def on_done(code: int, text: str, reply: bytes) -> None:
             if self._is_closed:
                 return
-            if self._request.name and Status(code, text) in _REJECTED_TOKEN:
+            # Without a token, a denial means that authentication has been enabled since the login.
+            needs_token = not token and text == errors.PERMISSION_DENIED.message
+            if self._request.name and (needs_token or Status(code, text) in _REJECTED_TOKEN):
                 if self.token is token:  # otherwise another call has renewed it already
                     self.token = None
                 if not is_retry:
-                    self.call(path, message, done, is_retry=True)
+                    self.call(path, message, done, timeout_s=timeout_s, is_retry=True)
                     return
             done(code, text, reply)
 
         token = self.token
-        self._upstream.call(path, message, on_done, token or (), self._timeout_s)
+        self._upstream.call(path, message, on_done, token or (), timeout_s or self._timeout_s)
 
     def _on_login(self, request: AuthenticateRequest, code: int, text: str, reply: AuthenticateResponse) -> None:
         if self._is_closed:

@@ -6,6 +6,8 @@ Such calls were not applied, so writes are retried too. Small probes do the sear
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import random
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Protocol
@@ -13,13 +15,20 @@ from typing import Final, Protocol
 from kvorum.base.backoff import Backoff
 from kvorum.base.protocol.methods import RANGE
 from kvorum.base.upstream.endpoints import Endpoint, Endpoints
-from kvorum.base.upstream.health import FAST_PROBE_TIMEOUT_S, PROBE_REQUEST, is_healthy_status
+from kvorum.base.upstream.health import PROBE_REQUEST, is_healthy_status
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import UnaryClientCall
 from kvorum.errors import NOT_ACTIVE_MESSAGES, Code
 
 PROBE_BACKOFF: Final = Backoff(0.025, 0.2)
+PROBE_TIMEOUT_S: Final = 4.0
+"""Long enough for a busy or distant member. An unresponsive one does not delay the probes of others."""
+MERGE_TIMEOUT_S: Final = 1.0
+
+FIRST_CHOICE_S: Final = 0.5
+"""How long the randomly chosen first endpoint may respond after another. Always taking the fastest would send all
+proxies to the leader."""
 
 MAX_HELD_BYTES: Final = 32 << 20
 CALL_OVERHEAD_BYTES: Final = 1024
@@ -53,6 +62,8 @@ class SearchOwner(Protocol):
 
     def on_probe(self, endpoint: Endpoint, ok: bool, /) -> None: ...
 
+    def prefer(self, endpoint: Endpoint) -> None: ...
+
 
 class ActiveClusterSearch:
     """The part of an Upstream that handles replicas, and frozen and retired clusters."""
@@ -69,6 +80,35 @@ class ActiveClusterSearch:
         self._probing: set[Endpoint] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
+
+    async def choose_first_endpoint(self) -> None:
+        """Moves to an active endpoint, if there is one, before the first call.
+
+        A rejection would come too late: a standby serves logins, and the active cluster rejects their tokens.
+        """
+        upstream = self._upstream
+        endpoints = upstream.endpoints.all
+        if len(endpoints) < 2:
+            return
+        results: asyncio.Queue[tuple[Endpoint, bool]] = asyncio.Queue()
+
+        def on_result(endpoint: Endpoint, serving: bool) -> None:
+            results.put_nowait((endpoint, serving))
+
+        for endpoint in endpoints:
+            self._probe(endpoint, partial(on_result, endpoint))
+        active: list[Endpoint] = []
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(None) as timeout:
+                for _ in endpoints:
+                    endpoint, serving = await results.get()
+                    if serving:
+                        active.append(endpoint)
+                        timeout.reschedule(timeout.when() or self._loop.time() + FIRST_CHOICE_S)
+                    if upstream.endpoints.current in active:
+                        return
+        if active := [endpoint for endpoint in active if endpoint in upstream.endpoints.all]:
+            upstream.prefer(random.choice(active))
 
     def on_rejection(self, endpoint: Endpoint | None) -> None:
         """The endpoint has rejected a call or stream: probe all endpoints."""
@@ -96,7 +136,7 @@ class ActiveClusterSearch:
             if endpoint in self.inactive and endpoint != self._upstream.endpoints.current:
                 self._upstream.channel(endpoint).drop("another cluster is active")
 
-        self._loop.call_later(DRAIN_S, self._probe, endpoint, lambda _serving: drop())
+        self._loop.call_later(DRAIN_S, self._probe, endpoint, lambda _serving: drop(), DRAIN_S)
 
     def merge_with_standby(self, listed: Sequence[Endpoint], done: Callable[[tuple[Endpoint, ...]], object]) -> None:
         """Pass `done` the endpoints to use after a member list, which must not displace those of the other cluster."""
@@ -117,7 +157,7 @@ class ActiveClusterSearch:
             done(tuple(listed))
             return
         for endpoint in pending:
-            self._probe(endpoint, partial(on_probed, endpoint))
+            self._probe(endpoint, partial(on_probed, endpoint), MERGE_TIMEOUT_S)
 
     def close(self) -> None:
         self._closed = True
@@ -129,7 +169,7 @@ class ActiveClusterSearch:
         self._standby.add(endpoint)
         self._upstream.endpoints.on_unhealthy(endpoint)
 
-    def _probe(self, endpoint: Endpoint, done: Callable[[bool], None]) -> None:
+    def _probe(self, endpoint: Endpoint, done: Callable[[bool], None], timeout_s: float = PROBE_TIMEOUT_S) -> None:
         def on_response(code: int, text: str, _message: bytes) -> None:
             serving = is_healthy_status(code, text) or (
                 text in NOT_ACTIVE_MESSAGES and self._upstream.serves_any_keyspace
@@ -142,7 +182,7 @@ class ActiveClusterSearch:
                 done(serving)
 
         if not self._closed:
-            self._upstream.channel(endpoint).call(RANGE, PROBE_REQUEST, on_response, None, FAST_PROBE_TIMEOUT_S)
+            self._upstream.channel(endpoint).call(RANGE, PROBE_REQUEST, on_response, None, timeout_s)
 
     def _probe_round(self, interval_s: float) -> None:
         self._timer = self._loop.call_later(interval_s, self._next_round, PROBE_BACKOFF.after(interval_s))

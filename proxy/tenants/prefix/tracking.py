@@ -23,7 +23,7 @@ from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.timers import CallLater, Timer
 from kvorum.base.upstream.interfaces import BasicTransport, Stream
-from kvorum.base.upstream.login import Login
+from kvorum.base.upstream.login import Login, is_login_error
 from kvorum.base.upstream.replies import parsing_callback
 from kvorum.pb.rpc_pb2 import (
     RangeRequest,
@@ -72,10 +72,12 @@ class UsageTracker:
         self._resuming: list[UsageWatch] | None = None
         """Watches that resume once the cluster's revision is known."""
         self._closed = False
+        self._login_failure: tuple[str, str] | None = None
 
     def track(self, tenants: Iterable[PrefixTenant], reader: Account | None) -> None:
         """Track exactly those of these tenants that have limits."""
         self.reader.set_user(*(("", "") if reader is None else (reader.user, reader.password)))
+        self._login_failure = None
         limited = {tenant: tenant.usage for tenant in tenants if tenant.usage is not None}
         waiting: list[Retry] = []
         for tenant, usage_watch in list(self._by_tenant.items()):
@@ -203,7 +205,9 @@ class UsageTracker:
             self.request_progress()
 
     def _on_login_failure(self, user: str, text: str) -> None:
-        self.logger.warn("the reader account of the namespaces file cannot authenticate", user=user, error=text)
+        if (user, text) != self._login_failure:
+            self._login_failure = user, text
+            self.logger.warn("the reader account of the namespaces file cannot authenticate", user=user, error=text)
 
 
 class UsageWatch:
@@ -219,6 +223,7 @@ class UsageWatch:
         self._refreshing: list[Retry] | None = None  # the calls that wait for this refresh
         self._pausing = False
         self._target: int | None = None
+        self._last_error = ""
 
     def stop(self) -> list[Retry]:
         self._stopped = True
@@ -258,13 +263,18 @@ class UsageWatch:
                 max_keys = max(max_keys // 2, 1)
             self._request_page(page.kvs[-1].key + b"\0", revision, max_keys)
         else:
+            self._last_error = ""
             self.usage.end_listing(revision)
             self.watch()
             self._check_refresh()
 
     def _fail(self, text: str) -> None:
         tracker = self._tracker
-        tracker.logger.warn("cannot measure a tenant's storage usage", tenant=self._tenant.name, error=text)
+        if text != self._last_error:
+            self._last_error = text
+            if is_login_error(text):
+                text += "; the namespaces file's reader, or else --operator-user, must be able to read the namespace"
+            tracker.logger.warn("cannot measure a tenant's storage usage", tenant=self._tenant.name, error=text)
         self.usage.mark_unknown()
         tracker.call_later(RETRY_S, self.start_listing)
 

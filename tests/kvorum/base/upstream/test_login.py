@@ -56,3 +56,10 @@ def test_token_of_a_user_replaced_during_its_login_is_not_used():
         == "other"
     )
     assert pending(upstream) == [(RANGE, ((b"token", b"new"),))]
+
+
+def test_login_is_repeated_once_authentication_is_enabled():
+    upstream, _, _ = start_calls(1)
+    upstream.reject(AUTHENTICATE, *errors.AUTH_NOT_ENABLED)
+    upstream.reject(RANGE, *errors.PERMISSION_DENIED)
+    assert pending(upstream) == [(AUTHENTICATE, ())]
