@@ -1,6 +1,6 @@
 """The gateway's load balancing: picks the endpoint for each connection (GW1, GW2; RFC 2782, "Usage rules").
 
-The candidates are the active endpoints with the lowest priority value. Without weights they are used round-robin.
+The candidates are the healthiest endpoints with the lowest priority value. Without weights they are used round-robin.
 Otherwise the choice is weighted, and endpoints of weight 0 share 1 %, the RFC's "very small chance".
 """
 
@@ -25,21 +25,14 @@ class Endpoint:
 
 
 class Balancer:
-    """A load balancer over `endpoints`, which are identified by index and initially all active.
-
-    `random` draws from [0, 1).
-    """
+    """A load balancer over `endpoints`, which are identified by index. `random` draws from [0, 1)."""
 
     def __init__(self, endpoints: Sequence[Endpoint], random: Callable[[], float]) -> None:
         self.endpoints = tuple(endpoints)
         self._random = random
-        self._inactive: set[int] = set()
         self._round_robin = 0
 
-    def pick(self) -> int | None:
-        active = [index for index in range(len(self.endpoints)) if index not in self._inactive]
-        if not active:
-            return None
+    def pick(self, active: Sequence[int]) -> int:
         endpoints = self.endpoints
         lowest = min(endpoints[index].priority for index in active)
         weighted: list[int] = []
@@ -52,15 +45,6 @@ class Balancer:
         index = unweighted[self._round_robin % len(unweighted)]
         self._round_robin += 1
         return index
-
-    def deactivate(self, index: int) -> bool:
-        """Take an endpoint out of rotation. Returns whether it was active."""
-        was_active = index not in self._inactive
-        self._inactive.add(index)
-        return was_active
-
-    def activate(self, index: int) -> None:
-        self._inactive.discard(index)
 
     def _pick_weighted(self, weighted: Sequence[int]) -> int:
         remaining = self._random() * sum(self.endpoints[index].weight for index in weighted)

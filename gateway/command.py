@@ -23,7 +23,8 @@ FLAGS: Final = (
     text("discovery-srv-name", "Suffix of the service name for DNS SRV discovery."),
     switch("insecure-discovery", "Accept SRV records without verification, including endpoints without TLS."),
     text("trusted-ca-file", "CA bundle (PEM) for verifying the certificates of discovered endpoints."),
-    duration("retry-delay", "Delay before a failed endpoint is retried; 0 or less means 5m.", 60),
+    duration("retry-delay", "Delay before a failed endpoint is retried while others serve; 0 or less means 5m.", 1),
+    text("metrics-addr", "Address for the gateway's /health and /metrics: host:port or http://host:port."),
     Flag("standby-endpoints", STRINGS, (), "Members of a replica cluster. Clients are sent to the active cluster."),
     text("cacert", "CA bundle (PEM) of both clusters, for the readiness probes of --standby-endpoints."),
     text("cert", "Client certificate (PEM) for readiness probes."),
@@ -50,6 +51,7 @@ def start(call: Invocation) -> int:
         cacert=flags["cacert"],
         cert=flags["cert"],
         key=flags["key"],
+        metrics_addr=flags["metrics-addr"],
     )
     log = Logger.open(LogSettings())
     log.info("Running: ", args=[REDACTED if argument in flags.arguments else argument for argument in sys.argv])

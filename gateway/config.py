@@ -1,6 +1,6 @@
 """Parses and validates the gateway's listen address and endpoints (GW4, GW5)."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -31,6 +31,7 @@ class GatewayConfig:
     cacert: str = ""
     cert: str = ""
     key: str = ""
+    metrics_addr: str = ""
 
 
 class ListenAddress(NamedTuple):
@@ -87,38 +88,38 @@ def resolve_listen_addr(text: str, lookup: Lookup) -> ListenAddress:
     return ListenAddress(next((address for address in addresses if ":" not in address), addresses[0]), int(port))
 
 
+def resolve_metrics_addr(text: str, lookup: Lookup) -> ListenAddress:
+    """Reads `[http://][host]:port`. Raises StartFailed."""
+    address = text.removeprefix("http://").removesuffix("/")
+    if "/" in address or split_host_port(address) is None:
+        raise PermanentFailure(f"invalid --metrics-addr {quote(text)}: use host:port or http://host:port")
+    return resolve_listen_addr(f"[::]{address}" if address.startswith(":") else address, lookup)
+
+
+def is_own_address(listen: ListenAddress, is_local: Callable[[str], bool], address: str, port: int) -> bool:
+    """Whether the gateway would connect to itself. `is_local` matters if it listens on a wildcard address."""
+    is_wildcard = listen.address in ("0.0.0.0", "::")
+    return port == listen.port and (address == listen.address or (is_wildcard and is_local(address)))
+
+
 def check_endpoints(
     endpoints: Sequence[Endpoint],
+    addresses_by_host: Mapping[str, Sequence[str]],
     listen_addr: str,
-    listen: ListenAddress,
-    lookup: Lookup,
-    is_local: Callable[[str], bool],
-) -> dict[str, Sequence[str]]:
-    """Resolve all endpoints and check that none is the gateway itself. Returns addresses by host; raises StartFailed.
-
-    `is_local` tests whether an address is local, which matters when listening on a wildcard address.
-    """
+    is_own: Callable[[str, int], bool],
+) -> None:
+    """Check that some endpoint has an address, and that none is the gateway itself. Raises StartFailed."""
     if not endpoints:
         raise StartFailed("no endpoints found")
-    addresses_by_host: dict[str, Sequence[str]] = {}
-    is_wildcard = listen.address in ("0.0.0.0", "::")
+    if not any(addresses_by_host.values()):
+        raise StartFailed(f"failed to resolve endpoint host: {endpoints[0].host}")
     for endpoint in endpoints:
-        try:
-            addresses = lookup(endpoint.host)
-        except OSError:
-            addresses = ()
-        if not addresses:
-            raise StartFailed(f"failed to resolve endpoint host: {endpoint.host}")
-        addresses_by_host[endpoint.host] = addresses
-        if endpoint.port != listen.port:
-            continue
-        for address in addresses:
-            if address == listen.address or (is_wildcard and is_local(address)):
+        for address in addresses_by_host.get(endpoint.host, ()):
+            if is_own(address, endpoint.port):
                 raise PermanentFailure(
                     f"SRV or endpoint ({endpoint.host}:{endpoint.port}->{address}:{endpoint.port}) "
                     f"should not resolve to the gateway listen addr ({listen_addr})"
                 )
-    return addresses_by_host
 
 
 def _is_port(text: str) -> bool:

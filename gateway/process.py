@@ -5,6 +5,7 @@ It uses epoll directly instead of asyncio, so an event costs one dict lookup and
 
 import gc
 import math
+import os
 import random
 import resource
 import select
@@ -27,21 +28,30 @@ from kvorum.gateway.config import (
     GatewayConfig,
     ListenAddress,
     check_endpoints,
+    is_own_address,
     parse_endpoints,
     parse_standby_endpoints,
     resolve_listen_addr,
+    resolve_metrics_addr,
 )
-from kvorum.gateway.dial import EXHAUSTION_ERRNOS, Dialer, configure_socket
+from kvorum.gateway.dial import EXHAUSTION_ERRNOS, configure_socket, dial_error_text
+from kvorum.gateway.health import TICK_S, Target
+from kvorum.gateway.names import Names, resolve_host
+from kvorum.gateway.pool import EndpointPool
 from kvorum.gateway.relay import Relay
 
 if TYPE_CHECKING:
+    from kvorum.gateway.metrics import MetricsServer
     from kvorum.gateway.probes import Prober
 
 PIPES_MAX: Final = 64
 """Blocked directions that may each hold a 1 MiB pipe."""
 
 SPARE_FDS: Final = 32
-"""Reserved for the loop, logging, DNS lookups and probes."""
+"""Reserved for the loop, logging and DNS lookups."""
+
+PROBE_FDS: Final = 2
+"""Reserved for the probes of each address."""
 
 ACCEPT_RETRY_S: Final = 1.0
 """Delay before accepting again after the system ran out of resources."""
@@ -76,33 +86,33 @@ class Gateway:
     def __init__(
         self,
         listener: socket.socket,
-        balancer: Balancer,
-        dialer: Dialer,
+        pool: EndpointPool,
         relay: Relay,
         epoll: select.epoll,
         connections_max: int,
-        retry_delay_s: float,
         log: Logger,
         on_ready: Callable[[], None],
         on_stopping: Callable[[], None],
         now: Callable[[], float] = time.monotonic,
         prober: "Prober | None" = None,
+        metrics: "MetricsServer | None" = None,
     ) -> None:
-        """With a `prober`, readiness instead of reachability decides which endpoints are in rotation."""
+        """With a `prober`, clients wait for a ready member of the active cluster."""
         self._listener = listener
         self._listener_fd = listener.fileno()
-        self._balancer = balancer
-        self._dialer = dialer
+        self._pool = pool
+        self._dialer = pool.dialer
         self._relay = relay
         self._epoll = epoll
         self._connections_max = connections_max
-        self._retry_delay_s = retry_delay_s
+        self._metrics = metrics
         self._log = log
         self._on_ready = on_ready
         self._on_stopping = on_stopping
         self._now = now
         self._dialing: set[socket.socket] = set()
-        self._probes: deque[tuple[float, int]] = deque()
+        self._tick_at_s = -math.inf
+        self._rejected = 0
         self._fd_monitor = FdMonitor(log, self._fds_in_use)
         self._accepting = False
         self._resume_at_s = -math.inf
@@ -113,7 +123,6 @@ class Gateway:
         """Clients that wait for a ready member, with their deadlines. They are also in `_dialing`."""
         if prober is not None:
             epoll.register(prober.wake_fd, select.EPOLLIN)
-            self._update_rotation(prober.clusters)
 
     def run(self) -> int:
         """Serve until a signal and return its number. The handlers stay installed, so later signals are harmless."""
@@ -127,9 +136,10 @@ class Gateway:
             self._epoll.register(wake_reader.fileno(), select.EPOLLIN)
             try:
                 self._start_accepting()
+                self._tick()
                 self._on_ready()  # a signal may follow immediately
                 while not self._signals:
-                    self._run_once(math.inf)
+                    self._run_once()
                 wake_reader.recv(4096)  # any later wake-up is another signal
                 self._stop()
             finally:
@@ -140,18 +150,12 @@ class Gateway:
     def _on_signal(self, signal_number: int, _: FrameType | None) -> None:
         self._signals.append(signal_number)
 
-    def _run_once(self, until_s: float) -> None:
+    def _run_once(self) -> None:
         relay, dialer = self._relay, self._dialer
-        due_s = until_s
-        if dialer.pending or self._probes or self._held or not self._accepting:
-            due_s = min(due_s, dialer.next_deadline_s, self._probes[0][0] if self._probes else math.inf)
-            if self._held:
-                due_s = min(due_s, self._held[0][0])
-            if not self._accepting and self._resume_at_s > -math.inf:
-                due_s = min(due_s, self._resume_at_s)
-        timeout_s = -1.0 if due_s == math.inf else max(due_s - self._now(), 0.0)
+        timeout_s = self._tick_at_s - self._now()
+        is_tick_due = timeout_s <= 0
         side_of, on_event = relay.sides.get, relay.on_event
-        for fd, events in self._epoll.poll(timeout_s, EVENTS_PER_ITERATION):
+        for fd, events in self._epoll.poll(0 if is_tick_due else timeout_s, EVENTS_PER_ITERATION):
             side = side_of(fd)
             if side is not None:
                 on_event(side, events)
@@ -161,20 +165,26 @@ class Gateway:
                 self._accept()
             elif fd == relay.wake_fd:
                 relay.on_pumps_done()
-            elif fd == dialer.wake_fd:
-                dialer.on_lookups()
+            elif fd in self._pool.readers:
+                self._pool.readers[fd]()
             elif self._prober is not None and fd == self._prober.wake_fd:
                 for result in self._prober.results():
                     self._on_readiness(*result)
-        if due_s < math.inf:
-            dialer.expire_attempts()
-            self._probe_inactive()
-            while self._held and self._held[0][0] <= self._now():
-                self._reject(self._held.popleft()[1])
+        if is_tick_due:
+            self._tick()
         dialer.deliver_results()
         relay.close_finished()
         if not self._accepting and not self._signals:
             self._maybe_resume_accepting()
+
+    def _tick(self) -> None:
+        self._tick_at_s = self._now() + TICK_S
+        self._pool.tick()
+        self._release_held()
+        while self._held and self._held[0][0] <= self._now():
+            self._reject(self._held.popleft()[1])
+        if self._metrics is not None:
+            self._metrics.publish(self._connections, self._connections_max, self._rejected)
 
     def _accept(self) -> None:
         for _ in range(ACCEPTS_PER_ITERATION):
@@ -224,20 +234,23 @@ class Gateway:
     def _connections(self) -> int:
         return self._relay.connections + len(self._dialing)
 
-    def _dial_backend(self, client: socket.socket) -> None:
-        index = self._balancer.pick()
-        if index is None:
-            if self._prober is None:
-                self._reject(client)
-            else:
-                self._held.append((self._now() + HOLD_TIMEOUT_S, client))
-            return
-        endpoint = self._balancer.endpoints[index]
-        self._dialer.dial(endpoint.host, endpoint.port, partial(self._on_dialed, client, index))
+    def _dial_backend(self, client: socket.socket, tried: tuple[Target, ...] = ()) -> None:
+        target = self._pool.pick(tried)
+        if target is not None:
+            target.dialing_clients += 1
+            port = self._pool.states[target.index].endpoint.port
+            self._dialer.dial(target.address, port, partial(self._on_dialed, client, (*tried, target)))
+        elif self._prober is None:
+            self._reject(client)
+        else:
+            self._held.append((self._now() + HOLD_TIMEOUT_S, client))
 
     def _on_dialed(
-        self, client: socket.socket, index: int, backend: socket.socket | None, error: str, is_exhausted: bool
+        self, client: socket.socket, tried: tuple[Target, ...], backend: socket.socket | None, code: int
     ) -> None:
+        target = tried[-1]
+        target.dialing_clients -= 1
+        index, state = target.index, self._pool.states[target.index]
         if client not in self._dialing:  # shutting down
             if backend is not None:
                 backend.close()
@@ -246,40 +259,36 @@ class Gateway:
             self._dial_backend(client)
         elif backend is not None:
             self._dialing.remove(client)
+            self._logged_no_active_endpoint = False
+            state.connections += 1
             try:
-                self._relay.add_connection(client, backend)
+                self._relay.add_connection(client, backend, target.traffic)
             except OSError as failure:
                 self._log.error("cannot relay a connection", error=str(failure))
-        elif is_exhausted:
-            self._log.error("cannot dial an endpoint", address=str(self._balancer.endpoints[index]), error=error)
+        elif code in EXHAUSTION_ERRNOS:
+            self._log.error("cannot dial an endpoint", address=str(state.endpoint), error=os.strerror(code).lower())
+            self._rejected += 1
             self._close_client(client)
         else:
-            if self._prober is not None:
-                self._on_readiness(index, Readiness.FAILING, error)
-            elif self._balancer.deactivate(index):
-                self._probes.append((self._now() + self._retry_delay_s, index))
-                self._log_inactive("deactivated endpoint", index, error)
-            self._dial_backend(client)
+            self._pool.on_dial_failed(target, code)
+            if self._prober is not None and not state.is_active:
+                self._on_readiness(index, Readiness.FAILING, dial_error_text(target.address, state.endpoint.port, code))
+            self._dial_backend(client, tried)
 
     def _on_readiness(self, index: int, readiness: Readiness, reason: str) -> None:
         assert self._prober is not None
         if self._prober.report(index, readiness, reason):
             self._relay.close_all()
-        self._update_rotation(self._prober.clusters)
+        if readiness is Readiness.READY:
+            self._release_held()
 
-    def _update_rotation(self, clusters: Clusters) -> None:
-        """Put exactly the usable members in rotation, and connect the clients that waited for one."""
-        for index in range(len(self._balancer.endpoints)):
-            if clusters.is_usable(index):
-                self._balancer.activate(index)
-            else:
-                self._balancer.deactivate(index)
-        if clusters.is_serving:
-            self._logged_no_active_endpoint = False
-            while self._held:
-                self._dial_backend(self._held.popleft()[1])
+    def _release_held(self) -> None:
+        """Connect the clients that have waited for a ready member, if there is one."""
+        while self._held and self._pool.monitor.candidates():
+            self._dial_backend(self._held.popleft()[1])
 
     def _reject(self, client: socket.socket) -> None:
+        self._rejected += 1
         if not self._logged_no_active_endpoint:
             self._logged_no_active_endpoint = True
             self._log.error("no active endpoint; closing client connections")
@@ -288,27 +297,6 @@ class Gateway:
     def _close_client(self, client: socket.socket) -> None:
         self._dialing.remove(client)
         client.close()
-
-    def _probe_inactive(self) -> None:
-        now_s = self._now()
-        while self._probes and self._probes[0][0] <= now_s:
-            _, index = self._probes.popleft()
-            endpoint = self._balancer.endpoints[index]
-            self._dialer.dial(endpoint.host, endpoint.port, partial(self._on_probed, index))
-
-    def _on_probed(self, index: int, sock: socket.socket | None, error: str, is_exhausted: bool) -> None:
-        if sock is None:
-            self._probes.append((self._now() + self._retry_delay_s, index))
-            self._log_inactive("failed to activate endpoint (stay inactive for another interval)", index, error)
-            return
-        sock.close()
-        self._balancer.activate(index)
-        self._logged_no_active_endpoint = False
-        self._log.info("activated", address=str(self._balancer.endpoints[index]))
-
-    def _log_inactive(self, msg: str, index: int, error: str) -> None:
-        address = str(self._balancer.endpoints[index])
-        self._log.warn(msg, address=address, interval=self._retry_delay_s, error=error)
 
     def _stop(self) -> None:
         """Flush and close all connections. A second signal closes them immediately."""
@@ -325,12 +313,12 @@ class Gateway:
         self._relay.close_finished()
         until_s = self._now() + STOP_TIMEOUT_S
         while self._relay.connections and self._now() < until_s and len(self._signals) == 1:
-            self._run_once(until_s)
+            self._run_once()
 
     def _close(self) -> None:
         self._listener.close()
         self._relay.close()
-        self._dialer.close()
+        self._pool.close()
         for client in list(self._dialing):
             self._close_client(client)
         self._epoll.close()
@@ -356,15 +344,6 @@ def is_local_address(address: str) -> bool:
         return True
 
 
-def resolve_host(host: str) -> list[str]:
-    """The distinct addresses of a host. Raises OSError."""
-    try:
-        infos = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except UnicodeError:
-        raise OSError(0, "no such host") from None  # not a valid DNS name
-    return list(dict.fromkeys(str(address[0]) for *_, address in infos))
-
-
 def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
     """Serve until one of STOP_SIGNALS and return its number. Raises StartFailed and ListenFailed."""
     standby = parse_standby_endpoints(config)
@@ -380,8 +359,14 @@ def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
         endpoints = parse_endpoints(config.endpoints)
     endpoints += standby
     listen_address = resolve_listen_addr(config.listen_addr, resolve_host)
-    addresses_by_host = check_endpoints(endpoints, config.listen_addr, listen_address, resolve_host, is_local_address)
-    fds_max = raise_fd_limit()
+    metrics_address = resolve_metrics_addr(config.metrics_addr, resolve_host) if config.metrics_addr else None
+    is_own = partial(is_own_address, listen_address, is_local_address)
+    names = Names(resolve_host, time.monotonic)
+    resolved = names.resolve_at_start(endpoint.host for endpoint in endpoints)
+    addresses_by_host = {result.host: result.addresses for result in resolved}
+    check_endpoints(endpoints, addresses_by_host, config.listen_addr, is_own)
+    addresses = sum(len(addresses_by_host.get(endpoint.host, ())) or 1 for endpoint in endpoints)
+    fds_max = raise_fd_limit() - PROBE_FDS * addresses
     prober = None
     if standby:
         from kvorum.gateway import probes  # imports TLS and HTTP, which relaying does not need
@@ -389,14 +374,28 @@ def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
         clusters = Clusters(len(config.endpoints), len(standby))
         prober = probes.Prober(clusters, probes.probe_connections(config, endpoints, log), log)
         fds_max -= len(endpoints)
+    if metrics_address is not None:
+        from kvorum.gateway import metrics  # imports asyncio and a large library
+
+        fds_max -= metrics.RESERVED_FDS
     limits = capacity_for(fds_max)
     listener = listen(listen_address)
     epoll = select.epoll()
-    dialer = Dialer(epoll, resolve_host, time.monotonic)
-    for host, addresses in addresses_by_host.items():
-        dialer.cache_addresses(host, addresses)
     relay = Relay(epoll, limits.pipes)
-    balancer = Balancer(endpoints, random.random)
+    pool = EndpointPool(
+        Balancer(endpoints, random.random),
+        names,
+        relay,
+        epoll,
+        log,
+        time.monotonic,
+        retry_delay_s=config.retry_delay_s if prober is None else TICK_S,
+        is_eligible=(lambda _index: True) if prober is None else prober.clusters.is_usable,
+        is_own=is_own,
+    )
+    for result in resolved:
+        pool.on_resolved(result)
+    metrics_server = None if metrics_address is None else metrics.MetricsServer(listen(metrics_address), pool, log)
 
     def on_ready() -> None:
         notify_ready(environ, log)
@@ -410,18 +409,17 @@ def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
     on_stopping = partial(notify_stopping, environ, log)
     gateway = Gateway(
         listener,
-        balancer,
-        dialer,
+        pool,
         relay,
         epoll,
         limits.connections,
-        config.retry_delay_s,
         log,
         on_ready,
         on_stopping,
         prober=prober,
+        metrics=metrics_server,
     )
     gc.freeze()
-    if prober is None:
-        gc.disable()  # only the exceptions of failed probes can make cycles
+    if prober is None and metrics_server is None:
+        gc.disable()  # only the HTTP code of those two makes cycles
     return gateway.run()

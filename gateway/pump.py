@@ -18,18 +18,30 @@ SHORT_READS_MAX: Final = 8
 """After this many consecutive short reads, the direction returns to the event loop too."""
 
 
+class ByteCount:
+    """The event loop and pumps add to it without a lock: the GIL is not released within such an addition."""
+
+    __slots__ = ("total",)
+
+    def __init__(self) -> None:
+        self.total = 0
+
+
 class Pump(threading.Thread):
     """Until it `is_done` and signals `wake_fd`, only it reads the source, writes the sink and uses the pipe.
 
     The pipe must be empty at first, and holds `pipe_bytes` at the end.
     """
 
-    def __init__(self, source_fd: int, sink_fd: int, pipe: tuple[int, int], read_bytes: int, wake_fd: int) -> None:
+    def __init__(
+        self, source_fd: int, sink_fd: int, pipe: tuple[int, int], read_bytes: int, wake_fd: int, count: ByteCount
+    ) -> None:
         super().__init__(name="pump", daemon=True)
         self._wake_fd = wake_fd
         self._source_fd = source_fd
         self._sink_fd = sink_fd
         self._pipe = pipe
+        self._count = count
         self._read_bytes = read_bytes
         self.must_stop = False
         self.pipe_bytes = 0
@@ -58,6 +70,7 @@ class Pump(threading.Thread):
                     self.pipe_bytes -= os.splice(read_fd, self._sink_fd, self.pipe_bytes, flags=SPLICE_FLAGS)
                 else:
                     self.pipe_bytes = os.splice(self._source_fd, write_fd, self._read_bytes, flags=SPLICE_FLAGS)
+                    self._count.total += self.pipe_bytes
                     short_reads = short_reads + 1 if self.pipe_bytes < SHORT_READ_BYTES else 0
             except BlockingIOError:
                 if not (writable if self.pipe_bytes else readable).poll(WAIT_MS):

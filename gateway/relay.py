@@ -16,7 +16,7 @@ import socket
 import struct
 from typing import Final, NamedTuple
 
-from kvorum.gateway.pump import SPLICE_FLAGS, Pump
+from kvorum.gateway.pump import SPLICE_FLAGS, ByteCount, Pump
 
 IN: Final = select.EPOLLIN
 OUT: Final = select.EPOLLOUT
@@ -47,6 +47,24 @@ class Pipe(NamedTuple):
     write_fd: int
 
 
+class Traffic:
+    """The open connections to one server, and the bytes that all its connections have carried."""
+
+    __slots__ = ("connections", "received", "sent")
+
+    def __init__(self) -> None:
+        self.connections = 0
+        self.received, self.sent = ByteCount(), ByteCount()
+
+    @property
+    def received_bytes(self) -> int:
+        return self.received.total
+
+    @property
+    def sent_bytes(self) -> int:
+        return self.sent.total
+
+
 class Side:
     """One socket of a relayed connection, and the direction that reads from it.
 
@@ -62,15 +80,19 @@ class Side:
         "pipe",
         "pipe_bytes",
         "read_closed",
+        "read_count",
         "registered",
         "sock",
+        "traffic",
         "write_closed",
     )
 
     peer: "Side"
 
-    def __init__(self, sock: socket.socket) -> None:
+    def __init__(self, sock: socket.socket, traffic: Traffic, read_count: ByteCount) -> None:
         self.sock = sock
+        self.traffic = traffic
+        self.read_count = read_count
         self.fd = sock.fileno()
         self.mask = 0
         self.registered = False
@@ -108,12 +130,13 @@ class Relay:
         """Connections not yet closed; each has two sockets."""
         return (len(self.sides) + len(self._to_close)) // 2
 
-    def add_connection(self, client: socket.socket, backend: socket.socket) -> None:
+    def add_connection(self, client: socket.socket, backend: socket.socket, traffic: Traffic) -> None:
         """Relay between two connected sockets until both directions close.
 
         Closes them and raises OSError if they cannot be registered with epoll.
         """
-        client_side, backend_side = Side(client), Side(backend)
+        client_side, backend_side = Side(client, traffic, traffic.sent), Side(backend, traffic, traffic.received)
+        traffic.connections += 1
         client_side.peer, backend_side.peer = backend_side, client_side
         for side in (client_side, backend_side):
             self.sides[side.fd] = side
@@ -160,6 +183,12 @@ class Relay:
             if self.sides.get(side.fd) is side:
                 self._close(side)
 
+    def reset_all(self, traffic: Traffic) -> None:
+        """Reset the connections to one server. The kernel then discards unsent requests, and cannot deliver them when
+        the network recovers."""
+        for side in [side for side in self.sides.values() if side.read_count is traffic.received]:
+            self._abort(side)
+
     def close(self) -> None:
         self.close_all()
         self.close_finished()
@@ -196,6 +225,7 @@ class Relay:
                     read_bytes = remaining = _splice(source.fd, pipe.write_fd, self._read_bytes, flags=SPLICE_FLAGS)
                 except BlockingIOError:
                     break
+                source.read_count.total += remaining
                 if not remaining:
                     source.read_closed = True
         except OSError:
@@ -218,7 +248,7 @@ class Relay:
         source.pipe = self._acquire_pipe() if len(self.pumps) < PUMPS_MAX else None
         if source.pipe is None:
             return False
-        pump = Pump(source.fd, source.peer.fd, source.pipe, PIPE_BYTES, self.wake_fd)
+        pump = Pump(source.fd, source.peer.fd, source.pipe, PIPE_BYTES, self.wake_fd, source.read_count)
         try:
             pump.start()
         except RuntimeError:  # the limit on threads is reached, so the event loop continues
@@ -288,6 +318,7 @@ class Relay:
 
     def _close(self, side: Side) -> None:
         peer = side.peer
+        side.traffic.connections -= 1
         del side.peer, peer.peer  # break the reference cycle
         for endpoint in self.pumps.keys() & (side, peer):
             self._stop_pump(endpoint)

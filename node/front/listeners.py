@@ -32,6 +32,7 @@ class Listeners:
         http_for: Callable[[Listener], MetricsHttp | ClientHttp | None],
         request_context: RequestContext,
         has_tenants: Callable[[], bool],
+        is_ready: Callable[[], bool],
     ) -> None:
         self._child = child
         self._logger = logger
@@ -54,6 +55,7 @@ class Listeners:
                 http2=http if listener.is_secure else None,  # with TLS, HTTP clients may also negotiate HTTP/2 (HT21)
                 request_context=request_context,
                 on_violation=violations.report,
+                is_ready=is_ready,
             )
 
     @property
@@ -66,19 +68,17 @@ class Listeners:
 
     def _open(self, fd: int, listeners: Sequence[Listener]) -> Acceptor:
         """Serves one socket, which a TLS and a plaintext listener may share."""
-        factories = {
-            listener.is_secure: self._servers[listener.serves, listener.is_secure].protocol_factory
-            for listener in listeners
-        }
-        tls = None
-        if True in factories:
+        servers = {listener.is_secure: self._servers[listener.serves, listener.is_secure] for listener in listeners}
+        plain, secure, tls = servers.get(False), servers.get(True), None
+        if secure is not None:
             settings = self._child.config.client_tls
             assert settings is not None, "a secure listener without TLS settings"
-            tls = Tls(reloading_server_context(settings, self._logger), factories[True], self._rejection_log)
+            contexts = reloading_server_context(settings, self._logger)
+            tls = Tls(contexts, secure.protocol_factory, self._rejection_log, secure.ping_protocol_factory)
         return Acceptor(
             socket.socket(fileno=fd),
             self._logger,
-            plain=factories.get(False),
+            plain=None if plain is None else plain.protocol_factory,
             tls=tls,
             is_for_monitoring=listeners[0].serves is ListenerKind.METRICS,
             has_tenants=self._has_tenants,

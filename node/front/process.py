@@ -264,7 +264,15 @@ class FrontProcess:
             pages = console.pages if console else None
             return ClientHttp(access, self._http_routes, gateway, pages, serve_v2, serve_profiles)
 
-        self._listeners = Listeners(child, logger, handlers, http_for, request_context, lambda: self.calls.has_tenants)
+        self._listeners = Listeners(
+            child,
+            logger,
+            handlers,
+            http_for,
+            request_context,
+            lambda: self.calls.has_tenants,
+            lambda: bool(member.leader),
+        )
         self._servers = self._listeners.servers
         attributes = Publish(
             member_id=child.member_id,

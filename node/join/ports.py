@@ -45,7 +45,7 @@ class WaitingPorts:
         # A stream is rejected at its headers, so unary methods are served as streams too and no body is read.
         paths = [path for paths in methods.BY_SERVICE.values() for path in paths if path not in unary]
         streams = dict.fromkeys(paths, self.reject_stream)
-        clients = Server(unary=unary, streams=streams, limits=LIMITS, http1=self, http2=self)
+        clients = Server(unary=unary, streams=streams, limits=LIMITS, http1=self, http2=self, is_ready=lambda: False)
         servers = {ListenerKind.METRICS: Server(unary={}, streams={}, http1=self)}
         if peers is not None:
             servers[ListenerKind.PEERS] = peers
@@ -69,7 +69,9 @@ class WaitingPorts:
             is_for_peers = listeners[0].serves is ListenerKind.PEERS
             settings = self._config.peer_tls if is_for_peers else self._config.client_tls
             assert settings is not None, "a secure listener without TLS settings"
-            secure = Tls(tls.reloading_server_context(settings, self._log), server.protocol_factory, self._rejections)
+            pings = None if is_for_peers else server.ping_protocol_factory
+            contexts = tls.reloading_server_context(settings, self._log)
+            secure = Tls(contexts, server.protocol_factory, self._rejections, pings)
         plain = None if all(listener.is_secure for listener in listeners) else server.protocol_factory
         return Acceptor(socket.socket(fileno=os.dup(listeners[0].fd)), self._log, plain=plain, tls=secure)
 

@@ -1,9 +1,10 @@
-"""The metrics reference, from the series tables of the member and the proxy."""
+"""The metrics reference, from the series tables of the member, the proxy and the gateway."""
 
 from collections.abc import Iterator
 from typing import Final
 
 from kvorum.base.telemetry.series import Series
+from kvorum.gateway.metrics import SERIES as GATEWAY_SERIES
 from kvorum.node.links.stats import SERIES as MEMBER_SERIES
 from kvorum.proxy.metrics import SERIES as PROXY_SERIES
 from ops.reference.markdown import code, prose, table
@@ -20,9 +21,12 @@ def blocks() -> Iterator[str]:
     yield "## gRPC proxy"
     yield (
         "Served at `/proxy/metrics` and summed over the workers. The endpoint also has `python_info` and the standard "
-        "`process_*` metrics of the responding worker. The TCP gateway has no metrics."
+        "`process_*` metrics of the responding worker."
     )
     yield table(_HEADER, map(_row, sorted(PROXY_SERIES.values())))
+    yield "## TCP gateway"
+    yield "Served at `/metrics` on `--metrics-addr`, together with `python_info` and the `process_*` metrics."
+    yield table(_HEADER, map(_row, GATEWAY_SERIES.values()))
 
 
 def _row(series: Series) -> tuple[str, str, str]:

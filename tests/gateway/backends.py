@@ -7,7 +7,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -15,6 +15,7 @@ from typing import Any, Self
 import orjson
 import pytest
 
+from kvorum.base.net.ping import PING
 from loadtest.harness.launcher import Kind, Port, etcd_tool, wait_until
 from tests.servers import SUBJECT
 from tests.waiting import DEADLINE_S
@@ -36,9 +37,13 @@ def echo(connection: socket.socket) -> None:
 
 
 class Backend:
-    """A server on loopback; each connection is served by `serve` in a thread and closed after it."""
+    """A server on loopback; each connection is served by `serve` in a thread and closed after it.
 
-    def __init__(self, serve: Serve = echo, port: int = 0) -> None:
+    Unless it `sends_first`, it closes the gateway's probes without serving or counting them.
+    """
+
+    def __init__(self, serve: Serve = echo, port: int = 0, *, sends_first: bool = False) -> None:
+        self._sends_first = sends_first
         self._serve = serve
         self._lock = threading.Lock()
         self._open: set[socket.socket] = set()
@@ -91,14 +96,16 @@ class Backend:
             connection.settimeout(DEADLINE_S)
             with self._lock:
                 self._open.add(connection)
-                self.accepted += 1
             thread = threading.Thread(target=self._run, args=(connection,))
             self._threads.append(thread)
             thread.start()
 
     def _run(self, connection: socket.socket) -> None:
         with connection, contextlib.suppress(ConnectionError):
-            self._serve(connection)
+            if self._sends_first or connection.recv(len(PING), socket.MSG_PEEK) not in (b"", PING):
+                with self._lock:
+                    self.accepted += 1
+                self._serve(connection)
         with self._lock:
             self._open.discard(connection)
 
@@ -185,6 +192,13 @@ class GatewayProcess:
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
+
+
+@contextlib.contextmanager
+def dropping_syns(host: str = "127.0.0.1", port: int = 0) -> Iterator[int]:
+    """A port whose backlog is full, so that the kernel neither accepts nor refuses connections."""
+    with socket.create_server((host, port), backlog=0) as full, socket.create_connection(full.getsockname()):
+        yield full.getsockname()[1]
 
 
 def read_all(connection: socket.socket) -> bytes:

@@ -25,8 +25,8 @@ def endpoints(*priorities_and_weights: tuple[int, int]) -> list[Endpoint]:
     ]
 
 
-def picks(balancer: Balancer, count: int) -> list[int | None]:
-    return [balancer.pick() for _ in range(count)]
+def picks(balancer: Balancer, count: int, *active: int) -> list[int]:
+    return [balancer.pick(active or range(len(balancer.endpoints))) for _ in range(count)]
 
 
 def test_unweighted_endpoints_are_picked_round_robin() -> None:
@@ -35,29 +35,16 @@ def test_unweighted_endpoints_are_picked_round_robin() -> None:
 
 def test_inactive_endpoint_is_skipped_until_activated() -> None:
     balancer = Balancer(endpoints((0, 0), (0, 0), (0, 0)), forbid_random)
-    assert balancer.deactivate(1)
-    assert not balancer.deactivate(1)
-    assert Counter(picks(balancer, 10)) == {0: 5, 2: 5}
-    balancer.activate(1)
+    assert Counter(picks(balancer, 10, 0, 2)) == {0: 5, 2: 5}
     assert Counter(picks(balancer, 9)) == {0: 3, 1: 3, 2: 3}
-
-
-def test_pick_returns_none_without_active_endpoints() -> None:
-    balancer = Balancer(endpoints((0, 5), (1, 0)), forbid_random)
-    balancer.deactivate(0)
-    balancer.deactivate(1)
-    assert balancer.pick() is None
 
 
 def test_lower_priority_endpoint_is_used_only_when_preferred_ones_are_inactive() -> None:
     balancer = Balancer(endpoints((2, 0), (1, 0), (1, 0)), forbid_random)
     assert set(picks(balancer, 6)) == {1, 2}
-    balancer.deactivate(2)
-    assert set(picks(balancer, 6)) == {1}
-    balancer.deactivate(1)
-    assert set(picks(balancer, 6)) == {0}
-    balancer.activate(2)
-    assert set(picks(balancer, 6)) == {2}
+    assert set(picks(balancer, 6, 0, 1)) == {1}
+    assert set(picks(balancer, 6, 0)) == {0}
+    assert set(picks(balancer, 6, 0, 2)) == {2}
 
 
 def test_picks_are_proportional_to_weights() -> None:
@@ -91,23 +78,18 @@ def test_pick_is_always_an_active_endpoint_with_lowest_priority_value(
     for activate, index in changes:
         index %= len(priorities_and_weights)
         if activate:
-            balancer.activate(index)
             active.add(index)
         else:
-            assert balancer.deactivate(index) == (index in active)
             active.discard(index)
-        picked = balancer.pick()
-        if not active:
-            assert picked is None
-        else:
+        if active:
+            picked = balancer.pick(sorted(active))
             assert picked in active
             assert priorities_and_weights[picked][0] == min(priorities_and_weights[other][0] for other in active)
 
 
 @given(draw=st.floats(0, 1, exclude_max=True), weights=st.lists(st.integers(1, 65535), min_size=1, max_size=5))
 def test_weighted_pick_follows_cumulative_weights(draw: float, weights: list[int]) -> None:
-    picked = Balancer(endpoints(*((0, weight) for weight in weights)), lambda: draw).pick()
-    assert picked is not None
+    picked = Balancer(endpoints(*((0, weight) for weight in weights)), lambda: draw).pick(range(len(weights)))
     point = draw * sum(weights)
     assert sum(weights[:picked]) <= point
     assert point < sum(weights[: picked + 1]) or picked == len(weights) - 1

@@ -42,6 +42,8 @@ class CommandRun:
         (["--endpoints", "a:1,b"], 'error parsing endpoint "b"'),
         (["--endpoints="], "no endpoints found"),
         (["--listen-addr=x"], "failed to validate listen address: x"),
+        (["--metrics-addr=https://h:1"], 'invalid --metrics-addr "https://h:1": use host:port or http://host:port'),
+        (["--metrics-addr=9000"], 'invalid --metrics-addr "9000": use host:port or http://host:port'),
         (["--listen-addr=:23790"], "failed to resolve listen host: "),
         (["--listen-addr=127.0.0.1:70000"], "listen tcp: address 70000: invalid port"),
         (["--listen-addr=192.0.2.1:1"], "listen tcp 192.0.2.1:1: bind: cannot assign requested address"),
@@ -128,7 +130,8 @@ def test_start_help_lists_every_flag_with_its_default(capfd: pytest.CaptureFixtu
         ("discovery-srv-name string", ""),
         ("insecure-discovery ", ""),
         ("trusted-ca-file string", ""),
-        ("retry-delay duration", "1m0s"),
+        ("retry-delay duration", "1s"),
+        ("metrics-addr string", ""),
     ):
         assert f" --{flag}" in text
         assert f"(default {default})" in text.replace('"', "") or not default

@@ -2,12 +2,13 @@
 
 import re
 from collections.abc import Sequence
+from functools import partial
 
 import pytest
 
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.gateway.balance import Endpoint
-from kvorum.gateway.config import ListenAddress, check_endpoints, parse_endpoints, resolve_listen_addr
+from kvorum.gateway.config import ListenAddress, check_endpoints, is_own_address, parse_endpoints, resolve_listen_addr
 from kvorum.gateway.process import SPARE_FDS, capacity_for, is_local_address
 
 HOSTS = {
@@ -74,14 +75,12 @@ class TestListenAddr:
 
 
 class TestChecks:
-    def check(self, endpoints: Sequence[Endpoint], listen_addr: str) -> dict[str, Sequence[str]]:
-        return check_endpoints(endpoints, listen_addr, resolve_listen_addr(listen_addr, lookup), lookup, is_local)
-
-    def test_endpoint_check_returns_resolved_addresses(self) -> None:
-        assert self.check([Endpoint("there", 1), Endpoint("here", 2)], "127.0.0.1:1") == {
-            "there": HOSTS["there"],
-            "here": HOSTS["here"],
+    def check(self, endpoints: Sequence[Endpoint], listen_addr: str) -> None:
+        addresses = {
+            endpoint.host: [] if endpoint.host == "nowhere" else lookup(endpoint.host) for endpoint in endpoints
         }
+        is_own = partial(is_own_address, resolve_listen_addr(listen_addr, lookup), is_local)
+        check_endpoints(endpoints, addresses, listen_addr, is_own)
 
     @pytest.mark.parametrize("listen_addr", ["127.0.0.1:2379", "here:2379", "0.0.0.0:2379", "[::]:2379"])
     def test_endpoint_resolving_to_listen_address_fails_startup(self, listen_addr: str) -> None:
@@ -92,9 +91,10 @@ class TestChecks:
             f"should not resolve to the gateway listen addr ({listen_addr})"
         )
 
-    def test_unresolvable_endpoint_fails_startup(self) -> None:
+    def test_startup_fails_only_if_no_endpoint_resolves(self) -> None:
+        self.check([Endpoint("there", 1), Endpoint("here", 2), Endpoint("nowhere", 1)], "127.0.0.1:1")
         with pytest.raises(StartFailed, match=r"^failed to resolve endpoint host: nowhere$"):
-            self.check([Endpoint("there", 1), Endpoint("nowhere", 1)], "127.0.0.1:2")
+            self.check([Endpoint("nowhere", 1)], "127.0.0.1:2")
 
     def test_empty_endpoint_list_fails_startup(self) -> None:
         with pytest.raises(StartFailed, match=r"^no endpoints found$"):

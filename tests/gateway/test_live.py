@@ -12,8 +12,10 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import orjson
 import pytest
 
+from kvorum.base.net.http import Connection
 from kvorum.base.net.self_signed import write_certificate
 from kvorum.gateway.relay import FREE_PIPES_MAX
 from loadtest.harness.launcher import Kind, Port, wait_until
@@ -24,6 +26,7 @@ from tests.gateway.backends import (
     STILL_INACTIVE,
     Backend,
     GatewayProcess,
+    dropping_syns,
     kvorum_only,
     read_all,
     read_exactly,
@@ -39,8 +42,8 @@ PAUSED = "paused accepting connections"
 RESUMED = "accepting connections again"
 
 
-def name_sending_backend(name: bytes) -> Backend:
-    return Backend(lambda connection: connection.sendall(name))
+def name_sending_backend(name: bytes, port: int = 0) -> Backend:
+    return Backend(lambda connection: connection.sendall(name), port, sends_first=True)
 
 
 def connect_and_read(gateway: GatewayProcess) -> bytes:
@@ -90,7 +93,7 @@ class TestEndpoints:
                 line = gateway.wait_for_log(STILL_INACTIVE, 2)[0]
                 assert (line["level"], line["address"], line["interval"]) == ("warn", address, 0.05)
                 assert line["error"] == error
-                with Backend(lambda connection: connection.sendall(b"b"), unused_port.number):
+                with name_sending_backend(b"b", unused_port.number):
                     (line,) = gateway.wait_for_log(ACTIVATED)
                     assert (line["level"], line["address"]) == ("info", address)
                     assert {connect_and_read(gateway), connect_and_read(gateway)} == {b"a", b"b"}
@@ -106,6 +109,58 @@ class TestEndpoints:
             assert len(gateway.log_lines(DEACTIVATED)) == 2
             if SUBJECT is Kind.KVORUM:
                 assert len(gateway.log_lines("no active endpoint; closing client connections")) == 1
+
+    @kvorum_only
+    @pytest.mark.parametrize("flags", [(), ("--retry-delay=1h",)], ids=["default", "explicit"])
+    def test_rolling_restart_rejects_no_client(self, tmp_path: Path, flags) -> None:
+        with Port() as a, Port() as b:
+            endpoints = f"--endpoints=127.0.0.1:{a.number},127.0.0.1:{b.number}"
+            with GatewayProcess(tmp_path, endpoints, *flags) as gateway:
+                for name, port in [(b"a", a), (b"b", b)] * 2:
+                    with name_sending_backend(name, port.number):
+                        assert [connect_and_read(gateway) for _ in range(3)] == [name] * 3
+
+    @kvorum_only
+    def test_name_without_address_leaves_the_other_endpoints_in_use(self, tmp_path: Path) -> None:
+        """The name is invalid, so that no DNS server is queried."""
+        with Backend() as a, GatewayProcess(tmp_path, f"--endpoints=no..name:1,{a.address}") as gateway:
+            assert [round_trip(gateway, b"x") for _ in range(3)] == [b"x"] * 3
+            assert [line["host"] for line in gateway.wait_for_log("failed to resolve endpoint host")] == ["no..name"]
+
+    @kvorum_only
+    def test_connections_to_a_hung_endpoint_are_closed_and_counted(self, tmp_path: Path, unused_port: Port) -> None:
+        def get(path):
+            with contextlib.closing(Connection(("127.0.0.1", unused_port.number), DEADLINE_S)) as connection:
+                response, body = connection.send_request(path)
+                return response.status, body.decode()
+
+        with socket.create_server(("127.0.0.1", 0)) as listener, Backend() as b:
+            hung = f"127.0.0.1:{listener.getsockname()[1]}"
+            flags = f"--endpoints={hung},{b.address}", f"--metrics-addr=http://127.0.0.1:{unused_port.number}"
+            with GatewayProcess(tmp_path, *flags) as gateway:
+                with gateway.connect() as client, pytest.raises(ConnectionResetError):
+                    client.recv(1)
+                assert [round_trip(gateway, b"xy") for _ in range(3)] == [b"xy"] * 3
+                expected = {
+                    f'kvorum_gateway_endpoint_{name}{{endpoint="{address}"}} {value}'
+                    for name, values in {
+                        "up": (0, 1),
+                        "open_connections": (0, 0),
+                        "connections_total": (1, 3),
+                        "evicted_connections_total": (1, 0),
+                        "deactivations_total": (1, 0),
+                        "sent_bytes_total": (0, 6),
+                        "received_bytes_total": (0, 6),
+                    }.items()
+                    for address, value in zip((hung, b.address), values, strict=True)
+                }
+                wait_until(lambda: expected <= set(get("/metrics")[1].splitlines()), "the metrics", DEADLINE_S)
+                status, body = get("/health")
+                assert (status, orjson.loads(body)["endpoints"]) == (200, {hung: False, b.address: True})
+                assert get("/other")[0] == 404
+                b.close()
+                gateway.connect().close()
+                wait_until(lambda: get("/health")[0] == 503, "the gateway is unhealthy", DEADLINE_S)
 
     def test_backend_death_closes_its_connections_and_new_ones_fail_over(self, tmp_path: Path) -> None:
         with (
@@ -132,7 +187,7 @@ class TestForwarding:
 
         message = bytes(range(256)) * 4096
         with (
-            Backend(respond_after_eof) as backend,
+            Backend(respond_after_eof, sends_first=True) as backend,
             GatewayProcess(tmp_path, f"--endpoints={backend.address}") as gateway,
         ):
             for text in (message, b""):
@@ -391,18 +446,11 @@ class TestStop:
     def test_shutdown_closes_connection_that_is_still_dialing(self, tmp_path: Path) -> None:
         """The endpoint's backlog is full, so it neither accepts nor refuses the connection."""
         with contextlib.ExitStack() as stack:
-            full = stack.enter_context(socket.socket())
-            full.bind(("127.0.0.1", 0))
-            full.listen(0)
-            address = full.getsockname()
-            for _ in range(2):
-                filler = stack.enter_context(socket.socket())
-                filler.setblocking(False)
-                filler.connect_ex(address)
-            gateway = stack.enter_context(GatewayProcess(tmp_path, f"--endpoints=127.0.0.1:{address[1]}"))
+            port = stack.enter_context(dropping_syns())
+            gateway = stack.enter_context(GatewayProcess(tmp_path, f"--endpoints=127.0.0.1:{port}"))
             before = count_fds(gateway)
             client = stack.enter_context(gateway.connect())
-            wait_until(lambda: count_fds(gateway) == before + 2, "the gateway dials", DEADLINE_S)
+            wait_until(lambda: count_fds(gateway) >= before + 2, "the gateway dials", DEADLINE_S)
             assert gateway.stop() == -signal.SIGTERM
             assert client.recv(1) == b""
             assert gateway.log_lines("stopping")[0]["connections"] == 1
@@ -416,7 +464,7 @@ class TestStop:
                 started.set()
 
         with (
-            Backend(serve) as backend,
+            Backend(serve, sends_first=True) as backend,
             GatewayProcess(tmp_path, f"--endpoints={backend.address}", slow_stop=True) as gateway,
             gateway.connect() as slow,
         ):

@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum.gateway import pump, relay
-from kvorum.gateway.relay import FREE_PIPES_MAX, PIPE_BYTES, SMALL_READ_BYTES, Relay
+from kvorum.gateway.relay import FREE_PIPES_MAX, PIPE_BYTES, SMALL_READ_BYTES, Relay, Traffic
 from tests.seeds import rounds
 from tests.waiting import DEADLINE_S
 
@@ -49,13 +49,14 @@ class RelayHarness:
     def __init__(self, pipes_max: int = 4) -> None:
         self.epoll = select.epoll()
         self.relay = Relay(self.epoll, pipes_max)
+        self.traffic = Traffic()
         self.sockets: list[socket.socket] = []
 
     def connect(self) -> tuple[socket.socket, socket.socket]:
         client, inner = tcp_pair()
         outer, backend = tcp_pair()
         self.sockets += [client, backend]
-        self.relay.add_connection(inner, outer)
+        self.relay.add_connection(inner, outer, self.traffic)
         return client, backend
 
     def run_once(self, timeout_s: float = 0.0) -> int:

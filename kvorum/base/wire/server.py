@@ -16,6 +16,7 @@ from functools import partial
 from math import ceil
 from typing import cast
 
+from kvorum.base.net import ping
 from kvorum.base.net.listeners import format_socket_address
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.grpc.tenant_input import STEP_BYTES, InputShare, TenantInput
@@ -31,7 +32,11 @@ CLOSED_FOR_VIOLATION = "closed a connection that violated HTTP/2 or a transport 
 
 TOO_MANY_CONNECTIONS = "the tenant has too many connections"
 
+MAX_PING_CONNECTIONS = 10_000
+"""They need no certificate. Beyond the limit, gateways probe with new connections."""
+
 _TICK_S = 1.0
+_FIRST_REQUEST_S = 0.2  # an HTTP client sends its request right behind the preface
 _TIMER_RESOLUTION_S = 0.001  # uvloop's timers may fire this much early
 _LINGER_S = 2.0  # for the peer to read the final frames before the socket closes
 _DRAINED_LINGER_S = 30.0  # the last responses of a drained connection may still be on their way to a slow client
@@ -58,10 +63,15 @@ class Server:
         http2: Http2Handler | None = None,
         request_context: RequestContext | None = None,
         on_violation: Callable[[str, str], None] = lambda _peer, _text: None,
+        is_ready: Callable[[], bool] = lambda: True,
     ) -> None:
         """Paths are `/package.Service/Method`. Without `http1` a connection that is not HTTP/2 is closed; without
         `http2` a request on HTTP/2 that is not gRPC is rejected. `on_violation` gets the peer and the reason when a
-        connection is closed for a protocol error or an exceeded limit."""
+        connection is closed for a protocol error or an exceeded limit. `is_ready` decides the response to a ping."""
+        self.is_ready = is_ready
+        self.is_shedding = False
+        """Whether new gRPC connections are rejected; see `shed`."""
+        self.ping_connections: set[ServedProtocol] = set()
         self.on_violation = on_violation
         self.http1 = http1
         self.tenant_input: TenantInput | None = None
@@ -98,13 +108,17 @@ class Server:
 
     @property
     def connections_open(self) -> int:
-        return len(self._protocols)
+        return len(self._protocols) - len(self.ping_connections)
 
     # Output.
 
     def protocol_factory(self) -> asyncio.Protocol:
         """For an `Acceptor`, or for `loop.create_server`."""
         return AcceptedProtocol(self)
+
+    def ping_protocol_factory(self) -> asyncio.Protocol:
+        """For the plaintext connections of a TLS port, which are served only a gateway's pings."""
+        return AcceptedProtocol(self, serves_only_pings=True)
 
     def defer_flush(self) -> None:
         """Optional, before responses that `flush` follows immediately: no other flush is scheduled for them."""
@@ -120,6 +134,14 @@ class Server:
                 protocol.write()
 
     # Shutdown.
+
+    def shed(self) -> None:
+        """Closes the clients' connections, and rejects new gRPC connections until `is_shedding` is cleared. HTTP
+        requests are still served, so that health checks and metrics show the reason."""
+        self.is_shedding = True
+        for protocol in list(self._protocols):
+            if not isinstance(protocol, AcceptedProtocol):
+                protocol.abort()
 
     async def retire_all(self, period_s: float) -> None:
         """Retires the connections one by one, evenly over the period. Returns at its end, or when all have closed.
@@ -200,6 +222,7 @@ class Server:
             self.unpark(protocol)
         self._protocols.discard(protocol)
         self._ticking.discard(protocol)
+        self.ping_connections.discard(protocol)
         if not self._protocols and self._all_closed is not None and not self._all_closed.done():
             self._all_closed.set_result(None)
 
@@ -253,9 +276,12 @@ class Server:
 
 
 class AcceptedProtocol(asyncio.Protocol):
-    """A new connection, until its first bytes show whether it is HTTP/2 or HTTP/1.1."""
+    """A new connection, until its first bytes show whether it is HTTP/2 or HTTP/1.1. A gateway's connection for
+    pings stays in this state."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: Server, *, serves_only_pings: bool = False) -> None:
+        self._serves_only_pings = serves_only_pings
+        self._rejection: asyncio.TimerHandle | None = None
         self._server = server
         self._transport: asyncio.Transport | None = None
         self._first_bytes = b""
@@ -277,11 +303,19 @@ class AcceptedProtocol(asyncio.Protocol):
             return
         transport = self._transport
         assert transport is not None
+        if self._serves_only_pings or first_bytes == ping.PING:
+            self._respond_to_ping(transport)
+            return
         if len(first_bytes) < len(frames.PREFACE) and frames.PREFACE.startswith(first_bytes):
             return
         server = self._server
         protocol: GrpcProtocol | Http1Connection
         if first_bytes.startswith(frames.PREFACE):
+            if server.is_shedding and not _has_request(first_bytes):
+                # A gRPC client waits for the server's SETTINGS. Without them it backs off, and uses other endpoints.
+                self._rejection = self._rejection or asyncio.get_running_loop().call_later(_FIRST_REQUEST_S, self.abort)
+                return
+            self._cancel_rejection()
             protocol = GrpcProtocol(server, transport, self._accepted_at)
         elif server.http1 is not None:
             protocol = Http1Connection(
@@ -301,7 +335,24 @@ class AcceptedProtocol(asyncio.Protocol):
         transport.set_protocol(protocol)
         protocol.data_received(first_bytes)
 
+    def _respond_to_ping(self, transport: asyncio.Transport) -> None:
+        server = self._server
+        is_admitted = self in server.ping_connections or len(server.ping_connections) < MAX_PING_CONNECTIONS
+        if self._first_bytes != ping.PING or transport.get_write_buffer_size() or not is_admitted:
+            transport.abort()
+            return
+        server.ping_connections.add(self)
+        self._serves_only_pings, self._first_bytes = True, b""
+        self._accepted_at = time.monotonic()  # the next ping is due within the preface timeout
+        transport.write(ping.READY if server.is_ready() else ping.NOT_READY)
+
+    def _cancel_rejection(self) -> None:
+        if self._rejection is not None:
+            self._rejection.cancel()
+            self._rejection = None
+
     def connection_lost(self, exc: Exception | None) -> None:
+        self._cancel_rejection()
         self._transport = None
         if self._added:
             self._server.remove(self)
@@ -503,6 +554,16 @@ class GrpcProtocol(asyncio.Protocol):
 
 
 ServedProtocol = AcceptedProtocol | GrpcProtocol | Http1Connection
+
+
+def _has_request(first_bytes: bytes) -> bool:
+    """Whether an HTTP/2 connection's first bytes have a HEADERS frame, or are too many to be only its settings."""
+    offset = len(frames.PREFACE)
+    while offset + 4 <= len(first_bytes):
+        if first_bytes[offset + 3] == frames.HEADERS or len(first_bytes) > frames.DEFAULT_FRAME_SIZE:
+            return True
+        offset += frames.HEADER_SIZE + int.from_bytes(first_bytes[offset : offset + 3])
+    return False
 
 
 def peer_name(transport: asyncio.BaseTransport) -> str:

@@ -17,6 +17,7 @@ from select import EPOLLIN, EPOLLOUT, EPOLLRDHUP
 from typing import Final, NamedTuple
 
 from kvorum.base.net.listeners import BACKLOG, format_socket_address
+from kvorum.base.net.ping import PING
 from kvorum.base.net.tcp_keepalive import TCP_FAMILIES
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire.tls.reload import Reloadable
@@ -97,6 +98,8 @@ class Tls(NamedTuple):
     protocol: ProtocolFactory
     """Called after a successful handshake."""
     rejections: RejectionLog
+    pings: ProtocolFactory | None = None
+    """For a plaintext connection that starts with a gateway's ping. It must serve nothing else."""
 
 
 class _Arrival:
@@ -266,6 +269,9 @@ class Acceptor:
             transport = self._step(arrival, events)
         except BlockingIOError:
             return
+        except EOFError:  # a probe of a gateway or load balancer, which is not worth a log entry
+            self._forget(arrival)
+            arrival.sock.close()
         except ConnectionError:
             self._reject(arrival, _CLOSED)
         except OSError as error:
@@ -279,7 +285,8 @@ class Acceptor:
                 transport.start()
 
     def _step(self, arrival: _Arrival, events: int) -> SocketTransport | None:
-        """Returns the connection's transport once it is established. Raises OSError."""
+        """Returns the connection's transport once it is established. Raises OSError, and EOFError if the client
+        closes the connection without sending anything."""
         sock, handshake, tls = arrival.sock, arrival.handshake, self._tls
         assert tls is not None
         was_blocked = handshake is not None and bool(handshake.unsent)
@@ -290,11 +297,12 @@ class Acceptor:
             buffer = self._transports.read_buffer
             peeked = buffer[: sock.recv_into(buffer, 0, socket.MSG_PEEK)]
             if not peeked:
-                raise ConnectionResetError
+                raise EOFError if handshake is None else ConnectionResetError
             if handshake is None:
                 if peeked[0] != _HANDSHAKE_RECORD:
-                    if self._plain is not None:
-                        return SocketTransport(self._transports, sock, arrival.peer, self._plain())
+                    plain = self._plain or (tls.pings if bytes(peeked) == PING else None)
+                    if plain is not None:
+                        return SocketTransport(self._transports, sock, arrival.peer, plain())
                 elif events & EPOLLRDHUP:  # it gave up in the accept queue; a storm must not waste signatures on those
                     raise ConnectionResetError
                 handshake = arrival.handshake = ServerHandshake(sock, tls.contexts.current(), self._bios)
