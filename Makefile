@@ -19,7 +19,7 @@ endef
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: docs reference run cluster tenants moves test test-full test-extra test-root test-fast test-pauses test-kubernetes lint types types-portable compiled-tests proto bench backup neighbours fleet soak loadtest crash damage restarts cutover standby sim upgrade test-lowest clean help
+.PHONY: docs reference run cluster tenants moves test test-full test-extra test-root test-fast test-pauses test-kubernetes lint types types-portable compiled-tests proto bench backup neighbours fleet soak loadtest crash damage restarts stack cutover standby sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -135,6 +135,9 @@ damage: $(VENV)/installed-test  ## the damage sweep: DAMAGES=500 corrupted, trun
 
 restarts: $(VENV)/installed-test  ## 30 rolling restarts with mTLS and authentication, under puts, watches and leases
 	$(BIN)/python -m loadtest.standalone.rolling_restart $(ARGS)
+
+stack: $(VENV)/installed-test  ## every single fault of gateway, proxies and members, with pauses and losses: ARGS='hang-proxy', ETCD=BINARY
+	$(BIN)/python -m loadtest.stack $(if $(ETCD),--etcd $(ETCD)) $(ARGS)
 
 cutover: $(VENV)/installed-test  ## moves Go clients to a replica and checks that nothing is lost (needs Go): from kvorum, or ETCD=BINARY
 	$(BIN)/python -m loadtest.cutover.scenario $(if $(ETCD),--etcd $(ETCD)) $(ARGS)

@@ -29,32 +29,32 @@ class Row(NamedTuple):
 
 
 def check(journal: Sequence[Record]) -> list[Violation]:
-    (start,), (end,) = _select(journal, "start"), _select(journal, "end")
+    (start,), (end,) = select(journal, "start"), select(journal, "end")
     watches: dict[int, list[Row]] = defaultdict(list)
-    for record in _select(journal, "events"):
-        watches[record["watch"]] += _rows(record)
+    for record in select(journal, "events"):
+        watches[record["watch"]] += rows_of(record)
     violations = [*_check_real_time(journal), *_check_watches(watches, start["revision"], end["revision"])]
     model = _Model(journal)
     for revision, events in groupby(watches[0], key=lambda row: row.revision):
         violations += model.apply(revision, list(events))
-    if differing := set(_rows(end)) ^ set(model.keys.values()):
+    if differing := set(rows_of(end)) ^ set(model.keys.values()):
         violations.append(
             Violation(ViolationKind.WRONG, f"the final list and the events differ in {min(differing).key}")
         )
-    return [*violations, *_check_outcomes(journal, model.applied), *_check_leases(journal, _rows(end))]
+    return [*violations, *_check_outcomes(journal, model.applied), *_check_leases(journal, rows_of(end))]
 
 
 def longest_pause_s(journal: Sequence[Record], after_revision: int) -> float:
     """The longest time without an acknowledged transaction."""
-    times = [record["at_s"] for record in _select(journal, "acknowledged") if record["revision"] >= after_revision]
+    times = [record["at_s"] for record in select(journal, "acknowledged") if record["revision"] >= after_revision]
     return float(max(later - earlier for earlier, later in pairwise(times)))
 
 
-def _select(journal: Sequence[Record], kind: str) -> list[Record]:
+def select(journal: Sequence[Record], kind: str) -> list[Record]:
     return [record for record in journal if record["kind"] == kind]
 
 
-def _rows(record: Record) -> list[Row]:
+def rows_of(record: Record) -> list[Row]:
     return [Row(*row) for row in record["rows"]]
 
 
@@ -90,20 +90,20 @@ def _check_watches(watches: Mapping[int, list[Row]], start: int, end: int) -> It
 
 
 def _check_outcomes(journal: Sequence[Record], applied: Mapping[int, int]) -> Iterator[Violation]:
-    for record in _select(journal, "acknowledged"):
+    for record in select(journal, "acknowledged"):
         if applied.get(record["call"]) != record["revision"]:
             yield Violation(
                 ViolationKind.LOST, f"acknowledged call {record['call']} is not at revision {record['revision']}"
             )
-    for record in _select(journal, "failed"):
+    for record in select(journal, "failed"):
         if NOT_APPLIED in record["error"] and record["call"] in applied:
             yield Violation(ViolationKind.WRONG, f"call {record['call']} was rejected but applied")
 
 
 def _check_leases(journal: Sequence[Record], rows: Sequence[Row]) -> Iterator[Violation]:
-    final_leases = {record["lease"]: record for record in _select(journal, "lease")}
+    final_leases = {record["lease"]: record for record in select(journal, "lease")}
     keys = Counter(row.lease for row in rows)
-    for grant in _select(journal, "granted"):
+    for grant in select(journal, "granted"):
         lease = grant["lease"]
         ttl_s, expected_s = final_leases[lease]["ttl_s"], grant["ttl_s"] if grant["plan"] == "keep" else 0
         if ttl_s != expected_s:
@@ -124,14 +124,14 @@ class _Model:
         self.applied: dict[int, int] = {}
         """The revision of each transaction in the log, by call."""
         self._txns = {
-            (txn["operations"][0]["key"], txn["operations"][0]["value"]): txn for txn in _select(journal, "txn")
+            (txn["operations"][0]["key"], txn["operations"][0]["value"]): txn for txn in select(journal, "txn")
         }
-        self._grants = {grant["lease"]: grant for grant in _select(journal, "granted")}
+        self._grants = {grant["lease"]: grant for grant in select(journal, "granted")}
         self._reads: dict[int, list[Record]] = defaultdict(list)
-        for read in _select(journal, "got"):
+        for read in select(journal, "got"):
             self._reads[read["revision"]].append(read)
         self._first_seen_s = {
-            row.revision: record["at_s"] for record in reversed(_select(journal, "events")) for row in _rows(record)
+            row.revision: record["at_s"] for record in reversed(select(journal, "events")) for row in rows_of(record)
         }
 
     def apply(self, revision: int, events: Sequence[Row]) -> Iterator[Violation]:
@@ -146,7 +146,7 @@ class _Model:
             for event in events:
                 yield from self._apply_lock_or_lease(event)
         for read in self._reads[revision]:
-            if _rows(read) != ([self.keys[read["key"]]] if read["key"] in self.keys else []):
+            if rows_of(read) != ([self.keys[read["key"]]] if read["key"] in self.keys else []):
                 yield Violation(
                     ViolationKind.WRONG, f"call {read['call']} did not read the value at revision {revision}"
                 )

@@ -1,15 +1,16 @@
-"""Starts and stops multi-member kvorum or etcd clusters on loopback."""
+"""Starts and stops multi-member kvorum or etcd clusters, on loopback by default."""
 
 import contextlib
 import http.client
 import json
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
 
 from kvorum.embed.cluster import ServerGroup
 from loadtest.harness.launcher import READY_TIMEOUT_S, Kind, Port, Server, wait_until
+from loadtest.harness.network import LOOPBACK, Host
 from loadtest.harness.peer_links import PeerLinks
 
 REQUEST_TIMEOUT_S = 10.0
@@ -76,6 +77,7 @@ class Cluster(ServerGroup[Server]):
         flags: Mapping[str, str] | None = None,
         *,
         relayed: bool = False,
+        hosts: Sequence[Host] = (),
     ) -> None:
         self.kind = kind
         if size > 1:
@@ -83,7 +85,10 @@ class Cluster(ServerGroup[Server]):
         names = [f"m{index + 1}" for index in range(size)]
         for name in names:
             (directory / name).mkdir(parents=True, exist_ok=True)
-        super().__init__(Server(kind, directory / name, flags, name) for name in names)
+        super().__init__(
+            Server(kind, directory / name, flags, name, host)
+            for name, host in zip(names, hosts or [LOOPBACK] * size, strict=True)
+        )
         self.links = PeerLinks(self._root_pid) if relayed else None
         for member in self.members:
             url = f"http://{member.peer_address}"

@@ -19,6 +19,7 @@ from kvorum.embed.ports import Port as Port
 from kvorum.embed.process_group import wait_until as wait_until
 from kvorum.embed.server import STOP_TIMEOUT_S
 from loadtest.harness import processes
+from loadtest.harness.network import LOOPBACK, Host
 
 READY_TIMEOUT_S = 30.0
 BUILD_CACHE_DIR = Path(__file__).parents[2] / "__pycache__"
@@ -99,13 +100,32 @@ class Server(embed.Server):
 
     ready_message = "ready to serve client requests"
 
-    def __init__(self, kind: Kind, directory: Path, flags: Mapping[str, str] | None = None, name: str = "m1") -> None:
+    def __init__(
+        self,
+        kind: Kind,
+        directory: Path,
+        flags: Mapping[str, str] | None = None,
+        name: str = "m1",
+        host: Host = LOOPBACK,
+    ) -> None:
         program = [sys.executable, "-m", "kvorum.node"] if kind is Kind.KVORUM else [str(etcd_tool("etcd"))]
-        super().__init__(directory, flags=flags, name=name, program=program)
+        super().__init__(directory, flags=flags, name=name, port=host.port, program=program)
         self.kind = kind
+        self.host = host
         self.log_path = directory / f"{kind.value}.log"
         self._log_start_offset = 0
         self._suspended: list[int] = []
+
+    @property
+    def address(self) -> str:
+        return f"{self.host.ip}:{self._ports[0]}"
+
+    @property
+    def peer_address(self) -> str:
+        return f"{self.host.ip}:{self._ports[1]}"
+
+    def command(self) -> list[str]:
+        return [*self.host.enter, *super().command()]
 
     def launch(self) -> None:
         self._log_start_offset = self.log_path.stat().st_size if self.log_path.exists() else 0

@@ -1,4 +1,4 @@
-"""Starts and stops kvorum's and etcd's gRPC proxies and gateways on loopback, as `launcher` does for members."""
+"""Starts and stops kvorum's and etcd's gRPC proxies and gateways, as `launcher` does for members."""
 
 import contextlib
 import sys
@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from loadtest.harness.launcher import Kind, Server, etcd_tool
+from loadtest.harness.network import LOOPBACK, Host
 
 
 class _Intermediary(Server):
@@ -22,8 +23,9 @@ class _Intermediary(Server):
         endpoints: Sequence[str],
         flags: Mapping[str, str] | None = None,
         name: str = "",
+        host: Host = LOOPBACK,
     ) -> None:
-        super().__init__(kind, directory, flags, name or self.module)
+        super().__init__(kind, directory, flags, name or self.module, host)
         self.endpoints = tuple(endpoints)
         self.log_path = directory / f"{kind.value}-{self.name}.log"
 
@@ -33,7 +35,7 @@ class _Intermediary(Server):
         )
         kvorum_program = [sys.executable, "-m", f"kvorum.{self.module}"]
         program = kvorum_program if self.kind is Kind.KVORUM else [str(etcd_tool("etcd")), self.command_name]
-        return [*program, "start", *(f"--{name}={value}" for name, value in flags.items())]
+        return [*self.host.enter, *program, "start", *(f"--{name}={value}" for name, value in flags.items())]
 
     def required_flags(self) -> dict[str, str]:
         return {}

@@ -5,10 +5,12 @@ import datetime
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from kvorum import TLS, Client
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind, Server, etcd_tool
+from loadtest.harness.network import Host
 from loadtest.harness.proxies import running_proxy
 from loadtest.harness.slow_sync import slow_syncs
 from ops.certificates import CA_NAME, CertificateSpec, Validity, ensure_certificates
@@ -19,20 +21,31 @@ PASSWORD = "secret"
 class SecureCluster(Cluster):
     """The client certificate has no common name, so every client needs a token."""
 
-    def __init__(self, directory: Path, flags: Mapping[str, str], *, kind: Kind = Kind.KVORUM, size: int = 3) -> None:
-        super().__init__(kind, directory, size, flags)
+    def __init__(
+        self,
+        directory: Path,
+        flags: Mapping[str, str],
+        *,
+        kind: Kind = Kind.KVORUM,
+        size: int = 3,
+        hosts: Sequence[Host] = (),
+    ) -> None:
+        super().__init__(kind, directory, size, flags, hosts=hosts)
         self.directory = directory
-        specs = [CertificateSpec("server", ("127.0.0.1",)), CertificateSpec("client", (), has_common_name=False)]
+        specs = [
+            CertificateSpec("server", ("127.0.0.1", *(host.ip for host in hosts))),
+            CertificateSpec("client", (), has_common_name=False),
+        ]
         ensure_certificates(directory, specs, Validity(datetime.datetime.now(datetime.UTC), 2, 1))
         ca = f"{directory}/{CA_NAME}.pem"
         self.tls = TLS(ca, f"{directory}/client.pem", f"{directory}/client.key")
         self.client_flags = {"cacert": ca, "cert": str(self.tls.certificate), "key": str(self.tls.key)}
-        self._server_flags = {
+        self.server_flags = {
             "trusted-ca-file": ca,
             "cert-file": f"{directory}/server.pem",
             "key-file": f"{directory}/server.key",
         }
-        mutual = self._server_flags | {"client-cert-auth": "true"}
+        mutual = self.server_flags | {"client-cert-auth": "true"}
         for member in self.members:
             member.flags = {name: value.replace("http://", "https://") for name, value in member.flags.items()}
             member.flags |= mutual | {f"peer-{name}": value for name, value in mutual.items()}
@@ -42,9 +55,9 @@ class SecureCluster(Cluster):
                 "listen-peer-urls": f"https://{member.peer_address}",
             }
 
-    def enable_auth(self, prefixes: Mapping[str, str]) -> None:
-        """Adds root, and users that may each read and write one prefix."""
-        with Client(self.addresses, tls=self.tls, timeout=30) as client:
+    def enable_auth(self, prefixes: Mapping[str, str], **options: Any) -> None:
+        """Adds root, and users that may each read and write one prefix. `options` are those of `Client`."""
+        with Client(self.addresses, tls=self.tls, timeout=30, **options) as client:
             for user in ("root", *prefixes):
                 client.add_role(user)
                 client.add_user(user, PASSWORD)
@@ -53,8 +66,8 @@ class SecureCluster(Cluster):
                 client.allow(user, "readwrite", prefix=prefix)
             client.enable_auth()
 
-    def client(self, addresses: Sequence[str], user: str = "root") -> Client:
-        return Client(addresses, tls=self.tls, user=user, password=PASSWORD, timeout=30)
+    def client(self, addresses: Sequence[str], user: str = "root", **options: Any) -> Client:
+        return Client(addresses, tls=self.tls, user=user, password=PASSWORD, timeout=30, **options)
 
     def etcdctl(self, addresses: Sequence[str], *arguments: str) -> list[str]:
         endpoints = ",".join(f"https://{address}" for address in addresses)
@@ -63,7 +76,7 @@ class SecureCluster(Cluster):
 
     def proxy(self, flags: Mapping[str, str] | None = None) -> contextlib.AbstractContextManager[Server]:
         """A proxy for all members, with mTLS on both sides."""
-        return running_proxy(self.kind, self.addresses, {**self.client_flags, **self._server_flags, **(flags or {})})
+        return running_proxy(self.kind, self.addresses, {**self.client_flags, **self.server_flags, **(flags or {})})
 
 
 @contextlib.contextmanager

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"log"
 	"math/rand"
 	"strings"
 	"sync/atomic"
@@ -114,14 +113,15 @@ func rows(kvs []*mvccpb.KeyValue) [][]any {
 }
 
 // watch opens one watch for the whole run: resuming it is left to the client library.
-func watch(db *v3.Client, index int, after int64) {
+func watch(db *v3.Client, index int, after int64, onFailure func(reason string)) {
 	position := new(atomic.Int64)
 	watchPositions = append(watchPositions, position)
 	replies := db.Watch(context.Background(), *prefix, v3.WithPrefix(), v3.WithRev(after+1))
 	go func() {
 		for reply := range replies {
 			if reply.Err() != nil {
-				log.Fatal("a watch failed: ", reply.Err())
+				onFailure(reply.Err().Error())
+				return
 			}
 			var kvs []*mvccpb.KeyValue
 			for _, event := range reply.Events {
@@ -132,7 +132,7 @@ func watch(db *v3.Client, index int, after int64) {
 				position.Store(kvs[len(kvs)-1].ModRevision)
 			}
 		}
-		log.Fatal("a watch was closed")
+		onFailure("its channel was closed")
 	}()
 }
 

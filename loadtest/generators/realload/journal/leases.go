@@ -28,7 +28,7 @@ var (
 
 // grant records the lease's plan: keep, revoke or expire. It must not be called concurrently.
 func grant(db *v3.Client, ttl int64, plan string) v3.LeaseID {
-	sent := time.Since(started).Seconds()
+	sent := now()
 	id := retry("a grant", func(ctx context.Context) (*v3.LeaseGrantResponse, error) { return db.Grant(ctx, ttl) }).ID
 	record("granted", fields{"lease": id, "ttl_s": ttl, "plan": plan, "sent_s": sent})
 	leaseTTLs[id] = ttl

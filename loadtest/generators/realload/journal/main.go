@@ -8,6 +8,8 @@
 //	advance N   waits for N more transactions and a lock handover; all watchers have passed the revision
 //	delete N    creates N keys and deletes them all in that revision
 //	finish 0    stops the clients, records the keys and leases at that revision, and exits
+//
+// With -name, the program is instead one client of `make stack`: see steady.go.
 package main
 
 import (
@@ -26,6 +28,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/transport"
 	v3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"golang.org/x/sys/unix"
 )
 
 const (
@@ -47,7 +50,6 @@ var (
 	seed      = flag.Int64("seed", 1, "seed of the clients' choices")
 	path      = flag.String("journal", "journal.jsonl", "file to write")
 
-	started     = time.Now()
 	journal     *json.Encoder
 	journalLock sync.Mutex
 	lastError   atomic.Value
@@ -62,11 +64,18 @@ func must[T any](value T, err error) T {
 	return value
 }
 
+// now is the system's monotonic clock in seconds, so that the journals of several processes can be merged.
+func now() float64 {
+	var at unix.Timespec
+	must(0, unix.ClockGettime(unix.CLOCK_MONOTONIC, &at))
+	return float64(at.Nano()) / 1e9
+}
+
 // record appends to the journal, whose order is therefore that of real time.
 func record(kind string, entry fields) {
 	journalLock.Lock()
 	defer journalLock.Unlock()
-	entry["kind"], entry["at_s"] = kind, time.Since(started).Seconds()
+	entry["kind"], entry["at_s"] = kind, now()
 	must(0, journal.Encode(entry))
 }
 
@@ -119,6 +128,10 @@ func connect() *v3.Client {
 func main() {
 	flag.Parse()
 	journal = json.NewEncoder(must(os.Create(*path)))
+	if *clientName != "" {
+		runSteady()
+		return
+	}
 	seeds := rand.New(rand.NewSource(*seed))
 	var workers sync.WaitGroup
 	repeat := func(db *v3.Client, step func(*v3.Client, *rand.Rand)) {
@@ -135,7 +148,7 @@ func main() {
 	first := get(db, *prefix).Header.Revision
 	record("start", fields{"revision": first})
 	for index, client := range clients {
-		watch(client, index, first)
+		watch(client, index, first, func(reason string) { log.Fatal("a watch failed: ", reason) })
 		repeat(client, writeAndRead)
 		session := openSession(client)
 		workers.Go(func() { contend(session, "brief", func() { time.Sleep(2 * interval) }) })

@@ -1,0 +1,75 @@
+"""The rows of `make stack`: each kind of fault, for each component that it applies to."""
+
+import time
+from collections.abc import Callable
+from typing import NamedTuple
+
+from loadtest.harness.launcher import Server
+from loadtest.stack.servers import Stack
+
+ROLLING_GAP_S = 1.0
+"""The time from one server's readiness to the next one's SIGTERM."""
+
+Inject = Callable[[Stack, Server, float], None]
+"""Applies a fault to a server and repairs it. A lasting fault is kept for that many seconds."""
+
+
+class Fault(NamedTuple):
+    victim: str
+    """`leader`, `follower`, or a server's name."""
+    inject: Inject
+
+
+def _control(_stack: Stack, _victim: Server, duration_s: float) -> None:
+    time.sleep(duration_s)
+
+
+def _restart(_stack: Stack, victim: Server, _duration_s: float) -> None:
+    victim.restart()
+
+
+def _roll(stack: Stack, victim: Server, _duration_s: float) -> None:
+    victim.restart()
+    for server in stack.tier_of(victim):
+        if server is not victim:
+            time.sleep(ROLLING_GAP_S)
+            server.restart()
+
+
+def _kill(_stack: Stack, victim: Server, duration_s: float) -> None:
+    victim.kill()
+    time.sleep(duration_s)
+    victim.start()
+
+
+def _hang(_stack: Stack, victim: Server, duration_s: float) -> None:
+    victim.suspend()
+    time.sleep(duration_s)
+    victim.resume()
+
+
+def _cut(stack: Stack, victim: Server, duration_s: float) -> None:
+    with stack.network.partition(victim.host, stack.network.hosts):
+        time.sleep(duration_s)
+
+
+def _cut_from_members(stack: Stack, victim: Server, duration_s: float) -> None:
+    with stack.network.partition(victim.host, [member.host for member in stack.members]):
+        time.sleep(duration_s)
+
+
+_LASTING = {"kill-{}": _kill, "hang-{}": _hang, "cut-{}": _cut, "cut-{}-from-members": _cut_from_members}
+
+FAULTS = {
+    "control": Fault("gateway", _control),
+    **{
+        f"restart-{victim}": Fault(victim, _restart) for victim in ("gateway", "proxy1", "proxy2", "leader", "follower")
+    },
+    "roll-proxies": Fault("proxy1", _roll),
+    "roll-members": Fault("leader", _roll),
+    **{
+        name.format(component): Fault(victim, inject)
+        for component, victim in (("proxy", "proxy1"), ("leader", "leader"), ("follower", "follower"))
+        for name, inject in _LASTING.items()
+    },
+}
