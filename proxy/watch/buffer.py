@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
+from itertools import islice
+from math import inf
+from operator import attrgetter
 from typing import Final
 
 from kvorum.proxy.pools import Pool, Share
@@ -23,15 +27,20 @@ class EventBuffer:
         self._size_bytes = 0
         self.floor = floor
 
-    def since(self, revision: int) -> list[Batch]:
-        """The batches with events from `revision` on, which is above the floor."""
+    def since(self, revision: int, max_bytes: float = inf) -> list[Batch]:
+        """The batches with events from `revision` on, which is above the floor, until they have `max_bytes`."""
         batches: list[Batch] = []
-        for batch in reversed(self._batches):
+        for batch in islice(self._batches, bisect_left(self._batches, revision, key=attrgetter("last")), None):
             part = batch.since(revision)
-            if part is None:
-                break
+            assert part is not None
             batches.append(part)
-        return batches[::-1]
+            max_bytes -= part.size_bytes
+            if max_bytes <= 0:
+                break
+        return batches
+
+    def has_events_from(self, revision: int) -> bool:
+        return bool(self._batches) and self._batches[-1].last >= revision
 
     def append(self, batch: Batch) -> None:
         while self._batches and not self._fits(batch):

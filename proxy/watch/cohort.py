@@ -19,6 +19,7 @@ from kvorum.proxy.watch.buffer import EventBuffer
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.group import Group
+    from kvorum.proxy.watch.stream import WatchStream
     from kvorum.proxy.watch.upstream_stream import UpstreamWatch
 
 
@@ -132,7 +133,7 @@ class CohortPhase(Enum):
 class Cohort:
     """Watches with the same spec and next revision. That is `next`, or for a live cohort the group's position + 1."""
 
-    __slots__ = ("auth_round", "group", "history", "members", "next", "phase", "size", "upstream")
+    __slots__ = ("auth_round", "group", "history", "members", "next", "phase", "reserved", "size", "upstream")
 
     def __init__(self, group: Group, phase: CohortPhase, next_revision: int) -> None:
         self.group = group
@@ -143,6 +144,8 @@ class Cohort:
         self.upstream: UpstreamWatch | None = None
         self.history: EventBuffer | None = None
         """The events that a lagging cohort has received, which extend the group's buffer once it has caught up."""
+        self.reserved: set[WatchStream] | None = None
+        """Streams that take a lagging cohort's next batch even if their other watches have filled them by then."""
         self.auth_round: int | None = group.auth_round
         """Of a parked cohort: the group's round for which it is authorized; None while a check is pending."""
 

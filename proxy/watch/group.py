@@ -15,6 +15,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from heapq import heappop, heappush
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 from kvorum.base.wire.grpc.calls import Fields
@@ -28,6 +29,7 @@ from kvorum.proxy.watch.cohort import (
     CohortMember,
     CohortPhase,
     Ids,
+    StreamWatches,
     count_of,
     fields_of,
     send_to_watches,
@@ -103,13 +105,14 @@ class Group:
         """Sets the position to a freshly read store revision before the first watch joins."""
         self.position = self.buffer.floor = revision
 
-    def join(self, stream: CohortMember, ids: Ids, next_revision: int) -> None:
-        """Adds watches that have received all events before `next_revision`."""
+    def join(self, stream: CohortMember, ids: Ids, next_revision: int, max_bytes: float = inf) -> None:
+        """Adds watches that have received all events before `next_revision`. They are parked again after `max_bytes`
+        of buffered events."""
         self._ensure_upstream(stream.credentials)
         if next_revision > self.position:
             self._assign_cohort(stream, ids, next_revision)
         elif next_revision > self.buffer.floor:
-            self._replay(stream, ids, next_revision)
+            self._replay(stream, ids, next_revision, max_bytes)
         else:
             self.catch_up(stream, ids, next_revision)
 
@@ -174,9 +177,9 @@ class Group:
             if cohort is not None:
                 yield start, cohort
 
-    def _replay(self, stream: CohortMember, ids: Ids, next_revision: int) -> None:
+    def _replay(self, stream: CohortMember, ids: Ids, next_revision: int, max_bytes: float) -> None:
         """Replays the buffer from a revision, after which the watches are live."""
-        for batch in self.buffer.since(next_revision):
+        for batch in self.buffer.since(next_revision, max_bytes):
             reply = batch.reply
             header = self.hub.terms.with_latest_term(reply.header)
             if header != reply.header:
@@ -193,7 +196,10 @@ class Group:
                     stream.park(self, delivered, batch.last + 1)
                 return
             next_revision = batch.last + 1
-        self._assign_cohort(stream, ids, self.position + 1)
+        if self.buffer.has_events_from(next_revision):
+            stream.park(self, ids, next_revision)
+        else:
+            self._assign_cohort(stream, ids, self.position + 1)
 
     def discard(self, cohort: Cohort, stream: CohortMember, id_field: bytes) -> None:
         cohort.discard(stream, id_field)
@@ -316,9 +322,20 @@ class Group:
     def _deliver_or_park(self, cohort: Cohort, batch: Batch) -> None:
         """Delivers a batch to a cohort that is not live, and parks watches on full streams."""
         self.hub.count_events(batch.reply.events, cohort.size)
+        reserved, cohort.reserved = cohort.reserved or (), None
         for stream, skipped in cohort.deliver(batch):
             cohort.remove_watches(stream, skipped)
-            stream.park(self, skipped, max(cohort.next, batch.first))
+            if stream not in reserved:
+                stream.park(self, skipped, max(cohort.next, batch.first))
+                continue
+            first, *others = fields_of(skipped)  # only one copy may exceed the stream's limit
+            stream.park(self, first, batch.last + 1)
+            if others:
+                stream.park(self, StreamWatches(others), max(cohort.next, batch.first))
+            stream.wire.send_framed(batch.reply.framed(first), batch.reply.pieces)
+        for waiting in reserved:
+            if waiting.wire.writable:
+                self.hub.call_soon(waiting.on_writable)
 
     def _promote(self) -> None:
         if self.future:

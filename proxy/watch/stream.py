@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
+from math import inf
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from google.protobuf.message import DecodeError
@@ -29,6 +32,7 @@ from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.tenants.tenant import Peer, Tenant
 from kvorum.proxy.watch.batch import header_field
 from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Ids, Wire, fields_of
+from kvorum.proxy.watch.fairness import IDLE_S, SHARE_BYTES, ResumeQueue
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.requests import QueuedRequest, RequestKind
 from kvorum.proxy.watch.session import WatchSession
@@ -56,6 +60,7 @@ class WatchStream:
         "_pending_bytes",
         "_progress_pending",
         "_reading",
+        "_resume_queue",
         "_sessions",
         "_tenant",
         "credentials",
@@ -96,6 +101,7 @@ class WatchStream:
         """Cohorts by ID field. None reserves the ID of a pending or compacted watch (W15)."""
         self.pending_creates: dict[bytes, QueuedRequest] = {}
         self._parked: dict[tuple[Spec, int], Cohort] = {}
+        self._resume_queue: ResumeQueue | None = None
         self._last_start = 0
         """The highest start revision of any watch."""
         self._next_id = 0
@@ -152,21 +158,58 @@ class WatchStream:
         self._close()
 
     def on_writable(self) -> None:
-        self.resume()
+        if not self._parked or len(self.watches) == 1:
+            self._resume_queue = None
+            self.resume()
+            return
+        queue = self._resume_queue = self._resume_queue or ResumeQueue()
+        queue.refill(self._parked.values())
+        while (cohort := queue.pop()) is not None:
+            group = cohort.group
+            if self._parked.get((group.spec, cohort.next)) is not cohort:
+                continue
+            if cohort.auth_round != group.auth_round or cohort.next > group.position:
+                self._resume_cohort(cohort)  # this sends nothing
+            elif self.wire.writable:
+                self._serve_share(queue, cohort)
+        self._repeat_progress_request()
+        self._maybe_resume_reading()
+
+    def _serve_share(self, queue: ResumeQueue, cohort: Cohort) -> None:
+        last = queue.catch_up
+        if last is not None and self in last.members and self in (last.reserved or ()):
+            if not queue.has_timer:
+                queue.has_timer = True
+                self._hub.call_later(IDLE_S, partial(self._resume_if_idle, queue))
+            return
+        queue.count_share(cohort.group.spec)
+        id_field = fields_of(cohort.members[self])[0]
+        self._resume_cohort(cohort, SHARE_BYTES)
+        joined = self.watches.get(id_field)
+        if joined is not None and joined.phase is CohortPhase.PARKED:
+            queue.push(joined)
+        elif joined is not None and joined.phase is CohortPhase.BEHIND:
+            queue.catch_up, joined.reserved = joined, joined.reserved or set()
+            joined.reserved.add(self)
+
+    def _resume_if_idle(self, queue: ResumeQueue) -> None:
+        queue.has_timer = False
+        if self._parked and self.wire.writable:
+            self.resume()
 
     def resume(self) -> None:
         """Resumes each parked watch from its revision."""
-        for cohort in list(self._parked.values()):
+        for cohort in sorted(self._parked.values(), key=attrgetter("next")):
             if self._parked.get((cohort.group.spec, cohort.next)) is cohort:
                 self._resume_cohort(cohort)
         self._repeat_progress_request()
         self._maybe_resume_reading()
 
-    def _resume_cohort(self, cohort: Cohort) -> None:
+    def _resume_cohort(self, cohort: Cohort, max_bytes: float = inf) -> None:
         group = cohort.group
         if cohort.auth_round == group.auth_round:
             del self._parked[group.spec, cohort.next]
-            group.join(self, cohort.members[self], cohort.next)
+            group.join(self, cohort.members[self], cohort.next, max_bytes)
             group.release()
         elif cohort.auth_round is not None:
             cohort.auth_round = None
@@ -438,6 +481,7 @@ class WatchStream:
         self.watches.clear()
         self.pending_creates.clear()
         self._parked.clear()
+        self._resume_queue = None
         self._stop_waiting()
         self._hub.remove_stream(self)
 

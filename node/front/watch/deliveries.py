@@ -331,16 +331,9 @@ class Deliveries:
             reply = replies[fragment]
             if reply is None:
                 reply = replies[fragment] = self._build_reply(header, events, event_count, fragment=fragment)
-            self.events += event_count * len(registration.watches)
-            split = registration.send_reply(reply, served)
-            if split is None and registration.wire.writable:
-                continue
-            if split is None and self._may_read_ahead(registration.wire):
-                registration.stream.delay_progress()
-            else:
-                registration.stream.pause(split)
+            registration.stream.on_history(registration, reply, served)
 
-    def _may_read_ahead(self, wire: ReplyStream) -> bool:
+    def may_read_ahead(self, wire: ReplyStream) -> bool:
         if not isinstance(wire, ServerStream) or wire.buffered_bytes >= READ_AHEAD_BYTES:
             return False
         streams = {wire, *(stream for stream in self._reading_ahead if stream.buffered_bytes)}

@@ -19,6 +19,7 @@ from kvorum.base.protocol.watch_replies import (
     DUPLICATE_ID,
     EMPTY_RANGE,
     NO_WATCH,
+    Reply,
     encode_compacted,
     encode_rejected,
     watch_id_field,
@@ -28,6 +29,7 @@ from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.errors import CODE_NAMES, Code, Status, unmarshal_error
 from kvorum.node.front.member import ANONYMOUS, WATCH, Caller, CallHeaders, admit_stream, authorize, resolve_user
 from kvorum.node.front.watch.deliveries import Deliveries
+from kvorum.node.front.watch.fairness import MAX_SLICE_BYTES, CatchUpOrder
 from kvorum.node.front.watch.groups import NO_MARK, ClientWatch, Registration, WatchSpec, WatchState
 from kvorum.node.links.requests import Op
 from kvorum.node.links.watches import FRAGMENT, NODELETE, NOPUT, PREV
@@ -64,6 +66,9 @@ class WatchStream:
     is_operator = False
     """The stream belongs to the Operator service: it requires root, and works in every state of the keyspace."""
     on_watch: OnWatch | None = None
+    _order: CatchUpOrder | None = None
+    _overflow: tuple[int, int] | None = None
+    """The last revision of the slice of history that has filled the stream, and its bytes since then."""
 
     def __init__(self, deliveries: Deliveries, wire: ReplyStream, caller: Caller) -> None:
         self._deliveries = deliveries
@@ -138,8 +143,11 @@ class WatchStream:
         """The stream is writable again: resumes each watch at its position."""
         if self.closed:
             return
+        self._overflow = None
         if self.paused:
             self._resume()
+        else:
+            self._resume_next()
         self._maybe_resume_reading()
 
     # requests
@@ -328,14 +336,11 @@ class WatchStream:
             self._send_progress(revision, 1)
         self._complete_pending(subject[1])
 
-    def delay_progress(self) -> None:
-        """The stream is full: progress requests get their response once its watches have caught up (WP9)."""
-        self._was_paused = True
-
     def check_caught_up(self) -> None:
         """Sends the progress replies that a pause has delayed, if all watches are live again."""
+        self._resume_next()
         if self._was_paused and not self.parked and self.live_registrations == len(self.registrations):
-            self._was_paused = False
+            self._was_paused, self._order = False, None
             delayed, self._delayed_progress_requests = self._delayed_progress_requests, 0
             self._send_progress(self._deliveries.delivered_revision, delayed)
 
@@ -409,9 +414,38 @@ class WatchStream:
             self.live_registrations -= 1
         del self.registrations[registration]
         self._deliveries.unregister(registration)
+        self._stop_waiting_for(registration)
+
+    def _stop_waiting_for(self, registration: Registration) -> None:
+        if self._order is not None:
+            self._order.resumed.discard(registration)
+
+    def on_history(self, registration: Registration, reply: Reply, revision: int) -> None:
+        """Sends past events up to `revision`, or pauses if the stream is full."""
+        overflow_revision, size_bytes = self._overflow or (revision, 0)
+        if overflow_revision != revision:
+            self.pause()
+            return
+        self._deliveries.events += reply.events * len(registration.watches)
+        size_bytes += reply.size_bytes * len(registration.watches)
+        split = registration.send_reply(reply, revision)
+        if self._order is not None:
+            self._order.on_served(registration, reply.events)
+        is_contended = self._order is not None and len(self.registrations) + len(self.parked) > 1
+        if split is not None:
+            self.pause(split)
+        elif self._wire.writable:
+            self._resume_next()
+        elif not is_contended and self._deliveries.may_read_ahead(self._wire):
+            self._was_paused = True
+        elif len(self.registrations) - self.live_registrations > 1 and size_bytes < MAX_SLICE_BYTES:
+            self._was_paused, self._overflow = True, (revision, size_bytes)
+        else:
+            self.pause()
 
     def on_live(self, registration: Registration, next_revision: int) -> None:
         registration.next_revision = next_revision
+        self._stop_waiting_for(registration)
         for watch in registration.watches.values():
             if watch.start > self._progress_from:
                 self._progress_from = watch.start
@@ -488,8 +522,16 @@ class WatchStream:
                 merged[key] = registration
             else:
                 existing.absorb(registration)
-        for registration in merged.values():
-            self._register(registration, self._on_registered, registration)
+        self.parked = dict.fromkeys(merged.values())
+        self._order = self._order or CatchUpOrder()
+        self._order.on_writable(self.parked)
+        self._resume_next()
+
+    def _resume_next(self) -> None:
+        order = self._order
+        while order is not None and self.parked and not (order.resumed or self.paused or self._overflow):
+            for registration in order.take(self.parked, self._deliveries.delivered_revision):
+                self._register(registration, self._on_registered, registration)
 
     def on_compacted(self, registration: Registration, compacted: int) -> None:
         """The next revision is compacted: cancels the watches but keeps their IDs reserved (W14, W15)."""
@@ -500,6 +542,8 @@ class WatchStream:
             watch.event_at_last_tick = NO_MARK
             self._compacted_watches += 1
             self._wire.send(encode_compacted(header, watch.id_field, compacted))
+        self._stop_waiting_for(registration)
+        self._resume_next()
 
     # closing
 

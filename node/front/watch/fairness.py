@@ -1,0 +1,62 @@
+"""Chooses which parked registrations of a slowly read stream catch up next.
+
+The watch process serves registrations in the order of its scan, and the first responses fill the stream. If all of them
+resumed together, the same ones would win each time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from operator import attrgetter
+from typing import Final
+
+from kvorum.node.front.watch.groups import Registration
+
+DECAY: Final = 0.9
+"""Applied to each registration's `recent_events` whenever its stream becomes writable."""
+
+MAX_SLICE_BYTES: Final = 2 << 20
+"""A full stream still takes this much of the slice of history that has filled it, so its watches advance together."""
+
+
+def next_to_resume(parked: Collection[Registration], min_count: int) -> list[Registration]:
+    """Those that are furthest behind, but first any that have had at most half as many events: these need little of
+    the stream, and would otherwise share the whole lag of the busy ones."""
+    ordered = sorted(parked, key=attrgetter("next_revision"))
+    quiet = [item for item in ordered if 2 * item.recent_events <= ordered[0].recent_events]
+    # A stream fills up within a revision, so watches that were live together can be one apart.
+    last_revision = ordered[min(min_count, len(ordered)) - 1].next_revision + 1
+    return quiet or [item for item in ordered if item.next_revision <= last_revision]
+
+
+class CatchUpOrder:
+    """The state of a stream from its first pause until all its watches are live."""
+
+    __slots__ = ("_min_count", "_waiting_from", "resumed")
+
+    def __init__(self) -> None:
+        self.resumed: set[Registration] = set()
+        """The parked registrations wait until these are live or have overtaken them."""
+        self._waiting_from = 0
+        self._min_count = 1
+
+    def on_writable(self, parked: Collection[Registration]) -> None:
+        self.resumed.clear()
+        self._min_count = 1
+        for registration in parked:
+            registration.recent_events *= DECAY
+
+    def take(self, parked: dict[Registration, None], revision: int) -> list[Registration]:
+        """Removes the next registrations from `parked`. Those that start after `revision` delay no others."""
+        taken = next_to_resume(parked, self._min_count)
+        self._min_count *= 2  # a client that keeps up needs only a few round trips to the watch process
+        for registration in taken:
+            del parked[registration]
+        self.resumed.update(item for item in taken if item.next_revision <= revision + 1)
+        self._waiting_from = min((item.next_revision for item in parked), default=0)
+        return taken
+
+    def on_served(self, registration: Registration, events: int) -> None:
+        registration.recent_events += events
+        if registration.next_revision > self._waiting_from:
+            self.resumed.discard(registration)

@@ -1,0 +1,53 @@
+"""Shares a slowly read stream among its parked watches: the one that is furthest behind goes first.
+
+A watch that has had less than half as many shares as that one precedes it. It needs little of the stream, and would
+otherwise have the whole lag of the busy ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from heapq import heappop, heappush
+from itertools import count
+from operator import attrgetter
+from typing import Final
+
+from kvorum.proxy.watch.cohort import Cohort
+from kvorum.proxy.watch.spec import Spec
+
+SHARE_BYTES: Final = 8 << 10
+"""The buffered events that a watch gets before the next is chosen."""
+
+IDLE_S: Final = 0.25
+"""How long a writable stream waits for a watch that gets its events from the member, before all others resume."""
+
+DECAY: Final = 0.99
+MIN_SHARES: Final = 0.05
+
+
+class ResumeQueue:
+    """A stream has one while several of its watches are behind."""
+
+    def __init__(self) -> None:
+        self._recent_shares: dict[Spec, float] = {}
+        self._heap: list[tuple[int, int, Cohort]] = []
+        self._numbers = count()
+        self.catch_up: Cohort | None = None
+        """The last cohort that has reserved the stream for a response from the member."""
+        self.has_timer = False
+
+    def refill(self, parked: Collection[Cohort]) -> None:
+        shares = {spec: recent * DECAY for spec, recent in self._recent_shares.items() if recent > MIN_SHARES}
+        self._recent_shares, self._heap = shares, []
+        quiet_below = shares.get(min(parked, key=attrgetter("next")).group.spec, 0) / 2
+        for cohort in parked:
+            self.push(cohort, is_quiet=shares.get(cohort.group.spec, 0) < quiet_below)
+
+    def push(self, cohort: Cohort, *, is_quiet: bool = False) -> None:
+        heappush(self._heap, (0 if is_quiet else cohort.next, next(self._numbers), cohort))
+
+    def pop(self) -> Cohort | None:
+        return heappop(self._heap)[2] if self._heap else None
+
+    def count_share(self, spec: Spec) -> None:
+        self._recent_shares[spec] = self._recent_shares.get(spec, 0) + 1

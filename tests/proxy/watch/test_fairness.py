@@ -1,0 +1,61 @@
+"""The watches of a slowly read stream share it, at a member and at a proxy."""
+
+from collections import defaultdict
+
+import pytest
+
+from kvorum.node.watch import registry
+from kvorum.proxy.watch import buffer
+from tests.node.watch.assembly import World, revisions
+from tests.proxy.watch.assembly import ProxyWorld
+
+BUSY, ROUNDS = 20, 200
+QUIET = BUSY + 1
+
+
+@pytest.fixture(params=["member-ring", "member-history", "proxy-buffer", "proxy-upstream"])
+def world(request, monkeypatch):
+    """Named after the source of missed events. Slices and streams have a sixteenth of their real size."""
+    monkeypatch.setattr(registry, "SLICE_BYTES", 64 << 10)
+    if request.param == "proxy-upstream":
+        monkeypatch.setattr(buffer, "MAX_BUFFER_BYTES", 10_000)
+    kind = World if request.param.startswith("member") else ProxyWorld
+    return kind(ring_bytes=50_000 if request.param == "member-history" else 1 << 30)
+
+
+@pytest.mark.parametrize("value_bytes", [500, 5000])
+def test_no_watch_starves_on_a_stream_read_at_half_the_event_rate(world, value_bytes):
+    client = world.fronts[0].open(16 << 10)
+    for watch_id in range(1, QUIET + 1):
+        client.create(b"%d" % watch_id, watch_id=watch_id)
+    client.create(b"future", watch_id=99, start_revision=1 << 40)
+    world.run()
+    client.take()
+    written, received, credit = defaultdict(list), defaultdict(list), 0
+
+    def read_one():
+        client.read(1)
+        reply = client.replies.pop()
+        received[reply.watch_id] += revisions([reply])
+        return len(reply.events)
+
+    for number in range(ROUNDS):
+        for watch_id in range(1, QUIET + (number % 10 == 0)):
+            written[watch_id].append(world.put(b"%d" % watch_id, bytes(value_bytes)))
+        world.run()
+        credit += BUSY // 2
+        while credit > 0 and client.buffer:
+            credit -= read_one()
+            if client.writable:
+                world.run()
+    counts = [len(received[watch_id]) for watch_id in range(1, QUIET)]
+    print(min(counts), max(counts), len(received[QUIET]), client.max_buffered_bytes)
+    assert min(counts) >= 0.35 * ROUNDS and max(counts) <= 0.7 * ROUNDS, counts
+    assert len(received[QUIET]) >= 0.7 * len(written[QUIET])
+    assert client.max_buffered_bytes < 200_000
+
+    while client.buffer:
+        while client.buffer:
+            read_one()
+        world.run()
+    assert received == written
