@@ -19,6 +19,7 @@ class FakeExchange:
     """Records the response: `status`, `reply_headers`, `chunks`, and whether it is `finished`."""
 
     whole_body: bytes | None = None
+    is_finite = False
 
     def __init__(self, method: str, target: str, headers: dict[str, str] | None = None) -> None:
         self.method = method
@@ -141,6 +142,9 @@ class FakeTransport:
     def write(self, data: bytes) -> None:
         assert not self.is_closing()
         self.written += data
+
+    def get_extra_info(self, _name: str) -> None:
+        return None
 
     def get_write_buffer_size(self) -> int:
         return self.unsent_bytes

@@ -160,6 +160,7 @@ class Forwarder:
             if full_body is not None:
                 request.exchange.respond(response.status_code, fields, full_body)
             else:
+                request.exchange.is_finite = not _is_watch(request)
                 request.exchange.start(response.status_code, fields)
                 await self._stream_response(connection, request)
             return True

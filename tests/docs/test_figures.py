@@ -17,12 +17,13 @@ from kvorum.node.flags.table import FLAGS
 from kvorum.node.front.auth import passwords
 from kvorum.node.front.dispatch import admission, calls, lease_forwarding
 from kvorum.node.front.services import snapshots
-from kvorum.node.front.v2 import bodies, forms, watches
+from kvorum.node.front.v2 import forms, watches
 from kvorum.node.links import v2
 from kvorum.proxy import namespaces_file, pools, process, upstream_share
 from kvorum.proxy.cache import lists
 from kvorum.proxy.keyspaces import held_calls
 from kvorum.proxy.tenants import service
+from kvorum.server import bodies
 from kvorum.server.audit import log, records
 from tests.docs.citations import ROOT
 

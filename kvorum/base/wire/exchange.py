@@ -45,6 +45,9 @@ class Exchange(Protocol):
     """Called once if the client disconnects before the response is finished."""
     on_writable: Callable[[], None] | None
     """Called when `writable` turned true again."""
+    is_finite: bool
+    """Set by a handler with `on_disconnect` whose response ends by itself, so that a half-closed client still gets it.
+    Otherwise a half-close counts as a disconnect: the two look alike, and a watch or lock must not wait on."""
 
     @property
     def whole_body(self) -> bytes | None:

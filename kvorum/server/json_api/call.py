@@ -12,6 +12,7 @@ from kvorum.base.timers import CallLater
 from kvorum.base.wire.exchange import JSON, Fields, Request
 from kvorum.base.wire.grpc import codec
 from kvorum.errors import Code
+from kvorum.server.bodies import BodyTransfers
 from kvorum.server.json_api import messages as json_messages
 from kvorum.server.json_api.messages import JsonError
 from kvorum.server.json_api.objects import JsonObjectSplitter
@@ -69,6 +70,9 @@ THREAD_THRESHOLD_BYTES: Final = 64 * 1024
 """Larger responses are converted to JSON in a thread: 64 KiB of small keys take 1.3 ms, and 10,000 keys 30 ms, of which
 one library call holds the GIL for 1 ms."""
 
+LARGE_BODY_BYTES: Final = 1 << 20
+"""Larger JSON is written as the client reads it, within the memory limit of `BodyTransfers`."""
+
 
 class CallSettings(NamedTuple):
     """Settings shared by all JSON calls. `message_bytes` limits a request message, as in gRPC (P4)."""
@@ -77,6 +81,7 @@ class CallSettings(NamedTuple):
     run_in_thread: RunInThread
     message_bytes: int
     traffic: Traffic
+    bodies: BodyTransfers
 
     @property
     def max_json_bytes(self) -> int:

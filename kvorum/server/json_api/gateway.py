@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from kvorum.base.protocol import methods
 from kvorum.base.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.timers import CallLater, Timer
@@ -18,8 +19,10 @@ from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.routes import Route as CountedRoute
 from kvorum.base.wire.routes import StreamOpen, StreamRoute, UnaryHandler, UnaryRoute
 from kvorum.errors import Code
+from kvorum.server.bodies import TimedBodyTransfers
 from kvorum.server.json_api import messages as json_messages
 from kvorum.server.json_api.call import (
+    LARGE_BODY_BYTES,
     REPLY_HEADERS,
     THREAD_THRESHOLD_BYTES,
     CallSettings,
@@ -37,6 +40,8 @@ from kvorum.server.json_api.stream import BodyStream
 
 PREFIX: Final = "/v3/"
 BETA_PREFIX: Final = "/v3beta/"
+
+_WAITING_METHODS: Final = frozenset((methods.WATCH, methods.OBSERVE, methods.LOCK, methods.CAMPAIGN))
 
 COMMON_NAME_IGNORED: Final = (
     "CommonName of client sending a request against gateway will be ignored and not used as expected\n"
@@ -63,7 +68,9 @@ class JsonGateway:
         """The calls that are served, by gRPC path, with their counts."""
         self.routes.update({path: StreamRoute(path, stream_open) for path, stream_open in streams.items()})
         self.traffic = Traffic()
-        self._settings = CallSettings(call_later, run_in_thread, message_bytes, self.traffic)
+        self._settings = CallSettings(
+            call_later, run_in_thread, message_bytes, self.traffic, TimedBodyTransfers(call_later)
+        )
 
     def handle(self, request: Request) -> None:
         """Serves a request whose path begins with /v3/ or /v3beta/ (J16-J18)."""
@@ -126,6 +133,7 @@ class JsonGateway:
             respond_with_error(request, Code.INVALID_ARGUMENT, f"invalid binary header {error}")
             return
         head = JsonHead(route.path, metadata, timeout_s, request.header(b"host") or "")
+        request.exchange.is_finite = route.path not in _WAITING_METHODS
         grpc_route = self.routes.get(route.path)
         if isinstance(grpc_route, StreamRoute):
             BodyStream(self._settings, request, route, head, grpc_route).start()
@@ -246,7 +254,12 @@ class JsonCall:
                 on_cancel()
 
     def _respond(self, body: bytes) -> None:
-        self._request.respond(200, REPLY_HEADERS, body)
+        request, exchange = self._request, self._request.exchange
+        if len(body) <= LARGE_BODY_BYTES:
+            request.respond(200, REPLY_HEADERS, body)
+        else:
+            exchange.start(200, (*request.common_headers, *REPLY_HEADERS, (b"content-length", b"%d" % len(body))))
+            self._settings.bodies.write(exchange, body, exchange.finish)
 
     def _on_deadline(self) -> None:
         on_cancel = self._on_cancel

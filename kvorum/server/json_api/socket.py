@@ -7,7 +7,9 @@ framing. `kvorum.base.wire` has parsed the handshake request, so only the respon
 from __future__ import annotations
 
 import asyncio
+import codecs
 from collections.abc import Callable
+from functools import partial
 from typing import Final, cast
 
 from wsproto.connection import Connection, ConnectionState, ConnectionType
@@ -17,6 +19,7 @@ from wsproto.utilities import generate_accept_token
 
 from kvorum.base.timers import CallLater, Timer
 from kvorum.base.wire.exchange import Exchange, Fields, field_values
+from kvorum.base.wire.transport.linger import Linger
 
 VERSION: Final = "13"
 
@@ -81,6 +84,7 @@ class JsonSocket(asyncio.Protocol):
     """The protocol of an upgraded connection, and the `Exchange` for its single call."""
 
     method = "POST"
+    is_finite = False
 
     def __init__(
         self,
@@ -107,6 +111,8 @@ class JsonSocket(asyncio.Protocol):
         self._message_bytes = 0
         self._socket = Connection(ConnectionType.SERVER)
         self._transport: asyncio.Transport | None = None
+        self._decoder = codecs.getincrementaldecoder("utf-8")()
+        self._is_in_message = False
         self._congested = False
         self._timer: Timer | None = None
         self._on_chunk: Callable[[bytes], None] | None = None
@@ -172,21 +178,27 @@ class JsonSocket(asyncio.Protocol):
 
     def respond(self, _status: int, _headers: Fields, body: bytes) -> None:
         """See Exchange: one message; an error's status is also in its JSON."""
-        self.write(body)
+        self.write(body + b"\n")
         self.finish()
 
     def start(self, _status: int, _headers: Fields) -> None:
         """See Exchange. A no-op: the handshake already sent the response headers."""
 
     def write(self, chunk: bytes) -> None:
-        """See Exchange: one message per line."""
+        """See Exchange: one message per line. An incomplete line is sent as a fragment."""
         if self._socket.state is ConnectionState.OPEN:
-            for line in chunk.split(b"\n"):
-                if line:
-                    self._send(TextMessage(data=line.decode()))
+            *lines, rest = self._decoder.decode(chunk).split("\n")
+            for line in lines:
+                if line or self._is_in_message:
+                    self._is_in_message = False
+                    self._send(TextMessage(data=line))
+            if rest:
+                self._is_in_message = True
+                self._send(TextMessage(data=rest, message_finished=False))
 
     def finish(self) -> None:
         """See Exchange: begins the closing handshake."""
+        self.write(b"\n")
         self._clear_callbacks()
         self._close(CloseReason.NORMAL_CLOSURE)
 
@@ -243,9 +255,15 @@ class JsonSocket(asyncio.Protocol):
         if self._socket.state is ConnectionState.OPEN:
             self._send(CloseConnection(code=code, reason=reason))
             if self._transport is not None:
-                self._timer = self._call_later(CLOSE_WAIT_S, self._transport.abort)
+                self._timer = self._call_later(CLOSE_WAIT_S, partial(self._abort_after, Linger(), 0.0))
                 if not self._transport.is_closing():
                     self._transport.resume_reading()  # for the client's close frame; no error if it is not paused
+
+    def _abort_after(self, linger: Linger, waited_s: float) -> None:
+        if self._transport is None or linger.is_over(self._transport, waited_s):
+            self.abort()
+        else:
+            self._timer = self._call_later(CLOSE_WAIT_S, partial(self._abort_after, linger, waited_s + CLOSE_WAIT_S))
 
     def _send(self, event: Event) -> None:
         data = self._socket.send(event)

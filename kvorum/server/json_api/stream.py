@@ -13,6 +13,7 @@ from kvorum.base.wire.routes import CancelReason, StreamHandler, StreamRoute
 from kvorum.errors import Code
 from kvorum.server.json_api import messages as json_messages
 from kvorum.server.json_api.call import (
+    LARGE_BODY_BYTES,
     REPLY_HEADERS,
     THREAD_THRESHOLD_BYTES,
     CallSettings,
@@ -58,8 +59,9 @@ class BodyStream:
         self._half_closed = False
         self._delivered = False
         self._counted = False
-        self._conversion_queue: deque[list[bytes]] = deque()  # the first is being converted in the thread
+        self._conversion_queue: deque[list[bytes]] = deque()  # the first is being converted or written
         self._queued_bytes = 0
+        self._first_bytes = 0  # exempt from the limit, because one message may have any size
         self._final_status: tuple[int, str] | None = None  # the final status, held until the queue drains
 
     def start(self) -> None:
@@ -229,7 +231,7 @@ class BodyStream:
         self._settings.traffic.sent_bytes += size
         if not self._conversion_queue and size <= THREAD_THRESHOLD_BYTES:
             self._write_lines(self._to_json_lines(messages))
-        elif self._queued_bytes > QUEUE_BYTES:
+        elif self._queued_bytes - self._first_bytes > QUEUE_BYTES:
             self._fail(Code.RESOURCE_EXHAUSTED, "grpc: stream queue is full", CancelReason.OVERFLOW)
         else:
             self._conversion_queue.append(messages)
@@ -239,14 +241,29 @@ class BodyStream:
 
     def _convert_in_thread(self) -> None:
         messages = self._conversion_queue[0]
+        self._first_bytes = sum(map(len, messages))
         self._settings.run_in_thread(lambda: self._to_json_lines(messages), self._on_lines)
 
     def _on_lines(self, lines: bytes) -> None:
         """Sends the head of the queue once it is converted."""
         if not self._conversion_queue:
             return  # the client has disconnected
-        self._queued_bytes -= sum([len(message) for message in self._conversion_queue.popleft()])
-        self._write_lines(lines)
+        self._conversion_queue[0] = []
+        if len(lines) <= LARGE_BODY_BYTES:
+            self._write_lines(lines)
+            self._on_written()
+        else:
+            self._send_headers(200, *REPLY_HEADERS)
+            self._settings.bodies.write(self._exchange, lines, self._on_written)
+
+    def _on_written(self) -> None:
+        if not self._conversion_queue:
+            return  # the write has closed the connection
+        self._conversion_queue.popleft()
+        self._queued_bytes -= self._first_bytes
+        self._first_bytes = 0
+        if not self._closed:
+            self._exchange.on_writable = self._on_writable
         if self._conversion_queue:
             self._convert_in_thread()
         elif self._final_status is not None:

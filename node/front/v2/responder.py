@@ -9,8 +9,8 @@ import orjson
 from kvorum.base.wire.exchange import JSON, EncodedFields, Exchange, Fields, Request
 from kvorum.base.wire.http1.simple import encode_lines
 from kvorum.node.front.member import Member
-from kvorum.node.front.v2.bodies import PIECE_BYTES, BodyTransfers
 from kvorum.node.links.v2 import HttpError
+from kvorum.server.bodies import PIECE_BYTES, BodyTransfers
 
 _KEY_LINES: Final = b"%bX-Etcd-Index: %d\r\nX-Raft-Index: %d\r\nX-Raft-Term: %d\r\n"
 
@@ -39,6 +39,7 @@ class Responder:
         if len(body) <= PIECE_BYTES:
             exchange.respond(status, headers, body)
         else:
+            exchange.is_finite = True
             exchange.start(status, headers)
             self.bodies.write(exchange, body, exchange.finish)
 

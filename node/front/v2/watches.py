@@ -12,11 +12,11 @@ from sortedcontainers import SortedDict
 
 from kvorum.base.wire.exchange import Request
 from kvorum.errors import Status
-from kvorum.node.front.v2.bodies import PIECE_BYTES
 from kvorum.node.front.v2.calls import MEMBER, Credentials, V2Calls, error_response
 from kvorum.node.front.v2.responder import Responder
 from kvorum.node.links import v2
 from kvorum.node.links.v2 import EVENT, OF_DIRECTORY, REMOVAL, KeysError
+from kvorum.server.bodies import PIECE_BYTES
 
 MAX_WATCHES: Final = 50_000
 """Per front process. Each needs a connection or an HTTP/2 stream, and about 1 KiB here."""

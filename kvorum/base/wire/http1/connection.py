@@ -1,8 +1,8 @@
 """HTTP/1.1 on the same port as gRPC, parsed by h11: JSON, health and metrics are written against this.
 
-One exchange at a time per connection; pipelined requests wait for it. An exchange's body and reply are independent:
-a reply may begin before the body has ended, and stay open after it. A simple exchange (`http1_simple.py`) bypasses h11,
-which stays idle and only buffers what arrives meanwhile.
+One exchange at a time per connection; pipelined requests wait until the client has read most of its reply.
+An exchange's body and reply are independent: a reply may begin before the body has ended, and stay open after it.
+A simple exchange (`simple.py`) bypasses h11, which stays idle and only buffers what arrives meanwhile.
 """
 
 import asyncio
@@ -17,13 +17,14 @@ from kvorum.base.wire.http1 import simple
 from kvorum.base.wire.http1.exchange import Http1Exchange as Http1Exchange
 from kvorum.base.wire.http1.simple import REASONS, Headers
 from kvorum.base.wire.limits import ServerLimits
+from kvorum.base.wire.transport.linger import Linger
+from kvorum.base.wire.transport.socket_transport import SocketTransport
 
 _WRITE_HIGH = 32 * 1024  # small, because each of many stalled watches keeps this much; the kernel buffers more
 _WRITE_LOW = 8 * 1024
 _COALESCE_BYTES = 64 * 1024  # the most output coalesced into one write
 _PIPELINED_BYTES = 64 * 1024  # buffered during an exchange; beyond this, reading pauses
 _CLOSE_LINGER_S = 2.0  # for the client to read the response to a partly read request
-_CLOSE_TIMEOUT_S = 30.0  # the same, for a response that the socket has not accepted yet
 
 
 class Http1Handler(Protocol):
@@ -58,7 +59,8 @@ class Http1Connection(asyncio.Protocol):
         self._paused = {"body": False, "pipeline": False}
         self._discarded_bytes = 0
         self._unread_bytes = 0  # of a body with a Content-Length
-        self._draining = False
+        self._draining = self._is_input_closed = False
+        self._linger = Linger()
         self._close_by: float | None = None
         self._loop = asyncio.get_running_loop()
         self._time = self._loop.time
@@ -84,7 +86,8 @@ class Http1Connection(asyncio.Protocol):
             return
         if self._close_by is not None:
             return
-        if self._is_h11_idle and self._exchange is None and len(data) <= self._limits.http1_body_bytes:
+        is_idle = self._is_h11_idle and self._exchange is None and not self.congested
+        if is_idle and len(data) <= self._limits.http1_body_bytes:
             request = simple.parse(data, self._limits.http1_header_bytes)
             if request is not None:
                 self._is_first_request = False
@@ -98,15 +101,12 @@ class Http1Connection(asyncio.Protocol):
         self._receive(data)
 
     def eof_received(self) -> bool:
-        # A half-close after a request still allows a response; with a stream open, it is a disconnect.
         if self._upgraded_protocol is not None:
             return bool(self._upgraded_protocol.eof_received())
-        exchange = self._exchange
-        if exchange is None or exchange.on_disconnect is not None or self._is_body_incomplete():
+        if self._close_by is not None:
             return False
-        if not self._transport.can_write_eof():
-            return False  # TLS has no half-close
-        self._draining = True
+        self._is_input_closed, self._is_h11_idle = True, False
+        self._pump()
         return True
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -132,6 +132,8 @@ class Http1Connection(asyncio.Protocol):
         exchange = self._exchange
         if exchange is not None and exchange.on_writable is not None:
             exchange.on_writable()
+        elif exchange is None and not self._is_h11_idle:
+            self._pump()
 
     # From the server.
 
@@ -140,15 +142,16 @@ class Http1Connection(asyncio.Protocol):
         if self._upgraded_protocol is not None:
             return
         if self._close_by is not None:
-            if now > self._close_by:
+            if now > self._close_by and self._linger.is_over(self._transport, now):
                 self._transport.abort()
             return
         if self._exchange is not None and not self._waits_for_body():
             return
         limits = self._limits
-        if now - self._waiting_since > (
-            limits.preface_timeout_s if self._is_first_request else limits.http1_idle_timeout_s
-        ):
+        timeout_s = limits.preface_timeout_s if self._is_first_request else limits.http1_idle_timeout_s
+        if now - self._waiting_since <= timeout_s:
+            return
+        if self._exchange is not None or self._linger.is_over(self._transport, now):
             self._transport.abort()
 
     def drain(self) -> None:
@@ -156,7 +159,10 @@ class Http1Connection(asyncio.Protocol):
         self._draining = True
         if self._exchange is None and self._upgraded_protocol is None and self._close_by is None:
             self._flush()
-            self._transport.close()
+            if self._transport.get_write_buffer_size():
+                self._close()
+            else:
+                self._transport.close()
 
     retire = drain
 
@@ -199,6 +205,8 @@ class Http1Connection(asyncio.Protocol):
             self._draining |= closes
             self._write(head)
             return
+        if not is_whole and self._h11.their_http_version == b"1.0" and isinstance(self._transport, SocketTransport):
+            self._transport.set_resets(True)  # a normal close would mark the end of the body
         out = [(b"date", http_date(time.time())), *headers]
         # Too much is left to discard, so the client must not send another request on this connection.
         abandons_body = is_whole and self._unread_bytes > self._limits.http1_body_bytes
@@ -209,12 +217,12 @@ class Http1Connection(asyncio.Protocol):
     def send_chunk(self, chunk: bytes) -> None:
         exchange = self._exchange
         if chunk and exchange is not None and exchange.method != "HEAD":
+            if self._transport.get_write_buffer_size() > self._limits.stream_queue_bytes:
+                self._transport.abort()  # the handler ignores `writable`; a single chunk may have any size
             if not self._is_simple:
                 self._write(self._h11.send(h11.Data(data=chunk)))
             else:
                 self._write(b"%x\r\n%b\r\n" % (len(chunk), chunk) if self._is_chunked else chunk)
-            if self._transport.get_write_buffer_size() > self._limits.stream_queue_bytes:
-                self._transport.abort()
 
     def finish(self) -> None:
         was_simple, self._is_simple, self._simple_body = self._is_simple, False, None
@@ -304,12 +312,25 @@ class Http1Connection(asyncio.Protocol):
             self._pumping = False
         if self._upgraded_protocol is not None or self._is_h11_idle:
             return
+        if self._is_input_closed:
+            self._close_if_served()
+            return
         buffered_bytes = len(self._h11.trailing_data[0])
         self._is_h11_idle = not buffered_bytes and self._h11.their_state is h11.IDLE and self._h11.our_state is h11.IDLE
         if buffered_bytes > _PIPELINED_BYTES and not self._paused["pipeline"]:
             self.pause(body=False)
         elif buffered_bytes <= _PIPELINED_BYTES and self._paused["pipeline"]:
             self.resume(body=False)
+
+    def _close_if_served(self) -> None:
+        """A half-closed client still gets the responses to its complete requests; see `Exchange.is_finite`."""
+        exchange = self._exchange
+        if exchange is None:
+            if not self.congested:
+                self._close()
+        elif self._waits_for_body() or (exchange.on_disconnect is not None and not exchange.is_finite):
+            self._flush()
+            self._transport.abort()
 
     def _step(self) -> bool:
         """Processes one event; False if no progress is possible now."""
@@ -331,6 +352,8 @@ class Http1Connection(asyncio.Protocol):
             self._waiting_since = self._time()
         if exchange is not None and not exchange.reads_body and self._is_body_incomplete() and exchange.has_body:
             return False
+        if connection.their_state is h11.MUST_CLOSE or (connection.their_state is h11.IDLE and self.congested):
+            return False  # h11 would reject any input after the last request, and so interrupt its response
         event = connection.next_event()
         if isinstance(event, h11.Request):
             self._is_first_request = False
@@ -379,6 +402,8 @@ class Http1Connection(asyncio.Protocol):
             self.send_head(status, [*headers, (b"content-length", b"%d" % len(body))])
             self._write(self._h11.send(h11.Data(data=body)))
             self._write(self._h11.send(h11.EndOfMessage()))
+        elif exchange is not None and self._h11.their_http_version == b"1.0":
+            self._transport.abort()
         if exchange is not None:
             exchange.on_client_disconnect()
         self._close()
@@ -388,9 +413,8 @@ class Http1Connection(asyncio.Protocol):
         if self._close_by is not None or self._transport.is_closing():
             return
         self._flush()
-        if self._transport.can_write_eof():
-            has_output = self._transport.get_write_buffer_size() > 0
-            self._close_by = self._time() + (_CLOSE_TIMEOUT_S if has_output else _CLOSE_LINGER_S)
+        if self._transport.can_write_eof() and not self._is_input_closed:
+            self._close_by = self._time() + _CLOSE_LINGER_S
             if any(self._paused.values()):
                 self._paused = {"body": False, "pipeline": False}
                 self._transport.resume_reading()

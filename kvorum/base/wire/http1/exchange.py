@@ -24,6 +24,7 @@ class Http1Exchange:
         "_on_end",
         "ended",
         "headers",
+        "is_finite",
         "method",
         "on_disconnect",
         "on_writable",
@@ -47,7 +48,7 @@ class Http1Exchange:
         self.whole_body = whole_body
         self.on_disconnect: Callable[[], None] | None = None
         self.on_writable: Callable[[], None] | None = None
-        self.started = False
+        self.started = self.is_finite = False
         self.ended = False
         """Whether the response is finished or aborted; further output is dropped."""
         self._on_chunk: Callable[[bytes], None] | None = None

@@ -51,6 +51,7 @@ class Http2Exchange(Stream):
         "_on_chunk",
         "_on_end",
         "headers",
+        "is_finite",
         "method",
         "on_disconnect",
         "on_writable",
@@ -71,7 +72,7 @@ class Http2Exchange(Stream):
         """Names in lower case; `host` is the request's authority."""
         self.on_disconnect: Callable[[], None] | None = None
         self.on_writable: Callable[[], None] | None = None
-        self.started = False
+        self.started = self.is_finite = False
         self.reading = False
         self.reader = HeldBody()
         self.slot = 0  # the handler enforces any deadline

@@ -5,6 +5,7 @@ Unlike the event loop's transports, it writes immediately, and queues references
 
 import asyncio
 import socket
+import struct
 from collections import deque
 from collections.abc import Iterable
 from enum import Enum, auto
@@ -76,6 +77,7 @@ class SocketTransport(asyncio.Transport):
         "_protocol",
         "_queue",
         "_queued_bytes",
+        "_resets",
         "_sock",
         "_state",
         "_transports",
@@ -90,6 +92,7 @@ class SocketTransport(asyncio.Transport):
         self._protocol = protocol
         self._state = State.OPEN
         self._events = 0
+        self._resets = False
         self._is_read_paused = self._is_write_paused = self._is_input_closed = False
         self._is_direct = True
         """Whether the connection is open and no output waits."""
@@ -182,6 +185,13 @@ class SocketTransport(asyncio.Transport):
     def abort(self) -> None:
         self._lose(None)
 
+    def set_resets(self, resets: bool) -> None:
+        """Until `close` or `write_eof` has sent all output, any end of the connection, even by the death of the
+        process, resets it. That shows the peer that the output is incomplete."""
+        if self._state is not State.CLOSED:
+            self._resets = resets
+            self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
+
     # For the poller.
 
     def on_events(self, events: int) -> None:
@@ -259,6 +269,8 @@ class SocketTransport(asyncio.Transport):
                 self._unsent = b""
             else:
                 self._queue = None
+                if self._resets and self._state is not State.OPEN:
+                    self.set_resets(False)
                 if self._state is State.HALF_CLOSED:
                     self._sock.shutdown(socket.SHUT_WR)
                 elif self._state is State.CLOSING:

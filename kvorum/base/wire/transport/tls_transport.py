@@ -10,22 +10,17 @@ in the session itself. Each use of a session below therefore empties them on eve
 import asyncio
 import contextlib
 import errno
-import fcntl
 import socket
 import ssl
-import termios
 from collections import deque
-from collections.abc import Callable
 from typing import Any, Final
 
 from kvorum.base.wire.tls.contexts import HandshakeFailed
+from kvorum.base.wire.transport.linger import Linger
 from kvorum.base.wire.transport.socket_transport import CHUNK_BYTES, Piece, SocketTransport, State, Transports
 
-CLOSE_TIMEOUT_S: Final = 30.0
-"""For a closing connection to send its output."""
-
 LINGER_S: Final = 2.0
-"""Then input is discarded for this long: closing with unread input would make the kernel drop the output."""
+"""A closing connection discards input for at least this long: unread input would make the kernel drop the output."""
 
 _RECORD_BYTES: Final = 16_384
 """The largest plaintext of a record (RFC 8446, section 5.1), so that a read leaves nothing in the session."""
@@ -80,7 +75,7 @@ class ServerHandshake:
 
 
 class TlsTransport(SocketTransport):
-    """A connection after its handshake. It has no half-close."""
+    """A connection after its handshake. Only the client can half-close it."""
 
     __slots__ = ("_close_timer", "_has_sent_close", "_incoming", "_outgoing", "_session")
 
@@ -110,7 +105,7 @@ class TlsTransport(SocketTransport):
 
     def close(self) -> None:
         if not self.is_closing():
-            self._set_close_timer(CLOSE_TIMEOUT_S, self.abort)
+            self._close_timer = self._transports.loop.call_later(LINGER_S, self._abort_after, Linger())
             super().close()
 
     def _encode(self, data: Piece) -> Piece:
@@ -175,8 +170,7 @@ class TlsTransport(SocketTransport):
     def _on_eof(self) -> None:
         self._is_input_closed = True
         if self._state is State.OPEN:
-            self._protocol.eof_received()
-            self.close()
+            super()._on_eof()
         elif self._state is State.CLOSING:
             self._flush()
 
@@ -196,19 +190,13 @@ class TlsTransport(SocketTransport):
             self._lose(None)
         else:
             self._sock.shutdown(socket.SHUT_WR)
-            self._set_close_timer(LINGER_S, self._end_linger)
 
-    def _end_linger(self) -> None:
-        has_unacknowledged_output = any(fcntl.ioctl(self._sock, termios.TIOCOUTQ, bytes(4)))  # tcp(7), SIOCOUTQ
-        if has_unacknowledged_output:
-            self._set_close_timer(CLOSE_TIMEOUT_S, self.abort)
-        else:
+    def _abort_after(self, linger: Linger) -> None:
+        loop = self._transports.loop
+        if linger.is_over(self, loop.time()):
             self.abort()
-
-    def _set_close_timer(self, delay_s: float, callback: Callable[[], None]) -> None:
-        if self._close_timer is not None:
-            self._close_timer.cancel()
-        self._close_timer = self._transports.loop.call_later(delay_s, callback)
+        else:
+            self._close_timer = loop.call_later(LINGER_S, self._abort_after, linger)
 
     def _lose(self, error: OSError | None) -> None:
         if self._close_timer is not None:

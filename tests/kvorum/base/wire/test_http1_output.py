@@ -7,6 +7,7 @@ import pytest
 
 from kvorum.base.wire.http1.connection import Http1Connection, Http1Exchange
 from kvorum.base.wire.limits import ServerLimits
+from kvorum.base.wire.transport.linger import STALL_S
 
 TEXT = [(b"content-type", b"text/plain")]
 
@@ -128,7 +129,7 @@ def test_retired_connection_waits_longer_for_a_client_with_an_unread_response(bu
         connection.tick(started_at + 29)
         assert transport.has_eof
         assert transport.is_aborted == (not buffered_bytes)
-        connection.tick(asyncio.get_running_loop().time() + 31)
+        connection.tick(started_at + 30 + STALL_S)
         assert transport.is_aborted
 
     asyncio.run(test())

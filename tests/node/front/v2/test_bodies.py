@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from kvorum.base.wire.limits import MIB
-from kvorum.node.front.v2 import bodies
+from kvorum.server import bodies
 from tests.kvorum.base.wire.http1_site import connect, read_until, read_until_closed
 from tests.kvorum.base.wire.serving import Serving
 

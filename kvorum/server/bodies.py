@@ -1,4 +1,4 @@
-"""Reads and writes the bodies of v2 exchanges, within one memory limit."""
+"""Reads and writes large HTTP bodies, within one memory limit."""
 
 from __future__ import annotations
 
@@ -7,14 +7,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from kvorum.base.timers import CallLater
 from kvorum.base.wire.exchange import Exchange
 
 PIECE_BYTES: Final = 32 << 10
 """A larger body is written as the client reads it, so that many watchers of a large event share one copy."""
 
 MAX_HELD_BYTES: Final = 384 << 20
-"""Unfinished requests and unread responses of one front. If exceeded, the exchanges that have gone longest without
-progress are aborted: rejecting new ones would let stalled clients block all others."""
+"""Unfinished requests and unread responses of one API in one process. If exceeded, the exchanges that have gone
+longest without progress are aborted: rejecting new ones would let stalled clients block all others."""
+
+BURST_FACTOR: Final = 4
+SWEEP_S: Final = 5.0
+STALLED_SWEEPS: Final = 60
 
 
 @dataclass(slots=True)
@@ -75,7 +80,13 @@ class BodyTransfers:
         self._held[exchange] = entry
         self.held_bytes += len(data) - buffer.size_bytes
         buffer.size_bytes = len(data)
-        while self.held_bytes > MAX_HELD_BYTES and (stalled := next(iter(self._held))) is not exchange:
+        self._on_progress(exchange)
+
+    def _on_progress(self, exchange: Exchange) -> None:
+        self._evict(MAX_HELD_BYTES, exchange)
+
+    def _evict(self, limit_bytes: int, exchange: Exchange) -> None:
+        while self.held_bytes > limit_bytes and (stalled := next(iter(self._held))) is not exchange:
             self._release(stalled)
             stalled.abort()
 
@@ -93,3 +104,35 @@ class BodyTransfers:
     def _on_disconnect(self, exchange: Exchange) -> None:
         if (on_disconnect := self._release(exchange)) is not None:
             on_disconnect()
+
+
+class TimedBodyTransfers(BodyTransfers):
+    """For responses of any size, of which a few can exceed the limit although their clients read.
+
+    Up to `BURST_FACTOR` times the limit, it aborts only exchanges without progress between two sweeps. Below the limit,
+    it aborts them after `STALLED_SWEEPS`.
+    """
+
+    def __init__(self, call_later: CallLater) -> None:
+        super().__init__()
+        self._call_later = call_later
+        self._idle_sweeps: dict[Exchange, int] = {}
+        self._has_timer = False
+
+    def _on_progress(self, exchange: Exchange) -> None:
+        self._idle_sweeps.pop(exchange, None)
+        self._evict(BURST_FACTOR * MAX_HELD_BYTES, exchange)
+        if not self._has_timer:
+            self._has_timer = True
+            self._call_later(SWEEP_S, self._sweep)
+
+    def _sweep(self) -> None:
+        self._idle_sweeps = {exchange: self._idle_sweeps.get(exchange, -1) + 1 for exchange in self._held}
+        for exchange, sweeps in list(self._idle_sweeps.items()):
+            is_over_limit = self.held_bytes > MAX_HELD_BYTES and len(self._held) > 1
+            if sweeps >= (1 if is_over_limit else STALLED_SWEEPS):
+                self._release(exchange)
+                exchange.abort()
+        self._has_timer = bool(self._idle_sweeps)
+        if self._has_timer:
+            self._call_later(SWEEP_S, self._sweep)
