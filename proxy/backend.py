@@ -20,6 +20,7 @@ from kvorum.proxy.cache.reads import CachedReads, InvalidatingUpstream
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import Relays
 from kvorum.proxy.large_reads import LargeReads, NonHoldingUpstream
+from kvorum.proxy.lease.hedging import OpenElsewhere
 from kvorum.proxy.lease.keep_alive import KeepAliveService
 from kvorum.proxy.pools import Pools
 from kvorum.proxy.watch.hub import WatchHub
@@ -65,6 +66,7 @@ class Backend:
         ordered: bool,
         read_owned: Callable[[bytes], bytes | None] | None = None,
         non_holding: NonHoldingUpstream | None = None,
+        open_elsewhere: OpenElsewhere = lambda *_: None,
     ) -> None:
         loop = asyncio.get_running_loop()
         invalidator = Invalidator(cache)
@@ -75,7 +77,13 @@ class Backend:
             large_reads.non_holding = non_holding
             large_reads.call_with_slot = InvalidatingUpstream(non_holding, invalidator).call
         self.keep_alives = KeepAliveService(
-            transport, callers, pools, now=time.monotonic, call_soon=loop.call_soon, call_later=loop.call_later
+            transport,
+            callers,
+            pools,
+            now=time.monotonic,
+            call_soon=loop.call_soon,
+            call_later=loop.call_later,
+            open_elsewhere=open_elsewhere,
         )
         hub = WatchHub(transport, pools, loop.call_soon, loop.call_later, loop.time)
         self.watches = WatchService(hub, callers.resolve)

@@ -75,6 +75,7 @@ class ProxyConfig:
     self_signed_cert_validity_years: int
     keepalive: Keepalive
     drain_period_s: float
+    shed_after_s: float
     max_connection_age_s: float
     max_send_bytes: int
     max_recv_bytes: int
@@ -126,6 +127,8 @@ def check_config(config: ProxyConfig) -> None:
     _check_keyspace_flags(config)
     if config.drain_period_s < 0:
         raise StartFailed("--drain-period must not be negative")
+    if config.shed_after_s != 0 and config.shed_after_s < 2:
+        raise StartFailed("--shed-after must be 0 or at least 2s")
     if config.max_connection_age_s != 0 and config.max_connection_age_s < 1:
         raise StartFailed("--max-connection-age must be 0 or at least 1s")
     if config.workers < 1:

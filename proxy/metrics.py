@@ -30,6 +30,7 @@ _TABLE: Final = (
     gauge("kvorum_grpc_proxy_shared_list_bytes", "Size of the list responses that are retained for reuse"),
     counter("kvorum_grpc_proxy_permission_checks_total", "Checks sent to members for watches and shared lists"),
     counter("kvorum_grpc_proxy_upstream_renewals_total", "Lease renewals sent to members"),
+    counter("kvorum_grpc_proxy_hedged_renewals_total", "Overdue lease renewals that were also sent to a second member"),
     counter("kvorum_grpc_proxy_renewal_batches_total", "Batches in which lease renewals were sent to members"),
     gauge("kvorum_grpc_proxy_leasing_keys", "Keys that the proxy owns through key leasing"),
     counter("kvorum_grpc_proxy_leasing_hits_total", "Reads served locally through key leasing"),

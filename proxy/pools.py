@@ -57,6 +57,7 @@ class Pools:
         self.permission_checks = 0
         self.upstream_renewals = 0
         self.renewal_batches = 0
+        self.hedged_renewals = 0
 
     def metrics(self) -> dict[str, int]:
         return {
@@ -68,4 +69,5 @@ class Pools:
             "kvorum_grpc_proxy_permission_checks_total": self.permission_checks,
             "kvorum_grpc_proxy_upstream_renewals_total": self.upstream_renewals,
             "kvorum_grpc_proxy_renewal_batches_total": self.renewal_batches,
+            "kvorum_grpc_proxy_hedged_renewals_total": self.hedged_renewals,
         }

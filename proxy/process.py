@@ -23,7 +23,7 @@ from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.upstream.endpoint_sync import EndpointSync
 from kvorum.base.upstream.endpoints import Endpoint, Endpoints
-from kvorum.base.upstream.health import HealthProber
+from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
@@ -39,6 +39,7 @@ from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.listeners import BoundSocket
 from kvorum.proxy.readiness import READY_WORKERS, Readiness
 from kvorum.proxy.services import Services
+from kvorum.proxy.shedding import shed_while_unreachable
 from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
 from kvorum.proxy.tls import certificate_files, reloading_listen_context, reloading_upstream_context
 from kvorum.proxy.worker_context import WorkerContext
@@ -112,6 +113,7 @@ class Proxy:
             # Browsers and curl use non-gRPC HTTP/2 only over TLS (HT21).
             http2=http if self._listen_tls is not None else None,
             on_violation=RejectionLog(logger, CLOSED_FOR_VIOLATION, time.monotonic).report,
+            is_ready=self._can_serve,
         )
         if worker.namespaces is not None:
             slices = TimeSlices(self._loop.call_soon, time.monotonic)
@@ -129,6 +131,8 @@ class Proxy:
             if self.services.keyspaces is not None:
                 tasks.create_task(self.services.keyspaces.catalog.wait_for_first_polls())
         self._serve_socket(self.server, worker.clients, self._listen_tls)
+        if self._config.shed_after_s:
+            self.spawn(shed_while_unreachable(self.server, self._probers, self._config.shed_after_s, self._logger))
         if worker.metrics is not None:
             url = worker.config.metrics_addr
             assert url is not None
@@ -190,6 +194,16 @@ class Proxy:
 
     # Internals.
 
+    def _probers(self) -> list[HealthProber]:
+        keyspaces = self.services.keyspaces
+        return [self._prober, *(() if keyspaces is None else keyspaces.probers)]
+
+    def _can_serve(self) -> bool:
+        """The response to a gateway's ping."""
+        keyspaces = self.services.keyspaces
+        has_started = keyspaces is None or keyspaces.has_started
+        return has_started and any(prober.is_ready for prober in self._probers())
+
     def _build_console(self, pages: HttpRoutes, limits: ServerLimits) -> ConsoleHttp:
         services, now = self.services, self._loop.time
         self._gateway = JsonGateway(
@@ -208,7 +222,9 @@ class Proxy:
             bound.socket(),
             self._logger,
             plain=server.protocol_factory if contexts is None else None,
-            tls=None if contexts is None else Tls(contexts, server.protocol_factory, self._rejection_log),
+            tls=None
+            if contexts is None
+            else Tls(contexts, server.protocol_factory, self._rejection_log, server.ping_protocol_factory),
             is_for_monitoring=not is_client_port,
             has_siblings=is_client_port and self._config.workers > 1,
             has_tenants=lambda: self.services.keyspaces is not None and self.services.keyspaces.is_used,
@@ -220,7 +236,7 @@ class Proxy:
         return {
             READY_WORKERS: int(self.server in self._listeners and (keyspaces is None or keyspaces.has_started)),
             "kvorum_grpc_proxy_endpoint_changes_total": self.upstream.endpoint_changes,
-            "kvorum_grpc_proxy_endpoint_serving": int(self.upstream.serving),
+            "kvorum_grpc_proxy_endpoint_serving": int(self.upstream.serving and self._prober.is_ready),
             "kvorum_log_dropped_lines_total": dropped_lines(),
             "kvorum_grpc_proxy_client_connections": self.server.connections_open,
             "kvorum_grpc_proxy_client_received_bytes_total": self.server.bytes_received,

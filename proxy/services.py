@@ -87,6 +87,7 @@ class Services:
             ReplyBudget(loop.call_later, loop.time),
             pools,
             ordered=config.serializable_ordering,
+            open_elsewhere=upstream.open_elsewhere,
             read_owned=self.leasing.read if self.leasing is not None else None,
         )
         upstream.add_change_listener(backend.watches.reconnect)

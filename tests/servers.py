@@ -82,8 +82,11 @@ def start_etcd_cluster(
 def start_proxy(
     endpoints: Sequence[str], flags: Mapping[str, str] | None = None, kind: Kind = SUBJECT
 ) -> AbstractContextManager[Server]:
-    """kvorum's gRPC proxy (or its substitute from KVORUM_SUBJECT) in front of members, ready to serve."""
-    return running_proxy(kind, endpoints, flags)
+    """kvorum's gRPC proxy (or its substitute from KVORUM_SUBJECT) in front of members, ready to serve.
+
+    It sheds no clients unless the flags say so: tests restart members, which takes any time on a busy machine.
+    """
+    return running_proxy(kind, endpoints, {"shed-after": "0", **(flags or {})} if kind is Kind.KVORUM else flags)
 
 
 def start_gateway(

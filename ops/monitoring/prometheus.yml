@@ -17,13 +17,13 @@ scrape_configs:
       - targets: ["10.0.0.20:23790"]
         labels: {cluster: main}
 
-  # A gateway has no metrics: it forwards the scrape to a member. Only `up` and the scrape's own metrics are retained.
+  # The gateway's --metrics-addr. Its client port would forward the scrape to a member, whose metrics are dropped.
   - job_name: kvorum-gateway
     static_configs:
-      - targets: ["10.0.0.30:23790"]
+      - targets: ["10.0.0.30:23791"]
         labels: {cluster: main}
     metric_relabel_configs:
-      - {source_labels: [__name__], action: drop}
+      - {source_labels: [__name__], regex: "kvorum_gateway_.*", action: keep}
 
   # `kvorumctl backup follow --listen-metrics`. Remove this job if you have no continuous backup.
   - job_name: kvorum-backup

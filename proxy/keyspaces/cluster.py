@@ -21,8 +21,8 @@ from kvorum.base.tenancy.tenant_settings import has_rate_limit
 from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.upstream.endpoint_sync import EndpointSync
 from kvorum.base.upstream.endpoints import Endpoints
-from kvorum.base.upstream.health import HealthProber
 from kvorum.base.upstream.login import is_wrong_password
+from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.upstream import PendingCall, Upstream, encode_metadata
 from kvorum.base.wire.grpc.calls import Fields, RpcError, UnaryDone
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
@@ -109,7 +109,8 @@ class Cluster:
         self._has_rate_limits = asyncio.Event()
         self._share_wake = asyncio.Event()
         self.shares = SharePool(secrets.randbits(63) + 1, loop.time, self._share_wake.set)
-        self._helpers: list[HealthProber | EndpointSync] = [HealthProber(self.upstream)]
+        self.prober = HealthProber(self.upstream)
+        self._helpers: list[HealthProber | EndpointSync] = [self.prober]
         if config.endpoints_auto_sync_interval_s > 0:
             interval_s = config.endpoints_auto_sync_interval_s
             self._helpers.append(EndpointSync(self.upstream, interval_s, logger, self._call_as_operator))

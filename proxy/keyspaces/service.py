@@ -18,6 +18,7 @@ from kvorum.base.protocol.methods import AUTHENTICATE
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.upstream.endpoints import Endpoint
+from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.held_stream import HeldStream
 from kvorum.base.wire.grpc.server_calls import ServerStream
@@ -133,7 +134,11 @@ class KeyspaceService:
 
     @property
     def is_serving(self) -> bool:
-        return any(cluster.error == "" for cluster in self._clusters.values())
+        return any(cluster.error == "" and cluster.prober.is_ready for cluster in self._clusters.values())
+
+    @property
+    def probers(self) -> list[HealthProber]:
+        return [cluster.prober for cluster in self._clusters.values()]
 
     def apply(self, file: NamespacesFile) -> None:
         """Applies a new configuration. A cluster with unchanged endpoints and TLS settings keeps its connection."""
@@ -428,6 +433,7 @@ class KeyspaceService:
             self._pools,
             ordered=ordered,
             non_holding=non_holding,
+            open_elsewhere=keyspace.transport.open_elsewhere,
         )
         if self._member_list is not None:
             keyspace.backend.unary.update(self._member_list.unary(keyspace.transport, callers))

@@ -104,6 +104,16 @@ class KeyspaceTransport:
         self.streams[observer] = stream
         return stream
 
+    def open_elsewhere(
+        self, path: str, handler: CallHandler, metadata: Fields, timeout_s: float
+    ) -> ClientStream | None:
+        cluster = self.cluster
+        if cluster is None:
+            return None
+        return cluster.upstream.open_elsewhere(
+            self.paths[path], handler, metadata + cluster.operator_metadata, timeout_s
+        )
+
     def _failed_stream(self, path: str, handler: CallHandler, error: Status) -> ClientStream:
         stream = ClientStream(path, (), None, handler)
         self.loop.call_soon(stream.finish, *error, codec.NO_METADATA)

@@ -28,11 +28,20 @@ from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.routes import CancelReason, StreamHandler, StreamOpen, UnaryHandler
 from kvorum.errors import ApiError, Code, Status, unmarshal_error
-from kvorum.pb.relay_pb2 import RelayedRenewalRequest, RelayedRenewalResponse
+from kvorum.pb.relay_pb2 import RelayedRenewalResponse
 from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseRevokeRequest
 from kvorum.proxy import calls
 from kvorum.proxy.callers import Caller, Callers
-from kvorum.proxy.lease.renewals import LeaseKey, Renewals
+from kvorum.proxy.lease.hedging import (
+    HEDGE_AFTER_S,
+    HEDGE_CHECK_S,
+    HEDGE_TIMEOUT_S,
+    MAX_HEDGED,
+    Hedge,
+    OpenElsewhere,
+    encode_renewal,
+)
+from kvorum.proxy.lease.renewals import LeaseKey, Renewal, Renewals
 from kvorum.proxy.pools import Pools
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.terms import HEAD_BYTES, TermTracker
@@ -228,6 +237,9 @@ class _SharedUpstream:
         self._backoff_timer: Timer | None = None
         self._timer: Timer | None = None
         self._timer_at = 0.0
+        self._hedge_timer: Timer | None = None
+        self._is_hedging = False
+        self._last_response = b""
 
     @property
     def is_idle(self) -> bool:
@@ -255,10 +267,10 @@ class _SharedUpstream:
         stream, self._stream = self._stream, None
         if stream is not None:
             stream.cancel()
-        for timer in (self._timer, self._backoff_timer):
+        for timer in (self._timer, self._backoff_timer, self._hedge_timer):
             if timer is not None:
                 timer.cancel()
-        self._timer = self._backoff_timer = None
+        self._timer = self._backoff_timer = self._hedge_timer = None
 
     def _flush(self) -> None:
         self._flush_armed = False
@@ -277,8 +289,38 @@ class _SharedUpstream:
             self.service.pools.upstream_renewals += len(leases)
             self.service.pools.renewal_batches += 1
             numbered = enumerate(leases, renewals.renewals - len(leases) + 1)
-            stream.send_framed(b"".join([codec.frame(_encode_renewal(key, number)) for number, key in numbered]))
+            stream.send_framed(b"".join([encode_renewal(key, number) for number, key in numbered]))
         self.arm_timer()
+        if self._hedge_timer is None and renewals.needs_stream:
+            self._hedge_timer = self.service.call_later(HEDGE_AFTER_S, self._hedge)
+
+    def _hedge(self) -> None:
+        service, now = self.service, self.service.now()
+        self._hedge_timer = service.call_later(HEDGE_CHECK_S, self._hedge) if self.renewals.needs_stream else None
+        if self._is_hedging:
+            return
+        is_blocked = self._stream is None or not self._stream.writable
+        if overdue := self.renewals.overdue(now - HEDGE_AFTER_S, MAX_HEDGED, is_blocked=is_blocked):
+            hedge = Hedge(overdue, partial(self._on_hedged, now), self._on_hedge_done)
+            stream = service.open_elsewhere(KEEP_ALIVE, hedge, self.key.metadata, HEDGE_TIMEOUT_S)
+            if stream is not None:
+                self._is_hedging = True
+                service.pools.hedged_renewals += len(overdue)
+                hedge.send(stream)
+
+    def _on_hedged(self, sent_at: float, renewal: Renewal, response: RelayedRenewalResponse) -> None:
+        if self._last_response:
+            header = RelayedRenewalResponse.FromString(self._last_response).header
+            if header.cluster_id != response.header.cluster_id:
+                return  # the endpoints may include a former source that is still active, with the same lease IDs
+            response.header.CopyFrom(header)  # the other member may be in a later term than this one's next response
+        message = self.service.terms.with_latest_term(response.SerializeToString())
+        for stream_number, token in self.renewals.on_hedged(renewal, response, sent_at):
+            if (client := self.clients.get(stream_number)) is not None:
+                client.reply(token, message, response.TTL)
+
+    def _on_hedge_done(self) -> None:
+        self._is_hedging = False
 
     def arm_timer(self, flush_at: float = math.inf) -> None:
         """Schedules the next tick, which also sends the queued renewals."""
@@ -326,6 +368,7 @@ class _SharedUpstream:
             message = response.SerializeToString()
         if not response.error_code:
             self.service.terms.head = message[:HEAD_BYTES]
+            self._last_response = message
         clients = self.clients
         for stream_number, token in requests:
             client = clients.get(stream_number)
@@ -375,11 +418,6 @@ class _SharedUpstream:
         self.schedule_flush()
 
 
-def _encode_renewal(key: LeaseKey, number: int) -> bytes:
-    lease_id, token = (key, "") if isinstance(key, int) else key
-    return RelayedRenewalRequest(ID=lease_id, token=token.encode(), number=number).SerializeToString()
-
-
 class _ResponseHandler:
     def __init__(self, shared: _SharedUpstream) -> None:
         self._shared = shared
@@ -411,7 +449,9 @@ class KeepAliveService:
         now: Callable[[], float],
         call_soon: CallSoon,
         call_later: CallLater,
+        open_elsewhere: OpenElsewhere = lambda *_: None,
     ) -> None:
+        self.open_elsewhere = open_elsewhere
         self.upstream = upstream
         self.now = now
         self.call_soon = call_soon

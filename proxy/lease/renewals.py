@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable
 from heapq import heappop, heappush
-from itertools import islice
+from itertools import chain, islice, takewhile
 from typing import Final
 
 from kvorum.pb.relay_pb2 import RelayedRenewalResponse
@@ -94,6 +94,9 @@ class _Lease:
             waiting += tokens
 
 
+Renewal = tuple[LeaseKey, _Lease]
+
+
 class Renewals:
     """The renewal scheduler for one upstream stream. Times are monotonic seconds."""
 
@@ -101,7 +104,7 @@ class Renewals:
         self._leases: dict[LeaseKey, _Lease] = {}
         self._keys_by_id: dict[int, set[LeaseKey]] = {}  # only keys with a token
         self._queue: dict[LeaseKey, None] = {}  # to be sent, in this order
-        self._in_flight: OrderedDict[int, tuple[LeaseKey, _Lease]] = OrderedDict()  # by number, the oldest first
+        self._in_flight: OrderedDict[int, Renewal] = OrderedDict()  # by number, the oldest first
         self._window = MAX_IN_FLIGHT
         self._heap: list[tuple[float, LeaseKey]] = []
         self.renewals = 0
@@ -204,6 +207,35 @@ class Renewals:
         lease.served = set(lease.waiting)
         lease.waiting.clear()
         self._schedule_check(key, lease, sent_at + min(reply.TTL / 3, MAX_INTERVAL_S))
+        return requests
+
+    def overdue(self, sent_by: float, limit: int, *, is_blocked: bool) -> list[Renewal]:
+        """The renewals that are still needed although they were sent by that time, or cannot be sent."""
+        sent = takewhile(lambda renewal: (renewal[1].sent_at or 0) <= sent_by, self._in_flight.values())
+        is_blocked = is_blocked or len(self._in_flight) >= MAX_IN_FLIGHT
+        queued = ((key, self._leases[key]) for key in (self._queue if is_blocked else ()))
+        needed = (
+            (key, lease)
+            for key, lease in chain(sent, queued)
+            if self._leases.get(key) is lease
+            and (
+                lease.waiting
+                or (lease.needs_renewal and lease.requested_at > max(lease.renewed_at, sent_by - lease.ttl_s))
+            )
+        )
+        return list(islice(needed, limit))
+
+    def on_hedged(self, renewal: Renewal, reply: RelayedRenewalResponse, sent_at: float) -> list[KeepAliveRef]:
+        """Returns the requests that another member's successful response completes. The original renewal goes on, and
+        covers the requests that arrived after `sent_at`."""
+        key, lease = renewal
+        is_pending = lease.sent_at is not None or key in self._queue
+        if self._leases.get(key) is not lease or not is_pending or lease.renewed_at > sent_at:
+            return []
+        requests = lease.waiting_requests()
+        lease.waiting.clear()
+        lease.ttl_s, lease.header, lease.renewed_at = reply.TTL, reply.header.SerializeToString(), sent_at
+        lease.needs_renewal, lease.requested_at = True, max(lease.requested_at, sent_at)
         return requests
 
     def on_stream_lost(self) -> None:

@@ -1,10 +1,12 @@
 """Members of a cluster that die behind a proxy: clients see at most errors that they may retry."""
 
+import contextlib
 import time
 from collections.abc import Iterator
 
 import pytest
 
+from kvorum.base.net.http import Connection
 from kvorum.errors import ApiError, Code
 from kvorum.pb.rpc_pb2 import (
     LeaseGrantRequest,
@@ -17,7 +19,7 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness.cluster import Cluster, status
 from loadtest.harness.launcher import Server, wait_until
 from tests.calls import Api
-from tests.servers import start_kvorum_cluster, start_proxy
+from tests.servers import start_gateway, start_kvorum, start_kvorum_cluster, start_proxy
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
@@ -164,3 +166,25 @@ def test_auto_sync_discovers_all_members_endpoints(healthy_cluster: Cluster) -> 
         wait_until(has_synced, "the endpoints to be those of all members")
         first.kill()
         put_with_retries(api, b"failover/e", b"1")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("shed_after", ["2s", "0"], ids=["by itself", "by the gateway"])
+def test_proxy_that_reaches_no_member_loses_its_clients_until_it_does(kvorum_server, shed_after):
+    with (
+        start_kvorum() as member,
+        start_proxy([member.address], {"shed-after": shed_after}) as proxy,
+        start_gateway([proxy.address, kvorum_server.address]) as gateway,
+        Api(gateway.address if shed_after == "0" else proxy.address) as api,
+        api.keep_alive() as stream,
+    ):
+        assert api(StatusRequest()).header.member_id == status(member, DEADLINE_S).member_id
+        member.suspend()
+        wait_until(lambda: stream.status is not None, "the stream is closed", DEADLINE_S)
+        assert stream.status.code == Code.UNAVAILABLE
+        with contextlib.closing(Connection(("127.0.0.1", int(proxy.address.rpartition(":")[2])), DEADLINE_S)) as http:
+            assert http.send_request("/health")[0].status == 503
+        wait_until(lambda: proxy.log_records("the endpoint in use does not serve"), "the warning", DEADLINE_S)
+        member.resume()
+        with Api(proxy.address) as direct:
+            put_with_retries(direct, b"failover/shed", b"1")

@@ -8,7 +8,8 @@ from kvorum import errors
 from kvorum.base.protocol.methods import PUT, RANGE, WATCH
 from kvorum.base.upstream import upstream as upstream_module
 from kvorum.base.upstream.endpoints import Endpoint
-from kvorum.base.upstream.health import HealthProber, is_healthy_status
+from kvorum.base.upstream.health import is_healthy_status
+from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.upstream import Upstream, encode_metadata
 from kvorum.errors import Code
 from tests.proxy.fake_member import FakeMember, StreamResult, UnaryResult, abort_connection, call_upstream, with_members
@@ -166,7 +167,7 @@ def test_removed_endpoint_finishes_unary_calls_and_closes_streams() -> None:
 
 
 def test_health_probe_switches_away_from_leaderless_member(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvorum.base.upstream.health.INTERVAL_S", 0.02)
+    monkeypatch.setattr("kvorum.base.upstream.prober.TICK_S", 0.02)
 
     @with_members(2)
     async def check(upstream: Upstream, first: FakeMember, second: FakeMember) -> None:
@@ -198,14 +199,14 @@ def test_probe_status_is_classified_as_serving_or_not(status: tuple[int, str], i
 
 
 def test_endpoint_is_not_switched_when_no_member_is_healthy(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvorum.base.upstream.health.INTERVAL_S", 0.02)
+    monkeypatch.setattr("kvorum.base.upstream.prober.TICK_S", 0.02)
 
     @with_members(2)
     async def check(upstream: Upstream, first: FakeMember, second: FakeMember) -> None:
         first.on_call = first.no_leader
         second.on_call = second.no_leader
         probes = HealthProber(upstream)
-        await poll_until(lambda: len(second.calls) >= 5)
+        await poll_until(lambda: len(second.calls) >= 25)
         assert upstream.endpoints.current == first.endpoint
         probes.close()
 

@@ -1,4 +1,4 @@
-"""Health checks of a transport's endpoints: periodic probes, and detection of a hung or partitioned member.
+"""Health checks of a transport's endpoints: probes, and a client's detection of a hung or partitioned member.
 
 A probe is a linearizable read of one key, which only a member that has a leader and keeps up serves in time, and a
 serializable one, which ranks the members that fail the first. The failure detector sends none while responses arrive.
@@ -21,9 +21,6 @@ from kvorum.errors import NOT_ACTIVE_MESSAGES, Code
 
 if TYPE_CHECKING:
     from kvorum.base.upstream.upstream import Upstream
-
-INTERVAL_S: Final = 2.0
-TIMEOUT_S: Final = 4.0
 
 PROBE_REQUEST: Final = LINEARIZABLE_PROBE
 
@@ -67,37 +64,6 @@ def probe(upstream: Upstream, endpoint: Endpoint, timeout_s: float, done: Callab
     channel = upstream.channel(endpoint)
     channel.call(RANGE, PROBE_REQUEST, on_linearizable, None, timeout_s)
     channel.call(RANGE, SERIALIZABLE_PROBE, on_serializable, None, timeout_s)
-
-
-class HealthProber:
-    """Probes all endpoints of an upstream while it has more than one, or one that was inactive."""
-
-    def __init__(self, upstream: Upstream) -> None:
-        self._upstream = upstream
-        self._loop = asyncio.get_running_loop()
-        self._probing: set[Endpoint] = set()
-        self._timer: asyncio.TimerHandle | None = self._loop.call_later(INTERVAL_S, self._probe_all)
-
-    def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-    def _probe_all(self) -> None:
-        self._timer = self._loop.call_later(INTERVAL_S, self._probe_all)
-        upstream = self._upstream
-        endpoints = upstream.endpoints.all
-        if len(endpoints) < 2 and not upstream.search.inactive:
-            return
-        for endpoint in endpoints:
-            if endpoint not in self._probing:
-                self._probing.add(endpoint)
-                probe(upstream, endpoint, TIMEOUT_S, partial(self._on_probe_result, endpoint))
-
-    def _on_probe_result(self, endpoint: Endpoint, service: ServiceLevel) -> None:
-        self._probing.discard(endpoint)
-        if self._timer is not None:
-            self._upstream.on_service(endpoint, service)
 
 
 UNRESPONSIVE_AFTER_S: Final = 1.0

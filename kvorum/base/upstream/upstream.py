@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextvars import Context
 from typing import Any, Final, NamedTuple
 
@@ -194,7 +194,7 @@ class Upstream:
     ) -> None:
         self.endpoints = endpoints
         self._dial_options = dial_options
-        self._logger = logger
+        self.logger = logger
         self.loop = asyncio.get_running_loop()
         self.now: Callable[[], float] = time.monotonic
         """The clock of deadlines. Counted from uvloop's clock, which lags behind this one, they would be early."""
@@ -206,6 +206,8 @@ class Upstream:
         self._last_errors: dict[Endpoint, tuple[str, float]] = {}
         """Each unreachable endpoint's error, and when it was logged."""
         self._closed = False
+        self.alternative: Channel | None = None
+        """A connection that serves while the one in use stalls."""
         self.endpoint_changes = 0
         self.resets_paid_at = 0.0
         self._channel = self.channel(endpoints.current)
@@ -217,8 +219,7 @@ class Upstream:
 
     @property
     def serving(self) -> bool:
-        """Whether the current endpoint has no known problem. One that has reconnected counts as healthy, since a single
-        endpoint is not probed."""
+        """Whether the current endpoint has no known problem. One that has reconnected counts as healthy."""
         return self.endpoints.serving or (
             self.connected and self.endpoints.health(self.endpoints.current) is Health.DOWN
         )
@@ -266,6 +267,21 @@ class Upstream:
         self._channel.launch(stream, now)
         return stream
 
+    def open_elsewhere(
+        self, path: str, handler: CallHandler, metadata: Fields, timeout_s: float
+    ) -> ClientStream | None:
+        """A stream to a member that has passed its last probe and is not in use; None if there is none."""
+        channel = self.alternative
+        if channel is None:
+            healthy = (other for endpoint, other in self._channels.items() if self._is_up(endpoint))
+            channel = next((other for other in healthy if other is not self._channel and other.connected), None)
+        if channel is None:
+            return None
+        now = self.now()
+        stream = ClientStream(path, metadata, now + timeout_s, handler)
+        channel.launch(stream, now)
+        return stream
+
     def flush(self) -> None:
         """Writes pending output now. Optional: it happens in the next event loop iteration anyway."""
         self._channel.flush()
@@ -279,7 +295,7 @@ class Upstream:
         for timer in self._retiring.values():
             timer.cancel()
         for channel in [*self._channels.values(), *self._retiring]:
-            self._close_channel(channel)
+            self.close_channel(channel)
         self._retiring.clear()
         self._channels.clear()
         if self._closing:
@@ -287,27 +303,47 @@ class Upstream:
 
     # For health checks and endpoint sync.
 
+    @property
+    def channels(self) -> Iterable[Channel]:
+        return self._channels.values()
+
     def channel(self, endpoint: Endpoint) -> Channel:
         channel = self._channels.get(endpoint)
         if channel is None:
-            dial_options = self._dial_options
-            tls = dial_options.tls
-            if endpoint.secure is False:
-                tls = None
-            elif endpoint.secure and tls is None:
-                tls = dial_options.tls_by_scheme
-            channel = self._new_channel(
-                endpoint.address,
-                tls=tls,
-                server_name=dial_options.server_name,
-                limits=dial_options.limits,
-                on_lost=self._on_lost,
-                authority=dial_options.authority,
-                observer=dial_options.observer,
-            )
-            self._channels[endpoint] = channel
+            channel = self._channels[endpoint] = self.new_channel(endpoint)
             self._endpoint_of[channel] = endpoint
         return channel
+
+    def new_channel(self, endpoint: Endpoint) -> Channel:
+        """A further connection, which the caller passes to `fail_over` or `close_channel`."""
+        dial_options = self._dial_options
+        tls = dial_options.tls
+        if endpoint.secure is False:
+            tls = None
+        elif endpoint.secure and tls is None:
+            tls = dial_options.tls_by_scheme
+        return self._new_channel(
+            endpoint.address,
+            tls=tls,
+            server_name=dial_options.server_name,
+            limits=dial_options.limits,
+            on_lost=self._on_lost,
+            authority=dial_options.authority,
+            observer=dial_options.observer,
+        )
+
+    def fail_over(self, endpoint: Endpoint, channel: Channel) -> None:
+        """Replaces the connection in use with one that serves, which may lead to the same endpoint."""
+        failed = self._channel
+        self.endpoints.on_unhealthy(self.endpoints.current)
+        self.endpoints.use(endpoint)
+        self.endpoints.on_up(endpoint)
+        if self._channels[endpoint] is failed:
+            self._channels[endpoint], self._endpoint_of[channel] = channel, endpoint
+            del self._endpoint_of[failed]  # its loss says nothing about the new connection
+            self._retiring[failed] = self.loop.call_later(RETIRE_GRACE_S, self._close_retired, failed)
+        self._on_endpoint_changed()
+        failed.drop("the endpoint is unhealthy")
 
     def _new_channel(self, address: str, **options: Any) -> Channel:
         return Channel(address, **options)
@@ -355,6 +391,9 @@ class Upstream:
             self._retiring[channel] = self.loop.call_later(RETIRE_GRACE_S, self._close_retired, channel)
 
     # Internals.
+
+    def _is_up(self, endpoint: Endpoint) -> bool:
+        return endpoint in self.endpoints.all and self.endpoints.health(endpoint) is Health.UP
 
     def _launch(self, pending_call: PendingCall, endpoint: Endpoint | None, now: float) -> None:
         pending_call.upstream = self
@@ -438,23 +477,23 @@ class Upstream:
         last_error = self._last_errors.get(endpoint)
         if last_error is None or last_error[0] != reason or now >= last_error[1] + LOG_REPEAT_INTERVAL_S:
             self._last_errors[endpoint] = (reason, now)
-            self._logger.warn("an endpoint cannot be reached", endpoint=endpoint.address, error=reason)
+            self.logger.warn("an endpoint cannot be reached", endpoint=endpoint.address, error=reason)
 
     def _on_endpoint_changed(self) -> None:
         endpoint = self.endpoints.current
         self._channel = self.channel(endpoint)
         self.endpoint_changes += 1
-        self._logger.info("endpoint in use changed", endpoint=endpoint.address)
+        self.logger.info("endpoint in use changed", endpoint=endpoint.address)
         for listener in self._listeners:
             self.loop.call_soon(listener)
 
     def _close_retired(self, channel: Channel) -> None:
         del self._retiring[channel]
         channel.drop("the member has left the cluster")
-        self._close_channel(channel)
+        self.close_channel(channel)
 
-    def _close_channel(self, channel: Channel) -> None:
-        del self._endpoint_of[channel]
+    def close_channel(self, channel: Channel) -> None:
+        self._endpoint_of.pop(channel, None)
         task = self.loop.create_task(channel.close())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)

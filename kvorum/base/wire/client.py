@@ -12,6 +12,7 @@ Before a connection's billion stream IDs run out, new calls move to a new connec
 """
 
 import asyncio
+import errno
 import math
 import os
 import random
@@ -39,6 +40,7 @@ from kvorum.base.wire.grpc.calls import RpcError as RpcError
 from kvorum.base.wire.grpc.client_connection import DEADLINE_TEXT, ClientConnection
 from kvorum.base.wire.grpc.client_protocol import ClientProtocol
 from kvorum.base.wire.limits import ClientLimits
+from kvorum.base.wire.staggered import run_staggered
 from kvorum.errors import Code
 
 _TICK_S = 1.0
@@ -46,6 +48,11 @@ _EXPIRE_S = 0.01
 _UNPROCESSED_BACKOFF_S = (0, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64)
 _CLOSE_TIMEOUT_S = 1.0  # for the server to read the final frames
 _READ_AHEAD_BYTES = 256 * 1024
+_DIAL_ERRORS = (OSError, ValueError, OverflowError)  # the latter two are raised for invalid names and ports
+_UNUSED_ADDRESS_ERRORS = [
+    os.strerror(code).lower()
+    for code in (errno.ECONNREFUSED, errno.EADDRNOTAVAIL, errno.ENETUNREACH, errno.EAFNOSUPPORT)
+]
 
 MetadataInput = Mapping[str, str | bytes | Iterable[str | bytes]]
 
@@ -74,6 +81,10 @@ class Channel:
         or a connection attempt fails, before the affected calls fail. `local_host` is the source address, if it has the
         same family as the server's. `authority` replaces the address in the `:authority` header."""
         self.address = address
+        self.peer = ""
+        """The resolved address of the latest connection."""
+        self.avoided_peer = ""
+        """A resolved address that has failed, and is dialed last."""
         self._local_host = local_host
         self._on_lost = on_lost
         self.limits = limits if limits is not None else ClientLimits()
@@ -84,8 +95,8 @@ class Channel:
         self._retry_timers: dict[ClientCall, asyncio.TimerHandle] = {}
         self._protocol: ClientProtocol | None = None
         """The connection for new calls."""
-        self._dialing: ClientProtocol | None = None
-        """A connection that is established but not ready yet."""
+        self._dialing: set[ClientProtocol] = set()
+        """Connections that are established but not ready yet."""
         self._retiring: set[ClientProtocol] = set()
         self._connecting: asyncio.Task[None] | None = None
         self._failures = 0
@@ -107,6 +118,19 @@ class Channel:
     def queued_bytes(self) -> int:
         """The request data that flow control or a full socket holds back."""
         return 0 if self._protocol is None else self._protocol.connection.queued_bytes
+
+    @property
+    def is_saturated(self) -> bool:
+        """Whether calls wait for the server's limit on concurrent streams."""
+        return self._protocol is not None and bool(self._waiting)
+
+    @property
+    def received_at(self) -> float:
+        return 0 if self._protocol is None else self._protocol.connection.last_received
+
+    @property
+    def message_mark(self) -> int:
+        return 0 if self._protocol is None else self._protocol.connection.message_mark
 
     # Calls with callbacks.
 
@@ -172,6 +196,7 @@ class Channel:
 
     def drop(self, reason: str = "connection closed") -> None:
         """Aborts the current connection: its open and waiting calls fail with UNAVAILABLE and `reason`."""
+        self.avoided_peer = self.peer
         for protocol in self._protocols():
             protocol.abort(reason)
         self._fail_waiting(Code.UNAVAILABLE, reason)
@@ -273,7 +298,7 @@ class Channel:
         self._connect()
 
     def _protocols(self) -> list[ClientProtocol]:
-        return [*self._retiring, *[protocol for protocol in (self._protocol, self._dialing) if protocol is not None]]
+        return [*self._retiring, *([] if self._protocol is None else [self._protocol]), *self._dialing]
 
     def _connect(self) -> None:
         protocol = self._protocol
@@ -296,16 +321,7 @@ class Channel:
                 if delay_s > 0:
                     await asyncio.sleep(delay_s)
                 started_at = time.perf_counter()
-                try:
-                    async with asyncio.timeout(self.limits.connect_timeout_s):
-                        protocol = await self._try_connect()
-                        await protocol.became_ready
-                except (OSError, ValueError, OverflowError) as error:
-                    # The latter two are raised for invalid names and ports.
-                    reason = _describe_error(error)
-                    if self._dialing is not None:
-                        self._dialing.abort()
-                        self._dialing = None
+                if reason := await self._dial():
                     self._back_off()
                     usable = self._protocol is not None and not self._protocol.connection.is_out_of_stream_ids
                     if not usable:
@@ -318,48 +334,60 @@ class Channel:
                 self._failures = 0
                 if self._observer is not None:
                     self._observer.on_connected(time.perf_counter() - started_at)
-                return
+                if self._protocol is not None:
+                    return
         finally:
             self._connecting = None
 
-    async def _try_connect(self) -> ClientProtocol:
+    async def _dial(self) -> str:
+        """Connects to the first address whose server responds. Returns the error, if any."""
+        errors: list[str] = []
         try:
-            return await self._dial()
-        except BaseException:
-            if self._dialing is not None:
-                self._dialing.abort_cancelled_attempt()
-            raise
+            async with asyncio.timeout(self.limits.connect_timeout_s):
+                if self.address.startswith("unix:"):
+                    return await self._attempt("localhost", self.address.removeprefix("unix:"), None)
+                host, _, port = self.address.rpartition(":")
+                host = host.removeprefix("[").removesuffix("]")
+                addresses = await self._resolve(host, int(port or 0))  # a missing port becomes 0, which has no listener
+                if len(addresses) == 1:
+                    return await self._attempt(host, *addresses[0])
+                if self.avoided_peer:  # the clients of a failed server spread over the others
+                    addresses.sort(key=lambda item: (f"{item[0]}:{item[1]}" == self.avoided_peer, random.random()))
+                if await run_staggered([partial(self._attempt, host, *address) for address in addresses], errors):
+                    return ""
+        except _DIAL_ERRORS as error:
+            errors.append(_describe_error(error))
+        # A server often listens on only one address of its name, so any other error is more telling.
+        return min(
+            errors, key=lambda text: _UNUSED_ADDRESS_ERRORS.index(text) if text in _UNUSED_ADDRESS_ERRORS else -1
+        )
 
-    async def _dial(self) -> ClientProtocol:
-        if self.address.startswith("unix:"):
-            path = self.address.removeprefix("unix:")
-            name = (self._server_name or "localhost") if self._tls is not None else None
-            _, protocol = await self._loop.create_unix_connection(
-                partial(ClientProtocol, self), path, ssl=self._tls, server_hostname=name
-            )
-            return protocol
-        host, _, port = self.address.rpartition(":")
-        host = host.removeprefix("[").removesuffix("]")
+    async def _attempt(self, host: str, address: str, port: int | None) -> str:
+        """Connects to an IP address, or without a port to a Unix socket. Returns the error, if any."""
+        protocol = ClientProtocol(self, f"{address}:{port}")
         name = (self._server_name or host) if self._tls is not None else None
         local = self._local_host
-        failure: OSError | None = None
-        # a missing port becomes 0, which has no listener
-        for ip, port_number in await self._resolve(host, int(port or 0)):
+        try:
             try:
-                _, protocol = await self._loop.create_connection(
-                    partial(ClientProtocol, self),
-                    ip,
-                    port_number,
-                    ssl=self._tls,
-                    server_hostname=name,
-                    local_addr=(local, 0) if local and (":" in local) == (":" in ip) else None,
-                )
-            except OSError as error:
-                failure = error
-            else:
-                return protocol
-        assert failure is not None, "a name without addresses is an error"
-        raise failure
+                if port is None:
+                    await self._loop.create_unix_connection(
+                        lambda: protocol, address, ssl=self._tls, server_hostname=name
+                    )
+                else:
+                    local_addr = (local, 0) if local and (":" in local) == (":" in address) else None
+                    await self._loop.create_connection(
+                        lambda: protocol, address, port, ssl=self._tls, server_hostname=name, local_addr=local_addr
+                    )
+            except BaseException:
+                protocol.abort_cancelled_attempt()
+                raise
+            await protocol.became_ready
+        except _DIAL_ERRORS as error:
+            return _describe_error(error.with_traceback(None))  # the protocol holds the error, which held this frame
+        finally:
+            if protocol in self._dialing:
+                protocol.abort()
+        return ""
 
     async def _resolve(self, host: str, port: int) -> list[tuple[str, int]]:
         """Resolves a host, and is safe to cancel. uvloop's `create_connection` could resolve it too, but when cancelled
@@ -380,7 +408,7 @@ class Channel:
     # For the protocol.
 
     def new_connection(self, protocol: ClientProtocol) -> ClientConnection:
-        self._dialing = protocol
+        self._dialing.add(protocol)
         return ClientConnection(
             self.limits,
             protocol.wake,
@@ -394,7 +422,10 @@ class Channel:
         )
 
     def on_connection_ready(self, protocol: ClientProtocol) -> None:
-        self._dialing = None
+        self._dialing.discard(protocol)
+        for slower in self._dialing:
+            slower.abort()
+        self.peer = protocol.peer
         previous, self._protocol = self._protocol, protocol
         if previous is not None:
             self._retiring.add(previous)
@@ -414,8 +445,7 @@ class Channel:
         self._retiring.discard(protocol)
         if self._protocol is protocol:
             self._protocol = None
-        elif self._dialing is protocol:
-            self._dialing = None
+        self._dialing.discard(protocol)
         if self._waiting:
             self._connect()
 

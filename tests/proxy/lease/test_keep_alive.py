@@ -74,6 +74,9 @@ class UpstreamStream:
             self.tokens.append(RelayedRenewalRequest.FromString(message).token.decode())
             self.numbers.append(RelayedRenewalRequest.FromString(message).number)
 
+    def half_close(self) -> None:
+        self.writable = False
+
     def cancel(self) -> None:
         self.cancelled = True
         self.end(Code.CANCELLED, "context canceled")
@@ -95,6 +98,7 @@ class Proxy:
         self.clock = Clock(100.0)
         self.clock.after_each = self.run_once
         self.upstreams: list[UpstreamStream] = []
+        self.hedges: list[UpstreamStream] = []
         self.ready_callbacks: list[Callable[[], None]] = []
         self.tenant: Any = None
         self.rejection: errors.Status | None = None
@@ -106,7 +110,13 @@ class Proxy:
             now=self.clock.time,
             call_soon=self.ready_callbacks.append,
             call_later=self.clock.call_later,
+            open_elsewhere=self.open_elsewhere,
         )
+
+    def open_elsewhere(self, path, handler, metadata, _timeout_s):
+        assert path == PATH
+        self.hedges.append(UpstreamStream(handler, metadata))
+        return self.hedges[-1]
 
     def open(self, path: str, handler: Any, metadata: Fields = ()) -> UpstreamStream:
         assert path == PATH
@@ -582,3 +592,71 @@ def test_shutdown_closes_all_streams(proxy: Proxy) -> None:
     proxy.service.stop(errors.STOPPED)
     assert stream.end_status == other.end_status == errors.STOPPED
     assert proxy.upstream.cancelled
+
+
+@pytest.mark.parametrize("is_writable", [True, False], ids=["sent", "blocked"])
+@pytest.mark.parametrize("token", ["", "secret"])
+@pytest.mark.parametrize("ending", ["responds", "lost"])
+def test_unanswered_renewals_are_served_by_another_member_and_only_once(proxy, is_writable, token, ending):
+    handler, stream = proxy.open_client_stream(token=token)
+    send_keep_alive(handler, 7)
+    proxy.advance(0.4)
+    proxy.upstream.respond((7, 5))
+    proxy.upstream.writable = is_writable
+    for count in range(1, 4):
+        proxy.advance(1)
+        assert len(proxy.hedges) == count - 1
+        send_keep_alive(handler, 7)
+        proxy.advance(0.75)
+        (hedge,) = proxy.hedges[count - 1 :]
+        assert (hedge.requested_leases, hedge.tokens, hedge.metadata) == ([7], [token], proxy.upstream.metadata)
+        hedge.respond((7, 5))
+        hedge.end(0, "")
+        assert stream.responses == [(7, 5)] * (count + 1)
+    if ending == "lost":
+        proxy.upstream.end(Code.UNAVAILABLE, "the endpoint is unhealthy")
+    else:
+        proxy.upstream.writable = True
+        proxy.upstream.handler.on_writable()
+    proxy.advance(0.1)
+    proxy.upstream.respond((7, 5))
+    assert not proxy.upstream.cancelled
+    assert (len(stream.responses), proxy.service.waiting) == (4, 0)
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        LeaseKeepAliveResponse(ID=7, TTL=0).SerializeToString(),
+        LeaseKeepAliveResponse(ID=8, TTL=5).SerializeToString(),
+        LeaseKeepAliveResponse(ID=7, TTL=5, header={"cluster_id": 2}).SerializeToString(),
+        encode_error(7, *errors.PERMISSION_DENIED),
+        b"\xff",
+    ],
+    ids=["unknown lease", "other lease", "other cluster", "error", "malformed"],
+)
+def test_failed_hedge_is_repeated_and_leaves_the_response_to_the_member_in_use(proxy, response):
+    handler, stream = proxy.open_client_stream()
+    send_keep_alive(handler, 6, 7)
+    proxy.run_once()
+    proxy.upstream.respond((6, 5))
+    proxy.advance(1)
+    (hedge,) = proxy.hedges
+    hedge.handler.on_message(response)
+    hedge.end(*errors.NO_LEADER)
+    proxy.advance(0.25)
+    proxy.upstream.respond((7, 4))
+    proxy.hedges[1].respond((7, 5))
+    assert stream.responses == [(6, 5), (7, 4)]
+
+
+def test_hedged_response_from_before_a_revocation_serves_no_later_request(proxy):
+    handler, stream = proxy.open_client_stream()
+    send_keep_alive(handler, 7)
+    proxy.advance(0.75)
+    proxy.service.discard_lease(7)
+    send_keep_alive(handler, 7)
+    proxy.run_once()
+    proxy.hedges[0].respond((7, 5))
+    proxy.upstream.respond((7, 0), (7, 0))
+    assert stream.responses == [(7, 0), (7, 0)]

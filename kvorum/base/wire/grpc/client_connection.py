@@ -140,6 +140,11 @@ class ClientConnection(Connection):
     def is_out_of_stream_ids(self) -> bool:
         return self.next_id > frames.MAX_STREAM_ID
 
+    @property
+    def message_mark(self) -> int:
+        """A number that changes when message data arrives, but not with errors or control frames."""
+        return self._recv_window
+
     def start(self, call: ClientCall, now: float) -> bool:
         """Sends a call's headers and pending messages. Returns False, with no effect, unless `can_start`."""
         stream_id = self.next_id

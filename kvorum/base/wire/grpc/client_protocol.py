@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from kvorum.base.wire.grpc.client_connection import ClientConnection
 from kvorum.base.wire.transport.direct_write import plain_descriptor, write_direct_or_buffer
-from kvorum.base.wire.transport.sockets import set_tcp_options
+from kvorum.base.wire.transport.sockets import discard_output_on_close, set_tcp_options
 
 if TYPE_CHECKING:
     from kvorum.base.wire.client import Channel
@@ -18,7 +18,8 @@ _WRITE_LOW: Final = 64 * 1024
 class ClientProtocol(asyncio.Protocol):
     connection: ClientConnection
 
-    def __init__(self, channel: "Channel") -> None:
+    def __init__(self, channel: "Channel", peer: str = "") -> None:
+        self.peer = peer
         self._channel = channel
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
@@ -120,13 +121,16 @@ class ClientProtocol(asyncio.Protocol):
         if reason is not None:
             self._abort_reason = reason
         if self._transport is not None:
+            if reason is not None and not self._transport.is_closing():
+                discard_output_on_close(self._transport)
             self._transport.abort()
 
     def abort_cancelled_attempt(self) -> None:
         """Handles an attempt that was cancelled just after connecting: uvloop closes the socket without a callback, and
         its descriptor may be reused."""
-        self.abort()
-        self.connection_lost(ConnectionAbortedError("the connection attempt was cancelled"))
+        if self._transport is not None:
+            self.abort()
+            self.connection_lost(ConnectionAbortedError("the connection attempt was cancelled"))
 
     def close(self) -> None:
         self.connection.close_with_goaway()

@@ -1,7 +1,9 @@
 """Sets the TCP options of a gRPC connection: keep-alive, and a limit on unsent data."""
 
 import asyncio
+import contextlib
 import socket
+import struct
 from typing import Final
 
 from kvorum.base.net.tcp_keepalive import TCP_FAMILIES, enable_keepalive
@@ -16,3 +18,12 @@ def set_tcp_options(transport: asyncio.BaseTransport, unsent_bytes: int) -> None
     enable_keepalive(sock)
     if sock.family in TCP_FAMILIES and TCP_NOTSENT_LOWAT is not None:
         sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, unsent_bytes)
+
+
+def discard_output_on_close(transport: asyncio.BaseTransport) -> None:
+    """Otherwise the kernel retransmits for minutes, and a write that has long failed arrives when a partition ends."""
+    sock: socket.socket | None = transport.get_extra_info("socket")
+    if sock is not None:
+        with contextlib.suppress(OSError):  # the socket is already closed or reset
+            # The structure has two shorts on Windows, and two ints elsewhere. Both are read as (1, 0).
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

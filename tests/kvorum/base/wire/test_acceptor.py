@@ -185,6 +185,7 @@ def test_plaintext_closed_and_timed_out_handshakes_are_logged_with_reason(
         async with listening(
             server_files, lambda: server_context(server_files.certificate, server_files.key)
         ) as endpoint:
+            socket.create_connection(("127.0.0.1", endpoint.port)).close()  # a health probe is not logged
             for payload, reason in [
                 (b"GET / HTTP/1.1\r\n\r\n", "the peer does not use TLS"),
                 (None, "the connection was closed during the handshake"),
@@ -195,6 +196,7 @@ def test_plaintext_closed_and_timed_out_handshakes_are_logged_with_reason(
                 with socket.create_connection(("127.0.0.1", endpoint.port), DEADLINE_S) as connection:
                     name = connection.getsockname()
                     if payload is None:
+                        connection.sendall(b"\x16")
                         connection.close()
                     else:
                         connection.sendall(payload)

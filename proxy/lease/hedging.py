@@ -1,0 +1,67 @@
+"""Sends renewals that have no response to a second member, so that a short lease outlasts a failover.
+
+Renewing twice is harmless. Only a successful response is used: the second member may lack a token or lag behind, so
+errors and unknown leases are left to the member in use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from kvorum.base.wire.grpc import codec
+from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields
+from kvorum.pb.relay_pb2 import RelayedRenewalRequest, RelayedRenewalResponse
+from kvorum.proxy.lease.renewals import LeaseKey, Renewal, id_of
+
+HEDGE_AFTER_S: Final = 0.5
+HEDGE_CHECK_S: Final = 0.25
+HEDGE_TIMEOUT_S: Final = 1.5
+
+MAX_HEDGED: Final = 2000
+"""Renewals in a hedge. Each upstream stream has one hedge at a time, which bounds the extra load on a slow leader."""
+
+OpenElsewhere = Callable[[str, CallHandler, Fields, float], ClientStream | None]
+"""See `Upstream.open_elsewhere`."""
+
+
+def encode_renewal(key: LeaseKey, number: int) -> bytes:
+    lease_id, token = (key, "") if isinstance(key, int) else key
+    return codec.frame(RelayedRenewalRequest(ID=lease_id, token=token.encode(), number=number).SerializeToString())
+
+
+class Hedge:
+    """The handler of one stream with copies of renewals."""
+
+    def __init__(
+        self,
+        renewals: list[Renewal],
+        on_renewed: Callable[[Renewal, RelayedRenewalResponse], None],
+        on_done: Callable[[], None],
+    ) -> None:
+        self._pending = dict(enumerate(renewals, 1))
+        self._on_renewed = on_renewed
+        self._on_done = on_done
+
+    def send(self, stream: ClientStream) -> None:
+        stream.send_framed(b"".join([encode_renewal(key, number) for number, (key, _) in self._pending.items()]))
+        stream.half_close()
+
+    def on_message(self, message: bytes) -> None:
+        try:
+            response = RelayedRenewalResponse.FromString(message)
+        except DecodeError:
+            self._pending.clear()  # later responses cannot be matched to their requests
+            return
+        renewal = self._pending.pop(response.number or next(iter(self._pending), 0), None)
+        if renewal is not None and id_of(renewal[0]) == response.ID and response.TTL > 0:
+            response.ClearField("number")
+            self._on_renewed(renewal, response)
+
+    def on_end(self, code: int, text: str, _trailers: codec.Metadata) -> None:
+        self._on_done()
+
+    def on_writable(self) -> None:
+        """All requests are sent at once."""
