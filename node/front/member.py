@@ -138,6 +138,8 @@ class Member:
     """Whether a client certificate's CN authenticates a user (A55)."""
     hold_renewal: Callable[[Callable[[], None]], None] = operator.call
     """Runs a lease renewal shortly, together with others: see `RenewalBatch`."""
+    had_outage: Callable[[], bool] = bool
+    """See `Outages`."""
     time_share: TimeShare | None = None
     """The keyspace's share of the front's time for long work; None while it is the only keyspace."""
     streams: dict[Stoppable, None] = field(default_factory=dict)

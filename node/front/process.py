@@ -60,6 +60,7 @@ from kvorum.node.front.keyspaces.scopes import Scopes
 from kvorum.node.front.leader_history import LeaderHistory
 from kvorum.node.front.listeners import Listeners
 from kvorum.node.front.member import Limits, Member
+from kvorum.node.front.outages import Outages
 from kvorum.node.front.publish import Publisher
 from kvorum.node.front.services import cluster, health, lease
 from kvorum.node.front.services.locks import RECIPES, ObserveStream
@@ -126,6 +127,7 @@ class FrontProcess:
         self._time_slices = TimeSlices(loop.call_soon, time.monotonic)
         self.states = StateQueries(links.send_control, loop.call_later)
         self.member = Member(child.member_id, child.cluster_id, limits, self.calls)
+        self.member.had_outage = Outages(lambda: bool(self.member.leader), time.monotonic, loop.call_later).is_recent
         member = self.member
         member.hold_renewal = lease.RenewalBatch(loop.call_later).add
         new_deliveries = partial(

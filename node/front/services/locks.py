@@ -13,6 +13,7 @@ from google.protobuf.message import DecodeError, Message
 
 from kvorum import errors
 from kvorum.base.protocol import methods
+from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.routes import ReplyStream, Sink
 from kvorum.client.recipes import protocol
@@ -36,12 +37,14 @@ from kvorum.node.links.requests import INTERNAL_USER
 from kvorum.pb.election_pb2 import CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest
 from kvorum.pb.lock_pb2 import LockRequest, UnlockRequest
 from kvorum.pb.rpc_pb2 import (
+    Compare,
     DeleteRangeRequest,
     DeleteRangeResponse,
     LeaseGrantRequest,
     LeaseGrantResponse,
     RangeRequest,
     RangeResponse,
+    RequestOp,
     TxnRequest,
     TxnResponse,
     WatchRequest,
@@ -67,6 +70,20 @@ RECIPES: Final[dict[str, tuple[type[Message], Callable[[Any], Recipe]]]] = {
 
 def _leader_key(request: Any) -> Any:
     return request.leader if request.HasField("leader") else None
+
+
+def _unless_first(dequeue: TxnRequest) -> TxnRequest:
+    """Keeps the key if it holds the lock: its client may have repeated the call at another member, and succeeded."""
+    (own,) = dequeue.compare
+    prefix = own.key.rpartition(b"/")[0] + b"/"
+    is_first = Compare(
+        key=prefix,
+        range_end=end_of_prefix(prefix),
+        target=Compare.CREATE,
+        result=Compare.GREATER,
+        create_revision=own.create_revision - 1,
+    )
+    return TxnRequest(compare=[is_first], failure=[RequestOp(request_txn=dequeue)])
 
 
 class RecipeListener(Protocol):
@@ -158,6 +175,8 @@ class RecipeRun:
             if is_cleanup and self._locks.member.calls.auth_enabled:
                 # The caller's token or permission may be what failed, and a key left behind would hold the lock.
                 caller = caller._replace(user=INTERNAL_USER)
+            if is_cleanup and self._is_aborted and self._locks.member.had_outage():
+                operation = _unless_first(operation)
             self.handlers[path](self, 0, caller, operation.SerializeToString())
         elif self._is_aborted:
             self._advance(None, ApiError(errors.CANCELED))

@@ -1,5 +1,6 @@
-"""A waiting Lock or Campaign whose credentials stop working leaves no key behind."""
+"""When a Lock or Campaign that fails deletes its key."""
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -10,7 +11,7 @@ from kvorum.client.api import Method
 from kvorum.pb.election_pb2 import CampaignRequest, CampaignResponse
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse
 from loadtest.harness.launcher import wait_until
-from tests.servers import start_kvorum
+from tests.servers import start_kvorum, start_kvorum_cluster
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
@@ -50,3 +51,27 @@ def test_waiter_losing_permission_gets_error_and_its_key_is_deleted(root, method
         with pytest.raises(EtcdError, match="permission denied"):
             waiting.result()
     assert root.count(prefix="name/") == 0
+
+
+@pytest.mark.full
+def test_member_that_resumes_does_not_release_a_lock_that_its_client_has_acquired_elsewhere():
+    method = Method(methods.LOCK, LockRequest, LockResponse)
+    with start_kvorum_cluster(3) as cluster, ThreadPoolExecutor(2) as pool:
+        leader = cluster.wait_for_leader()
+        follower = next(member for member in cluster.members if member is not leader)
+        with Client(leader.address, timeout=DEADLINE_S) as db:
+            db.put("name/holder", "")
+            retried, abandoned = (LockRequest(name=b"name", lease=db.grant_lease(600)) for _ in range(2))
+            with Client(follower.address, timeout=DEADLINE_S) as first_path:
+                for count, request in enumerate((retried, abandoned), 2):
+                    pool.submit(first_path.call, method, request)
+                    wait_until(lambda count=count: first_path.count(prefix="name/") == count, "the waiter's key")
+                follower.suspend()
+                time.sleep(2)  # a proxy or gateway fails over after this long
+            db.delete("name/holder")
+            key = db.call(method, retried).key
+            follower.resume()
+            wait_until(lambda: db.count(prefix="name/") < 2, "the abandoned waiter's key is deleted")
+            with Client(follower.address, timeout=DEADLINE_S) as resumed:
+                resumed.put("after the cleanup", "")
+            assert db.count(prefix=key) == 1

@@ -1,0 +1,37 @@
+"""Tracks whether this member has recently hung or lacked a leader, so that its clients may have moved to another."""
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+from kvorum.base.timers import CallLater
+
+CHECK_INTERVAL_S: Final = 0.5
+
+MIN_OUTAGE_S: Final = 1.25
+"""Proxies and gateways leave a member only after a longer time."""
+
+RECENT_S: Final = 10.0
+"""The time for a member that resumes to notice its closed connections and expired calls."""
+
+
+class Outages:
+    def __init__(self, has_leader: Callable[[], bool], now: Callable[[], float], call_later: CallLater) -> None:
+        self._has_leader = has_leader
+        self._now = now
+        self._call_later = call_later
+        self._available_at = math.inf  # a member has no clients before its first leader
+        self._outage_at = -math.inf
+        self._check()
+
+    def is_recent(self) -> bool:
+        now = self._now()
+        if now - self._available_at >= MIN_OUTAGE_S:
+            self._outage_at = now
+        return now - self._outage_at < RECENT_S
+
+    def _check(self) -> None:
+        self.is_recent()
+        if self._has_leader():
+            self._available_at = self._now()
+        self._call_later(CHECK_INTERVAL_S, self._check)
