@@ -3,13 +3,12 @@
 import asyncio
 import socket
 import ssl
-from contextlib import suppress
 from typing import Final
 
 import h11
 
-from kvorum.base.net.tcp_keepalive import enable_keepalive
 from kvorum.base.net.urls import Url
+from kvorum.base.wire.staggered import connect_any, connect_socket
 from kvorum.node.config import V2Proxy
 
 CONNECTION_ERRORS: Final = (OSError, UnicodeError, h11.RemoteProtocolError)
@@ -111,29 +110,11 @@ async def connect(url: Url, tls: ssl.SSLContext, settings: V2Proxy, local_host: 
 
 async def _dial(url: Url, local_host: str) -> socket.socket:
     if url.is_unix:
-        return await _connect_socket(socket.AF_UNIX, url.socket_path, "")
+        return await connect_socket(socket.AF_UNIX, url.socket_path)
     host, port = url.address
     if len(port) > 5 or int(port or "0") > 65535:
         raise OSError(f"invalid port {port}")
-    *others, last = await asyncio.get_running_loop().getaddrinfo(host, int(port or "0"), type=socket.SOCK_STREAM)
-    for family, *_, address in others:
-        with suppress(OSError):  # the last address reports its error
-            return await _connect_socket(family, address, local_host)
-    return await _connect_socket(last[0], last[4], local_host)
-
-
-async def _connect_socket(family: int, address: str | tuple[object, ...], local_host: str) -> socket.socket:
-    sock = socket.socket(family)
-    try:
-        sock.setblocking(False)
-        enable_keepalive(sock)
-        if local_host and (":" in local_host) == (family == socket.AF_INET6):
-            sock.bind((local_host, 0))
-        await asyncio.get_running_loop().sock_connect(sock, address)
-    except BaseException:
-        sock.close()
-        raise
-    return sock
+    return await connect_any(host, int(port or "0"), local_host)
 
 
 def host_header(url: Url) -> bytes:

@@ -10,6 +10,7 @@ import h11
 
 from kvorum.base.net.urls import split_host_port
 from kvorum.base.upstream.endpoints import Endpoint
+from kvorum.base.wire.staggered import connect_any
 
 TIMEOUT_S: Final = 10.0
 MAX_BODY_BYTES: Final = 64 * 1024 * 1024
@@ -41,7 +42,8 @@ async def _fetch(endpoint: Endpoint, path: str, tls: ssl.SSLContext | None) -> b
         parts = split_host_port(address)
         assert parts is not None
         host = parts[0]
-        opened = asyncio.open_connection(host, int(parts[1]), ssl=tls)
+        sock = await connect_any(host, int(parts[1]))
+        opened = asyncio.open_connection(sock=sock, ssl=tls, server_hostname=None if tls is None else host)
     reader, writer = await opened
     try:
         connection = h11.Connection(h11.CLIENT)

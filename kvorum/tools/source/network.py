@@ -23,6 +23,7 @@ from kvorum.base.protocol.keyspaces import ANY_EPOCH, path_prefix
 from kvorum.base.protocol.methods import OPERATOR_SNAPSHOT
 from kvorum.base.upstream.endpoints import parse_endpoint
 from kvorum.base.wire.client import RpcError
+from kvorum.base.wire.staggered import connect_any
 from kvorum.client import api
 from kvorum.client.core import Core
 from kvorum.client.exceptions import NOT_APPLIED, TOKEN_REJECTED, AuthError, EtcdError, error_from_status
@@ -216,11 +217,11 @@ class ClusterConnection:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 if address.startswith("unix:"):
                     transport, _ = await loop.create_unix_connection(asyncio.Protocol, address.removeprefix("unix:"))
+                    transport.close()
                 else:
-                    transport, _ = await loop.create_connection(asyncio.Protocol, host.strip("[]"), int(port))
+                    (await connect_any(host.strip("[]"), int(port))).close()
         except OSError:
             return False
-        transport.close()
         return True
 
 
