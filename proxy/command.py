@@ -19,6 +19,7 @@ from kvorum.base.telemetry.log import Level, Logger, LogSettings
 from kvorum.base.telemetry.rotation_settings import read_rotation, unknown_settings
 from kvorum.base.wire.http2.frames import UNLIMITED_STREAMS
 from kvorum.proxy.config import (
+    DEFAULT_ADDRESS,
     Keepalive,
     ListenTls,
     ProxyConfig,
@@ -45,7 +46,7 @@ FLAGS: Final = (
     text("discovery-srv", "Domain for DNS SRV discovery of the members, instead of --endpoints."),
     text("discovery-srv-name", "Suffix of the service name for DNS SRV discovery."),
     switch("insecure-discovery", "Also accept SRV records of members without TLS."),
-    text("listen-addr", "Address to listen on for clients: host:port or unix://PATH.", "127.0.0.1:23790"),
+    text("listen-addr", "Address to listen on for clients: host:port or unix://PATH.", DEFAULT_ADDRESS),
     number("workers", "Number of worker processes that share --listen-addr.", 1),
     text("metrics-addr", "URL of an additional listener for /metrics and /health: http://host:port."),
     text("namespace", "Prefix added to every key and hidden from clients."),
@@ -56,7 +57,7 @@ FLAGS: Final = (
         f"The proxy's own root login: NAME:PASSWORD, or NAME with {PASSWORD_VARIABLE} set; default ${USER_VARIABLE}.",
     ),
     switch("validate-only", "Check the flags, the TLS files and --namespaces-file, and exit without serving."),
-    text("advertise-client-url", "Proxy address to register and advertise to clients.", "127.0.0.1:23790"),
+    text("advertise-client-url", "Proxy address to register and advertise to clients.", DEFAULT_ADDRESS),
     text("resolver-prefix", "Key prefix under which the proxies of a cluster register."),
     number("resolver-ttl", "Lease TTL of the proxy's registration, in seconds."),
     text("data-dir", "Directory for the self-signed certificate of --auto-tls.", "default.proxy"),

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Final
 
 from kvorum.base.net.urls import Url, parse_url, split_host_port
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.upstream.endpoints import Endpoint, parse_endpoint
 from kvorum.server.audit.settings import AuditSettings
+
+DEFAULT_ADDRESS: Final = "127.0.0.1:23790"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

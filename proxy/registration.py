@@ -22,7 +22,9 @@ from kvorum.base.upstream.login import is_login_error
 from kvorum.base.upstream.replies import parsing_callback
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
 from kvorum.base.wire.grpc.calls import Fields, UnaryDone
+from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.routes import UnaryHandler
+from kvorum.errors import ApiError
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.rpc_pb2 import (
     LeaseGrantRequest,
@@ -41,6 +43,8 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import pass_through
+from kvorum.proxy.config import DEFAULT_ADDRESS
+from kvorum.server.json_api.call import JsonHead
 
 MAX_PROXIES: Final = 10_000
 RETRY_S: Final = 1.0
@@ -72,24 +76,47 @@ def decode_registration(value: bytes) -> Member | None:
 class MemberList:
     """MemberList with the registered proxies, or only this one. A member checks the login and supplies the header."""
 
-    def __init__(self, address: str, name: str, registry: Registry | None) -> None:
+    def __init__(self, address: str, name: str, registry: Registry | None, *, uses_tls: bool) -> None:
+        self._scheme = "https" if uses_tls else "http"
         self._self = Member(name=name, clientURLs=[address])
         self._registry = registry
 
     def unary(self, upstream: UnaryTransport, callers: Callers) -> dict[str, UnaryHandler]:
         """Handlers by path, for the callers of one keyspace."""
 
-        def call(path: str, message: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None) -> None:
-            upstream.call(
-                path, message, parsing_callback(MemberListResponse, partial(self._respond, done)), metadata, timeout_s
-            )
+        def handle(connection: ServerConnection, stream_id: int, head: Any, message: bytes) -> None:
+            def respond(done: UnaryDone, code: int, text: str, listed: MemberListResponse) -> None:
+                members = (self._registry.members if self._registry is not None else []) or [self._self]
+                if not code and isinstance(head, JsonHead):
+                    members = self._for_http(members, head.authority, partial(_tenant_at, callers, connection, head))
+                response = MemberListResponse(header=listed.header, members=members)
+                done(code, text, b"" if code else response.SerializeToString())
 
-        return pass_through(call, callers, [MEMBER_LIST])
+            def call(path: str, request: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None) -> None:
+                on_listed = parsing_callback(MemberListResponse, partial(respond, done))
+                upstream.call(path, request, on_listed, metadata, timeout_s)
 
-    def _respond(self, done: UnaryDone, code: int, text: str, listed: MemberListResponse) -> None:
-        members = [] if self._registry is None else self._registry.members
-        response = MemberListResponse(header=listed.header, members=members or [self._self])
-        done(code, text, b"" if code else response.SerializeToString())
+            pass_through(call, callers, [MEMBER_LIST])[MEMBER_LIST](connection, stream_id, head, message)
+
+        return {MEMBER_LIST: handle}
+
+    def _for_http(self, members: list[Member], authority: str, tenant_at: Callable[[str], object]) -> list[Member]:
+        """HTTP clients such as Patroni replace their endpoints with these, by default. So each must be a URL that
+        was configured and leads to the same tenant. Without one, the client stays at the address that it has used."""
+        tenant, usable = tenant_at(authority), []
+        for member in members:
+            scheme, _, address = member.clientURLs[0].rpartition("://")
+            if address != DEFAULT_ADDRESS and tenant_at(address.rstrip("/")) is tenant:
+                usable.append(Member(name=member.name, clientURLs=[f"{scheme or self._scheme}://{address}"]))
+        return usable or [Member(name=self._self.name, clientURLs=[f"{self._scheme}://{authority or DEFAULT_ADDRESS}"])]
+
+
+def _tenant_at(callers: Callers, connection: ServerConnection, head: Any, authority: str) -> object:
+    """The tenant that this client would have at another address, or the error that it would get."""
+    try:
+        return callers.resolve(connection, head._replace(authority=authority)).tenant
+    except ApiError as error:
+        return error.status
 
 
 class Registry:

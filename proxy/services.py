@@ -222,4 +222,4 @@ class Services:
                 )
                 registry.on_deleted = registration.on_deleted
                 self._upstream.add_change_listener(registration.reconnect)
-        return MemberList(config.advertise_client_url, name, self._registry)
+        return MemberList(config.advertise_client_url, name, self._registry, uses_tls=config.listen_tls is not None)

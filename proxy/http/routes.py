@@ -1,4 +1,4 @@
-"""The proxy's health and metrics endpoints, for itself and for the cluster (PX23, PX24)."""
+"""The proxy's version, health and metrics endpoints, for itself and for the cluster (PX23, PX24)."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 import orjson
 
+from kvorum import API_VERSION
 from kvorum.base.net.http_paths import redirect
 from kvorum.base.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.base.upstream.endpoints import Endpoint
@@ -25,6 +26,10 @@ if TYPE_CHECKING:
 
 METRICS_CONTENT_TYPE: Final = (b"Content-Type", b"text/plain; version=0.0.4")
 HEALTHY: Final = b'{"health":"true","reason":""}'
+
+_MINOR_VERSION: Final = API_VERSION.rpartition(".")[0] + ".0"
+VERSIONS: Final = orjson.dumps({"etcdserver": API_VERSION, "etcdcluster": _MINOR_VERSION, "storage": _MINOR_VERSION})
+"""Clients choose the JSON API's path by these. The proxy serves that API itself, for any number of clusters."""
 
 
 class HttpRoutes:
@@ -64,11 +69,13 @@ class HttpRoutes:
         keyspaces = self._keyspaces if self._keyspaces is not None and self._keyspaces.is_used else None
         if self._profiles is not None and f"{path}/".startswith("/debug/pprof/"):
             self._profiles.serve(Request(exchange), self._authorize_profile)
-        elif path not in ("/metrics", "/health", "/proxy/metrics", "/proxy/health"):
+        elif path not in ("/metrics", "/health", "/proxy/metrics", "/proxy/health", "/version"):
             exchange.respond(404, (TEXT, NO_SNIFF), b"404 page not found\n")
         elif exchange.method not in ("GET", "HEAD"):
             headers = (TEXT, NO_SNIFF, (b"Allow", b"GET"))
             exchange.respond(405, headers, b"Method Not Allowed\n")
+        elif path == "/version":
+            exchange.respond(200, (JSON,), VERSIONS)
         elif self.is_draining and path.endswith("/health"):
             _send_health(exchange, "the proxy is draining")
         elif not self._readiness.is_reached and path.endswith("/health"):

@@ -1,13 +1,17 @@
-"""Patroni with an `etcd:` section, which uses the v2 API, on three members with mTLS and v2 authentication."""
+"""Patroni with mTLS and authentication: at members through the v2 API, and at proxies through the JSON API."""
 
 import contextlib
 import json
+import time
 
 import pytest
 
+from kvorum.client import api
+from kvorum.pb.mvcc_pb2 import KeyValue
+from kvorum.pb.rpc_pb2 import RangeRequest
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
-from tests.clients.patroni import SCOPE, Patroni, postgres_bin_dir
+from tests.clients.patroni import SCOPE, TTL_S, Patroni, postgres_bin_dir
 from tests.servers import COMMON_FLAGS, FAST_ELECTIONS, SUBJECT
 from tests.v2 import FLAGS, V2
 
@@ -89,3 +93,41 @@ def test_postgresql_fails_over_before_and_after_losing_the_etcd_leader(tmp_path)
         assert node(LEADER)["createdIndex"] == before["createdIndex"], "the leader key was lost"
         assert second.is_primary() and second.sql("select pg_postmaster_start_time()") == started, "it was demoted"
         fail_over(second, first, 2)
+
+
+@pytest.mark.full
+def test_postgresql_survives_the_loss_of_a_proxy_and_fails_over_through_another(tmp_path):
+    bin_dir = postgres_bin_dir()
+    with disposable_cluster(SUBJECT, COMMON_FLAGS, size=1) as cluster, contextlib.ExitStack() as stack:
+        enter = stack.enter_context
+        cluster.enable_auth({"patroni": "db//service/"})  # it has no permission outside the proxies' namespace
+        flags = {"namespace": "db/", "resolver-prefix": "proxies", "resolver-ttl": "60"}
+        proxies = [enter(cluster.proxy(flags | {"operator-user": f"root:{PASSWORD}"})) for _ in range(2)]
+        wait_until(lambda: all(proxy.log_records("registered session") for proxy in proxies), "the registrations")
+        root = enter(cluster.client(cluster.addresses))
+
+        def entry(name):
+            kvs = root.call(api.RANGE, RangeRequest(key=f"db//service/{SCOPE}/{name}".encode())).kvs
+            return kvs[0] if kvs else KeyValue()
+
+        # Patroni learns of the second proxy from the member list.
+        section = {"hosts": [proxies[0].address], "protocol": "https", "username": "patroni", "password": PASSWORD}
+        first, second = nodes = [
+            enter(contextlib.closing(Patroni(name, tmp_path, bin_dir, {"etcd3": section | cluster.client_flags})))
+            for name in ("pg1", "pg2")
+        ]
+        stack.callback(lambda: print(*(patroni.log_path.read_text() for patroni in nodes if patroni.log_path.exists())))
+        first.start()
+        wait_until(lambda: entry("leader").value and first.is_primary(), "the bootstrap", DEADLINE_S)
+        first.sql("create table kept (number int)")
+        second.start()
+        wait_until(lambda: b"pg2" in entry("sync").value, "a synchronous standby", DEADLINE_S)
+
+        leader = entry("leader")
+        proxies[0].kill()
+        time.sleep(TTL_S + 2)
+        assert entry("leader") == leader and not second.is_primary()
+        first.sql("insert into kept values (1)")
+        first.kill()
+        wait_until(second.is_primary, "the promotion", DEADLINE_S)
+        assert entry("leader").value == b"pg2" and second.sql("select * from kept") == [(1,)]

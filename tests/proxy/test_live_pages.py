@@ -41,7 +41,7 @@ def test_health_endpoints_report_healthy(proxy: Server, path: str) -> None:
 
 
 def test_unknown_path_gets_404_and_post_gets_405(proxy: Server) -> None:
-    for path in ("/", "/version", "/debug/vars"):
+    for path in ("/", "/debug/vars"):
         assert get(proxy.address, path) == (404, b"404 page not found\n")
     assert get(proxy.address, "/health", "POST")[0] == 405
 

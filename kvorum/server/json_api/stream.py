@@ -160,6 +160,9 @@ class BodyStream:
     def _finish(self, code: int, text: str) -> None:
         if code == Code.OK:
             self._send_headers(200, JSON)
+        elif not (self._route.server_streaming or self._headers_sent):
+            respond_with_error(self._request, code, text)
+            return
         else:
             self._send_headers(http_status_of(code), JSON)
             self._exchange.write(b'{"error":' + error_body(code, text) + b"}\n")
@@ -274,6 +277,8 @@ class BodyStream:
     def _to_json_lines(self, messages: list[bytes]) -> bytes:
         """One line per message. Messages sent together form one chunk."""
         from_string = self._route.reply.FromString
+        if not self._route.server_streaming:  # a proxy relays Lock and Campaign as streams
+            return b"".join([json_messages.encode(from_string(message)) for message in messages])
         return b"".join([b'{"result":' + json_messages.encode(from_string(message)) + b"}\n" for message in messages])
 
     def _write_lines(self, lines: bytes) -> None:
