@@ -20,6 +20,7 @@ if TYPE_CHECKING:
         Mirror,
         PriorityQueue,
         Queue,
+        Registration,
         Service,
     )
     from kvorum.client.blocking.watch import Watch, WatchReplies
@@ -50,7 +51,8 @@ if TYPE_CHECKING:
     from kvorum.client.operations import Condition, Delete, Get, Key, Operation, Put, Txn, exists, missing
     from kvorum.client.recipes.barriers import AsyncBarrier, AsyncDoubleBarrier
     from kvorum.client.recipes.live import AsyncLive
-    from kvorum.client.recipes.locks import AsyncLock, AsyncTerm
+    from kvorum.client.recipes.locks import AsyncLock, AsyncTerm, Contender, LockInfo
+    from kvorum.client.recipes.registration import AsyncRegistration
     from kvorum.client.recipes.mirror import AsyncMirror
     from kvorum.client.recipes.naming import Address, AsyncService, Instances
     from kvorum.client.recipes.queues import AsyncPriorityQueue, AsyncQueue
@@ -76,14 +78,15 @@ if TYPE_CHECKING:
 
 __all__ = [
     "API_VERSION", "TLS", "Address", "Alarm", "AsyncAttempt", "AsyncBarrier", "AsyncClient", "AsyncDoubleBarrier",
-    "AsyncLease", "AsyncLive", "AsyncLock", "AsyncMirror", "AsyncPriorityQueue", "AsyncQueue", "AsyncService",
-    "AsyncTerm", "AsyncWatch", "AsyncWatchReplies", "Attempt", "AuthError", "Barrier", "Busy", "Change", "Client",
-    "ClientLimits", "Closed", "Compacted", "Condition", "Conflict", "Corrupt", "Delete", "Deleted", "Done",
-    "DoubleBarrier", "EtcdError", "Event", "FutureRevision", "Get", "Instances", "InvalidRequest", "Key", "KeyValue",
-    "Lease", "LeaseInfo", "LeaseNotFound", "Live", "Lock", "LockError", "LockLost", "LockTimeout", "LoginFailed",
-    "Member", "Mirror", "NoSpace", "NotLeader", "Operation", "Page", "Permission", "PermissionDenied", "PriorityQueue",
-    "Put", "Queue", "Refused", "RolledBack", "Service", "Snapshot", "Status", "StoreHash", "Term", "Timeout", "Txn",
-    "Unavailable", "Watch", "WatchReplies", "Written", "exists", "missing",
+    "AsyncLease", "AsyncLive", "AsyncLock", "AsyncMirror", "AsyncPriorityQueue", "AsyncQueue", "AsyncRegistration",
+    "AsyncService", "AsyncTerm", "AsyncWatch", "AsyncWatchReplies", "Attempt", "AuthError", "Barrier", "Busy", "Change",
+    "Client", "ClientLimits", "Closed", "Compacted", "Condition", "Conflict", "Contender", "Corrupt", "Delete",
+    "Deleted", "Done", "DoubleBarrier", "EtcdError", "Event", "FutureRevision", "Get", "Instances", "InvalidRequest",
+    "Key", "KeyValue", "Lease", "LeaseInfo", "LeaseNotFound", "Live", "Lock", "LockError", "LockInfo", "LockLost",
+    "LockTimeout", "LoginFailed", "Member", "Mirror", "NoSpace", "NotLeader", "Operation", "Page", "Permission",
+    "PermissionDenied", "PriorityQueue", "Put", "Queue", "Refused", "Registration", "RolledBack", "Service", "Snapshot",
+    "Status", "StoreHash", "Term", "Timeout", "Txn", "Unavailable", "Watch", "WatchReplies", "Written", "exists",
+    "missing",
 ]  # fmt: skip
 
 __version__: Final = "0.17.0"
@@ -96,11 +99,12 @@ _MODULES: Final = {
     "kvorum.client.blocking.client": "Client",
     "kvorum.client.blocking.locks": "Lock Term",
     "kvorum.client.blocking.leases": "Lease",
-    "kvorum.client.blocking.recipes": "Attempt Barrier DoubleBarrier Live Mirror PriorityQueue Queue Service",
+    "kvorum.client.blocking.recipes": "Attempt Barrier DoubleBarrier Live Mirror PriorityQueue Queue Registration Service",
     "kvorum.client.blocking.watch": "Watch WatchReplies",
     "kvorum.client.settings": "TLS",
     "kvorum.client.recipes.stm": "AsyncAttempt",
-    "kvorum.client.recipes.locks": "AsyncLock AsyncTerm",
+    "kvorum.client.recipes.locks": "AsyncLock AsyncTerm Contender LockInfo",
+    "kvorum.client.recipes.registration": "AsyncRegistration",
     "kvorum.client.leases": "AsyncLease",
     "kvorum.client.recipes.live": "AsyncLive",
     "kvorum.client.recipes.barriers": "AsyncBarrier AsyncDoubleBarrier",

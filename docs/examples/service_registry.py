@@ -8,21 +8,14 @@ import argparse
 import time
 from contextlib import suppress
 
-from kvorum import Client, LeaseNotFound, Timeout, Unavailable
+from kvorum import Client
 
 
 def register(db: Client, name: str, address: str, ttl: int) -> None:
-    while True:
-        try:
-            with db.lease(ttl) as lease:
-                db.service("web").add(name, address, lease=lease)
-                print("registered", flush=True)
-                while not lease.lost.wait(0.5):
-                    pass  # serve requests here
-            print("lost the lease", flush=True)  # the cluster deletes the key, so register again
-        except (Unavailable, Timeout, LeaseNotFound) as error:
-            print(f"retrying: {error}", flush=True)
-            time.sleep(1)
+    with db.service("web").register(name, address, ttl=ttl):  # registers again after a lost lease
+        print("registered", flush=True)
+        while True:
+            time.sleep(1)  # serve requests here
 
 
 def discover(db: Client) -> None:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from kvorum.client.leases import AsyncLease, LeaseRenewer
     from kvorum.client.recipes.barriers import AsyncBarrier, AsyncDoubleBarrier
     from kvorum.client.recipes.live import AsyncLive
-    from kvorum.client.recipes.locks import AsyncLock, AsyncTerm
+    from kvorum.client.recipes.locks import AsyncLock, AsyncTerm, LockInfo
     from kvorum.client.recipes.mirror import AsyncMirror
     from kvorum.client.recipes.naming import AsyncService
     from kvorum.client.recipes.queues import AsyncPriorityQueue, AsyncQueue
@@ -95,15 +95,20 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         return self._core.endpoints
 
     async def close(self) -> None:
-        """Close all calls, watches and connections. Leases are no longer renewed, and expire."""
+        """Close all calls, watches and connections. Leases are no longer renewed, and expire. Releases that are
+        pending get 2 seconds to finish."""
+        from kvorum.client.cleanup import defer_cancellation
+
+        await defer_cancellation(self._close())
+
+    async def _close(self) -> None:
         if self._renewer is not None:
             self._renewer.close()
         await self._core.close()
 
     def forget(self) -> object:
-        """Reset in a forked child. Returns the parent's objects, which must not be garbage-collected here."""
-        renewer, self._renewer = self._renewer, None
-        return renewer, self._core.reset_after_fork()
+        """Does nothing: a forked child resets its clients by itself."""
+        return None
 
     async def __aenter__(self) -> Self:
         return self
@@ -159,24 +164,34 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
 
     # Locks and elections.
 
-    def lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> AsyncLock:
+    def lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None, label: Text = b"") -> AsyncLock:
         """A distributed lock: `async with db.lock("deploy") as lock`. `wait` limits the wait, in seconds. A holder that
-        crashes loses the lock after `ttl` seconds."""
+        crashes loses the lock after `ttl` seconds. `label` names the caller in `lock_info`."""
         from kvorum.client.recipes.locks import lock
 
-        return lock(self._core, partial(self.lease, ttl), name, wait)
+        return lock(self._core, partial(self.lease, ttl), name, wait, label)
 
-    def read_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> AsyncLock:
+    def read_lock(
+        self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None, label: Text = b""
+    ) -> AsyncLock:
         """The shared side of a read-write lock: it excludes only the `write_lock` of the same name."""
         from kvorum.client.recipes.locks import shared_lock
 
-        return shared_lock(self._core, partial(self.lease, ttl), name, wait, write=False)
+        return shared_lock(self._core, partial(self.lease, ttl), name, wait, label, write=False)
 
-    def write_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> AsyncLock:
+    def write_lock(
+        self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None, label: Text = b""
+    ) -> AsyncLock:
         """The exclusive side of a read-write lock."""
         from kvorum.client.recipes.locks import shared_lock
 
-        return shared_lock(self._core, partial(self.lease, ttl), name, wait, write=True)
+        return shared_lock(self._core, partial(self.lease, ttl), name, wait, label, write=True)
+
+    async def lock_info(self, name: Text, *, timeout: Timeout = ...) -> LockInfo:
+        """The holders and waiters of a lock, a read-write lock or an election, with their labels."""
+        from kvorum.client.recipes.locks import lock_info
+
+        return await lock_info(self._core, name, timeout)
 
     def campaign(
         self, name: Text, value: Text = b"", *, ttl: int = DEFAULT_TTL_S, wait: float | None = None
@@ -194,9 +209,10 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
 
     def leaders(self, name: Text) -> AsyncIterator[KeyValue]:
         """Yield the current leader, then each new leader or value. Short-lived leaders may be skipped."""
+        from kvorum.client.recipes.feed import Feed
         from kvorum.client.recipes.locks import leaders
 
-        return leaders(self._core, name)
+        return Feed(partial(leaders, self._core, name))
 
     # Other recipes.
 
@@ -267,7 +283,7 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         """The registry of a service's instances, compatible with the Go client's naming package."""
         from kvorum.client.recipes.naming import AsyncService
 
-        return AsyncService(self._core, name)
+        return AsyncService(self._core, self.lease, name)
 
     def mirror(self, prefix: Text = b"", *, revision: int = 0) -> AsyncMirror:
         """A source for copying a prefix: first all keys, then all changes."""

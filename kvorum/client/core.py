@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from math import inf
 from types import EllipsisType
-from typing import Any, Final, TypeVar
+from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
@@ -24,7 +24,9 @@ from kvorum.base.upstream.upstream import AwaitableCall, DialOptions, Upstream
 from kvorum.base.wire.client import Call, Channel, RpcError
 from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields
 from kvorum.base.wire.grpc.client_connection import DEADLINE_TEXT
+from kvorum.client import forks
 from kvorum.client.api import Method, StreamingMethod
+from kvorum.client.cleanup import Cleanup
 from kvorum.client.credentials import LEADERLESS_METHODS
 from kvorum.client.exceptions import (
     TOKEN_REJECTED,
@@ -37,15 +39,12 @@ from kvorum.client.exceptions import (
 from kvorum.client.exceptions import Timeout as TimedOut
 from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, Deadline, Timeout
 from kvorum.client.retry import CALL_BACKOFF, KVORUM_PROBE, MAX_LOGINS, PROBE_TIMEOUT_S, Action, classify
-from kvorum.client.settings import PythonLog, Settings, log
+from kvorum.client.settings import PythonLog, Settings
 from kvorum.errors import NO_SPACE, NOT_ACTIVE_MESSAGES, Code
 from kvorum.pb import rpc_pb2 as rpc
 
 Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
-
-CLEANUP_TIMEOUT_S: Final = 1.0
-"""How long `close` waits for cleanup tasks."""
 
 
 class Core:
@@ -67,7 +66,12 @@ class Core:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closed = False
         self._failure_detector: FailureDetector | None = None
-        self._cleanup_tasks: set[asyncio.Task[None]] = set()
+        self._cleanup = Cleanup()
+        forks.register(self)
+
+    @property
+    def cleanup(self) -> Cleanup:
+        return self._cleanup
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -107,8 +111,7 @@ class Core:
         """End all calls and connections. Closing again does nothing."""
         if self._closed:
             return
-        if self._cleanup_tasks:
-            await asyncio.wait(self._cleanup_tasks, timeout=CLEANUP_TIMEOUT_S)
+        await self._cleanup.finish()
         self._closed = True
         if self._failure_detector is not None:
             self._failure_detector.close()
@@ -118,33 +121,16 @@ class Core:
         if self._upstream is not None:
             await self._upstream.close()
 
-    def reset_after_fork(self) -> object:
-        """Returns the parent's objects, which must not be garbage-collected in the child."""
-        inherited = (
-            self._upstream,
-            self._loop,
-            self._failure_detector,
-            self._login_task,
-            self._sync_task,
-            self._cleanup_tasks,
-        )
+    def _after_fork(self) -> object:
+        cleanup, self._cleanup = self._cleanup, Cleanup()
+        if self._upstream is None or self._closed:
+            return None
+        for descriptor in _descriptors_of(self._upstream):
+            forks.disconnect(descriptor)
+        inherited = (self._upstream, self._failure_detector, cleanup, asyncio.all_tasks(self._loop))
         self._upstream = self._loop = self._failure_detector = self._login_task = self._sync_task = None
         self._settings.must_start_sync = self._settings.auto_sync_s is not None
-        self._cleanup_tasks = set()
         return inherited
-
-    def spawn_cleanup(self, coroutine: Coroutine[Any, Any, object]) -> None:
-        """Run cleanup in the background for a caller that has already failed. `close` waits for it briefly."""
-
-        async def run_cleanup() -> None:
-            try:
-                await coroutine
-            except EtcdError as error:
-                log().info("cleanup failed: %s", error)
-
-        task = asyncio.get_running_loop().create_task(run_cleanup())
-        self._cleanup_tasks.add(task)
-        task.add_done_callback(self._cleanup_tasks.discard)
 
     def resolve_timeout(self, timeout: Timeout) -> float | None:
         return self.timeout_s if isinstance(timeout, EllipsisType) else timeout
@@ -448,6 +434,14 @@ class Core:
             backoff_s = CALL_BACKOFF.after(backoff_s)
         if not credentials.accept_login(outcome.code, outcome.text, outcome.reply_bytes):
             raise self._error_for(outcome, False)
+
+
+def _descriptors_of(upstream: Upstream) -> list[int]:
+    transports = [protocol._transport for channel in upstream._endpoint_of for protocol in channel._protocols()]
+    sockets = [
+        transport.get_extra_info("socket") for transport in transports if transport and not transport.is_closing()
+    ]
+    return [sock.fileno() for sock in sockets if sock is not None]
 
 
 def _retrieve_exception(task: asyncio.Task[None]) -> None:

@@ -134,7 +134,7 @@ class LockTimeout(LockError, TimeoutError):
 
 
 class LockLost(LockError):
-    """The lock or leadership was lost with its lease."""
+    """The lock or leadership was lost: its lease has ended, or its key was deleted."""
 
 
 class NotLeader(LockError):

@@ -77,9 +77,6 @@ class KeyspaceCore(Core):
         await super().close()
         await self._operator.close()
 
-    def reset_after_fork(self) -> object:
-        return super().reset_after_fork(), self._operator.reset_after_fork()
-
     def should_fail_over(self, code: int, text: str) -> bool:
         if text in NOT_ACTIVE_MESSAGES:
             self._credentials.set_token(None)

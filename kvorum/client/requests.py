@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, Literal, Protocol
 
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
+from kvorum.client.exceptions import InvalidRequest
 from kvorum.client.values import Text, to_bytes
+from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 
 if TYPE_CHECKING:
@@ -34,10 +36,16 @@ LeaseId = int | HasLease
 
 
 def lease_id(lease: LeaseId) -> int:
-    """The ID. Raises TypeError for anything but a lease."""
+    """The ID. Raises TypeError for anything but a lease, and InvalidRequest for one that is not granted yet."""
     number = lease if isinstance(lease, int) else getattr(lease, "id", None)
     if not isinstance(number, int):
         raise TypeError(f"a lease must be an ID or the result of lease(), not {type(lease).__name__}")
+    if not number and hasattr(lease, "open"):
+        raise InvalidRequest(
+            "the lease is not granted yet: use `with db.lease(10) as lease:` (or `async with`) to keep one alive, "
+            "or `lease=db.grant_lease(10)` for one that expires",
+            Code.INVALID_ARGUMENT,
+        )
     return number
 
 

@@ -19,7 +19,7 @@ from kvorum.base.backoff import Backoff
 from kvorum.base.protocol.methods import WATCH
 from kvorum.base.upstream.replies import unmarshal_error_status
 from kvorum.base.wire.grpc.calls import RpcError
-from kvorum.client import api, values
+from kvorum.client import api, forks, values
 from kvorum.client.exceptions import (
     TOKEN_REJECTED,
     Busy,
@@ -31,6 +31,7 @@ from kvorum.client.exceptions import (
     Unavailable,
     error_from_status,
 )
+from kvorum.client.interrupts import reraise_from_signal
 from kvorum.client.requests import format_range
 from kvorum.client.retry import MAX_LOGINS
 from kvorum.client.rollback import is_rolled_back
@@ -57,6 +58,9 @@ stream, and advances the revision at which the watch resumes, which compaction w
 
 IDLE_PROBE_MAX_FACTOR: Final = 3
 """The interval grows up to this factor while the server ignores the requests, as etcd's proxy does."""
+
+MAX_BUSY_RETRIES: Final = 20
+"""How often a watch that resumes is retried at a limit. The server may still count its old stream for some seconds."""
 
 _BROADCAST_WATCH_ID: Final = -1
 """The watch ID in the response to a progress request."""
@@ -111,6 +115,9 @@ class AsyncWatchReplies:
         """This many pending messages must be parsed one by one, since some hold more than events."""
         self._final_error: EtcdError | None = None
         """The error that has closed the watch."""
+        self._busy_retries_left = 0
+        self._opened_at_revision = 0
+        forks.register(self)
 
     @property
     def revision(self) -> int:
@@ -132,10 +139,11 @@ class AsyncWatchReplies:
         try:
             async with self._core.timeout_after(self._core.timeout_s):
                 if not self.next_revision:
-                    self.next_revision = await self._read_revision() + 1
+                    self.next_revision = self._opened_at_revision = await self._read_revision() + 1
                 if self._call is None:
                     await self._reopen()
         except TimeoutError as error:
+            reraise_from_signal(error)
             if isinstance(error, EtcdError):
                 raise
             raise Unavailable(self._inactive_error or "timed out establishing the watch", Code.UNAVAILABLE) from None
@@ -165,6 +173,7 @@ class AsyncWatchReplies:
             async with self._core.timeout_after(timeout):
                 return await wanted()
         except TimeoutError as error:
+            reraise_from_signal(error)
             if isinstance(error, EtcdError):
                 raise
             raise Timeout("timed out waiting for a watch response", Code.DEADLINE_EXCEEDED) from None
@@ -195,6 +204,7 @@ class AsyncWatchReplies:
         except RolledBack:
             raise
         except (RpcError, EtcdError, TimeoutError) as error:
+            reraise_from_signal(error)
             # The next read reports a broken stream. An intact one stays valid, even after its token has expired.
             log().info("probing the quiet watch of %s failed: %r", format_range(self._request), error)
 
@@ -258,14 +268,22 @@ class AsyncWatchReplies:
 
     def go_back(self, revision: int) -> None:
         """Deliver the events from this revision again."""
-        self.next_revision = revision
+        self.next_revision = revision or self._opened_at_revision
         self._progress_revision = self._confirmed_revision = 0
         self._cancel_stream()
 
     def forget(self) -> object:
         """Reset in a forked child. Returns the parent's objects, which must not be closed here."""
         call, self._call = self._call, None
+        self._unbatchable_count = 0
         return call
+
+    _after_fork = forget
+
+    def _fail_unless_busy(self, error: EtcdError) -> None:
+        if not isinstance(error, Busy) or not self._busy_retries_left:
+            raise self._fail(error)
+        self._busy_retries_left -= 1
 
     def _fail(self, error: EtcdError) -> EtcdError:
         self._final_error = self._final_error or error
@@ -328,7 +346,8 @@ class AsyncWatchReplies:
             return None  # it has just been closed
         try:
             message = await call.read(probe_at)
-        except TimeoutError:
+        except TimeoutError as error:
+            reraise_from_signal(error)
             await self._probe_idle_stream(call)
             return None
         except RpcError as error:
@@ -349,6 +368,7 @@ class AsyncWatchReplies:
             self._on_cancel(reply)
             return None
         if reply.created:
+            self._busy_retries_left = MAX_BUSY_RETRIES
             self._token_rejections = 0
             self._inactive_error = ""
         return reply
@@ -367,7 +387,7 @@ class AsyncWatchReplies:
             if call is not None:
                 self._core.avoid(call.address)
         elif error.code not in (Code.INTERNAL, Code.UNKNOWN):
-            raise self._fail(error_from_status(error.code, error.text, call.address if call is not None else ""))
+            self._fail_unless_busy(error_from_status(error.code, error.text, call.address if call is not None else ""))
 
     def _on_cancel(self, reply: rpc.WatchResponse) -> None:
         """The server has canceled the watch, or rejected its creation."""
@@ -378,7 +398,7 @@ class AsyncWatchReplies:
         if text in TOKEN_REJECTED:
             self._on_token_rejected(code, text)
         elif code != Code.UNAVAILABLE:
-            raise self._fail(error_from_status(code, text or "the server has canceled the watch"))
+            self._fail_unless_busy(error_from_status(code, text or "the server has canceled the watch"))
 
     def _on_token_rejected(self, code: int, text: str) -> None:
         """A new stream with a new token may help; the old stream keeps its own."""

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import itertools
-import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from types import TracebackType
 from typing import IO, Any, Final, NamedTuple, Self
 
@@ -12,14 +12,15 @@ from kvorum.client import api
 from kvorum.client.api import Method, Q, R
 from kvorum.client.blocking.client import Client
 from kvorum.client.blocking.watch import WatchReplies
-from kvorum.client.exceptions import Closed, EtcdError, InvalidRequest
+from kvorum.client.exceptions import EtcdError, InvalidRequest
 from kvorum.client.exceptions import Timeout as TimedOut
 from kvorum.client.interfaces import DEFAULT_TIMEOUT_S
-from kvorum.client.settings import TLS, log
+from kvorum.client.settings import TLS
 from kvorum.errors import EMPTY_KEY
+from kvorum.etcd3.delivery import CallbackThread, Responses, response_of
 from kvorum.etcd3.endpoints import Endpoint, GrpcOptions, tls_of
-from kvorum.etcd3.events import Event, WatchResponse, new_event
-from kvorum.etcd3.exceptions import WatchTimedOut, translated, translating
+from kvorum.etcd3.events import Event, WatchResponse
+from kvorum.etcd3.exceptions import WatchTimedOut, translating
 from kvorum.etcd3.leases import Lease
 from kvorum.etcd3.locks import Lock
 from kvorum.etcd3.members import Member
@@ -285,30 +286,8 @@ class MultiEndpointEtcd3Client:
         replies = self._watch(key, kwargs)
         watch_id = next(self._watch_ids)
         self._watches[watch_id] = replies
-        threading.Thread(
-            target=self._deliver_to_callback,
-            args=(watch_id, replies, callback),
-            name=f"etcd3-watch-{watch_id}",
-            daemon=True,
-        ).start()
+        CallbackThread(f"etcd3-watch-{watch_id}", replies, callback, partial(self._watches.pop, watch_id, None)).start()
         return watch_id
-
-    def _deliver_to_callback(self, watch_id: int, replies: WatchReplies, callback: Callable[[Any], object]) -> None:
-        while True:
-            result: object
-            try:
-                result = _response(replies.next())
-            except Closed:
-                return
-            except EtcdError as error:
-                result = translated(error)
-            try:
-                callback(result)
-            except Exception:
-                log().exception("a watch's callback has failed")
-            if isinstance(result, Exception):
-                self._watches.pop(watch_id, None)
-                return
 
     def add_watch_prefix_callback(self, key_prefix: Text, callback: Callable[[Any], object], **kwargs: Any) -> int:
         """Like `add_watch_callback`, for a prefix."""
@@ -323,13 +302,7 @@ class MultiEndpointEtcd3Client:
     def watch_response(self, key: Text, **kwargs: Any) -> tuple[Iterator[WatchResponse], Callable[[], None]]:
         """Watch a key. Returns (response iterator, cancel function)."""
         replies = self._watch(key, kwargs)
-
-        def responses() -> Iterator[WatchResponse]:
-            with translating():
-                for reply in replies:
-                    yield _response(reply)
-
-        return responses(), replies.close
+        return Responses(replies), replies.close
 
     def watch(self, key: Text, **kwargs: Any) -> tuple[Iterator[Event], Callable[[], None]]:
         """Watch a key. Returns (event iterator, cancel function)."""
@@ -351,7 +324,7 @@ class MultiEndpointEtcd3Client:
         replies = self._watch(key, kwargs)
         try:
             with translating():
-                return _response(replies.next(timeout))
+                return response_of(replies.next(timeout))
         except Exception as error:
             if isinstance(error.__cause__, TimedOut):
                 raise WatchTimedOut from None
@@ -514,10 +487,6 @@ def _set_options(request: type[Q], options: Mapping[str, Any]) -> dict[str, Any]
 
 def _pairs(reply: rpc.RangeResponse) -> Iterator[tuple[bytes, KVMetadata]]:
     return ((item.value, KVMetadata(item, reply.header)) for item in reply.kvs)
-
-
-def _response(reply: rpc.WatchResponse) -> WatchResponse:
-    return WatchResponse(reply.header, [new_event(event) for event in reply.events])
 
 
 def _with_prefix_end(prefix: Text, options: Mapping[str, Any]) -> dict[str, Any]:

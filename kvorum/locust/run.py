@@ -94,7 +94,7 @@ class Run:
         self.prefix = self.prefix_text.encode()
         """The namespace of all clients. The random ID keeps the run away from existing keys under --prefix."""
         self.reporter = Reporter(environment, fail_on_retry=self.options.fail_on_retry or self.streams_move)
-        self.runner = Runner(self._close_admins, lambda: None)
+        self.runner = Runner(self._close_admins)
         self.stopped = Event()
         self.is_interrupted = False
         self.share_write: Callable[[Write], None] | None = None

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     )
     from kvorum.client.blocking.watch import Watch, WatchReplies
     from kvorum.client.blocking.watch_connection import BlockingStreams, WatchConnections
+    from kvorum.client.recipes.locks import LockInfo
     from kvorum.client.recipes.stm import Level
     from kvorum.client.values import KeyValue, Text
     from kvorum.pb import rpc_pb2 as rpc
@@ -94,7 +95,7 @@ class Client(BlockingCalls):
             keyspace_user=keyspace_user,
             keyspace_password=keyspace_password,
         )
-        self._runner = Runner(self._close_inner, self._reset_after_fork)
+        self._runner = Runner(self._close_inner)
         self._owns_runner = True
         core = FastPathCore(self._settings, self._runner, lambda: self._inner._core)
         self._core: UnaryCore = core
@@ -122,7 +123,8 @@ class Client(BlockingCalls):
         return self._core.endpoints
 
     def close(self) -> None:
-        """Close all calls, watches and connections. Leases are no longer renewed, and expire. Idempotent."""
+        """Close all calls, watches and connections. Leases are no longer renewed, and expire. Releases that are
+        pending get 2 seconds to finish. Idempotent."""
         if self._owns_runner:
             watch_connections = self.__dict__.get("_watch_connections")
             if watch_connections is not None:
@@ -189,28 +191,32 @@ class Client(BlockingCalls):
         """A lease that is kept alive in the background: `with db.lease(10) as lease`. `id` adopts an existing one."""
         from kvorum.client.blocking.leases import Lease
 
-        return Lease(self._runner, self._inner, ttl, id)
+        return Lease(self._runner, self._inner.lease(ttl, id=id))
 
     # Locks and elections.
 
-    def lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> Lock:
+    def lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None, label: Text = b"") -> Lock:
         """A distributed lock: `with db.lock("deploy") as lock`. `wait` limits the wait, in seconds. A holder that
-        crashes loses the lock after `ttl` seconds."""
+        crashes loses the lock after `ttl` seconds. `label` names the caller in `lock_info`."""
         from kvorum.client.blocking.locks import Lock
 
-        return Lock(self._runner, self._inner.lock(name, ttl=ttl, wait=wait))
+        return Lock(self._runner, self._inner.lock(name, ttl=ttl, wait=wait, label=label))
 
-    def read_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> Lock:
+    def read_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None, label: Text = b"") -> Lock:
         """The shared side of a read-write lock: it excludes only the `write_lock` of the same name."""
         from kvorum.client.blocking.locks import Lock
 
-        return Lock(self._runner, self._inner.read_lock(name, ttl=ttl, wait=wait))
+        return Lock(self._runner, self._inner.read_lock(name, ttl=ttl, wait=wait, label=label))
 
-    def write_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> Lock:
+    def write_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None, label: Text = b"") -> Lock:
         """The exclusive side of a read-write lock."""
         from kvorum.client.blocking.locks import Lock
 
-        return Lock(self._runner, self._inner.write_lock(name, ttl=ttl, wait=wait))
+        return Lock(self._runner, self._inner.write_lock(name, ttl=ttl, wait=wait, label=label))
+
+    def lock_info(self, name: Text, *, timeout: Timeout = ...) -> LockInfo:
+        """The holders and waiters of a lock, a read-write lock or an election, with their labels."""
+        return self._runner.run(self._inner.lock_info(name, timeout=timeout))
 
     def campaign(self, name: Text, value: Text = b"", *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> Term:
         """Leader election: `with db.campaign("scheduler", "host-1") as term` runs its body as the leader."""
@@ -224,7 +230,9 @@ class Client(BlockingCalls):
 
     def leaders(self, name: Text) -> Iterator[KeyValue]:
         """Yield the current leader, then each new leader or value. Short-lived leaders may be skipped."""
-        return self._runner.iterate(self._inner.leaders(name))
+        from kvorum.client.blocking.recipes import BlockingFeed
+
+        return BlockingFeed(self._runner, self._inner.leaders(name))
 
     # Other recipes.
 
@@ -367,12 +375,3 @@ class Client(BlockingCalls):
 
     async def _close_inner(self) -> None:
         await self._inner.close()
-
-    def _reset_after_fork(self) -> object:
-        self._pool.reset_after_fork()
-        inner: AsyncClient | None = self.__dict__.get("_inner")
-        watch_connections: WatchConnections | None = self.__dict__.get("_watch_connections")
-        return (
-            inner.forget() if inner is not None else None,
-            watch_connections.reset_after_fork() if watch_connections is not None else None,
-        )

@@ -5,19 +5,22 @@ A call takes a third of the time. After an error, or while the socket is in use,
 
 import os
 import socket
-import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum import __version__
 from kvorum.base.net.tcp_keepalive import enable_keepalive
-from kvorum.base.runtime.platforms import SOCKETS_ARE_FILES, WAIT_SLICE_S, readable_check, unix_family, wait_readable
+from kvorum.base.runtime.platforms import SOCKETS_ARE_FILES, WAIT_SLICE_S, readable_check, wait_readable
 from kvorum.base.upstream.endpoints import Endpoint
 from kvorum.base.wire.grpc.calls import NO_MESSAGE_TEXT, UnaryClientCall, ignore
 from kvorum.base.wire.grpc.client_connection import ClientConnection
 from kvorum.base.wire.limits import ClientLimits
+from kvorum.client import forks
+from kvorum.client.blocking.dialing import SocketAddress, dial
+from kvorum.client.interrupts import reraise_from_signal
 from kvorum.errors import Code
 
 if TYPE_CHECKING:
@@ -73,9 +76,11 @@ class BlockingConnection:
         tls: "ssl.SSLContext | None",
         server_name: str | None,
         limits: ClientLimits,
+        address: SocketAddress,
         timeout_s: float | None,
     ) -> None:
-        """Connect. Raises OSError."""
+        """Connect to one of the endpoint's addresses. Raises OSError."""
+        self._address = address
         self.endpoint = endpoint
         self._tls = tls
         self._server_name = server_name
@@ -85,12 +90,22 @@ class BlockingConnection:
         """The socket's timeout; 0 is none."""
         self.was_unprocessed = False
         """Whether the server certainly did not process the last call."""
-        self._socket = _connect(endpoint.address, timeout_s)
+        self._socket = socket.socket(address[0])
         try:
+            forks.register(self._socket)
+            self._socket.settimeout(timeout_s)
+            self._socket.connect(address[1])
+            if not _is_unix(endpoint):
+                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                enable_keepalive(self._socket)
             if tls is not None:
                 host = endpoint.address.rpartition(":")[0].strip("[]") if not _is_unix(endpoint) else "localhost"
-                secure = tls.wrap_socket(self._socket, server_hostname=server_name or host)
+                secure = tls.wrap_socket(
+                    self._socket, server_hostname=server_name or host, do_handshake_on_connect=False
+                )
                 self._socket = secure
+                forks.register(secure)
+                secure.do_handshake()
                 if secure.selected_alpn_protocol() != "h2":
                     raise ConnectionError("the server does not offer HTTP/2")
             self.connection = ClientConnection(
@@ -126,7 +141,8 @@ class BlockingConnection:
             while self._is_readable():
                 self.set_timeout(POLL_TIMEOUT_S)
                 self.dispatch(self.read())
-        except OSError:  # includes an incomplete TLS record
+        except OSError as error:  # includes an incomplete TLS record
+            reraise_from_signal(error)
             return False
         return self.connection.can_start
 
@@ -147,7 +163,8 @@ class BlockingConnection:
             try:
                 self.flush()
                 self.dispatch(self.read())
-            except TimeoutError:
+            except TimeoutError as error:
+                reraise_from_signal(error)
                 if not is_liveness_timeout:
                     raise
                 if idempotent or not self._server_accepts_connections():
@@ -158,8 +175,11 @@ class BlockingConnection:
     def _server_accepts_connections(self) -> bool:
         """Whether the server accepts a new HTTP/2 connection, which a hung process does not."""
         try:
-            BlockingConnection(self.endpoint, self._tls, self._server_name, self._limits, UNRESPONSIVE_AFTER_S).close()
-        except OSError:
+            BlockingConnection(
+                self.endpoint, self._tls, self._server_name, self._limits, self._address, UNRESPONSIVE_AFTER_S
+            ).close()
+        except OSError as error:
+            reraise_from_signal(error)
             return False
         return True
 
@@ -190,12 +210,14 @@ class BlockingConnection:
         while data:
             try:  # a socket with a timeout polls before each send, which is rarely needed
                 sent = os.write(self._socket.fileno(), data) if self._tls is None and SOCKETS_ARE_FILES else 0
-            except OSError:  # full or broken: sendall waits or raises
+            except OSError as error:  # full or broken: sendall waits or raises
+                reraise_from_signal(error)
                 sent = 0
             try:
                 if sent < len(data):
                     self._socket.sendall(data[sent:])
-            except TimeoutError:  # a partial frame was sent, so the connection is unusable
+            except TimeoutError as error:  # a partial frame was sent, so the connection is unusable
+                reraise_from_signal(error)
                 raise ConnectionError("timed out writing to the server") from None
             if not connection.has_more_output:
                 break
@@ -235,13 +257,16 @@ class ConnectionPool:
         self._tls = tls
         self._server_name = server_name
         self._limits = limits
-        self._lock = threading.Lock()
+        self._user: dict[None, object] = {}
+        """The token of the call that uses the connection. With a lock, a caller that a signal interrupts could not
+        tell whether it has acquired it."""
         self._connection: BlockingConnection | None = None
         self._reconnect_at = 0.0
         self._new_endpoints: Sequence[Endpoint] = ()
         self._pools_by_endpoint: dict[Endpoint, ConnectionPool] = {}
         self.on_unresponsive: Callable[[str], object] = ignore
         """Called with the address of an unresponsive member."""
+        forks.register(self)
 
     def pool_for(self, endpoint: Endpoint) -> "ConnectionPool | None":
         if endpoint.secure and self._tls is None:
@@ -256,7 +281,7 @@ class ConnectionPool:
 
     @property
     def is_busy(self) -> bool:
-        return self._lock.locked()
+        return bool(self._user)
 
     @property
     def current(self) -> Endpoint:
@@ -271,15 +296,21 @@ class ConnectionPool:
         self, path: str, message: bytes, fields: "Fields", timeout_s: float | None, *, idempotent: bool
     ) -> CallResult | None:
         """The call's result, or None if it can safely be retried in the event loop."""
-        if not self._lock.acquire(blocking=False):
-            return None
+        return self._if_idle(self._call_locked, path, message, fields, timeout_s, idempotent)
+
+    def _if_idle(self, function: Callable[..., CallResult | None], *arguments: object) -> CallResult | None:
+        user, token = self._user, object()
         try:
-            return self._call_locked(path, message, fields, timeout_s, idempotent)
+            if user.setdefault(None, token) is not token:
+                return None
+            result = function(*arguments)
+            user.clear()
+            return result
         except BaseException:  # an interrupt leaves the connection in an unknown state
-            self._drop_connection()
+            if user.get(None) is token:
+                self._drop_connection()
+                user.clear()
             raise
-        finally:
-            self._lock.release()
 
     def replace(self, endpoints: Sequence[Endpoint]) -> None:
         """Switches to these endpoints at the next call. Safe from any thread."""
@@ -287,12 +318,7 @@ class ConnectionPool:
 
     def avoid(self, address: str) -> None:
         """Switch to the next endpoint, because this one has reported that it cannot serve."""
-        if self._lock.acquire(blocking=False):
-            try:
-                if self.current.address == address:
-                    self._fail_over()
-            finally:
-                self._lock.release()
+        self._if_idle(lambda: self._fail_over() if self.current.address == address else None)
 
     def close(self) -> None:
         """Close the connection, even during another thread's call. A later call would reconnect."""
@@ -301,13 +327,12 @@ class ConnectionPool:
         connection = self._connection
         if connection is not None:
             connection.interrupt()
-        with self._lock:
-            self._drop_connection()
+        self._if_idle(self._drop_connection)  # otherwise the call that fails drops it
 
-    def reset_after_fork(self) -> None:
-        for pool in self._pools_by_endpoint.values():
-            pool.reset_after_fork()
-        self._lock = threading.Lock()
+    def _after_fork(self) -> None:
+        self._user = {}
+        if self._connection is not None:  # gevent defers closing a socket on which a greenlet waits
+            forks.disconnect(self._connection._socket.fileno())
         self._drop_connection()
 
     def _call_locked(
@@ -330,10 +355,11 @@ class ConnectionPool:
                     if can_fail_over and (timeout_s is None or timeout_s > UNRESPONSIVE_AFTER_S)
                     else timeout_s
                 )
-                connection = self._connection = BlockingConnection(
+                connection = self._connection = connect(
                     self._endpoints[0], self._tls, self._server_name, self._limits, connect_timeout_s
                 )
-            except OSError:
+            except OSError as error:
+                reraise_from_signal(error)
                 self._fail_over()
                 return None
         address = connection.endpoint.address
@@ -341,7 +367,9 @@ class ConnectionPool:
         try:
             connection.run_call(call, UNRESPONSIVE_AFTER_S if can_fail_over else None, idempotent=idempotent)
         except OSError as error:
-            self._fail_over()
+            reraise_from_signal(error)
+            if self._connection is connection:  # not in a greenlet that a forked child has inherited
+                self._fail_over()
             if isinstance(error, ServerUnresponsive):
                 self.on_unresponsive(address)
             if idempotent:
@@ -363,7 +391,7 @@ class ConnectionPool:
 
     def _fail_over(self) -> None:
         self._drop_connection()
-        self._endpoints.append(self._endpoints.pop(0))
+        self._endpoints = self._endpoints[1:] + self._endpoints[:1]
         self._reconnect_at = time.monotonic() + RECONNECT_DELAY_S
 
     def _drop_connection(self) -> None:
@@ -376,28 +404,13 @@ def _is_unix(endpoint: Endpoint) -> bool:
     return endpoint.address.startswith("unix:")
 
 
-def _connect(address: str, timeout_s: float | None) -> socket.socket:
-    if address.startswith("unix:"):
-        local = socket.socket(unix_family())
-        with _closed_on_error(local):
-            local.settimeout(timeout_s)
-            local.connect(address.removeprefix("unix:"))
-        return local
-    host, _, port = address.rpartition(":")
-    host = host.strip("[]")
-    # A str would be IDNA-encoded, which imports a module and rejects names with empty labels.
-    name: str | bytes = host.encode() if host.isascii() else host
-    sock = socket.create_connection((name, int(port)), timeout_s)  # type: ignore[arg-type]  # it takes bytes, too
-    with _closed_on_error(sock):
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        enable_keepalive(sock)
-    return sock
-
-
-@contextmanager
-def _closed_on_error(sock: socket.socket) -> Iterator[None]:
-    try:
-        yield
-    except BaseException:
-        sock.close()
-        raise
+def connect(
+    endpoint: Endpoint,
+    tls: "ssl.SSLContext | None",
+    server_name: str | None,
+    limits: ClientLimits,
+    timeout_s: float | None,
+    skip: int = 0,
+) -> BlockingConnection:
+    """Connect to any of the endpoint's addresses. Raises OSError."""
+    return dial(endpoint.address, partial(BlockingConnection, endpoint, tls, server_name, limits), timeout_s, skip)

@@ -11,9 +11,10 @@ from google.protobuf.message import Message
 
 from kvorum.base.wire.grpc.calls import ClientStream
 from kvorum.base.wire.grpc.codec import DEADLINE_TEXT, Metadata
-from kvorum.client.blocking.connection import UNRESPONSIVE_AFTER_S, BlockingConnection
+from kvorum.client.blocking.connection import UNRESPONSIVE_AFTER_S, BlockingConnection, connect
 from kvorum.client.exceptions import error_from_status
 from kvorum.client.interfaces import Deadline
+from kvorum.client.interrupts import reraise_from_signal
 from kvorum.client.retry import Action, classify
 from kvorum.errors import Code
 
@@ -80,10 +81,9 @@ def _connect(client: Client, timeout_s: float | None) -> BlockingConnection | No
     settings = client._settings
     timeout_s = UNRESPONSIVE_AFTER_S if timeout_s is None else min(timeout_s, UNRESPONSIVE_AFTER_S)
     try:
-        return BlockingConnection(
-            client._pool.current, settings.context, settings.server_name, settings.limits, timeout_s
-        )
-    except OSError:  # the event loop tries again, and reports the cause
+        return connect(client._pool.current, settings.context, settings.server_name, settings.limits, timeout_s)
+    except OSError as error:  # the event loop tries again, and reports the cause
+        reraise_from_signal(error)
         return None
 
 
@@ -98,9 +98,11 @@ def _receive(connection: BlockingConnection, inbox: _Inbox, deadline: Deadline) 
             connection.set_timeout(min(TICK_S, remaining_s or TICK_S))
             connection.flush()
             connection.dispatch(connection.read())
-        except TimeoutError:
+        except TimeoutError as error:
+            reraise_from_signal(error)
             connection.connection.tick(time.monotonic())
         except OSError as error:
+            reraise_from_signal(error)
             connection.connection.on_connection_lost(str(error))
         messages, inbox.messages = inbox.messages, []
         yield from messages

@@ -7,12 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context, ContextVar
 from typing import Any, Final
 from weakref import WeakSet
 
 import gevent
+from gevent.selectors import GeventSelector
 
+from kvorum.client import forks
 from kvorum.client.blocking.loop_thread import STOP_TIMEOUT_S, LoopRunner
 
 _client_tasks: Final[ContextVar[WeakSet[asyncio.Task[Any]]]] = ContextVar("client_tasks")
@@ -21,8 +25,38 @@ _client_tasks: Final[ContextVar[WeakSet[asyncio.Task[Any]]]] = ContextVar("clien
 
 def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> asyncio.Task[Any]:
     task: asyncio.Task[Any] = asyncio.Task(coroutine, loop=loop, **options)
-    _client_tasks.get().add(task)
+    if (tasks := _client_tasks.get(None)) is not None:  # the garbage collector closes generators in any context
+        tasks.add(task)
     return task
+
+
+class _Selector(GeventSelector):  # type: ignore[misc]
+    """A forked child inherits the loop's greenlet, which waits here. It must neither continue nor unwind."""
+
+    is_inherited = False
+
+    def select(self, timeout: float | None = None) -> Any:
+        ready = super().select(timeout)
+        while self.is_inherited:
+            gevent.get_hub().switch()
+        return ready
+
+
+class _GreenletExecutor(ThreadPoolExecutor):
+    """Resolves names. The idle threads of asyncio's executor would print a traceback when a forked child exits."""
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        outcome: Future[Any] = Future()
+        outcome.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                outcome.set_result(function(*args, **kwargs))
+            except Exception as error:
+                outcome.set_exception(error)
+
+        gevent.spawn(run)
+        return outcome
 
 
 class _SharedLoop:
@@ -30,18 +64,34 @@ class _SharedLoop:
         if asyncio._get_running_loop() is not None:
             raise RuntimeError("under gevent, Client cannot run beside another asyncio event loop: use AsyncClient")
         self.clients = 0
-        self.loop = asyncio.new_event_loop()
+        self._selector = _Selector()
+        self.loop = asyncio.SelectorEventLoop(self._selector)
+        self.loop.set_default_executor(_GreenletExecutor())
         self.loop.set_task_factory(_create_task)
         self._thread_id = threading.get_native_id()
-        _loops_by_thread[self._thread_id] = self
+        forks.register(self)
         self.greenlet = gevent.spawn(self._run)
+        _loops_by_thread[self._thread_id] = self
+
+    def _after_fork(self) -> object:
+        _loops_by_thread.clear()
+        self._selector.is_inherited = True
+        for descriptor in list(self._selector.get_map() or ()):
+            self._selector.unregister(descriptor)
+        return self
 
     def _run(self) -> None:
         try:
-            while self.clients:
-                self.loop.run_forever()
+            while self.clients and not self._selector.is_inherited:
+                try:
+                    self.loop.run_forever()
+                except (KeyboardInterrupt, SystemExit) as error:
+                    # A signal handler has run in this greenlet. The program gets the error, and can still release.
+                    hub = gevent.get_hub()
+                    hub.loop.run_callback(hub.handle_system_error, type(error), error)
         finally:
-            del _loops_by_thread[self._thread_id]
+            if _loops_by_thread.get(self._thread_id) is self:
+                del _loops_by_thread[self._thread_id]
             self.loop.close()
 
 

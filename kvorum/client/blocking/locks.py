@@ -3,31 +3,41 @@
 from __future__ import annotations
 
 import threading
-from types import TracebackType
-from typing import Generic, Self, TypeVar
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Generic, Self, TypeVar, cast
 
-from kvorum.client.blocking.loop_thread import CoroutineRunner
-from kvorum.client.exceptions import EtcdError, LockLost
+from kvorum.client.blocking.runner import Runner
+from kvorum.client.blocking.scoped import Scoped
+from kvorum.client.exceptions import EtcdError, LockError
 from kvorum.client.interfaces import Timeout
+from kvorum.client.interrupts import Undo
 from kvorum.client.operations import Condition
 from kvorum.client.recipes.locks import AsyncHold, AsyncLock, AsyncTerm
+from kvorum.client.recipes.tenures import Tenure, Tenures
 from kvorum.client.values import Text
 from kvorum.pb import rpc_pb2 as rpc
 
 H = TypeVar("H", bound=AsyncHold)
 
 
-class Hold(Generic[H]):
+class Hold(Scoped, Generic[H]):
     """The base of locks and election terms. `with` acquires it, and never runs its body without it.
 
     A thread cannot be cancelled, so a long body should poll `lost` or `check`. After a loss the block raises LockLost.
+    Threads that share the object take turns.
     """
 
-    def __init__(self, runner: CoroutineRunner, inner: H) -> None:
+    def __init__(self, runner: Runner, inner: H) -> None:
         self._runner = runner
         self._inner = inner
-        self.lost = threading.Event()
-        """Set when its lease has expired, was revoked or was not renewed in time."""
+        inner._tenures = Tenures(threading.current_thread, threading.Event)
+
+    @property
+    def lost(self) -> threading.Event:
+        """Set when its key was deleted, or its lease has expired, was revoked or was not renewed in time."""
+        return cast("threading.Event", self._inner.lost)
 
     @property
     def name(self) -> bytes:
@@ -65,34 +75,39 @@ class Hold(Generic[H]):
 
     def check(self) -> None:
         """Raises LockLost unless `locked` is true."""
-        if not self._inner.locked:
-            raise LockLost(f"{self._inner.name!r} is not held any more")
+        self._inner.check()
 
     def acquire(self, *, wait: float | None = None) -> Self:
         """Acquire it, waiting at most `wait` seconds (0: do not wait). Raises LockTimeout, and LockLost if its lease
         expires meanwhile."""
-        self._runner.run(self._acquire(wait))
-        return self
+        return self._runner.acquire(partial(self._acquire, threading.current_thread(), wait))
 
-    async def _acquire(self, wait: float | None) -> None:
-        await self._inner.acquire(wait=wait)
-        self.lost.clear()
-        self._inner.when_lost(self.lost.set)
+    async def _acquire(self, caller: threading.Thread, wait: float | None, undo: Undo) -> Self:
+        await self._inner._acquire(caller, wait, undo)
+        return self
 
     def release(self) -> None:
         """Release it to the next waiter; if no member is reachable, that happens when the lease expires. Raises
-        LockLost if it was already lost, and LockError if it was not held."""
-        self._runner.run(self._inner.release())
+        LockLost if it was already lost, and LockError if it was not held. A forked child leaves it to its parent."""
+        self._release(self._inner._releasable_by)
 
-    def __enter__(self) -> Self:
-        return self.acquire()
+    def _enter(self, block: Undo) -> None:
+        self._runner.run(self._inner._acquire(threading.current_thread(), None, block, is_block=True))
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def _exit(self, block: Undo | None) -> None:
+        self._release(partial(self._inner._held_by, block=block))
+
+    def _release(self, find: Callable[[object], Tenure]) -> None:
+        tenure = None
         try:
-            self.release()
+            tenure = find(threading.current_thread())
+            self._runner.run(self._inner._release(tenure))
         except EtcdError:
-            if error is None:
-                raise
+            raise
+        except BaseException:
+            with suppress(LockError):  # the caller holds nothing
+                self._runner.undo(Undo(partial(self._inner._tenures.end, tenure or find(threading.current_thread()))))
+            raise
 
 
 class Lock(Hold[AsyncLock]):
@@ -104,4 +119,4 @@ class Term(Hold[AsyncTerm]):
 
     def announce(self, value: Text, *, timeout: Timeout = ...) -> None:
         """Publish a new value to the election's observers. Raises NotLeader."""
-        self._runner.run(self._inner.announce(value, timeout=timeout))
+        self._runner.run(self._inner._announce(threading.current_thread(), value, timeout))

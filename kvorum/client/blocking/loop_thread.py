@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import deque
-from collections.abc import AsyncIterator, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from contextvars import Context
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from kvorum.base.runtime.platforms import WAIT_SLICE_S, new_background_loop
 from kvorum.client.exceptions import Closed
+from kvorum.client.interrupts import Undo
 from kvorum.errors import Code
 
 T = TypeVar("T")
@@ -22,17 +23,8 @@ STOP_TIMEOUT_S: Final = 2.0
 """How long tasks may take to clean up when the loop stops."""
 
 
-class CoroutineRunner(Protocol):
-    """Runs coroutines for a thread that waits for them."""
-
-    def run(self, coroutine: Coroutine[Any, Any, T], /) -> T:
-        """Run the coroutine and return its result."""
-
-    def iterate(self, items: AsyncIterator[T], /) -> Iterator[T]: ...
-
-
 class _Job(Generic[T]):
-    __slots__ = ("_coroutine", "_done", "_error", "_result", "_task")
+    __slots__ = ("_coroutine", "_done", "_error", "_result", "_task", "is_finished")
 
     def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
         self._coroutine = coroutine
@@ -41,6 +33,7 @@ class _Job(Generic[T]):
         self._task: asyncio.Task[T] | None = None
         self._result: T | None = None
         self._error: BaseException | None = None
+        self.is_finished = False
 
     def start(self) -> None:
         self._task = asyncio.get_running_loop().create_task(self._coroutine)
@@ -48,27 +41,26 @@ class _Job(Generic[T]):
 
     def fail_as_closed(self) -> None:
         self._coroutine.close()
-        self._error = Closed("the client was closed", Code.CANCELLED)
-        self._done.release()
+        self.finish(Closed("the client was closed", Code.CANCELLED))
 
     def cancel(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-
-    def cancel_and_wait(self, loop: asyncio.AbstractEventLoop) -> None:
-        """The thread was interrupted: cancel the task and briefly wait for its cleanup."""
-        if self._error is None:
-            loop.call_soon_threadsafe(self.cancel)
-            self._done.acquire(timeout=CANCEL_TIMEOUT_S)
+        if self._task is None:
+            self.fail_as_closed()
+        else:
+            # After its first step, so that an interrupted release has at least begun.
+            self._task.get_loop().call_soon(self._task.cancel)
 
     def _on_task_done(self, task: asyncio.Task[T]) -> None:
-        if task.cancelled():
-            self._error = Closed("the client was closed", Code.CANCELLED)
-        else:
-            self._error = task.exception()
-            if self._error is None:
-                self._result = task.result()
-        self._done.release()
+        error = Closed("the client was closed", Code.CANCELLED) if task.cancelled() else task.exception()
+        if error is None:
+            self._result = task.result()
+        self.finish(error)
+
+    def finish(self, error: BaseException | None) -> None:
+        if not self.is_finished:
+            self._error = error
+            self.is_finished = True
+            self._done.release()
 
     def wait(self) -> T:
         """Wait for the result. A signal can interrupt the wait."""
@@ -77,6 +69,15 @@ class _Job(Generic[T]):
         if self._error is not None:
             raise self._error
         return self._result  # type: ignore[return-value]
+
+    def wait_briefly(self) -> None:
+        if not self.is_finished:
+            self._done.acquire(timeout=CANCEL_TIMEOUT_S)
+
+
+async def _run_undo(undo: Undo) -> None:
+    if tasks := [result for result in undo.run() if isinstance(result, asyncio.Task)]:
+        await asyncio.wait(tasks)
 
 
 class LoopRunner:
@@ -89,24 +90,49 @@ class LoopRunner:
         self._wake_scheduled = False
         """Whether a wake-up is already scheduled: many threads share one."""
         self._stopped = False
+        self._waiting: set[_Job[Any]] = set()
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run the coroutine and return its result. It is cancelled if the caller is interrupted."""
         job = _Job(coroutine)
-        self._jobs.append(job)
-        if self._stopped:
-            self._fail_queued_jobs()
-        elif not self._wake_scheduled:
-            self._wake_scheduled = True
-            try:
-                self._loop.call_soon_threadsafe(self._start_jobs, context=self._context)
-            except RuntimeError:  # it has just been closed
-                self._fail_queued_jobs()
         try:
+            self._waiting.add(job)
+            self._jobs.append(job)
+            if self._stopped or not self._wake_scheduled:
+                self._wake_scheduled = True
+                self._schedule(self._start_jobs)
             return job.wait()
         except BaseException:
-            job.cancel_and_wait(self._loop)
+            # The exception may have come between setting `_wake_scheduled` and the wake-up.
+            if self._schedule(self._start_jobs) and not job.is_finished and self._schedule(job.cancel):
+                job.wait_briefly()
             raise
+        finally:
+            self._waiting.discard(job)
+
+    def undo(self, undo: Undo, *, wait: bool) -> None:
+        job = _Job(_run_undo(undo))
+        self._jobs.append(job)
+        if self._schedule(self._start_jobs) and wait:
+            job.wait_briefly()
+
+    def fail_waiting_jobs(self, error: Exception) -> None:
+        """For a forked child, in which this loop never runs again."""
+        self._stopped = True
+        for job in list(self._waiting):
+            job.finish(error)
+
+    def _schedule(self, callback: Callable[[], None]) -> bool:
+        """Returns False if the loop has stopped."""
+        try:
+            if not self._stopped:
+                self._loop.call_soon_threadsafe(callback, context=self._context)
+                return True
+        except RuntimeError:
+            if not self._loop.is_closed():
+                raise
+        self._fail_queued_jobs()
+        return False
 
     def _start_jobs(self) -> None:
         self._wake_scheduled = False  # first: a thread that still sees it set has already added its job
@@ -135,13 +161,17 @@ class LoopThread(LoopRunner):
 
     def stop(self) -> None:
         """Stop the loop after its tasks have had time to clean up. Idempotent."""
-        if self._thread.is_alive() and not self._loop.is_closed():
+        if self._thread.is_alive() and not self._stopped:
             try:
-                self._loop.call_soon_threadsafe(self._loop.stop)
+                self._loop.call_soon_threadsafe(self._stop_once)
             except RuntimeError:
                 return  # it has just been closed
             if threading.current_thread() is not self._thread:
                 self._thread.join(STOP_TIMEOUT_S + 1.0)
+
+    def _stop_once(self) -> None:
+        if not self._stopped:  # a second stop would end the wait for the cancelled tasks
+            self._loop.stop()
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
-from functools import wraps
-from types import TracebackType
+from collections.abc import AsyncIterator, Callable, ItemsView, Iterator, Mapping, ValuesView
+from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
-from kvorum.client.blocking.loop_thread import CoroutineRunner
+from kvorum.client.blocking.runner import Runner, run_across_forks
+from kvorum.client.blocking.scoped import Scoped
 from kvorum.client.core import Core
 from kvorum.client.exceptions import Compacted
 from kvorum.client.interfaces import Timeout
+from kvorum.client.interrupts import Undo
 from kvorum.client.recipes.barriers import AsyncBarrier, AsyncDoubleBarrier
+from kvorum.client.recipes.feed import Feed
 from kvorum.client.recipes.live import AsyncLive
 from kvorum.client.recipes.mirror import AsyncMirror
 from kvorum.client.recipes.naming import AsyncService, Instances
 from kvorum.client.recipes.queues import AsyncPriorityQueue, AsyncQueue
+from kvorum.client.recipes.registration import AsyncRegistration
 from kvorum.client.recipes.stm import AsyncAttempt, Attempts, Level
 from kvorum.client.requests import LeaseId
 from kvorum.client.values import Change, KeyValue, Page, Text
@@ -24,10 +27,28 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 
+class BlockingFeed(Iterator[T]):
+    """An iterator that continues after an interrupted wait."""
+
+    def __init__(self, runner: Runner, feed: AsyncIterator[T]) -> None:
+        assert isinstance(feed, Feed)
+        self._runner = runner
+        self._feed: Feed[T] = feed
+
+    def __next__(self) -> T:
+        if not run_across_forks(self._runner.run, self._feed.fill):
+            raise StopIteration
+        return self._feed.ready.popleft()
+
+    def close(self) -> None:
+        if not self._runner.closed:
+            self._runner.run(self._feed.aclose())
+
+
 class Barrier:
     """A barrier, which blocks waiters while it is held."""
 
-    def __init__(self, runner: CoroutineRunner, inner: AsyncBarrier) -> None:
+    def __init__(self, runner: Runner, inner: AsyncBarrier) -> None:
         self._runner = runner
         self._inner = inner
 
@@ -41,29 +62,29 @@ class Barrier:
 
     def wait(self) -> None:
         """Wait until the barrier is not held."""
-        self._runner.run(self._inner.wait())
+        run_across_forks(self._runner.run, self._inner.wait)
 
 
 class DoubleBarrier:
     """A barrier that `count` processes enter together and leave together."""
 
-    def __init__(self, runner: CoroutineRunner, inner: AsyncDoubleBarrier) -> None:
+    def __init__(self, runner: Runner, inner: AsyncDoubleBarrier) -> None:
         self._runner = runner
         self._inner = inner
 
     def enter(self) -> None:
         """Wait until all processes have entered. Raises Refused if there are more than `count`."""
-        self._runner.run(self._inner.enter())
+        return self._runner.acquire(self._inner._enter)
 
     def leave(self) -> None:
-        """Wait until all processes have left."""
+        """Wait until all processes have left. If the wait is interrupted, the caller has left, and may wait again."""
         self._runner.run(self._inner.leave())
 
 
 class Queue:
     """A FIFO queue. Each item goes to one consumer, and is deleted when it is taken."""
 
-    def __init__(self, runner: CoroutineRunner, inner: AsyncQueue) -> None:
+    def __init__(self, runner: Runner, inner: AsyncQueue) -> None:
         self._runner = runner
         self._inner = inner
 
@@ -71,19 +92,20 @@ class Queue:
         """Add an item."""
         self._runner.run(self._inner.put(item, timeout=timeout))
 
-    def take(self) -> bytes:
-        """The next item; waits until there is one."""
-        return self._runner.run(self._inner.take())
+    def take(self, *, timeout: float | None = None) -> bytes:
+        """The next item. Waits until there is one, or raises Timeout after `timeout` seconds. Interrupting it loses no
+        item. An error whose `maybe_applied` is true means that an item may have been deleted."""
+        return self._runner.acquire(partial(self._inner._take, timeout))
 
     def take_now(self, *, timeout: Timeout = ...) -> bytes | None:
         """The next item, or None if there is none."""
-        return self._runner.run(self._inner.take_now(timeout=timeout))
+        return self._runner.acquire(partial(self._inner._take_now, timeout))
 
 
 class PriorityQueue:
     """A queue that yields the lowest priority number first, and is FIFO within one priority."""
 
-    def __init__(self, runner: CoroutineRunner, inner: AsyncPriorityQueue) -> None:
+    def __init__(self, runner: Runner, inner: AsyncPriorityQueue) -> None:
         self._runner = runner
         self._inner = inner
 
@@ -91,77 +113,138 @@ class PriorityQueue:
         """Add an item."""
         self._runner.run(self._inner.put(item, priority, timeout=timeout))
 
-    def take(self) -> bytes:
-        """The next item; waits until there is one."""
-        return self._runner.run(self._inner.take())
+    def take(self, *, timeout: float | None = None) -> bytes:
+        """The next item. Waits until there is one, or raises Timeout after `timeout` seconds. Interrupting it loses no
+        item. An error whose `maybe_applied` is true means that an item may have been deleted."""
+        return self._runner.acquire(partial(self._inner._take, timeout))
 
     def take_now(self, *, timeout: Timeout = ...) -> bytes | None:
         """The next item, or None if there is none."""
-        return self._runner.run(self._inner.take_now(timeout=timeout))
+        return self._runner.acquire(partial(self._inner._take_now, timeout))
 
 
-class Live(Mapping[Text, KeyValue]):
+class Live(Scoped, Mapping[Text, KeyValue]):
     """A read-only mapping of a prefix, which a watch keeps current within `with`: `cfg["cfg/mode"].text`.
 
-    It survives lost connections. After a compaction or a rollback of the cluster it reads all keys again.
+    It survives lost connections. After a compaction or a rollback of the cluster it reads all keys again. If its
+    updates fail permanently, as after a revoked permission, reading it raises that error. In a forked child it catches
+    up at its first use.
     """
 
-    def __init__(self, runner: CoroutineRunner, inner: AsyncLive) -> None:
+    def __init__(self, runner: Runner, inner: AsyncLive) -> None:
         self._runner = runner
         self._inner = inner
 
     @property
     def revision(self) -> int:
         """The mapping is at least as new as this revision."""
-        return self._inner.revision
+        return self._resumed().revision
+
+    @property
+    def age(self) -> float:
+        """The seconds since the mapping was last known to be current. It stays below about 5, even without changes,
+        and grows while the client, its proxy or its member is cut off."""
+        return self._resumed().age
 
     def __getitem__(self, key: Text) -> KeyValue:
-        return self._inner[key]
+        return self._resumed()[key]
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(self._inner)
+        return iter(self._resumed())
 
     def __len__(self) -> int:
-        return len(self._inner)
+        return len(self._resumed())
 
     def __contains__(self, key: object) -> bool:
-        return key in self._inner
+        return key in self._resumed()
 
     def items(self) -> ItemsView[bytes, KeyValue]:
         """A copy, so that a key may be deleted during the iteration."""
-        return self._inner.items()
+        return self._resumed().items()
 
     def values(self) -> ValuesView[KeyValue]:
         """A copy, like `items`."""
-        return self._inner.values()
+        return self._resumed().values()
 
     def open(self) -> Self:
         """Read all keys and start the watch."""
-        self._runner.run(self._inner.open())
-        return self
+        return self._runner.acquire(self._open)
 
     def changed(self, after: int | None = None) -> int:
         """Wait for the next change, or one after revision `after`, and return its revision. Raises EtcdError if the
         watch has failed."""
-        return self._runner.run(self._inner.changed(after))
+        return run_across_forks(self._runner.run, partial(self._inner.changed, after))
 
     def close(self) -> None:
         """Stop the watch. The mapping keeps its contents."""
         self._runner.run(self._inner.close())
 
-    def __enter__(self) -> Self:
-        return self.open()
+    async def _open(self, undo: Undo) -> Self:
+        await self._inner._open(undo)
+        return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def _enter(self, block: Undo) -> None:
+        self._runner.run(self._inner._enter(block))
+
+    def _exit(self, block: Undo | None) -> None:
+        self._runner.run(self._inner._exit(block))
+
+    def _resumed(self) -> AsyncLive:
+        if self._inner._must_resume:
+            run_across_forks(self._runner.run, self._inner._resume)
+        return self._inner
+
+
+class Registration(Scoped):
+    """Keeps an instance registered within `with`, with a new lease whenever one is lost.
+
+    If another process registers the same name, this one waits until that registration is deleted.
+    """
+
+    def __init__(self, runner: Runner, inner: AsyncRegistration) -> None:
+        self._runner = runner
+        self._inner = inner
+
+    @property
+    def registered(self) -> bool:
+        """Whether the instance is registered now. False while it registers again, and in a forked child."""
+        return self._inner.registered
+
+    def open(self) -> Self:
+        """Register the instance. Raises EtcdError if this first attempt fails; later ones are logged and retried."""
+        return self._runner.acquire(self._open)
+
+    def close(self) -> None:
+        """Deregister the instance. Does nothing if it is closed, or was opened by a parent process."""
+        if self._inner._lease is not None:
+            try:
+                self._runner.run(self._inner.close())
+            except BaseException:
+                self._runner.undo(Undo(self._inner._stop))
+                raise
+
+    async def _open(self, undo: Undo) -> Self:
+        await self._inner._open(undo)
+        return self
+
+    def _enter(self, block: Undo) -> None:
+        self._runner.run(self._inner._open(block))
+
+    def _exit(self, block: Undo | None) -> None:
         self.close()
 
 
 class Service:
     """The registry of one service's instances."""
 
-    def __init__(self, runner: CoroutineRunner, inner: AsyncService) -> None:
+    def __init__(self, runner: Runner, inner: AsyncService) -> None:
         self._runner = runner
         self._inner = inner
+
+    def register(self, instance: Text, address: str, *, metadata: Any = None, ttl: int = 10) -> Registration:
+        """A registration that restores itself after a lost lease: `with web.register("one", "10.0.0.1:80")`. An
+        instance that crashes is removed after `ttl` seconds."""
+        return Registration(self._runner, self._inner.register(instance, address, metadata=metadata, ttl=ttl))
 
     def add(
         self, instance: Text, address: str, *, metadata: Any = None, lease: LeaseId | None = 0, timeout: Timeout = ...
@@ -179,13 +262,13 @@ class Service:
 
     def watch(self) -> Iterator[Instances]:
         """Yield all instances now, and again after each change."""
-        return self._runner.iterate(self._inner.watch())
+        return BlockingFeed(self._runner, self._inner.watch())
 
 
 class Mirror:
     """A source for copying a prefix. `revision` is the copy's progress, from which another mirror can resume."""
 
-    def __init__(self, runner: CoroutineRunner, inner: AsyncMirror) -> None:
+    def __init__(self, runner: Runner, inner: AsyncMirror) -> None:
         self._runner = runner
         self._inner = inner
 
@@ -195,18 +278,18 @@ class Mirror:
 
     def base(self) -> Iterator[Page]:
         """Yield all keys at one revision, in pages."""
-        return self._runner.iterate(self._inner.base())
+        return BlockingFeed(self._runner, self._inner.base())
 
     def changes(self) -> Iterator[Change]:
         """Yield the changes after `revision`, forever. After Compacted, copy `base` again and delete the keys that it
         lacks."""
-        return self._runner.iterate(self._inner.changes())
+        return BlockingFeed(self._runner, self._inner.changes())
 
 
 class Attempt:
     """The handle through which one attempt of an `atomic` function reads and writes. Indexing returns text."""
 
-    def __init__(self, runner: CoroutineRunner, inner: AsyncAttempt) -> None:
+    def __init__(self, runner: Runner, inner: AsyncAttempt) -> None:
         self._runner = runner
         self._inner = inner
 
@@ -244,9 +327,7 @@ class Attempt:
         self.delete(key)
 
 
-def atomic(
-    runner: CoroutineRunner, core: Core, function: Callable[Concatenate[Attempt, P], T], level: Level
-) -> Callable[P, T]:
+def atomic(runner: Runner, core: Core, function: Callable[Concatenate[Attempt, P], T], level: Level) -> Callable[P, T]:
 
     @wraps(function)
     def run(*args: P.args, **kwargs: P.kwargs) -> T:

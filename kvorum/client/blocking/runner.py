@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from kvorum.base.runtime.platforms import after_fork
-from kvorum.client.exceptions import Closed
+from kvorum.client import forks
+from kvorum.client.exceptions import Closed, Unavailable
+from kvorum.client.interrupts import Undo
 from kvorum.errors import Code
 
 if TYPE_CHECKING:
@@ -19,17 +20,19 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
+class Forked(Unavailable):
+    """A greenlet was waiting for a call when the process forked. The call continues only in the parent."""
+
+
 class Runner:
-    def __init__(self, close: Callable[[], Coroutine[Any, Any, None]], reset: Callable[[], object]) -> None:
-        """`close` runs before the loop stops. `reset` is called in a forked child, and returns the objects that must
-        not be garbage-collected there."""
+    def __init__(self, close: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """`close` runs before the loop stops."""
         self._close = close
-        self._reset = reset
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a signal handler may use the client
         self._thread: LoopThread | GeventLoop | None = None
         self._finalizer: weakref.finalize[[], Runner] | None = None
         self.closed = False
-        _RUNNERS.add(self)
+        forks.register(self)
 
     @property
     def in_loop_thread(self) -> bool:
@@ -38,13 +41,28 @@ class Runner:
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run the coroutine and return its result. Raises Closed after `close`."""
         thread = self._thread
-        if thread is None:
+        if thread is None or self.closed:
             try:
                 thread = self._ensure_started()
             except BaseException:
                 coroutine.close()
                 raise
         return thread.run(coroutine)
+
+    def acquire(self, start: Callable[[Undo], Coroutine[Any, Any, T]]) -> T:
+        """Run an operation that takes resources. They are given back unless this method returns."""
+        undo = Undo()
+        try:
+            return self.run(start(undo))
+        except BaseException:
+            self.undo(undo)
+            raise
+
+    def undo(self, undo: Undo, *, wait: bool = True) -> None:
+        """Run its steps in the loop. `wait` gives their requests a moment, since the program may be about to exit."""
+        if not undo.is_inherited and (self._thread is not None or undo.has_steps):
+            with suppress(Closed):  # a closed client renews nothing
+                (self._thread or self._ensure_started()).undo(undo, wait=wait)
 
     def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
         try:
@@ -59,13 +77,16 @@ class Runner:
         """Stop the thread. Closing again does nothing."""
         with self._lock:
             self.closed = True
-            thread, self._thread = self._thread, None
+            thread = self._thread
         if thread is not None:
             try:
-                thread.run(self._close())
+                with suppress(Closed):  # another call has stopped the loop
+                    thread.run(self._close())
             finally:
-                assert self._finalizer is not None
-                self._finalizer()
+                thread.stop()
+            self._thread = None  # last, so that an interrupted call can be repeated
+            if self._finalizer is not None:
+                self._finalizer.detach()
 
     def _ensure_started(self) -> LoopThread | GeventLoop:
         with self._lock:
@@ -77,15 +98,27 @@ class Runner:
                 self._finalizer = weakref.finalize(self, self._thread.stop)
             return self._thread
 
-    def reset_after_fork(self) -> None:
-        _INHERITED_FROM_PARENT.append((self._thread, self._finalizer, self._reset()))
-        self._thread = self._finalizer = None
-        self._lock = threading.Lock()
+    def _after_fork(self) -> object:
+        thread, self._thread = self._thread, None
+        self._lock = threading.RLock()
+        if self._finalizer is not None:
+            self._finalizer.detach()
+        if thread is not None:
+            thread.fail_waiting_jobs(Forked("the call continues in the parent process", Code.UNAVAILABLE, "", True))
+        return thread
+
+
+def run_across_forks(run: Callable[[Coroutine[Any, Any, T]], T], start: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    """Runs a wait that changes nothing. A greenlet that a forked child inherits starts it again there."""
+    while True:
+        try:
+            return run(start())
+        except Forked:
+            continue
 
 
 def _start_loop() -> LoopThread | GeventLoop:
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is not None and monkey.is_module_patched("threading"):
+    if forks.uses_gevent():
         from kvorum.client.blocking.gevent_loop import GeventLoop
 
         return GeventLoop()
@@ -100,16 +133,3 @@ class _EndOfIteration:
 
 async def _next_or_end(items: AsyncIterator[T]) -> T | _EndOfIteration:
     return await anext(items, _EndOfIteration())
-
-
-_RUNNERS: Final[weakref.WeakSet[Runner]] = weakref.WeakSet()
-_INHERITED_FROM_PARENT: Final[list[object]] = []
-"""Objects that a forked child must not use or collect: their sockets are shared with the parent."""
-
-
-def _after_fork() -> None:
-    for runner in list(_RUNNERS):
-        runner.reset_after_fork()
-
-
-after_fork(_after_fork)

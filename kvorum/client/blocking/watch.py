@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator
+from functools import partial
 from types import TracebackType
 from typing import Any, Protocol, Self, TypeVar
 
-from kvorum.client.exceptions import Closed
+from kvorum.client.blocking.runner import run_across_forks
+from kvorum.client.exceptions import Closed, EtcdError
 from kvorum.client.values import Change
 from kvorum.client.watch import AsyncWatch, AsyncWatchReplies
 from kvorum.errors import Code
@@ -54,7 +56,7 @@ class Watch:
         """Raises Compacted if undelivered history was compacted: list again, then watch after the list's revision."""
         ready = self._inner.ready
         try:
-            if not ready and not self._runner.run(self._inner.fill()):
+            if not ready and not run_across_forks(self._runner.run, self._inner.fill):
                 raise StopIteration
         except Closed:
             raise StopIteration from None
@@ -63,7 +65,9 @@ class Watch:
     def next(self, timeout: float | None = None) -> Change:
         """The next change. Raises Timeout after `timeout` seconds, and Closed after `close`."""
         ready = self._inner.ready
-        if not ready and not self._runner.run(self._inner.replies.within(self._inner.fill, timeout)):
+        if not ready and not run_across_forks(
+            self._runner.run, partial(self._inner.replies.within, self._inner.fill, timeout)
+        ):
             raise Closed("the watch is closed", Code.CANCELLED)
         return ready.popleft()
 
@@ -91,7 +95,20 @@ class WatchReplies:
 
     def next(self, timeout: float | None = None) -> rpc.WatchResponse:
         """The next response. Raises Timeout after `timeout` seconds, Closed after `close`, and Compacted."""
-        return self._runner.run(self._inner.within(self._inner.next, timeout))
+        return self._next_as(_unchanged, timeout)
+
+    def _next_as(self, convert: Callable[[rpc.WatchResponse], T], timeout: float | None = None) -> T:
+        """If the caller is interrupted before it has the result, the response is fetched again."""
+        inner = self._inner
+        next_revision = inner.next_revision
+        try:
+            return convert(run_across_forks(self._runner.run, partial(inner.within, inner.next, timeout)))
+        except EtcdError:
+            raise
+        except BaseException:
+            if inner.next_revision != next_revision and not self._runner.closed:
+                self._runner.run(_call_as_coroutine(partial(inner.go_back, next_revision)))
+            raise
 
     def request_progress(self) -> None:
         """Request a progress notification, from any thread. The server sends it only if the watch has caught up."""
@@ -105,11 +122,13 @@ class WatchReplies:
         self.close()
 
     def __iter__(self) -> Iterator[rpc.WatchResponse]:
+        return self
+
+    def __next__(self) -> rpc.WatchResponse:
         try:
-            while True:
-                yield self.next()
+            return self.next()
         except Closed:
-            return
+            raise StopIteration from None
 
     def close(self) -> None:
         """Cancel the watch, from any thread."""
@@ -119,3 +138,7 @@ class WatchReplies:
 
 async def _call_as_coroutine(function: Callable[[], None]) -> None:
     function()
+
+
+def _unchanged(reply: rpc.WatchResponse) -> rpc.WatchResponse:
+    return reply

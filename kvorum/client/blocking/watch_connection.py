@@ -19,8 +19,10 @@ from google.protobuf.message import Message
 
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientStream, Fields, RpcError
-from kvorum.client.blocking.connection import UNRESPONSIVE_AFTER_S, BlockingConnection
+from kvorum.client import forks
+from kvorum.client.blocking.connection import UNRESPONSIVE_AFTER_S, BlockingConnection, connect
 from kvorum.client.exceptions import Closed, EtcdError, Unavailable, needs_failover
+from kvorum.client.interrupts import reraise_from_signal
 from kvorum.client.watch import AsyncWatchReplies
 from kvorum.errors import Code
 
@@ -61,6 +63,7 @@ class WatchConnections:
         self._open: WeakSet[BlockingStreams] = WeakSet()
         self._lock = threading.RLock()
         self.closed = False
+        forks.register(self)
 
     def reserve(self) -> BlockingStreams | None:
         """Reserve a connection for a watch; None if the watch must use the event loop."""
@@ -85,10 +88,11 @@ class WatchConnections:
         for streams in self._open_streams():
             streams.fail_over_from(address)
 
-    def reset_after_fork(self) -> object:
-        """Reset in a forked child. Returns the objects that must not be garbage-collected there."""
+    def _after_fork(self) -> None:
         self._lock = threading.RLock()
-        return [streams.reset_after_fork() for streams in self._open_streams()]
+        if not forks.uses_gevent():  # the threads that were waiting no longer exist
+            for streams in self._open_streams():
+                streams.deadline_at = streams.unresponsive_at = None
 
     def _open_streams(self) -> list[BlockingStreams]:
         with self._lock:
@@ -103,6 +107,8 @@ class BlockingStreams:
         self._settings = connections.settings
         self.timeout_s = connections.settings.timeout_s
         self._endpoints = connections.core.pool.endpoints
+        self._failovers = 0
+        """Each round through the endpoints starts at the next address of a name, which may be another member."""
         self.deadline_at: float | None = None
         """When a wait raises WaitExpired, by the monotonic clock."""
         self.unresponsive_at: float | None = None
@@ -138,10 +144,11 @@ class BlockingStreams:
         except StopIteration as done:
             result: T = done.value
             return result
-        except (EtcdError, TimeoutError):
+        except EtcdError:
             raise
         except BaseException:
             coroutine.close()  # it may not have begun
+            self.deadline_at = self.unresponsive_at = None
             if self._ready is not None:
                 self._ready.clear()
             replies.go_back(next_revision)
@@ -158,10 +165,6 @@ class BlockingStreams:
         call = self._call() if self._call is not None else None
         if call is not None and call.address == address:
             call.interrupt()
-
-    def reset_after_fork(self) -> object:
-        replies = self._replies() if self._replies is not None else None
-        return replies.forget() if replies is not None else None
 
     # For the watch.
 
@@ -199,10 +202,16 @@ class BlockingStreams:
             UNRESPONSIVE_AFTER_S if len(self._endpoints) > 1 else CONNECT_TIMEOUT_S
         )
         try:
-            connection = BlockingConnection(
-                endpoint, settings.context, settings.server_name, settings.limits, connect_timeout_s
+            connection = connect(
+                endpoint,
+                settings.context,
+                settings.server_name,
+                settings.limits,
+                connect_timeout_s,
+                self._failovers // len(self._endpoints),
             )
         except OSError as error:
+            reraise_from_signal(error)
             self.raise_if_expired()
             self.avoid(endpoint.address)
             raise Unavailable(str(error), Code.UNAVAILABLE, endpoint.address) from None
@@ -215,7 +224,8 @@ class BlockingStreams:
 
     def avoid(self, address: str) -> None:
         if self._endpoints[0].address == address:
-            self._endpoints.append(self._endpoints.pop(0))
+            self._endpoints = self._endpoints[1:] + self._endpoints[:1]
+            self._failovers += 1
 
     def expect_response(self) -> AbstractContextManager[object]:
         return _ResponseTimer(self)
@@ -341,6 +351,7 @@ class BlockingStreamCall:
             try:
                 self._connection.flush()
             except OSError as error:
+                reraise_from_signal(error)
                 self._connection.connection.on_connection_lost(str(error))
                 raise RpcError(Code.UNAVAILABLE, str(error)) from None
 
@@ -405,18 +416,21 @@ class BlockingStreamCall:
                         connection.close()
             with self._lock:
                 connection.dispatch(data)
-        except TimeoutError:
+        except TimeoutError as error:
+            reraise_from_signal(error)
             with self._lock:
                 connection.connection.tick(time.monotonic())
                 # Immediately, since a ping's timeout has started.
                 self._flush()
         except OSError as error:
+            reraise_from_signal(error)
             self._mark_connection_lost(str(error))
 
     def _flush(self) -> None:
         try:
             self._connection.flush()
         except OSError as error:
+            reraise_from_signal(error)
             self._mark_connection_lost(str(error))
 
     def _mark_connection_lost(self, reason: str) -> None:

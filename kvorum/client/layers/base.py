@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from google.protobuf.message import Message
 
 from kvorum.base.wire.client import Call
 from kvorum.base.wire.grpc.calls import CallHandler, ClientStream
 from kvorum.client.api import Method, StreamingMethod
+from kvorum.client.cleanup import Cleanup
 from kvorum.client.core import Core
 from kvorum.client.interfaces import Timeout
 from kvorum.pb import rpc_pb2 as rpc
@@ -41,11 +42,9 @@ class CoreLayer(Core):
     async def close(self) -> None:
         """Does nothing: the wrapped core's owner closes it."""
 
-    def reset_after_fork(self) -> object:
-        return None
-
-    def spawn_cleanup(self, coroutine: Coroutine[Any, Any, object]) -> None:
-        self._wrapped.spawn_cleanup(coroutine)
+    @property
+    def cleanup(self) -> Cleanup:
+        return self._wrapped.cleanup
 
     async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
         return await self._wrapped.call(method, request, endpoint=endpoint, timeout=timeout)

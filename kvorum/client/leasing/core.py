@@ -10,13 +10,15 @@ from google.protobuf.message import Message
 
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields, UnaryDone
-from kvorum.client import api
+from kvorum.client import api, forks
 from kvorum.client.api import Method
 from kvorum.client.core import Core
 from kvorum.client.exceptions import error_from_status, may_be_applied
 from kvorum.client.interfaces import Deadline, Timeout
 from kvorum.client.layers.base import CoreLayer
+from kvorum.client.leases import revoke_before_expiry
 from kvorum.client.leasing.guards import LeasingKeys
+from kvorum.client.leasing.session import RELEASE_TIMEOUT_S, TTL_S
 from kvorum.client.leasing.transport import LeasingTransport
 from kvorum.client.settings import PythonLog
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER
@@ -32,14 +34,31 @@ class LeasingCore(CoreLayer):
         super().__init__(wrapped)
         self._keys = LeasingKeys(b"", prefix)
         self._transport: LeasingTransport | None = None
+        forks.register(self)
 
     async def close(self) -> None:
         """Release the owned keys, so that other writers need not wait."""
+        if (release := self._stop()) is not None:
+            await asyncio.wait([release], timeout=RELEASE_TIMEOUT_S)
+
+    def _stop(self) -> asyncio.Task[None] | None:
+        self.cleanup.on_close.discard(self._stop)
         transport, self._transport = self._transport, None
-        if transport is not None:
-            stopped = asyncio.Event()
-            transport.stop(stopped.set)
-            await stopped.wait()
+        if transport is None:
+            return None
+        lease, stopped = transport.ownership.lease, asyncio.Event()
+        transport.stop(stopped.set)
+        return self.cleanup.spawn(self._confirm_release(lease, stopped))
+
+    async def _confirm_release(self, lease: int, stopped: asyncio.Event) -> None:
+        await stopped.wait()
+        if lease:  # the session revokes only once, and a rate limit may reject that
+            await revoke_before_expiry(self._wrapped, lease, TTL_S)
+
+    def _after_fork(self) -> object:
+        """The cached keys belong to the parent's session, which alone learns of writes to them."""
+        transport, self._transport = self._transport, None
+        return transport
 
     async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
         path = method.path
@@ -80,6 +99,7 @@ class LeasingCore(CoreLayer):
                 logger=PythonLog(),
             )
             self._transport.start()
+            self.cleanup.on_close.add(self._stop)
         return self._transport
 
 

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from functools import partial
 
-from kvorum.client import api, values
+from kvorum.client import api, forks, values
 from kvorum.client.core import Core
-from kvorum.client.exceptions import Conflict, LockLost, Refused
+from kvorum.client.exceptions import Conflict, LeaseNotFound, LockLost, Refused
 from kvorum.client.interfaces import Timeout
+from kvorum.client.interrupts import Undo
 from kvorum.client.leases import AsyncLease
 from kvorum.client.operations import Delete, Get, Put, Txn, missing
-from kvorum.client.recipes.driver import first_event
+from kvorum.client.recipes.driver import call_with_retries, first_event
 from kvorum.client.recipes.protocol import NextEvent
 from kvorum.client.requests import key_range_of, range_request
 from kvorum.client.values import KeyValue, Text, to_bytes
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
+
+_KEY_DELETED = "the waiter's key was deleted before all processes had entered"
 
 
 class AsyncBarrier:
@@ -56,82 +60,109 @@ class AsyncDoubleBarrier:
             raise ValueError("a double barrier's count must be at least 1")
         self._core = core
         self._new_lease = new_lease
-        self._lease: AsyncLease | None = None
+        self._entered: dict[AsyncLease, bytes] = {}
+        """The lease and key of each participant that has entered through this object. They are interchangeable."""
+        self._unfinished_leaves = 0
         self._count = count
-        self._key = b""
         self.name = to_bytes(name)
+        forks.register(self)
 
     async def enter(self) -> None:
         """Wait until all processes have entered. Raises Refused if there are more than `count`."""
+        with Undo() as undo:
+            await self._enter(undo)
+
+    async def _enter(self, undo: Undo) -> None:
+        lease = self._new_lease()
+        await lease._open(..., undo)
+        try:
+            self._entered[lease] = await lease._while_alive(partial(self._join, lease))
+        except LeaseNotFound:
+            raise LockLost("the lease was lost while waiting for the other processes") from None
+        undo.add(partial(self._entered.pop, lease, None))
+
+    async def _join(self, lease: AsyncLease) -> bytes:
         waiters = self.name + b"/waiters"
         ready = self.name + b"/ready"
-        lease = self._lease = self._new_lease()
-        await lease.open()
-        entered = False
-        try:
-            timestamp_ns = time.time_ns()
-            while True:
-                key = waiters + b"/%d" % timestamp_ns
-                txn = Txn([missing(key)], [Put(key, b"", lease)])
-                if (await self._core.call(api.TXN, txn.to_request())).succeeded:
-                    break
-                timestamp_ns += 1
-            self._key = key
-            reply = await self._core.call(api.RANGE, _range_oldest_first(waiters))
-            position = [kv.key for kv in reply.kvs].index(key) if any(kv.key == key for kv in reply.kvs) else -1
-            if position < 0:
-                raise LockLost("the lease was lost while waiting for the other processes")
-            if position >= self._count:
-                raise Refused("the barrier is full", Code.FAILED_PRECONDITION)
-            if position == self._count - 1:
-                await self._core.call(api.PUT, rpc.PutRequest(key=ready))
-            else:
-                await self._wait_ready(ready, reply.kvs[position].create_revision)
-            entered = True
-        finally:
-            if not entered:
-                self._core.spawn_cleanup(lease.close())
+        timestamp_ns = time.time_ns()
+        while True:
+            key = waiters + b"/%d" % timestamp_ns
+            txn = Txn([missing(key)], [Put(key, b"", lease)])
+            if (await self._core.call(api.TXN, txn.to_request())).succeeded:
+                break
+            timestamp_ns += 1
+        reply = await call_with_retries(self._core, api.RANGE, _range_oldest_first(waiters))
+        keys = [kv.key for kv in reply.kvs]
+        if key not in keys:
+            raise LockLost(_KEY_DELETED)
+        position = keys.index(key)
+        if position >= self._count:
+            raise Refused("the barrier is full", Code.FAILED_PRECONDITION)
+        if position == self._count - 1:
+            await self._core.call(api.PUT, rpc.PutRequest(key=ready))
+        else:
+            await self._wait_ready(key, ready, reply.kvs[position].create_revision)
+        return key
 
-    async def _wait_ready(self, ready: bytes, entered_revision: int) -> None:
+    async def _wait_ready(self, key: bytes, ready: bytes, entered_revision: int) -> None:
         watch_put = rpc.WatchCreateRequest(
             key=ready, start_revision=entered_revision, filters=[rpc.WatchCreateRequest.NODELETE]
         )
-        while not (await first_event(self._core, NextEvent((watch_put,)))).events:
-            # The history was compacted or rolled back, so the current keys decide.
-            reply = await self._core.call(api.TXN, Txn([], [Get(self._key), Get(ready)]).to_request())
+        watch_own = rpc.WatchCreateRequest(
+            key=key, start_revision=entered_revision, filters=[rpc.WatchCreateRequest.NOPUT]
+        )
+        while True:
+            events = (await first_event(self._core, NextEvent((watch_put, watch_own)))).events
+            if events and events[0].kv.key == ready:
+                return
+            # The key was deleted or the history is unavailable, so the current keys decide.
+            reply = await call_with_retries(self._core, api.TXN, Txn([], [Get(key), Get(ready)]).to_request())
             own, written = (response.response_range.kvs for response in reply.responses)
             if not own:
-                raise LockLost("the waiter's key was deleted before all processes had entered")
+                raise LockLost(_KEY_DELETED)
             if written and written[0].mod_revision > entered_revision:
                 return
-            watch_put.start_revision = reply.header.revision + 1
+            watch_put.start_revision = watch_own.start_revision = reply.header.revision + 1
 
     async def leave(self) -> None:
-        """Wait until all processes have left."""
+        """Wait until all processes have left. If the wait is interrupted, the caller has left, and may wait again."""
+        lease, key = None, b""
+        if self._entered:
+            lease, key = self._entered.popitem()
+            self._unfinished_leaves += 1
+        elif not self._unfinished_leaves:
+            raise Refused("leave() was called before enter() in this process", Code.FAILED_PRECONDITION)
+        with Undo() as undo:
+            if lease is not None:
+                undo.add(lease._discard)
+            await self._wait_for_others(key)
+        if lease is not None:
+            await lease.close()
+        self._unfinished_leaves = max(0, self._unfinished_leaves - 1)
+
+    def _after_fork(self) -> None:
+        self._entered, self._unfinished_leaves = {}, 0
+
+    async def _wait_for_others(self, key: bytes) -> None:
         waiters = self.name + b"/waiters"
-        lease = self._lease
-        if lease is None or not self._key:
-            raise Refused("leave() was called before enter()", Code.FAILED_PRECONDITION)
-        has_left = False
+        has_left = not key
         while True:
             reply = await self._core.call(api.RANGE, _range_oldest_first(waiters))
             remaining: list[KeyValue] = [values.key_value_from_proto(kv) for kv in reply.kvs]
             if not remaining:
                 break
             first, last = remaining[0], remaining[-1]
-            if len(remaining) == 1 and first.key == self._key:
+            if len(remaining) == 1 and first.key == key:
                 await self._core.call(api.DELETE_RANGE, rpc.DeleteRangeRequest(key=self.name + b"/ready"))
                 break
-            if first.key == self._key:
+            if first.key == key:
                 await _wait_for_delete(self._core, last.key, reply.header.revision)
                 continue
             if not has_left:
-                await self._core.call(api.DELETE_RANGE, rpc.DeleteRangeRequest(key=self._key))
+                await self._core.call(api.DELETE_RANGE, rpc.DeleteRangeRequest(key=key))
                 has_left = True
                 continue
             await _wait_for_delete(self._core, first.key, reply.header.revision)
-        self._key = b""
-        await lease.close()
 
 
 def _range_oldest_first(prefix: bytes) -> rpc.RangeRequest:

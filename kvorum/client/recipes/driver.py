@@ -12,6 +12,7 @@ from kvorum.client import api
 from kvorum.client.api import Method
 from kvorum.client.core import Core
 from kvorum.client.exceptions import Busy, Compacted, EtcdError, LockTimeout, Timeout, Unavailable
+from kvorum.client.layers.base import CoreLayer
 from kvorum.client.recipes.protocol import NextEvent, Notify, Stepper, Steps
 from kvorum.client.retry import CALL_BACKOFF
 from kvorum.client.watch import AsyncWatchReplies
@@ -19,6 +20,9 @@ from kvorum.errors import ApiError, Code, Status
 from kvorum.pb import rpc_pb2 as rpc
 
 T = TypeVar("T")
+
+POLL_INTERVAL_S: Final = 1.0
+"""How often a recipe reads its keys while the tenant is at its limit of watches."""
 
 _METHODS: Final[dict[type[Message], Method[Any, Any]]] = {
     method.request: method for method in (api.TXN, api.RANGE, api.DELETE_RANGE, api.LEASE_GRANT)
@@ -38,6 +42,8 @@ async def run_recipe(core: Core, steps: Steps[T], deadline_at: float | None = No
         elif not isinstance(step, Notify):
             try:
                 recipe.outcome = await call_with_retries(core, _METHODS[type(step)], step, deadline_at)
+            except Busy:
+                raise
             except EtcdError as error:
                 recipe.outcome = ApiError(Status(error.code, error.message))
     return recipe.result
@@ -47,17 +53,27 @@ async def call_with_retries(
     core: Core, method: Method[Any, Any], request: Any, deadline_at: float | None = None
 ) -> Any:
     """Send a recipe's request, with retries. These requests are guarded, and so idempotent."""
+    backoff_s = 0.0
     while True:
         try:
             return await core.call(method, request)
         except (Unavailable, Timeout, Busy):
             if deadline_at is not None and time.monotonic() >= deadline_at:
                 raise
-            await asyncio.sleep(CALL_BACKOFF.max_s)
+        backoff_s = CALL_BACKOFF.after(backoff_s)
+        await core.sleep_with_jitter(backoff_s)
+
+
+class RetryingReads(CoreLayer):
+    """Retries each page of a list. Starting over at a rate limit, a long list would never finish."""
+
+    async def call(self, method: Method[Any, Any], request: Any, **_options: Any) -> Any:
+        return await call_with_retries(self._wrapped, method, request)
 
 
 async def first_event(core: Core, step: NextEvent) -> rpc.WatchResponse:
-    """The first event of any of the watches. The response is empty after a compaction or a rollback."""
+    """The first event of any of the watches. The response is empty after a compaction or a rollback, and after a
+    pause if a limit rejects the watch, so that the caller polls."""
     watches = [AsyncWatchReplies(core, request, seen=request.start_revision - 1) for request in step.watches]
     tasks = [asyncio.ensure_future(watch.next()) for watch in watches]
     try:
@@ -65,10 +81,12 @@ async def first_event(core: Core, step: NextEvent) -> rpc.WatchResponse:
         reply = done.pop().result()
     except Compacted:
         return rpc.WatchResponse()
+    except Busy:
+        await core.sleep_with_jitter(POLL_INTERVAL_S)
+        return rpc.WatchResponse()
     finally:
         for task, watch in zip(tasks, watches, strict=True):
             task.cancel()
             watch.close()
-        await asyncio.gather(*tasks, return_exceptions=True)
     first = reply.events[0]
     return rpc.WatchResponse(header=rpc.ResponseHeader(revision=first.kv.mod_revision), events=[first])

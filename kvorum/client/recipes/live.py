@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
-from contextlib import suppress
+from functools import partial
 from types import TracebackType
-from typing import Self
+from typing import Final, Self
 
-from kvorum.client import values
+from kvorum.base.backoff import Backoff
+from kvorum.client import forks, values
 from kvorum.client.calls.kv import iter_pages
 from kvorum.client.core import Core
-from kvorum.client.exceptions import Closed, Compacted, EtcdError, FutureRevision, Timeout, Unavailable
+from kvorum.client.exceptions import Busy, Closed, Compacted, EtcdError, FutureRevision, Refused, Timeout, Unavailable
+from kvorum.client.interrupts import Undo
+from kvorum.client.recipes.driver import RetryingReads
+from kvorum.client.recipes.freshness import Freshness
 from kvorum.client.requests import key_range_of
-from kvorum.client.retry import CALL_BACKOFF
 from kvorum.client.settings import log
 from kvorum.client.values import KeyValue, Text, to_bytes
 from kvorum.client.watch import AsyncWatchReplies
@@ -21,11 +25,15 @@ from kvorum.errors import Code
 from kvorum.pb import mvcc_pb2 as mvcc
 from kvorum.pb import rpc_pb2 as rpc
 
+RELOAD_BACKOFF: Final = Backoff(0.05, 5.0)
+"""The pause between lists while no watch works, as at a tenant's limit of watches."""
+
 
 class AsyncLive(Mapping[Text, KeyValue]):
     """A read-only mapping of a prefix, which a watch keeps current within `async with`: `cfg["cfg/mode"].text`.
 
-    It survives lost connections. After a compaction or a rollback of the cluster it reads all keys again.
+    It survives lost connections. After a compaction or a rollback of the cluster it reads all keys again. If its
+    updates fail permanently, as after a revoked permission, reading it raises that error.
     """
 
     def __init__(self, core: Core, prefix: Text) -> None:
@@ -33,42 +41,57 @@ class AsyncLive(Mapping[Text, KeyValue]):
         self._range = key_range_of(prefix=prefix)
         self._items: dict[bytes, KeyValue] = {}
         self._task: asyncio.Task[None] | None = None
-        self._changed = asyncio.Condition()
-        self._error: EtcdError | None = None
+        self._changed = asyncio.Event()
+        """Set and replaced at each change."""
+        self._error: EtcdError | None = Refused(
+            "the live prefix is not open: use `with db.live(prefix) as mapping:` (or `async with`), or call open()",
+            Code.FAILED_PRECONDITION,
+        )
+        self._is_open = False
+        self._must_resume = False
+        """Whether it was inherited from a parent process, and has not tried to catch up yet."""
+        self._blocks: list[Undo] = []
+        """The `with` blocks that use it. The last one closes it."""
+        self._freshness = Freshness()
+        self._backoff_s = 0.0
         self._reloads = 0
         self._reloads_reported = 0
         """A reload after a rollback is a change that does not raise the revision."""
         self.revision = 0
         """The mapping is at least as new as this revision."""
+        forks.register(self)
+
+    @property
+    def age(self) -> float:
+        """The seconds since the mapping was last known to be current. It stays below about 5, even without changes,
+        and grows while the client, its proxy or its member is cut off."""
+        return self._freshness.age()
 
     # As a mapping. Keys go in as text or bytes, and come out as bytes.
 
     def __getitem__(self, key: Text) -> KeyValue:
-        return self._items[to_bytes(key)]
+        return self._readable()[to_bytes(key)]
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(list(self._items))
+        return iter(list(self._readable()))
 
     def __len__(self) -> int:
-        return len(self._items)
+        return len(self._readable())
 
     def __contains__(self, key: object) -> bool:
-        return isinstance(key, str | bytes) and to_bytes(key) in self._items
+        return isinstance(key, str | bytes) and to_bytes(key) in self._readable()
 
     def items(self) -> ItemsView[bytes, KeyValue]:
         """A copy, so that a key may be deleted during the iteration."""
-        return self._items.copy().items()
+        return self._readable().copy().items()
 
     def values(self) -> ValuesView[KeyValue]:
         """A copy, like `items`."""
-        return self._items.copy().values()
+        return self._readable().copy().values()
 
     async def open(self) -> Self:
-        """Read all keys and start the watch."""
-        if self._task is None:
-            self._error = None
-            watch = await self._load()
-            self._task = asyncio.get_running_loop().create_task(self._apply_events(watch))
+        """Read all keys and start the watch. In a forked child, resume it."""
+        await self._open(Undo())
         return self
 
     async def changed(self, after: int | None = None) -> int:
@@ -76,79 +99,157 @@ class AsyncLive(Mapping[Text, KeyValue]):
         watch has failed, and Closed after `close`."""
         seen = self.revision if after is None else after
         reloads = self._reloads_reported if seen > self.revision else self._reloads
-
-        def has_changed() -> bool:
-            return self.revision > seen or self._reloads > reloads
-
-        async with self._changed:
-            await self._changed.wait_for(lambda: has_changed() or self._error is not None)
-        if not has_changed() and self._error is not None:
-            raise self._error
+        await self._resume()
+        while self.revision <= seen and self._reloads <= reloads:
+            if self._error is not None:
+                raise self._error.with_traceback(None)
+            await self._changed.wait()
         self._reloads_reported = self._reloads
         return self.revision
 
     async def close(self) -> None:
         """Stop the watch. The mapping keeps its contents, and waiters get Closed."""
-        task, self._task = self._task, None
-        if task is not None:
-            task.cancel()
-            with suppress(asyncio.CancelledError):
-                await task
-        self._error = self._error or Closed("the live prefix is closed", Code.CANCELLED)
-        await self._notify_waiters(self.revision)
+        self._close()
 
     async def __aenter__(self) -> Self:
-        return await self.open()
+        await self._enter(Undo())
+        return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
     ) -> None:
-        await self.close()
+        await self._exit(None)
 
-    async def _load(self) -> AsyncWatchReplies:
-        """List all keys at one revision, and return the watch that follows it."""
+    def _readable(self) -> dict[bytes, KeyValue]:
+        if self._must_resume:
+            raise Refused("the live prefix was opened before a fork: await its open() again", Code.FAILED_PRECONDITION)
+        if self._error is not None and not isinstance(self._error, Closed):
+            raise self._error.with_traceback(None)
+        return self._items
+
+    async def _enter(self, block: Undo) -> None:
+        await self._open(Undo())
+        self._blocks.append(block)
+        block.add(partial(self._end_block, block))
+
+    async def _exit(self, block: Undo | None) -> None:
+        if self._blocks:
+            self._end_block(block or self._blocks[-1])
+        else:
+            self._close()
+
+    def _end_block(self, block: Undo) -> None:
+        if block in self._blocks:
+            self._blocks.remove(block)
+            if not self._blocks:
+                self._close()
+
+    async def _open(self, undo: Undo) -> None:
+        await self._resume()
+        if self._task is None:
+            listed = await self._list(self._core)
+            if self._task is None:  # another caller may have been faster
+                self._start(self._replace(*listed))
+                undo.add(self._close)
+
+    async def _resume(self) -> None:
+        """Catches up in a forked child. If that takes too long, the mapping is as stale as in any other outage."""
+        if self._must_resume:
+            if self._task is None:
+                self._start(None)
+            try:
+                async with asyncio.timeout(self._core.timeout_s):
+                    await self._changed.wait()
+            except TimeoutError:
+                log().warning("a live prefix has not caught up after a fork, and keeps trying")
+                self._must_resume = False
+
+    def _start(self, revision: int | None) -> None:
+        self._error, self._is_open = None, True
+        self._task = asyncio.create_task(self._follow(revision))
+        self._task.add_done_callback(self._on_task_done)
+        self._core.cleanup.on_close.add(self._close)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        if task is self._task:
+            self._stop(
+                Unavailable("the live prefix is no longer updated: its event loop has stopped", Code.UNAVAILABLE)
+            )
+
+    def _close(self) -> None:
+        self._is_open = False
+        self._stop(Closed("the live prefix is closed", Code.CANCELLED))
+
+    def _stop(self, error: EtcdError) -> None:
+        self._core.cleanup.on_close.discard(self._close)
+        task, self._task, self._error = self._task, None, error
+        if task is not None:
+            task.cancel()
+        self._notify_waiters(self.revision)
+
+    def _after_fork(self) -> object:
+        inherited = self._task, self._changed
+        self._task, self._changed, self._must_resume = None, asyncio.Event(), self._is_open
+        return inherited
+
+    async def _list(self, core: Core) -> tuple[dict[bytes, KeyValue], int, float]:
+        """All keys at one revision, that revision, and a time at which they were current."""
+        sent_at = time.monotonic()
         items: dict[bytes, KeyValue] = {}
-        async for page in iter_pages(self._core, self._range):
+        async for page in iter_pages(core, self._range):
             items.update((item.key, item) for item in page.items)
-        revision = page.revision
-        self._items = items
-        if revision <= self.revision:
-            self._reloads += 1
-        await self._notify_waiters(revision)
-        request = rpc.WatchCreateRequest(key=self._range[0], range_end=self._range[1], start_revision=revision + 1)
-        return AsyncWatchReplies(self._core, request, seen=revision)
+        return items, page.revision, sent_at
 
-    async def _apply_events(self, watch: AsyncWatchReplies) -> None:
+    def _replace(self, items: dict[bytes, KeyValue], revision: int, sent_at: float, *, is_poll: bool = False) -> int:
+        """`is_poll`: no history was lost, so equal contents are not reported as a change."""
+        is_same = is_poll and revision >= self.revision and items == self._items
+        self._items = items
+        self._freshness.on_listed(revision, sent_at)
+        if revision <= self.revision and not is_same:
+            self._reloads += 1
+        self._notify_waiters(self.revision if is_same else revision)
+        return revision
+
+    async def _follow(self, revision: int | None) -> None:
+        """Watches after `revision`. Lists first if that is None, and again whenever the watch cannot continue."""
+        is_poll = True
+        while True:
+            try:
+                if revision is None:
+                    revision = self._replace(*await self._list(RetryingReads(self._core)), is_poll=is_poll)
+                await self._apply_events(revision)
+            except (Compacted, FutureRevision, Busy, Unavailable, Timeout) as error:
+                log().info("reloading a live prefix: %s", error)
+                revision, is_poll = None, not isinstance(error, Compacted | FutureRevision)
+            except EtcdError as error:
+                if not isinstance(error, Closed):
+                    log().warning("a live prefix is no longer updated: %s", error)
+                self._stop(error)
+                return
+            self._backoff_s = RELOAD_BACKOFF.after(self._backoff_s)
+            await self._core.sleep_with_jitter(self._backoff_s)
+
+    async def _apply_events(self, revision: int) -> None:
+        request = rpc.WatchCreateRequest(key=self._range[0], range_end=self._range[1], start_revision=revision + 1)
+        watch = AsyncWatchReplies(self._core, request, progress=True, seen=revision)
+        checking = asyncio.create_task(self._freshness.check_forever(self._core, self._range[0], watch))
         try:
             while True:
-                try:
-                    reply = await watch.next()
-                except Compacted as error:
-                    log().info("reloading a live prefix: %s", error)
-                    watch = await self._reload_with_retries()
-                    continue
+                reply = await watch.next()
+                self._backoff_s = 0.0
                 for event in reply.events:
                     if event.type == mvcc.Event.DELETE:
                         self._items.pop(event.kv.key, None)
                     else:
                         self._items[event.kv.key] = values.key_value_from_proto(event.kv)
-                await self._notify_waiters(reply.events[-1].kv.mod_revision)
-        except EtcdError as error:
-            if not isinstance(error, Closed):
-                log().warning("a live prefix is no longer updated: %s", error)
-            self._error = error
-            await self._notify_waiters(self.revision)
+                if reply.events:
+                    self._notify_waiters(reply.events[-1].kv.mod_revision)
+                self._freshness.on_reached(self.revision if reply.events else reply.header.revision)
         finally:
+            checking.cancel()
             watch.close()
 
-    async def _reload_with_retries(self) -> AsyncWatchReplies:
-        while True:
-            try:
-                return await self._load()
-            except (Unavailable, Timeout, Compacted, FutureRevision):
-                await asyncio.sleep(CALL_BACKOFF.max_s)
-
-    async def _notify_waiters(self, revision: int) -> None:
-        async with self._changed:
-            self.revision = revision
-            self._changed.notify_all()
+    def _notify_waiters(self, revision: int) -> None:
+        self.revision, self._must_resume = revision, False
+        changed, self._changed = self._changed, asyncio.Event()
+        changed.set()

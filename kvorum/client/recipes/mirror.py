@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 
 from kvorum.client.calls.kv import iter_pages
 from kvorum.client.core import Core
+from kvorum.client.recipes.feed import Feed
 from kvorum.client.requests import key_range_of
 from kvorum.client.values import Change, Page, Text
 from kvorum.client.watch import AsyncWatch
@@ -20,15 +21,26 @@ class AsyncMirror:
         self._prefix = prefix
         self.revision = revision
 
-    async def base(self) -> AsyncIterator[Page]:
+    def base(self) -> AsyncIterator[Page]:
         """Yield all keys at one revision, in pages."""
-        async for page in iter_pages(self._core, key_range_of(prefix=self._prefix), revision=self.revision):
-            self.revision = page.revision
-            yield page
+        start, end = key_range_of(prefix=self._prefix)
 
-    async def changes(self) -> AsyncIterator[Change]:
+        async def remaining_pages() -> AsyncGenerator[Page, None]:
+            nonlocal start
+            async for page in iter_pages(self._core, (start, end), revision=self.revision):
+                self.revision = page.revision
+                if page.items:
+                    start = page.items[-1].key + b"\0"
+                yield page
+
+        return Feed(remaining_pages)
+
+    def changes(self) -> AsyncIterator[Change]:
         """Yield the changes after `revision`, forever. After Compacted, copy `base` again and delete the keys that it
         lacks."""
+        return Feed(self._changes)
+
+    async def _changes(self) -> AsyncGenerator[Change, None]:
         range_start, range_end = key_range_of(prefix=self._prefix)
         request = rpc.WatchCreateRequest(key=range_start, range_end=range_end, start_revision=self.revision + 1)
         async with AsyncWatch(self._core, request, seen=self.revision) as watch:

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from kvorum.client import api, values
 from kvorum.client.core import Core
-from kvorum.client.exceptions import Compacted, InvalidRequest
+from kvorum.client.exceptions import Busy, Compacted, InvalidRequest
 from kvorum.client.interfaces import Timeout
+from kvorum.client.leases import AsyncLease
 from kvorum.client.operations import Put
+from kvorum.client.recipes.driver import POLL_INTERVAL_S, RetryingReads
+from kvorum.client.recipes.feed import Feed
+from kvorum.client.recipes.registration import AsyncRegistration
 from kvorum.client.requests import LeaseId, key_range_of
 from kvorum.client.values import Text, to_bytes
 from kvorum.client.watch import AsyncWatchReplies
@@ -46,19 +51,23 @@ class Instances(dict[Any, Address]):  # with bytes, type checkers would reject `
 class AsyncService:
     """The registry of one service's instances."""
 
-    def __init__(self, core: Core, name: Text) -> None:
+    def __init__(self, core: Core, new_lease: Callable[[int], AsyncLease], name: Text) -> None:
+        self._new_lease = new_lease
         self._core = core
         self.name = to_bytes(name)
         self._prefix = self.name + b"/"
+
+    def register(self, instance: Text, address: str, *, metadata: Any = None, ttl: int = 10) -> AsyncRegistration:
+        """A registration that restores itself after a lost lease: `async with web.register("one", "10.0.0.1:80")`.
+        An instance that crashes is removed after `ttl` seconds."""
+        key, value = self._prefix + to_bytes(instance), _format_address(address, metadata)
+        return AsyncRegistration(self._core, partial(self._new_lease, ttl), key, value)
 
     async def add(
         self, instance: Text, address: str, *, metadata: Any = None, lease: LeaseId | None = 0, timeout: Timeout = ...
     ) -> None:
         """Register an instance's address. With `lease`, it is removed when the lease expires."""
-        if not address:
-            raise InvalidRequest("an instance needs an address", Code.INVALID_ARGUMENT)
-        value = json.dumps({"Op": 0, "Addr": address, "Metadata": metadata}, separators=(",", ":"))
-        put = Put(self._prefix + to_bytes(instance), value, lease)
+        put = Put(self._prefix + to_bytes(instance), _format_address(address, metadata), lease)
         await self._core.call(api.PUT, put.to_request(), timeout=timeout)
 
     async def remove(self, instance: Text, *, timeout: Timeout = ...) -> None:
@@ -68,13 +77,16 @@ class AsyncService:
 
     async def instances(self, *, timeout: Timeout = ...) -> Instances:
         """The registered instances, by name."""
-        return Instances((await self._list_instances(timeout))[0])
+        return Instances((await self._list_instances(self._core, timeout))[0])
 
-    async def watch(self) -> AsyncIterator[Instances]:
+    def watch(self) -> AsyncIterator[Instances]:
         """Yield all instances now, and again after each change."""
+        return Feed(self._watch)
+
+    async def _watch(self) -> AsyncGenerator[Instances, None]:
+        instances, revision = await self._list_instances(self._core, ...)
+        yield Instances(instances)
         while True:
-            instances, revision = await self._list_instances(...)
-            yield Instances(instances)
             range_start, range_end = key_range_of(prefix=self._prefix)
             replies = AsyncWatchReplies(
                 self._core,
@@ -91,18 +103,30 @@ class AsyncService:
                         else:
                             instances[name] = address
                     yield Instances(instances)
-            except Compacted:
-                continue
+            except (Compacted, Busy) as error:
+                is_polling = isinstance(error, Busy)
             finally:
                 replies.close()
+            if is_polling:
+                await self._core.sleep_with_jitter(POLL_INTERVAL_S)
+            previous = instances
+            instances, revision = await self._list_instances(RetryingReads(self._core), ...)
+            if not is_polling or instances != previous:
+                yield Instances(instances)
 
-    async def _list_instances(self, timeout: Timeout) -> tuple[dict[bytes, Address], int]:
+    async def _list_instances(self, core: Core, timeout: Timeout) -> tuple[dict[bytes, Address], int]:
         range_start, range_end = key_range_of(prefix=self._prefix)
         page = values.page_from_proto(
-            await self._core.call(api.RANGE, rpc.RangeRequest(key=range_start, range_end=range_end), timeout=timeout)
+            await core.call(api.RANGE, rpc.RangeRequest(key=range_start, range_end=range_end), timeout=timeout)
         )
         parsed = {item.key.removeprefix(self._prefix): parse_address(item.value) for item in page.items}
         return {name: address for name, address in parsed.items() if address is not None}, page.revision
+
+
+def _format_address(address: str, metadata: Any) -> str:
+    if not address:
+        raise InvalidRequest("an instance needs an address", Code.INVALID_ARGUMENT)
+    return json.dumps({"Op": 0, "Addr": address, "Metadata": metadata}, separators=(",", ":"))
 
 
 def parse_address(value: bytes) -> Address | None:

@@ -101,6 +101,8 @@ class QueueEntry(NamedTuple):
     is_new: bool
     is_first: bool
     header: ResponseHeader
+    waited_until: int = 0
+    """The revision at which the caller became the holder, if it had to check."""
 
 
 def lock(name: bytes, lease: int) -> Recipe:
@@ -123,12 +125,13 @@ def acquire(name: bytes, lease: int, value: bytes = b"") -> Steps[QueueEntry]:
     entry = yield from _enqueue(name, lease, value)
     if entry.value != value:
         yield from _put_as_leader(LeaderKey(key=entry.key, rev=entry.revision, lease=lease), value)
-    if not entry.is_first:
-        yield from _wait_until_first(entry, SESSION_EXPIRED)
-    return entry
+    if entry.is_first:
+        return entry
+    header = yield from _wait_until_first(entry, SESSION_EXPIRED)
+    return entry._replace(waited_until=header.revision)
 
 
-def acquire_shared(name: bytes, lease: int, timestamp_ns: int, *, write: bool) -> Steps[QueueEntry]:
+def acquire_shared(name: bytes, lease: int, timestamp_ns: int, *, write: bool, value: bytes = b"") -> Steps[QueueEntry]:
     """The same for a read-write lock: readers wait for earlier writers, and writers for all earlier callers.
 
     `timestamp_ns` is the Unix time in nanoseconds, which names these keys.
@@ -138,7 +141,7 @@ def acquire_shared(name: bytes, lease: int, timestamp_ns: int, *, write: bool) -
         key = prefix + (b"write/%d" if write else b"read/%d") % timestamp_ns
         reply = yield TxnRequest(
             compare=[Compare(key=key, target=Compare.VERSION, result=Compare.EQUAL, version=0)],
-            success=[RequestOp(request_put=PutRequest(key=key, lease=lease))],
+            success=[RequestOp(request_put=PutRequest(key=key, value=value, lease=lease))],
             failure=[RequestOp(request_range=RangeRequest(key=key))],
         )
         if reply.succeeded:
@@ -149,9 +152,9 @@ def acquire_shared(name: bytes, lease: int, timestamp_ns: int, *, write: bool) -
             revision = existing.create_revision
             break
         timestamp_ns += 1
-    entry = QueueEntry(prefix, key, lease, revision, b"", True, False, reply.header)
-    yield from _wait_until_first(entry, SESSION_EXPIRED, prefix if write else prefix + b"write/")
-    return entry
+    entry = QueueEntry(prefix, key, lease, revision, value, True, False, reply.header)
+    header = yield from _wait_until_first(entry, SESSION_EXPIRED, prefix if write else prefix + b"write/")
+    return entry._replace(waited_until=header.revision)
 
 
 def wait_until_lost(entry: QueueEntry) -> Recipe:

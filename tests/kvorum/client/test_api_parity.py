@@ -23,7 +23,6 @@ PAIRS = [
 
 ASYNC_ONLY = {"fill", "when_lost", "forget", "on_lost", "commit", "step", "step_now", "within", "go_back"}
 """Building blocks of the blocking classes."""
-BLOCKING_ONLY = {"check"}
 WITH_TIMEOUT = {"next"}
 """Methods that take a timeout only in the blocking API; asyncio has its own timeouts."""
 
@@ -35,10 +34,7 @@ def method_names(kind):
 
 @pytest.mark.parametrize(("async_class", "blocking_class"), PAIRS, ids=lambda kind: kind.__name__)
 def test_blocking_and_async_classes_have_same_methods_and_parameters(async_class, blocking_class):
-    assert (
-        method_names(async_class) - ASYNC_ONLY - WITH_TIMEOUT
-        == method_names(blocking_class) - BLOCKING_ONLY - WITH_TIMEOUT
-    )
+    assert method_names(async_class) - ASYNC_ONLY - WITH_TIMEOUT == method_names(blocking_class) - WITH_TIMEOUT
     for name in method_names(async_class) & method_names(blocking_class) - WITH_TIMEOUT:
         async_method, blocking_method = (
             inspect.getattr_static(async_class, name),

@@ -38,7 +38,7 @@ def test_service_registry_example_registers_again_after_losing_its_lease(kvorum_
         with example(kvorum_server, "service_registry", "--ttl=4", "--register", "one", "a:80") as printed:
             printed("registered")
             db.revoke_lease(db.get("web/one").lease)
-            printed("lost the lease\nregistered")
+            discovered("{'one': 'a:80'}\n{}\n{'one': 'a:80'}")
         discovered("{'one': 'a:80'}\n{}\n" * 2)
 
 

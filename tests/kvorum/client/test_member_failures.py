@@ -225,7 +225,7 @@ def test_close_fails_all_in_flight_calls_lock_waits_and_watches():
         workers += [threading.Thread(target=work, args=(call,)) for call in calls]
         for worker in workers[2:]:
             worker.start()
-        wait_for(lambda: db._pool._lock.locked())
+        wait_for(lambda: db._pool.is_busy)
         db.close()
         for worker in workers:
             worker.join(DEADLINE_S / 3)  # long before the calls would time out by themselves

@@ -4,11 +4,14 @@ import fcntl
 import resource
 import socket
 import threading
+from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from kvorum import Client, LoginFailed, Unavailable
+from kvorum import Client, ClientLimits, LoginFailed, Unavailable
+from kvorum.base.upstream.endpoints import parse_endpoint
 from kvorum.client.blocking import connection
 from loadtest.harness.launcher import Port
 from tests.servers import start_etcd
@@ -74,17 +77,15 @@ def high_fd_limit():
 
 def test_client_works_with_file_descriptors_above_1024(address, high_fd_limit, monkeypatch):
     threads = set(threading.enumerate())
-    connect = connection._connect
     descriptors = []
 
-    def connect_high(*arguments):
-        with connect(*arguments) as low:
-            high = socket.socket(fileno=fcntl.fcntl(low.fileno(), fcntl.F_DUPFD_CLOEXEC, 1100))
-            high.settimeout(low.gettimeout())
-        descriptors.append(high.fileno())
-        return high
+    class HighSocket(socket.socket):
+        def __init__(self, family):
+            with closing(socket.SocketType(family)) as low:
+                super().__init__(fileno=fcntl.fcntl(low.fileno(), fcntl.F_DUPFD_CLOEXEC, 1100))
+            descriptors.append(self.fileno())
 
-    monkeypatch.setattr(connection, "_connect", connect_high)
+    monkeypatch.setattr(connection, "socket", SimpleNamespace(**vars(socket) | {"socket": HighSocket}))
     with Client(address, user="root", password="r") as client:
         for _ in range(2):
             assert client.get("a") is None
@@ -96,5 +97,5 @@ def test_client_works_with_file_descriptors_above_1024(address, high_fd_limit, m
 def test_failed_unix_socket_connect_closes_its_descriptor(tmp_path):
     before = len(list(Path("/proc/self/fd").iterdir()))
     with pytest.raises(FileNotFoundError) as failure:
-        connection._connect(f"unix:{tmp_path}/none", 1.0)
+        connection.connect(parse_endpoint(f"unix://{tmp_path}/none"), None, None, ClientLimits(), 1.0)
     assert len(list(Path("/proc/self/fd").iterdir())) <= before, failure  # its traceback references the socket

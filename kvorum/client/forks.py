@@ -1,0 +1,87 @@
+"""Separates a forked child's client objects from the parent's.
+
+The hook only resets state, because most children never use the client. Objects reconnect at their next use.
+"""
+
+import atexit
+import os
+import socket
+import sys
+from typing import Any, Final, Protocol
+from weakref import ref
+
+from kvorum.base.runtime.platforms import after_fork, unix_family
+
+
+class Forkable(Protocol):
+    def _after_fork(self) -> object:
+        """Resets the object in the child. Returns the parent's objects that it has dropped."""
+
+
+class _Registry:
+    """Weak references without callbacks: Python would discard a signal's exception that arrives in one."""
+
+    def __init__(self) -> None:
+        self._references: dict[object, ref[Forkable | socket.socket]] = {}
+        self._prune_at = 0
+
+    def add(self, item: Forkable | socket.socket) -> None:
+        references = self._references
+        references[object()] = ref(item)
+        if len(references) > self._prune_at:
+            for key, reference in references.copy().items():
+                if reference() is None:
+                    references.pop(key, None)
+            self._prune_at = 2 * len(references) + 64
+
+    def reset_all(self) -> None:
+        for item in [reference() for reference in self._references.values()]:
+            if isinstance(item, socket.socket) or hasattr(item, "fileno"):  # gevent replaces the class
+                disconnect(item.fileno())  # type: ignore[union-attr]
+            elif item is not None:
+                _keep_forever(item._after_fork())
+
+
+_registry: Final = _Registry()
+after_fork(_registry.reset_all)
+
+register: Final = _registry.add
+"""In each forked child, resets this object or disconnects this socket."""
+
+
+def disconnect(descriptor: int) -> None:
+    """Replaces the child's copy of a socket with an unconnected one, so that code that still uses it gets an error.
+    Closing it would free its number for another file."""
+    if descriptor >= 0:
+        with socket.socket(unix_family()) as unconnected:
+            os.dup2(unconnected.fileno(), descriptor, inheritable=False)
+
+
+def set_event(event: Any) -> None:
+    """Sets an event in the child, where a thread that no longer exists may hold the event's lock."""
+    if hasattr(event, "_at_fork_reinit") and not uses_gevent():
+        event._at_fork_reinit()
+    event.set()
+
+
+def uses_gevent() -> bool:
+    """Whether threads are greenlets, which continue in a forked child."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+_inherited: Final[list[object]] = []
+
+
+def _keep_forever(inherited: object) -> None:
+    """Collecting the parent's tasks would run their cleanup, and collecting its loop would alter the parent's epoll."""
+    if inherited is not None:
+        if not _inherited:
+            atexit.register(_outlive_interpreter)
+        _inherited.append(inherited)
+
+
+def _outlive_interpreter() -> None:
+    import ctypes
+
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(_inherited))
