@@ -7,7 +7,7 @@ from kvorum.base.protocol import keyspaces, limits, usage
 from kvorum.base.tenancy import call_window, tenant_settings
 from kvorum.base.upstream import standby, upstream
 from kvorum.base.wire.limits import ServerLimits
-from kvorum.base.wire.transport import acceptor
+from kvorum.base.wire.transport import acceptor, linger
 from kvorum.node.apply.machine import lessor, named, parking
 from kvorum.node.apply.machine.auth import tokens
 from kvorum.node.apply.reads import shared_lists
@@ -44,6 +44,9 @@ LIMITS = {
     "member, proxy: audit lines that wait for a failing disk, per process": log.MAX_UNWRITTEN_BYTES,
     "member, proxy: key in an audit line": records.MAX_KEY_BYTES,
     "member, proxy: duration of a TLS handshake": acceptor.HANDSHAKE_TIMEOUT_S,
+    "member, proxy: unread JSON responses above 1 MiB, per process": bodies.MAX_HELD_BYTES,
+    "member, proxy: stall of a client within such a response": bodies.SWEEP_S * bodies.STALLED_SWEEPS,
+    "member, proxy: stall of a client in the last output of a closing or timed-out connection": linger.STALL_S,
     "member: storage quota, `--quota-backend-bytes`": build.DEFAULT_QUOTA_BYTES,
     "member: writes in flight, per front": calls.MAX_PROPOSALS,
     "member: size of the writes in flight, per front": calls.MAX_PROPOSAL_BYTES,

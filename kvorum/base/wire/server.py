@@ -26,6 +26,7 @@ from kvorum.base.wire.http2.exchange import Http2Handler
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.routes import RequestContext, Route, ServerShared, StreamOpen, UnaryHandler
 from kvorum.base.wire.tls import guard
+from kvorum.base.wire.transport.linger import Linger
 from kvorum.base.wire.transport.sockets import set_tcp_options
 
 CLOSED_FOR_VIOLATION = "closed a connection that violated HTTP/2 or a transport limit"
@@ -376,6 +377,7 @@ class GrpcProtocol(asyncio.Protocol):
         "_close_by",
         "_has_unread_input",
         "_input_share",
+        "_linger",
         "_paused_reading",
         "_server",
         "_time",
@@ -393,6 +395,7 @@ class GrpcProtocol(asyncio.Protocol):
         self._has_unread_input = False
         """Input waits for its tenant's turn, and the socket is not read meanwhile."""
         self._close_by: float | None = None
+        self._linger: Linger | None = None
         self.parked_until = 0
         """The second of the next tick, or 0 if it is ticked each second."""
         transport.set_write_buffer_limits(high=_WRITE_HIGH, low=_WRITE_LOW)
@@ -501,7 +504,7 @@ class GrpcProtocol(asyncio.Protocol):
 
     def tick(self, now: float) -> None:
         if self._close_by is not None:
-            if now > self._close_by:
+            if now > self._close_by and (self._linger is None or self._linger.is_over(self._transport, now)):
                 self._transport.abort()
             return
         self.connection.tick(now)
@@ -542,6 +545,7 @@ class GrpcProtocol(asyncio.Protocol):
         """Half-closes the connection, and lingers so that the peer can read the reason."""
         if self._close_by is None:
             self._close_by = self._time() + (_LINGER_S if self.connection.closed else _DRAINED_LINGER_S)
+            self._linger = None if self.connection.closed else Linger()
             self._server.unpark(self)
             violation = self.connection.violation
             if violation is not None and violation.code != frames.ErrorCode.NO_ERROR:

@@ -10,12 +10,15 @@ import ssl
 import subprocess
 import time
 
+import h2.connection
+import h2.settings
 import orjson
 import pytest
 from wsproto import ConnectionType, WSConnection, events
 
 from kvorum.base.protocol import methods
 from kvorum.base.wire.exchange import Request
+from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.tls import server_context
 from kvorum.pb.rpc_pb2 import RangeResponse, SnapshotResponse
@@ -184,3 +187,24 @@ def test_http2_client_gets_the_whole_response(serving, path):
     url = f"http://127.0.0.1:{serving.port}{path}"
     command = ["curl", "-sS", "--noproxy", "*", "--http2-prior-knowledge", *([] if path == PAGE else ["-d", "{}"]), url]
     assert ENCODED in subprocess.run(command, capture_output=True, check=True, timeout=DEADLINE_S).stdout
+
+
+def test_slow_http2_reader_gets_the_whole_response_of_a_retired_connection(serving):
+    client, body = h2.connection.H2Connection(), bytearray()
+    client.initiate_connection()
+    client.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 1 << 30})
+    client.increment_flow_control_window(1 << 30)
+    client.send_headers(1, [(":method", "GET"), (":scheme", "http"), (":authority", "a"), (":path", PAGE)], True)
+    sock = serving.send(client.data_to_send())
+    serving.wait(lambda: serving.streams_open)
+    serving.call(lambda: serving.server._grpc_protocols()[0].retire())
+    with sock.makefile("rb") as reader:  # h2 accepts no data after a GOAWAY
+        while len(body) < len(ENCODED):
+            head = reader.read(frames.HEADER_SIZE)
+            payload = reader.read(int.from_bytes(head[:3]))
+            if head[3] == frames.DATA:
+                body += payload
+            if len(body) < len(ENCODED) - 200_000:
+                sock.sendall(frames.window_update(0, 1))  # a closed socket would respond with a reset
+            skip(serving, 3)
+    assert body == ENCODED
