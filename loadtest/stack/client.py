@@ -23,6 +23,7 @@ from loadtest.cutover.check import Row
 
 INTERVAL_S = 0.2
 BRIEF_HOLD_S = 0.4
+SETUP_TIMEOUT_S = 30
 
 
 def event_rows(change: Change) -> list[Row]:
@@ -45,7 +46,7 @@ class Load:
             while True:
                 match (await commands.readline()).split():
                     case b"connect", revision:
-                        await self._db.get(self._args.prefix, timeout=30)
+                        await self._db.get(self._args.prefix, timeout=SETUP_TIMEOUT_S)
                         tasks.create_task(self._watch(int(revision)))
                         tasks.create_task(self._hold_lock(self._args.name, float("inf")))
                     case b"run", count:
@@ -94,14 +95,14 @@ class Load:
 
     async def _hold_lease(self, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
-        async with self._db.lease(self._args.ttl) as lease:
-            self._record("granted", lease=lease.id)
-            while not lease.lost.is_set():
-                ends_at = lease.ends_at
-                await asyncio.sleep(INTERVAL_S)
-                if lease.ends_at > ends_at:
-                    self._record("renewed", lease=lease.id)
-            self._record("lease lost", lease=lease.id)
+        lease = await self._db.lease(self._args.ttl).open(timeout=SETUP_TIMEOUT_S)
+        self._record("granted", lease=lease.id)
+        while not lease.lost.is_set():
+            ends_at = lease.ends_at
+            await asyncio.sleep(INTERVAL_S)
+            if lease.ends_at > ends_at:
+                self._record("renewed", lease=lease.id)
+        self._record("lease lost", lease=lease.id)
 
     async def _hold_lock(self, name: str, duration_s: float) -> None:
         key = None
