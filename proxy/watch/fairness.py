@@ -18,7 +18,7 @@ from kvorum.proxy.watch.spec import Spec
 SHARE_BYTES: Final = 8 << 10
 """The buffered events that a watch gets before the next is chosen."""
 
-IDLE_S: Final = 0.25
+IDLE_S: Final = 0.5
 """How long a writable stream waits for a watch that gets its events from the member, before all others resume."""
 
 DECAY: Final = 0.99
@@ -35,6 +35,8 @@ class ResumeQueue:
         self.catch_up: Cohort | None = None
         """The last cohort that has reserved the stream for a response from the member."""
         self.has_timer = False
+        self.was_full = False
+        """Whether the stream has been full since the timer started."""
 
     def refill(self, parked: Collection[Cohort]) -> None:
         shares = {spec: recent * DECAY for spec, recent in self._recent_shares.items() if recent > MIN_SHARES}
@@ -49,5 +51,5 @@ class ResumeQueue:
     def pop(self) -> Cohort | None:
         return heappop(self._heap)[2] if self._heap else None
 
-    def count_share(self, spec: Spec) -> None:
-        self._recent_shares[spec] = self._recent_shares.get(spec, 0) + 1
+    def count_share(self, spec: Spec, shares: int = 1) -> None:
+        self._recent_shares[spec] = self._recent_shares.get(spec, 0) + shares

@@ -334,8 +334,7 @@ class Group:
                 stream.park(self, StreamWatches(others), max(cohort.next, batch.first))
             stream.wire.send_framed(batch.reply.framed(first), batch.reply.pieces)
         for waiting in reserved:
-            if waiting.wire.writable:
-                self.hub.call_soon(waiting.on_writable)
+            waiting.on_reserved_batch(self.spec, batch)
 
     def _promote(self) -> None:
         if self.future:

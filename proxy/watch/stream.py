@@ -30,7 +30,7 @@ from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from kvorum.proxy.checks import credentials_of
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.tenants.tenant import Peer, Tenant
-from kvorum.proxy.watch.batch import header_field
+from kvorum.proxy.watch.batch import Batch, header_field
 from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Ids, Wire, fields_of
 from kvorum.proxy.watch.fairness import IDLE_S, SHARE_BYTES, ResumeQueue
 from kvorum.proxy.watch.group import Group
@@ -158,6 +158,12 @@ class WatchStream:
         self._close()
 
     def on_writable(self) -> None:
+        if self._resume_queue is not None:
+            self._resume_queue.was_full = True
+        self.resume_in_order()
+
+    def resume_in_order(self) -> None:
+        """Resumes parked watches by their `ResumeQueue`, until the stream is full."""
         if not self._parked or len(self.watches) == 1:
             self._resume_queue = None
             self.resume()
@@ -179,7 +185,7 @@ class WatchStream:
         last = queue.catch_up
         if last is not None and self in last.members and self in (last.reserved or ()):
             if not queue.has_timer:
-                queue.has_timer = True
+                queue.has_timer, queue.was_full = True, False
                 self._hub.call_later(IDLE_S, partial(self._resume_if_idle, queue))
             return
         queue.count_share(cohort.group.spec)
@@ -192,9 +198,19 @@ class WatchStream:
             queue.catch_up, joined.reserved = joined, joined.reserved or set()
             joined.reserved.add(self)
 
+    def on_reserved_batch(self, spec: Spec, batch: Batch) -> None:
+        if self._resume_queue is not None:
+            self._resume_queue.count_share(spec, min(batch.reply.events - 1, batch.size_bytes // SHARE_BYTES))
+            if self.wire.writable:
+                self._hub.call_soon(self.resume_in_order)
+
     def _resume_if_idle(self, queue: ResumeQueue) -> None:
         queue.has_timer = False
-        if self._parked and self.wire.writable:
+        if not (self._parked and self.wire.writable):
+            return
+        if queue.was_full:
+            self.resume_in_order()
+        else:
             self.resume()
 
     def resume(self) -> None:

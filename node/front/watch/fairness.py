@@ -12,8 +12,12 @@ from typing import Final
 
 from kvorum.node.front.watch.groups import Registration
 
-DECAY: Final = 0.9
-"""Applied to each registration's `recent_events` whenever its stream becomes writable."""
+DECAY: Final = 0.99
+"""Applied to each registration's `recent_events` whenever its stream becomes writable. With a shorter memory, a busy
+watch would count as quiet while it waits for the others."""
+
+STRICT_ROUNDS: Final = 8
+"""After so many rounds without a pause, the client keeps up, and each round resumes twice as many registrations."""
 
 MAX_SLICE_BYTES: Final = 2 << 20
 """A full stream still takes this much of the slice of history that has filled it, so its watches advance together."""
@@ -32,24 +36,24 @@ def next_to_resume(parked: Collection[Registration], min_count: int) -> list[Reg
 class CatchUpOrder:
     """The state of a stream from its first pause until all its watches are live."""
 
-    __slots__ = ("_min_count", "_waiting_from", "resumed")
+    __slots__ = ("_rounds", "_waiting_from", "resumed")
 
     def __init__(self) -> None:
         self.resumed: set[Registration] = set()
         """The parked registrations wait until these are live or have overtaken them."""
         self._waiting_from = 0
-        self._min_count = 1
+        self._rounds = 0
 
     def on_writable(self, parked: Collection[Registration]) -> None:
         self.resumed.clear()
-        self._min_count = 1
+        self._rounds = 0
         for registration in parked:
             registration.recent_events *= DECAY
 
     def take(self, parked: dict[Registration, None], revision: int) -> list[Registration]:
         """Removes the next registrations from `parked`. Those that start after `revision` delay no others."""
-        taken = next_to_resume(parked, self._min_count)
-        self._min_count *= 2  # a client that keeps up needs only a few round trips to the watch process
+        taken = next_to_resume(parked, 1 << max(0, self._rounds - STRICT_ROUNDS))
+        self._rounds += 1
         for registration in taken:
             del parked[registration]
         self.resumed.update(item for item in taken if item.next_revision <= revision + 1)

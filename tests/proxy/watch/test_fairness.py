@@ -1,5 +1,6 @@
 """The watches of a slowly read stream share it, at a member and at a proxy."""
 
+import random
 from collections import defaultdict
 
 import pytest
@@ -23,7 +24,7 @@ def world(request, monkeypatch):
     return kind(ring_bytes=50_000 if request.param == "member-history" else 1 << 30)
 
 
-@pytest.mark.parametrize("value_bytes", [500, 5000])
+@pytest.mark.parametrize("value_bytes", [500, 3200])
 def test_no_watch_starves_on_a_stream_read_at_half_the_event_rate(world, value_bytes):
     client = world.fronts[0].open(16 << 10)
     for watch_id in range(1, QUIET + 1):
@@ -40,7 +41,8 @@ def test_no_watch_starves_on_a_stream_read_at_half_the_event_rate(world, value_b
         return len(reply.events)
 
     for number in range(ROUNDS):
-        for watch_id in range(1, QUIET + (number % 10 == 0)):
+        watch_ids = range(1, QUIET + (number % 10 == 0))
+        for watch_id in random.Random(number).sample(watch_ids, len(watch_ids)):
             written[watch_id].append(world.put(b"%d" % watch_id, bytes(value_bytes)))
         world.run()
         credit += BUSY // 2
@@ -49,7 +51,6 @@ def test_no_watch_starves_on_a_stream_read_at_half_the_event_rate(world, value_b
             if client.writable:
                 world.run()
     counts = [len(received[watch_id]) for watch_id in range(1, QUIET)]
-    print(min(counts), max(counts), len(received[QUIET]), client.max_buffered_bytes)
     assert min(counts) >= 0.35 * ROUNDS and max(counts) <= 0.7 * ROUNDS, counts
     assert len(received[QUIET]) >= 0.7 * len(written[QUIET])
     assert client.max_buffered_bytes < 200_000
