@@ -52,10 +52,10 @@ if TYPE_CHECKING:
     from kvorum.client.recipes.barriers import AsyncBarrier, AsyncDoubleBarrier
     from kvorum.client.recipes.live import AsyncLive
     from kvorum.client.recipes.locks import AsyncLock, AsyncTerm, Contender, LockInfo
-    from kvorum.client.recipes.registration import AsyncRegistration
     from kvorum.client.recipes.mirror import AsyncMirror
     from kvorum.client.recipes.naming import Address, AsyncService, Instances
     from kvorum.client.recipes.queues import AsyncPriorityQueue, AsyncQueue
+    from kvorum.client.recipes.registration import AsyncRegistration
     from kvorum.client.recipes.stm import AsyncAttempt
     from kvorum.client.settings import TLS
     from kvorum.client.values import (
@@ -99,7 +99,9 @@ _MODULES: Final = {
     "kvorum.client.blocking.client": "Client",
     "kvorum.client.blocking.locks": "Lock Term",
     "kvorum.client.blocking.leases": "Lease",
-    "kvorum.client.blocking.recipes": "Attempt Barrier DoubleBarrier Live Mirror PriorityQueue Queue Registration Service",
+    "kvorum.client.blocking.recipes": (
+        "Attempt Barrier DoubleBarrier Live Mirror PriorityQueue Queue Registration Service"
+    ),
     "kvorum.client.blocking.watch": "Watch WatchReplies",
     "kvorum.client.settings": "TLS",
     "kvorum.client.recipes.stm": "AsyncAttempt",

@@ -413,4 +413,15 @@ def connect(
     skip: int = 0,
 ) -> BlockingConnection:
     """Connect to any of the endpoint's addresses. Raises OSError."""
+    if predates_gevent(tls):
+        raise ConnectionError("only the event loop can use this TLS context")
     return dial(endpoint.address, partial(BlockingConnection, endpoint, tls, server_name, limits), timeout_s, skip)
+
+
+def predates_gevent(tls: "ssl.SSLContext | None") -> bool:
+    """Whether gevent has patched `ssl` after kvorum used it, as in a preloaded worker. That breaks TLS sockets."""
+    if tls is None or not forks.uses_gevent():
+        return False
+    from kvorum.base.wire.tls.contexts import GuardedSocket
+
+    return not issubclass(GuardedSocket, socket.socket)

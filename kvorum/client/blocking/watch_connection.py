@@ -20,8 +20,8 @@ from google.protobuf.message import Message
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientStream, Fields, RpcError
 from kvorum.client import forks
-from kvorum.client.blocking.connection import UNRESPONSIVE_AFTER_S, BlockingConnection, connect
-from kvorum.client.exceptions import Closed, EtcdError, Unavailable, needs_failover
+from kvorum.client.blocking.connection import UNRESPONSIVE_AFTER_S, BlockingConnection, connect, predates_gevent
+from kvorum.client.exceptions import Closed, EtcdError, Refused, Unavailable, needs_failover
 from kvorum.client.interrupts import reraise_from_signal
 from kvorum.client.watch import AsyncWatchReplies
 from kvorum.errors import Code
@@ -68,7 +68,7 @@ class WatchConnections:
     def reserve(self) -> BlockingStreams | None:
         """Reserve a connection for a watch; None if the watch must use the event loop."""
         with self._lock:
-            if len(self._open) >= MAX_CONNECTIONS:
+            if len(self._open) >= MAX_CONNECTIONS or predates_gevent(self.settings.context):
                 return None
             streams = BlockingStreams(self)
             self._open.add(streams)
@@ -195,6 +195,8 @@ class BlockingStreams:
         if self._connections.closed:
             raise Closed("the client is closed", Code.CANCELLED)
         settings = self._settings
+        if predates_gevent(settings.context):
+            raise Refused("this TLS watch predates gevent's patch: create a new one", Code.FAILED_PRECONDITION)
         if settings.credentials.must_log_in:
             self._connections.run(self._connections.core.log_in(self._cap_to_deadline(self.timeout_s)))
         endpoint = self._endpoints[0]
@@ -386,7 +388,8 @@ class BlockingStreamCall:
         self._connection.interrupt()
 
     def __del__(self) -> None:
-        self._connection.close()
+        if hasattr(self, "_connection"):  # a signal handler may have interrupted the constructor
+            self._connection.close()
 
     def _receive(self) -> None:
         """Wait for data, for at most one tick."""

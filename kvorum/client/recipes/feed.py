@@ -16,10 +16,11 @@ T = TypeVar("T")
 class Feed(AsyncIterator[T]):
     """Advances a generator in a task of its own. `start` creates the generator, and again after an error or a fork."""
 
+    _step: asyncio.Task[Exception | None] | None = None
+
     def __init__(self, start: Callable[[], AsyncGenerator[T, None]]) -> None:
         self._start = start
         self._source: AsyncGenerator[T, None] | None = None
-        self._step: asyncio.Task[Exception | None] | None = None
         self._has_ended = False
         self.ready: deque[T] = deque()
         """The next item, once it has arrived."""

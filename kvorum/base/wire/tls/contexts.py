@@ -46,8 +46,8 @@ class GuardedSession(ssl.SSLObject):
 
 
 class GuardedSocket(ssl.SSLSocket):
-    def do_handshake(self, block: bool = False) -> None:
-        super().do_handshake(block)
+    def do_handshake(self, *args: Any, **kwargs: Any) -> None:
+        super().do_handshake(*args, **kwargs)  # gevent's method has no `block` argument
         _check_peer(self)
 
     def recv(self, buflen: int = 1024, flags: int = 0) -> bytes:

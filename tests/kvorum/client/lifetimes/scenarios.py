@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
-from kvorum import AsyncClient, Busy, Conflict, Refused, etcd3
+from kvorum import AsyncClient, Busy, Conflict, EtcdError, Refused, etcd3
 from kvorum.client.core import Core
 from kvorum.pb import rpc_pb2 as rpc
 from tests.waiting import DEADLINE_S
@@ -288,7 +288,10 @@ class Live(Scenario):
     async def body(self):
         await self.in_use()
         revision = self.admin.put(self.key, "").revision
-        await done(self.live.changed(revision - 1))
+        try:
+            await done(self.live.changed(revision - 1))
+        except EtcdError as error:
+            raise AssertionError("an open mapping must retry") from error
         assert self.live[self.key].mod_revision == revision
 
     async def verify_in_child(self):

@@ -214,9 +214,10 @@ def test_blocking_recipe_interrupted_at_each_line_leaves_nothing_and_works_again
     kind, address, admin, stride, monkeypatch
 ):
     in_finalizers = []
-    monkeypatch.setattr(sys, "unraisablehook", lambda unraisable: in_finalizers.append(unraisable.exc_type))
+    monkeypatch.setattr(sys, "unraisablehook", lambda unraisable: in_finalizers.append(unraisable.exc_value))
 
     def run(point):
+        gc.collect(0)
         exception = random.choice([Alarm, SystemExit])
         with Client(address, timeout=DEADLINE_S) as db, reporting_watches(scenario := kind(db, admin)):
             complete(scenario.prepare())
@@ -226,12 +227,18 @@ def test_blocking_recipe_interrupted_at_each_line_leaves_nothing_and_works_again
             except exception as error:
                 scenario.error = error  # its traceback keeps the interrupted frames alive
             else:
-                assert point.place is None or in_finalizers.pop() is exception, "the exception was swallowed"
+                assert point.place is None or type(in_finalizers.pop()) is exception, "the exception was swallowed"
             complete(scenario.verify())
             assert not db._pool.is_busy
             assert db.put("any", "").revision
 
-    run(Point(-1))  # imports are not interrupted
-    at_each_point(run, stride)
-    gc.collect()
-    assert not in_finalizers
+    # Python 3.11 raises KeyError if it collects a coroutine that never started while it builds a named tuple.
+    gc.disable()
+    try:
+        run(Point(-1))  # imports are not interrupted
+        at_each_point(run, stride)
+    finally:
+        gc.collect()
+        gc.enable()
+    for error in in_finalizers:
+        raise error

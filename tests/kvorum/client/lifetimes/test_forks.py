@@ -7,6 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.kvorum.client.lifetimes.scenarios import ASYNC, BLOCKING
+from tests.kvorum.client.secure import secure_server
+from tests.node.raft.peers.certificates import Authority
+from tests.servers import SUBJECT
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
@@ -97,3 +100,31 @@ with db.live("preloaded") as live, db.lock("preloading", ttl=600) as lock:
 @pytest.mark.parametrize("host", ["threads", "gevent"])
 def test_child_reads_current_live_values_at_once_and_competes_for_its_parents_lock(address, host):
     assert output(PRELOADED, address, host) == ["new", "False", "True"]
+
+
+PATCHED_IN_CHILD = """
+import os, sys, warnings
+from kvorum import etcd3
+
+db = etcd3.client(*sys.argv[1].split(":"), timeout=60).db
+live = db.live("late").open()
+if os.fork():
+    sys.exit(os.wait()[1])
+warnings.simplefilter("ignore")  # gevent warns about the late patch
+import gevent.monkey; gevent.monkey.patch_all()
+with db.watch("late") as watch, db.lock("patched"):
+    gevent.spawn_later(0.05, db.put, "late", "v")
+    print(watch.next(60).events[0].text, live["late"].text)
+db.close()
+"""
+
+
+@pytest.mark.full
+def test_tls_works_under_gevent_whether_it_patches_before_or_after_the_fork(tmp_path):
+    authority = Authority(tmp_path, "ca")
+    files = authority.certificate("client")
+    options = f"timeout=60, ca_cert='{authority.file}', cert_cert='{files.certificate}', cert_key='{files.key}'"
+    with secure_server(SUBJECT, tmp_path, authority.certificate("member"), authority.file) as server:
+        server.start()
+        assert output(READERS.replace("timeout=60", options), server.address, "gevent") == ["True", "49"] * 2
+        assert output(PATCHED_IN_CHILD.replace("timeout=60", options), server.address, "threads") == ["v", "v"]

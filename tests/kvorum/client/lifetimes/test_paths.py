@@ -9,7 +9,7 @@ import pytest
 
 from kvorum import Client, PermissionDenied
 from tests.kvorum.client.lifetimes.scenarios import TTL
-from tests.servers import start_gateway, start_kvorum, start_proxy
+from tests.servers import start_gateway, start_kvorum_cluster, start_proxy
 from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
@@ -35,18 +35,18 @@ def test_age_of_a_quiet_prefix_is_reset_in_a_quiet_and_in_a_changing_cluster(db)
 
 
 @pytest.mark.full
-def test_age_grows_while_the_member_behind_a_proxy_hangs():
+def test_age_grows_while_the_member_behind_a_proxy_is_cut_off_from_its_peers():
     with (
-        start_kvorum() as member,
-        start_proxy([member.address]) as proxy,
+        start_kvorum_cluster(relayed=True) as cluster,
+        start_proxy([cluster.members[0].address]) as proxy,
         Client(proxy.address, timeout=DEADLINE_S) as db,
         db.live("quiet/") as live,
     ):
         db.put("other", "")
         wait_until_confirmed(live)
-        member.suspend()
+        cluster.links.isolate(cluster.members[0].name)
         wait_for(lambda: live.age > 2)
-        member.resume()
+        cluster.links.heal()
         wait_until_confirmed(live)
 
 
