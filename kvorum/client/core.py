@@ -125,7 +125,7 @@ class Core:
         cleanup, self._cleanup = self._cleanup, Cleanup()
         if self._upstream is None or self._closed:
             return None
-        for descriptor in _descriptors_of(self._upstream):
+        for descriptor in self._upstream.descriptors():
             forks.disconnect(descriptor)
         inherited = (self._upstream, self._failure_detector, cleanup, asyncio.all_tasks(self._loop))
         self._upstream = self._loop = self._failure_detector = self._login_task = self._sync_task = None
@@ -434,14 +434,6 @@ class Core:
             backoff_s = CALL_BACKOFF.after(backoff_s)
         if not credentials.accept_login(outcome.code, outcome.text, outcome.reply_bytes):
             raise self._error_for(outcome, False)
-
-
-def _descriptors_of(upstream: Upstream) -> list[int]:
-    transports = [protocol._transport for channel in upstream._endpoint_of for protocol in channel._protocols()]
-    sockets = [
-        transport.get_extra_info("socket") for transport in transports if transport and not transport.is_closing()
-    ]
-    return [sock.fileno() for sock in sockets if sock is not None]
 
 
 def _retrieve_exception(task: asyncio.Task[None]) -> None:

@@ -314,6 +314,10 @@ class Upstream:
             self._endpoint_of[channel] = endpoint
         return channel
 
+    def descriptors(self) -> list[int]:
+        """The file descriptors of all open connections."""
+        return [descriptor for channel in {*self._endpoint_of, *self._retiring} for descriptor in channel.descriptors()]
+
     def new_channel(self, endpoint: Endpoint) -> Channel:
         """A further connection, which the caller passes to `fail_over` or `close_channel`."""
         dial_options = self._dial_options

@@ -297,6 +297,10 @@ class Channel:
         self._waiting.append(call)
         self._connect()
 
+    def descriptors(self) -> list[int]:
+        """The file descriptors of its open connections."""
+        return [descriptor for protocol in self._protocols() if (descriptor := protocol.descriptor()) is not None]
+
     def _protocols(self) -> list[ClientProtocol]:
         return [*self._retiring, *([] if self._protocol is None else [self._protocol]), *self._dialing]
 

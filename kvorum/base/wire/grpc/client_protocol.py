@@ -111,6 +111,12 @@ class ClientProtocol(asyncio.Protocol):
         elif connection.closed or connection.drained:
             transport.close()
 
+    def descriptor(self) -> int | None:
+        """The socket's file descriptor, or None unless the connection is open."""
+        transport = self._transport
+        sock = None if transport is None or transport.is_closing() else transport.get_extra_info("socket")
+        return None if sock is None else int(sock.fileno())
+
     def retire(self) -> None:
         """Stops accepting calls, and closes when the open ones finish."""
         self.connection.retire()
