@@ -78,11 +78,18 @@ class AsyncWatchReplies:
     """
 
     def __init__(
-        self, core: StreamingCore, request: rpc.WatchCreateRequest, *, progress: bool = False, seen: int = 0
+        self,
+        core: StreamingCore,
+        request: rpc.WatchCreateRequest,
+        *,
+        progress: bool = False,
+        seen: int = 0,
+        can_poll: bool = False,
     ) -> None:
         """`progress` includes progress notifications. `seen` is a revision that the cluster is known to have
-        reached."""
+        reached. With `can_poll`, a watch that resumes raises Busy at once instead of waiting for a limit to pass."""
         self._core = core
+        self._can_poll = can_poll
         self._yields_progress = progress
         self._request = rpc.WatchCreateRequest()
         self._request.CopyFrom(request)
@@ -281,7 +288,7 @@ class AsyncWatchReplies:
     _after_fork = forget
 
     def _fail_unless_busy(self, error: EtcdError) -> None:
-        if not isinstance(error, Busy) or not self._busy_retries_left:
+        if not isinstance(error, Busy) or self._can_poll or not self._busy_retries_left:
             raise self._fail(error)
         self._busy_retries_left -= 1
 

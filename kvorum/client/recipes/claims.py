@@ -6,7 +6,7 @@ The client's next `take` gets such an item. If none comes, the item goes back to
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from bisect import insort
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
@@ -22,12 +22,18 @@ from kvorum.pb import rpc_pb2 as rpc
 KEEP_S: Final = 5.0
 """How long an item waits for the next `take`. Putting it back sooner would cost more items their position."""
 
+Position = tuple[bytes, int]
+"""Sorts items in the order of their queue: by priority, if they have one, and then by revision."""
+
 
 class Claim:
     """One attempt to delete the head of a queue."""
 
-    def __init__(self, item: mvcc.KeyValue, won: asyncio.Task[bool], put_back: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, item: mvcc.KeyValue, position: Position, won: asyncio.Task[bool], put_back: Callable[[], Awaitable[None]]
+    ) -> None:
         self.item = item
+        self.position = position
         self.won = won
         """Whether the item belongs to this client."""
         self.put_back = put_back
@@ -38,7 +44,7 @@ class Claims:
 
     def __init__(self, cleanup: Cleanup) -> None:
         self._cleanup = cleanup
-        self.abandoned: deque[Claim] = deque()
+        self.abandoned: list[Claim] = []
         self.waiters = 0
         """The calls of `take` that wait for a new key."""
         self._wake: dict[Claim, asyncio.Event] = {}
@@ -50,7 +56,7 @@ class Claims:
         return _CLAIMS.setdefault((id(core.cleanup), full_prefix), Claims(core.cleanup))
 
     def abandon(self, claim: Claim) -> None:
-        self.abandoned.appendleft(claim)
+        insort(self.abandoned, claim, key=lambda other: other.position)
         wake = self._wake[claim] = asyncio.Event()
         self._cleanup.on_close.add(self._wake_all)  # this also keeps the object alive
         if self.waiters or self._cleanup.is_closing:
@@ -69,8 +75,8 @@ class Claims:
             self._cleanup.on_close.discard(self._wake_all)
 
     def _wake_all(self) -> None:
-        for wake in self._wake.values():
-            wake.set()
+        for claim in self.abandoned:
+            self._wake[claim].set()
 
     async def _expire(self, claim: Claim, wake: asyncio.Event) -> None:
         # A loop that stops cancels its tasks and then waits for them, so an unclosed client returns its items too.

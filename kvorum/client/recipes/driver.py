@@ -74,7 +74,9 @@ class RetryingReads(CoreLayer):
 async def first_event(core: Core, step: NextEvent) -> rpc.WatchResponse:
     """The first event of any of the watches. The response is empty after a compaction or a rollback, and after a
     pause if a limit rejects the watch, so that the caller polls."""
-    watches = [AsyncWatchReplies(core, request, seen=request.start_revision - 1) for request in step.watches]
+    watches = [
+        AsyncWatchReplies(core, request, seen=request.start_revision - 1, can_poll=True) for request in step.watches
+    ]
     tasks = [asyncio.ensure_future(watch.next()) for watch in watches]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -231,7 +231,7 @@ class AsyncLive(Mapping[Text, KeyValue]):
 
     async def _apply_events(self, revision: int) -> None:
         request = rpc.WatchCreateRequest(key=self._range[0], range_end=self._range[1], start_revision=revision + 1)
-        watch = AsyncWatchReplies(self._core, request, progress=True, seen=revision)
+        watch = AsyncWatchReplies(self._core, request, progress=True, seen=revision, can_poll=True)
         checking = asyncio.create_task(self._freshness.check_forever(self._core, self._range[0], watch))
         try:
             while True:

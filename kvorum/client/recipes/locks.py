@@ -11,11 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 from kvorum.client import api, values
 from kvorum.client.core import Core
@@ -121,25 +121,38 @@ class AsyncHold:
         return Key(entry.key).create_revision == entry.revision
 
     def when_lost(self, listener: Callable[[], object]) -> None:
-        """Call `listener` once in the event loop when it is lost. Raises LockError when it is not held."""
-        self._held_by(self._tenures.caller()).lease.when_lost(listener)
+        """Call `listener` once in the event loop when it is lost. If it is not held, the next acquisition counts."""
+        tenure = self._tenures.find(self._tenures.caller())
+        if tenure is None:
+            self._tenures.early_listeners.append(listener)
+        else:
+            tenure.lease.when_lost(listener)
 
     def check(self) -> None:
         """Raises LockLost unless `locked` is true."""
         if not self.locked:
             raise LockLost(f"{self.name!r} is not held any more")
 
-    async def acquire(self, *, wait: float | None = None) -> Self:
+    # `acquire`, `release` and `announce` identify their caller before they return a coroutine, because `shield`, and
+    # `wait_for` on Python 3.11, run that in a task of its own.
+
+    def acquire(self, *, wait: float | None = None) -> Coroutine[Any, Any, Self]:
         """Acquire it, waiting at most `wait` seconds (0: do not wait). Raises LockTimeout, and LockLost if its lease
         expires meanwhile."""
-        with Undo() as undo:
-            await self._acquire(_current_task(), wait, undo)
-        return self
+        return self._acquire_for(_current_task(), wait)
 
-    async def release(self) -> None:
+    def release(self) -> Coroutine[Any, Any, None]:
         """Release it to the next waiter; if no member is reachable, that happens when the lease expires. Raises
         LockLost if it was already lost, and LockError if it was not held. A forked child leaves it to its parent."""
-        await self._release(self._releasable_by(_current_task()))
+        return self._release_for(_current_task())
+
+    async def _acquire_for(self, caller: object, wait: float | None) -> Self:
+        with Undo() as undo:
+            await self._acquire(caller or _current_task(), wait, undo)
+        return self
+
+    async def _release_for(self, caller: object) -> None:
+        await self._release(self._releasable_by(caller or _current_task()))
 
     async def __aenter__(self) -> Self:
         task = asyncio.current_task()
@@ -242,9 +255,9 @@ class AsyncLock(AsyncHold):
 class AsyncTerm(AsyncHold):
     """The caller's leadership in an election. `async with` waits for it; a loss cancels the body with LockLost."""
 
-    async def announce(self, value: Text, *, timeout: Timeout = ...) -> None:
+    def announce(self, value: Text, *, timeout: Timeout = ...) -> Coroutine[Any, Any, None]:
         """Publish a new value to the election's observers. Raises NotLeader."""
-        await self._announce(_current_task(), value, timeout)
+        return self._announce(_current_task(), value, timeout)
 
     async def _announce(self, caller: object, value: Text, timeout: Timeout) -> None:
         tenure = self._held_by(caller)

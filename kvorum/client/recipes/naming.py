@@ -92,6 +92,7 @@ class AsyncService:
                 self._core,
                 rpc.WatchCreateRequest(key=range_start, range_end=range_end, start_revision=revision + 1),
                 seen=revision,
+                can_poll=True,
             )
             try:
                 while True:

@@ -104,7 +104,9 @@ class AsyncQueue:
                 claim = claims.adopt()
             elif reply.kvs:
                 head = reply.kvs[0]
-                claim = Claim(head, core.cleanup.spawn(self._delete(head, deadline)), partial(self._put_back, head))
+                position = head.key.removeprefix(self._prefix).rpartition(b"/")[0], head.mod_revision
+                deleting = core.cleanup.spawn(self._delete(head, deadline))
+                claim = Claim(head, position, deleting, partial(self._put_back, head))
             else:
                 return None, reply.header.revision
             if await _settle(claims, claim, deadline, undo):

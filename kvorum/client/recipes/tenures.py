@@ -48,6 +48,8 @@ class Tenures:
         self.released_in_block: WeakSet[object] = WeakSet()
         """The owners whose `with` block holds nothing any more. Its end must not release the next holder's lock."""
         self.latest_lost = new_event()
+        self.early_listeners: list[Callable[[], object]] = []
+        """Listeners for the loss of the next acquisition."""
         forks.register(self)
 
     def add(self, tenure: Tenure) -> None:
@@ -64,6 +66,8 @@ class Tenures:
         tenure.lost = self.latest_lost
         tenure.lost.clear()
         tenure.lease.when_lost(tenure.lost.set)
+        while self.early_listeners:
+            tenure.lease.when_lost(self.early_listeners.pop(0))
         tenure.entry = entry
 
     def end(self, tenure: Tenure) -> asyncio.Task[None] | None:

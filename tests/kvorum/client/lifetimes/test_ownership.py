@@ -17,6 +17,8 @@ from kvorum import (
     Timeout,
 )
 from kvorum.client import api
+from kvorum.client.watch import AsyncWatchReplies
+from kvorum.pb import rpc_pb2 as rpc
 from tests.kvorum.client.lifetimes.scenarios import TTL, etcd3_on
 from tests.waiting import DEADLINE_S, poll_until, wait_for
 
@@ -201,3 +203,113 @@ def test_item_of_a_cancelled_take_returns_to_the_queue_beside_one_that_reuses_it
 
     asyncio.run(main())
     assert [queue.take_now() for _ in range(3)] == [b"b", b"a", None]
+
+
+def run_with_client(server, main):
+    async def run():
+        async with asyncio.timeout(DEADLINE_S), AsyncClient(server.address, timeout=DEADLINE_S) as client:
+            await main(client)
+
+    asyncio.run(run())
+
+
+def test_holder_cannot_reenter_through_wait_for(db, server):
+    async def main(client):
+        lock = await asyncio.wait_for(client.lock("n", ttl=TTL, wait=0).acquire(), DEADLINE_S)
+        with pytest.raises(LockError, match="already held"):
+            await asyncio.wait_for(lock.acquire(), DEADLINE_S)
+        with pytest.raises(LockError, match="already held"):
+            await lock.acquire()
+        await lock.release()
+
+    run_with_client(server, main)
+
+
+def test_calls_that_asyncio_wraps_in_a_task_act_on_their_callers_acquisition(db, server):
+    async def give_up(term):
+        with pytest.raises(LockTimeout):
+            await asyncio.wait_for(term.acquire(wait=0), DEADLINE_S)
+        with pytest.raises(LockError, match="not held"):
+            await asyncio.shield(term.release())
+
+    async def succeed(term):
+        await asyncio.wait_for(term.acquire(), DEADLINE_S)
+        term.check()
+        await asyncio.wait_for(term.announce("next"), DEADLINE_S)
+        await asyncio.shield(term.release())
+
+    async def main(client):
+        term = await client.campaign("n", ttl=TTL).acquire()
+        await asyncio.create_task(give_up(term))
+        db.delete(term.key)
+        await term.lost.wait()
+        await asyncio.create_task(succeed(term))
+        with pytest.raises(LockLost):
+            await term.release()
+
+    run_with_client(server, main)
+
+
+def test_listener_added_before_the_acquisition_learns_of_its_loss(db, server):
+    async def main(client):
+        lock, called = client.lock("n", ttl=TTL), asyncio.Event()
+        lock.when_lost(called.set)
+        await lock.acquire()
+        assert not called.is_set()
+        db.delete(lock.key)
+        await called.wait()
+
+    run_with_client(server, main)
+
+
+@pytest.mark.usefixtures("patient_cleanup")
+@pytest.mark.parametrize("kind", ["queue", "priority_queue"])
+def test_items_of_concurrent_cancelled_takes_keep_their_order(db, server, kind):
+    async def main(client):
+        queue, call, responding, takers = getattr(client, kind)("q"), client._core.call, asyncio.Event(), []
+        for item in "abcd":
+            await queue.put(item)
+
+        async def delaying(method, request, **options):
+            reply = await call(method, request, **options)
+            if method is api.TXN:
+                await responding.wait()
+            return reply
+
+        client._core.call = delaying
+        for _ in range(3):
+            takers.append(asyncio.create_task(queue.take()))
+            await poll_until(lambda: db.count(prefix="q/") == 4 - len(takers))
+        for index in (1, 0, 2):
+            takers[index].cancel()
+        await asyncio.wait(takers)
+        responding.set()
+        assert [await queue.take_now() for _ in range(5)] == [b"a", b"b", b"c", b"d", None]
+
+    run_with_client(server, main)
+
+
+@pytest.mark.usefixtures("patient_cleanup")
+@pytest.mark.parametrize("fault", ["compacted", "rejected"])
+def test_holder_learns_of_a_deletion_although_its_watch_cannot_resume(db, server, monkeypatch, caplog, fault):
+    monkeypatch.setattr("kvorum.client.watch.MAX_BUSY_RETRIES", 10**6)
+    parse, messages = AsyncWatchReplies._parse, []
+
+    def parsing(watch, call, message):
+        """The watch is established, and then disconnected in place of its first event."""
+        messages.append(message)
+        if len(messages) == 2 or (len(messages) > 2 and fault == "rejected"):
+            code = "Unavailable" if len(messages) == 2 else "ResourceExhausted"
+            message = rpc.WatchResponse(canceled=True, cancel_reason=f"code = {code} desc = no").SerializeToString()
+        return parse(watch, call, message)
+
+    async def main(client):
+        lock = await client.lock("n", ttl=TTL).acquire()
+        await poll_until(lambda: messages)
+        db.delete(lock.key)
+        db.compact(db.put("other", "").revision)
+        await lock.lost.wait()
+
+    monkeypatch.setattr(AsyncWatchReplies, "_parse", parsing)
+    run_with_client(server, main)
+    assert "cannot be watched" not in caplog.text
