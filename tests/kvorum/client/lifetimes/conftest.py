@@ -1,8 +1,19 @@
+import asyncio
+
 import pytest
 
 from kvorum import Client
+from kvorum.client.core import Core
 from tests.kvorum.client.lifetimes.scenarios import Admin
+from tests.servers import start_kvorum
 from tests.waiting import DEADLINE_S
+
+
+@pytest.fixture(scope="package")
+def kvorum_server():
+    """The enumerations send many thousands of sequential writes, and none needs to be durable."""
+    with start_kvorum({"unsafe-no-fsync": "true"}) as server:
+        yield server
 
 
 @pytest.fixture
@@ -22,5 +33,4 @@ def patient_cleanup(monkeypatch):
     monkeypatch.setattr("kvorum.client.cleanup.CLEANUP_TIMEOUT_S", DEADLINE_S)
     monkeypatch.setattr("kvorum.client.blocking.loop_thread.CANCEL_TIMEOUT_S", DEADLINE_S)
     monkeypatch.setattr("kvorum.client.recipes.claims.KEEP_S", DEADLINE_S)
-    monkeypatch.setattr("kvorum.client.recipes.driver.POLL_INTERVAL_S", 0.01)
-    monkeypatch.setattr("kvorum.client.recipes.naming.POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(Core, "sleep_with_jitter", lambda _core, _seconds: asyncio.sleep(0.001))

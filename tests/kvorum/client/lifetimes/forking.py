@@ -1,6 +1,7 @@
 """A program that forks in the middle of each scenario. The child uses the object, leaves its blocks and exits."""
 
 import asyncio
+import gc
 import os
 import sys
 
@@ -47,6 +48,7 @@ async def run_async(kind, address, admin):
 
 def main():
     address, host = sys.argv[1:]
+    gc.freeze()  # each child would otherwise copy and collect all imported modules when it exits
     with Client(address, timeout=DEADLINE_S) as client:
         for kind in ASYNC if host == "asyncio" else BLOCKING:
             if host == "asyncio":

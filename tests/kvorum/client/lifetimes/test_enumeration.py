@@ -1,13 +1,13 @@
 """Disturbs each scenario at its first point, then at its second, and so on until it finishes undisturbed.
 
-The default tier takes a sample of the awaits and lines, from a random offset. `make test-full` takes all.
+The default tier takes a sample of the awaits and lines, from another offset for each scenario.
+`make test-full` takes all.
 """
 
 import asyncio
 import gc
 import inspect
 import itertools
-import random
 import sys
 from collections.abc import Coroutine
 from contextlib import contextmanager
@@ -24,6 +24,7 @@ from kvorum.base.wire.client import Channel
 from kvorum.client.core import Core
 from kvorum.errors import Code
 from tests.kvorum.client.lifetimes.scenarios import ASYNC, BLOCKING, complete, reporting_watches
+from tests.seeds import FULL
 from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.live, pytest.mark.usefixtures("patient_cleanup")]
@@ -32,12 +33,20 @@ SOURCES = tuple(str(Path(kvorum.__file__).parent / package) for package in ("cli
 
 
 def strides(default):
-    return pytest.mark.parametrize("stride", [default, pytest.param(1, marks=pytest.mark.full)])
+    return pytest.mark.parametrize("stride", [pytest.param(1, marks=pytest.mark.full) if FULL else default])
+
+
+@pytest.fixture(autouse=True, scope="module")
+def frozen_heap():
+    """Each collection would otherwise traverse all objects of the test session."""
+    gc.freeze()
+    yield
+    gc.unfreeze()
 
 
 class Point:
     def __init__(self, number):
-        self._left = number
+        self.number = self._left = number
         self.place = None
         """Where the disturbance came, if it has."""
 
@@ -48,8 +57,8 @@ class Point:
         return self._left == -1
 
 
-def at_each_point(run, stride):
-    for number in itertools.chain([0], itertools.count(random.randint(1, stride), stride)):
+def at_each_point(run, kind, stride):
+    for number in itertools.chain([0], itertools.count(1 + BLOCKING.index(kind) % stride, stride)):
         point = Point(number)
         try:
             run(point)
@@ -132,7 +141,7 @@ def test_recipe_cancelled_at_each_await_leaves_nothing_and_works_again(kind, add
         await cancelled(scenario.use(), point, repeatedly=False)
         await scenario.verify()
 
-    at_each_point(lambda point: run_async(kind, address, admin, partial(disturb, point)), stride)
+    at_each_point(lambda point: run_async(kind, address, admin, partial(disturb, point)), kind, stride)
 
 
 @strides(7)
@@ -146,7 +155,7 @@ def test_client_cancelled_from_each_await_on_cleans_up_before_it_closes(kind, ad
         await cancelled(use_and_close(scenario), point, repeatedly=True)
         assert scenario.is_clean()
 
-    at_each_point(lambda point: run_async(kind, address, admin, partial(disturb, point)), stride)
+    at_each_point(lambda point: run_async(kind, address, admin, partial(disturb, point)), kind, stride)
 
 
 @contextmanager
@@ -182,7 +191,7 @@ def test_recipe_failing_at_each_call_leaves_nothing_and_works_again(kind, addres
                 scenario.error = error
         await scenario.verify()
 
-    at_each_point(lambda point: run_async(kind, address, admin, partial(disturb, point)), 1)
+    at_each_point(lambda point: run_async(kind, address, admin, partial(disturb, point)), kind, 1)
 
 
 class Alarm(TimeoutError):
@@ -218,7 +227,7 @@ def test_blocking_recipe_interrupted_at_each_line_leaves_nothing_and_works_again
 
     def run(point):
         gc.collect(0)
-        exception = random.choice([Alarm, SystemExit])
+        exception = (Alarm, SystemExit)[(point.number + BLOCKING.index(kind)) % 2]
         with Client(address, timeout=DEADLINE_S) as db, reporting_watches(scenario := kind(db, admin)):
             complete(scenario.prepare())
             try:
@@ -236,7 +245,7 @@ def test_blocking_recipe_interrupted_at_each_line_leaves_nothing_and_works_again
     gc.disable()
     try:
         run(Point(-1))  # imports are not interrupted
-        at_each_point(run, stride)
+        at_each_point(run, kind, stride)
     finally:
         gc.collect()
         gc.enable()
