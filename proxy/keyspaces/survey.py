@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
@@ -22,6 +23,8 @@ INTERVAL_S: Final = 1.0
 TIMEOUT_S: Final = 2.0
 SETTLE_ROUNDS: Final = 3
 """An endpoint that times out may be busy. After so many attempts it counts as down."""
+LAST_MEMBER_S: Final = 0.5
+"""How long the last member of a known cluster may delay the start."""
 
 WITHOUT_KEYSPACES: Final = 0
 """Stands for the cluster ID of etcd, and of releases without keyspaces."""
@@ -49,11 +52,15 @@ class EndpointSurvey:
         self._on_change = on_change
         self._ids: dict[Endpoint, int] = {}
         self.groups: dict[int, tuple[Endpoint, ...]] = {}
-        self.has_run = len(self._endpoints) < 2
-        self.is_complete = self.has_run
+        self._reported_ids: dict[Endpoint, int] | None = None
+        self.is_complete = len(self._endpoints) < 2
         """Whether no endpoint can belong to an unknown cluster."""
-        self.is_settled = self.has_run
+        self.is_settled = self.is_complete
         """Whether each endpoint has responded or is down."""
+
+    @property
+    def has_run(self) -> bool:
+        return self.is_settled or self._reported_ids is not None
 
     async def run(self) -> None:
         if self.is_complete:
@@ -62,17 +69,28 @@ class EndpointSurvey:
         upstream = Upstream(Endpoints(self._endpoints, random.choice), self._dial_options, muted)
         try:
             for rounds in itertools.count(1):
-                previous = dict(self._ids), self.is_settled
-                codes = await asyncio.gather(*(self._identify(upstream, member) for member in self._endpoints))
-                self.is_settled |= Code.DEADLINE_EXCEEDED not in codes or rounds >= SETTLE_ROUNDS
-                if (self._ids, self.is_settled) != previous or not self.has_run:
-                    self.has_run = True
-                    self.groups = group_by_cluster(self._endpoints, self._ids)
-                    self.is_complete = len(self._ids) == len(self._endpoints)
-                    self._on_change()
+                async with asyncio.TaskGroup() as group:
+                    tasks = [group.create_task(self._identify(upstream, member)) for member in self._endpoints]
+                    while not self.is_settled and (await asyncio.wait(tasks, timeout=LAST_MEMBER_S))[1]:
+                        if self._lacks_only_a_member():
+                            self._report(is_settled=True)
+                has_timed_out = any(task.result() == Code.DEADLINE_EXCEEDED for task in tasks)
+                self._report(is_settled=self.is_settled or not has_timed_out or rounds >= SETTLE_ROUNDS)
                 await asyncio.sleep(INTERVAL_S)
         finally:
             await upstream.close()
+
+    def _lacks_only_a_member(self) -> bool:
+        """Clusters have odd sizes, so the only unknown endpoint most likely belongs to one with an even number."""
+        sizes = Counter(self._ids.values()).values()
+        return len(self._ids) == len(self._endpoints) - 1 and any(size % 2 == 0 for size in sizes)
+
+    def _report(self, *, is_settled: bool) -> None:
+        if (self._ids, is_settled) != (self._reported_ids, self.is_settled):
+            self._reported_ids, self.is_settled = dict(self._ids), is_settled
+            self.groups = group_by_cluster(self._endpoints, self._ids)
+            self.is_complete = len(self._ids) == len(self._endpoints)
+            self._on_change()
 
     async def _identify(self, upstream: Upstream, endpoint: Endpoint) -> int:
         """Returns the status code."""
