@@ -133,7 +133,7 @@ class CohortPhase(Enum):
 class Cohort:
     """Watches with the same spec and next revision. That is `next`, or for a live cohort the group's position + 1."""
 
-    __slots__ = ("auth_round", "group", "history", "members", "next", "phase", "reserved", "size", "upstream")
+    __slots__ = ("auth_round", "group", "history", "members", "next", "phase", "shares", "size", "upstream")
 
     def __init__(self, group: Group, phase: CohortPhase, next_revision: int) -> None:
         self.group = group
@@ -144,10 +144,15 @@ class Cohort:
         self.upstream: UpstreamWatch | None = None
         self.history: EventBuffer | None = None
         """The events that a lagging cohort has received, which extend the group's buffer once it has caught up."""
-        self.reserved: set[WatchStream] | None = None
-        """Streams that take a lagging cohort's next batch even if their other watches have filled them by then."""
+        self.shares: dict[WatchStream, int] | None = None
+        """The bytes that a lagging cohort has sent to each stream on which other watches wait. Such a stream takes the
+        first batch even if it is full by then."""
         self.auth_round: int | None = group.auth_round
         """Of a parked cohort: the group's round for which it is authorized; None while a check is pending."""
+
+    def set_share(self, stream: WatchStream, size_bytes: int) -> None:
+        self.shares = self.shares or {}
+        self.shares[stream] = size_bytes
 
     def add(self, stream: CohortMember, ids: Ids) -> None:
         members = self.members

@@ -322,7 +322,8 @@ class Group:
     def _deliver_or_park(self, cohort: Cohort, batch: Batch) -> None:
         """Delivers a batch to a cohort that is not live, and parks watches on full streams."""
         self.hub.count_events(batch.reply.events, cohort.size)
-        reserved, cohort.reserved = cohort.reserved or (), None
+        shares, cohort.shares = cohort.shares or {}, None
+        reserved = {stream for stream, size_bytes in shares.items() if not size_bytes}
         for stream, skipped in cohort.deliver(batch):
             cohort.remove_watches(stream, skipped)
             if stream not in reserved:
@@ -333,8 +334,8 @@ class Group:
             if others:
                 stream.park(self, StreamWatches(others), max(cohort.next, batch.first))
             stream.wire.send_framed(batch.reply.framed(first), batch.reply.pieces)
-        for waiting in reserved:
-            waiting.on_reserved_batch(self.spec, batch)
+        for waiting, size_bytes in shares.items():
+            waiting.on_catch_up_batch(cohort, batch, size_bytes)
 
     def _promote(self) -> None:
         if self.future:

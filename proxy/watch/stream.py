@@ -32,7 +32,7 @@ from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.tenants.tenant import Peer, Tenant
 from kvorum.proxy.watch.batch import Batch, header_field
 from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Ids, Wire, fields_of
-from kvorum.proxy.watch.fairness import IDLE_S, SHARE_BYTES, ResumeQueue
+from kvorum.proxy.watch.fairness import IDLE_S, SHARE_BYTES, YIELD_BYTES, ResumeQueue
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.requests import QueuedRequest, RequestKind
 from kvorum.proxy.watch.session import WatchSession
@@ -183,26 +183,36 @@ class WatchStream:
 
     def _serve_share(self, queue: ResumeQueue, cohort: Cohort) -> None:
         last = queue.catch_up
-        if last is not None and self in last.members and self in (last.reserved or ()):
+        if last is not None and self in last.members and last.shares and last.shares.get(self) == 0:
             if not queue.has_timer:
                 queue.has_timer, queue.was_full = True, False
                 self._hub.call_later(IDLE_S, partial(self._resume_if_idle, queue))
             return
-        queue.count_share(cohort.group.spec)
+        group = cohort.group
+        if cohort.next > group.buffer.floor:
+            queue.count_share(group.spec, sum(item.size_bytes for item in group.buffer.since(cohort.next, SHARE_BYTES)))
         id_field = fields_of(cohort.members[self])[0]
         self._resume_cohort(cohort, SHARE_BYTES)
         joined = self.watches.get(id_field)
         if joined is not None and joined.phase is CohortPhase.PARKED:
             queue.push(joined)
         elif joined is not None and joined.phase is CohortPhase.BEHIND:
-            queue.catch_up, joined.reserved = joined, joined.reserved or set()
-            joined.reserved.add(self)
+            queue.catch_up = joined
+            joined.set_share(self, 0)
 
-    def on_reserved_batch(self, spec: Spec, batch: Batch) -> None:
-        if self._resume_queue is not None:
-            self._resume_queue.count_share(spec, min(batch.reply.events - 1, batch.size_bytes // SHARE_BYTES))
-            if self.wire.writable:
-                self._hub.call_soon(self.resume_in_order)
+    def on_catch_up_batch(self, cohort: Cohort, batch: Batch, previous_bytes: int) -> None:
+        if self._resume_queue is None:
+            return
+        self._resume_queue.count_share(cohort.group.spec, batch.size_bytes)
+        if (ids := cohort.members.get(self)) is not None:
+            size_bytes = previous_bytes + batch.size_bytes
+            if size_bytes >= YIELD_BYTES and any(start < batch.last for _, start in self._parked):
+                cohort.remove_stream(self)
+                self.park(cohort.group, ids, batch.last + 1)
+            else:
+                cohort.set_share(self, size_bytes)
+        if self.wire.writable and not (previous_bytes and self in cohort.members):
+            self._hub.call_soon(self.resume_in_order)
 
     def _resume_if_idle(self, queue: ResumeQueue) -> None:
         queue.has_timer = False

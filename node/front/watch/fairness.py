@@ -13,21 +13,24 @@ from typing import Final
 from kvorum.node.front.watch.groups import Registration
 
 DECAY: Final = 0.99
-"""Applied to each registration's `recent_events` whenever its stream becomes writable. With a shorter memory, a busy
+"""Applied to each registration's `recent_bytes` whenever its stream becomes writable. With a shorter memory, a busy
 watch would count as quiet while it waits for the others."""
 
 STRICT_ROUNDS: Final = 8
 """After so many rounds without a pause, the client keeps up, and each round resumes twice as many registrations."""
+
+YIELD_BYTES: Final = 256 << 10
+"""After a smaller response, a registration is probably about to become live."""
 
 MAX_SLICE_BYTES: Final = 2 << 20
 """A full stream still takes this much of the slice of history that has filled it, so its watches advance together."""
 
 
 def next_to_resume(parked: Collection[Registration], min_count: int) -> list[Registration]:
-    """Those that are furthest behind, but first any that have had at most half as many events: these need little of
+    """Those that are furthest behind, but first any that have had at most half as many bytes: these need little of
     the stream, and would otherwise share the whole lag of the busy ones."""
     ordered = sorted(parked, key=attrgetter("next_revision"))
-    quiet = [item for item in ordered if 2 * item.recent_events <= ordered[0].recent_events]
+    quiet = [item for item in ordered if 2 * item.recent_bytes <= ordered[0].recent_bytes]
     # A stream fills up within a revision, so watches that were live together can be one apart.
     last_revision = ordered[min(min_count, len(ordered)) - 1].next_revision + 1
     return quiet or [item for item in ordered if item.next_revision <= last_revision]
@@ -48,7 +51,7 @@ class CatchUpOrder:
         self.resumed.clear()
         self._rounds = 0
         for registration in parked:
-            registration.recent_events *= DECAY
+            registration.recent_bytes *= DECAY
 
     def take(self, parked: dict[Registration, None], revision: int) -> list[Registration]:
         """Removes the next registrations from `parked`. Those that start after `revision` delay no others."""
@@ -60,7 +63,11 @@ class CatchUpOrder:
         self._waiting_from = min((item.next_revision for item in parked), default=0)
         return taken
 
-    def on_served(self, registration: Registration, events: int) -> None:
-        registration.recent_events += events
-        if registration.next_revision > self._waiting_from:
-            self.resumed.discard(registration)
+    def on_served(self, registration: Registration, size_bytes: int) -> bool:
+        """Returns whether it must yield to the parked ones. The stream's limit does not ensure that, because a client
+        with a large window takes several slices at once."""
+        registration.recent_bytes += size_bytes
+        if registration.next_revision <= self._waiting_from:
+            return False
+        self.resumed.discard(registration)
+        return size_bytes >= YIELD_BYTES and self._rounds <= STRICT_ROUNDS

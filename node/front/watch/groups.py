@@ -62,7 +62,7 @@ class Registration:
         "last_event",
         "next_revision",
         "pending_reply",
-        "recent_events",
+        "recent_bytes",
         "spec",
         "state",
         "stream",
@@ -78,8 +78,8 @@ class Registration:
         self.state = WatchState.PENDING
         self.handle = 0
         self.last_event = 0
-        self.recent_events = 0.0
-        """A decaying count of the events that it has caught up on after a pause."""
+        self.recent_bytes = 0.0
+        """A decaying size of the events that it has caught up on after a pause."""
         self.group: SharedWatch | None = None
         self.watches: dict[bytes, ClientWatch] = {}
         self.ids_by_length: list[list[bytes]] | None = None
@@ -136,7 +136,7 @@ class Registration:
         assert ids_by_length is not None
         served = Registration(self.stream, self.wire, self.spec, revision + 1)
         served.last_event = revision
-        served.recent_events = self.recent_events
+        served.recent_bytes = self.recent_bytes
         served.state = WatchState.PARKED
         for id_fields in (*ids_by_length[:group_index], ids_by_length[group_index][:offset]):
             for id_field in id_fields:

@@ -429,12 +429,13 @@ class WatchStream:
         self._deliveries.events += reply.events * len(registration.watches)
         size_bytes += reply.size_bytes * len(registration.watches)
         split = registration.send_reply(reply, revision)
-        if self._order is not None:
-            self._order.on_served(registration, reply.events)
+        must_yield = self._order is not None and self._order.on_served(registration, reply.size_bytes)
         is_contended = self._order is not None and len(self.registrations) + len(self.parked) > 1
         if split is not None:
             self.pause(split)
         elif self._wire.writable:
+            if must_yield and self.parked:
+                self._park(registration)
             self._resume_next()
         elif not is_contended and self._deliveries.may_read_ahead(self._wire):
             self._was_paused = True

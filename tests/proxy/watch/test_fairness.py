@@ -5,8 +5,9 @@ from collections import defaultdict
 
 import pytest
 
+from kvorum.node.front.watch import fairness
 from kvorum.node.watch import registry
-from kvorum.proxy.watch import buffer
+from kvorum.proxy.watch import buffer, stream
 from tests.node.watch.assembly import World, revisions
 from tests.proxy.watch.assembly import ProxyWorld
 
@@ -18,6 +19,8 @@ QUIET = BUSY + 1
 def world(request, monkeypatch):
     """Named after the source of missed events. Slices and streams have a sixteenth of their real size."""
     monkeypatch.setattr(registry, "SLICE_BYTES", 64 << 10)
+    monkeypatch.setattr(fairness, "YIELD_BYTES", 16 << 10)
+    monkeypatch.setattr(stream, "YIELD_BYTES", 48 << 10)
     if request.param == "proxy-upstream":
         monkeypatch.setattr(buffer, "MAX_BUFFER_BYTES", 10_000)
     kind = World if request.param.startswith("member") else ProxyWorld
@@ -60,3 +63,46 @@ def test_no_watch_starves_on_a_stream_read_at_half_the_event_rate(world, value_b
             read_one()
         world.run()
     assert received == written
+
+
+def test_watch_with_small_events_does_not_share_the_lag_of_large_ones(world):
+    client = world.fronts[0].open(16 << 10)
+    for watch_id in range(1, QUIET + 1):
+        client.create(b"%d" % watch_id, watch_id=watch_id)
+    world.run()
+    client.take()
+    lags, received, credit = [], 0, 0
+    for number in range(1, 61):
+        for watch_id in range(1, QUIET + 1):
+            world.put(b"%d" % watch_id, b"" if watch_id == QUIET else bytes(12_000))
+        world.run()
+        credit += BUSY // 2
+        while credit > 0 and client.buffer:
+            client.read(1)
+            reply = client.replies.pop()
+            if reply.watch_id == QUIET:
+                received += len(reply.events)
+            else:
+                credit -= len(reply.events)
+            world.run()
+        lags.append(number - received)
+    assert max(lags) <= 5, lags
+
+
+def test_watch_that_has_overtaken_others_yields_although_the_stream_is_writable(world):
+    """A client with a large flow control window takes many slices at once, and then none for long."""
+    client = world.fronts[0].open(16 << 10)
+    for watch_id in range(1, 5):
+        client.create(b"%d" % watch_id, watch_id=watch_id)
+    world.run()
+    client.take()
+    for _ in range(60):
+        for watch_id in (1, 1, 2, 2, 3, 3, 4, 4):
+            world.put(b"%d" % watch_id, bytes(12_000))
+            world.run()
+    client.mark_bytes = 600_000
+    client.read()
+    world.run()
+    client.read()
+    counts = [sum(len(reply.events) for reply in client.replies if reply.watch_id == id_) for id_ in range(1, 5)]
+    assert max(counts) - min(counts) <= 12, counts
