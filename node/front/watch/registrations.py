@@ -1,0 +1,212 @@
+"""Flow control of a watch stream: parks its registrations while it is full, and resumes them at their positions."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvorum.base.protocol.watch_replies import (
+    Reply,
+    encode_compacted,
+)
+from kvorum.base.wire.routes import ReplyStream
+from kvorum.node.front.watch.deliveries import Deliveries
+from kvorum.node.front.watch.fairness import MAX_SLICE_BYTES, CatchUpOrder
+from kvorum.node.front.watch.groups import NO_MARK, Registration, WatchSpec, WatchState
+
+
+class StreamRegistrations:
+    """The part of a `WatchStream` that does not depend on requests."""
+
+    _order: CatchUpOrder | None = None
+    _overflow: tuple[int, int] | None = None
+    """The last revision of the slice of history that has filled the stream, and its bytes since then."""
+
+    def __init__(self, deliveries: Deliveries, wire: ReplyStream) -> None:
+        self._deliveries = deliveries
+        self._wire = wire
+        self.closed = False
+        self.paused = False
+        self.registrations: dict[Registration, None] = {}
+        """Registrations that are not parked: pending, behind or live."""
+        self.parked: dict[Registration, None] = {}
+        self._pending_replies: dict[Registration, None] = {}
+        """Parked registrations with a pending reply, oldest first."""
+        self.live_registrations = 0
+        self._compacted_watches = 0
+        """Watches cancelled by compaction whose IDs are still reserved (W15, W16)."""
+        self._progress_from = 0
+        """No progress is reported below this revision, at which a watch starts (WP4)."""
+        self._was_paused = False
+        """Whether flow control is why watches are behind."""
+
+    def on_writable(self) -> None:
+        self._overflow = None
+        if self.paused:
+            self._resume()
+        else:
+            self._resume_next()
+
+    def _is_synced(self, revision: int) -> bool:
+        return (
+            self.live_registrations == len(self.registrations)
+            and not self.parked
+            and not self._compacted_watches
+            and revision >= self._progress_from
+        )
+
+    def _on_registered(self, registration: Registration, _revision: int) -> None:
+        """Events may arrive from now on, unless the watch was cancelled meanwhile."""
+        if registration in self.registrations:
+            registration.state = WatchState.BEHIND
+            if self.paused:
+                self._park(registration)
+
+    def _register(self, registration: Registration, on_marker: Any, subject: object) -> None:
+        registration.state = WatchState.PENDING
+        self.registrations[registration] = None
+        self._deliveries.register(registration, on_marker, subject)
+
+    def _drop_registration(self, registration: Registration) -> None:
+        if registration.state is WatchState.PARKED:
+            self._release_pending_reply(registration)
+            del self.parked[registration]
+        else:
+            self._unregister(registration)
+
+    def _unregister(self, registration: Registration) -> None:
+        if registration.state is WatchState.LIVE:
+            self._deliveries.leave_group(registration)
+            self.live_registrations -= 1
+        del self.registrations[registration]
+        self._deliveries.unregister(registration)
+        self._stop_waiting_for(registration)
+
+    def _stop_waiting_for(self, registration: Registration) -> None:
+        if self._order is not None:
+            self._order.resumed.discard(registration)
+
+    def on_history(self, registration: Registration, reply: Reply, revision: int) -> None:
+        """Sends past events up to `revision`, or pauses if the stream is full."""
+        overflow_revision, size_bytes = self._overflow or (revision, 0)
+        if overflow_revision != revision:
+            self.pause()
+            return
+        self._deliveries.events += reply.events * len(registration.watches)
+        size_bytes += reply.size_bytes * len(registration.watches)
+        split = registration.send_reply(reply, revision)
+        must_yield = self._order is not None and self._order.on_served(registration, reply.size_bytes)
+        is_contended = self._order is not None and len(self.registrations) + len(self.parked) > 1
+        if split is not None:
+            self.pause(split)
+        elif self._wire.writable:
+            if must_yield and self.parked:
+                self._park(registration)
+            self._resume_next()
+        elif not is_contended and self._deliveries.may_read_ahead(self._wire):
+            self._was_paused = True
+        elif len(self.registrations) - self.live_registrations > 1 and size_bytes < MAX_SLICE_BYTES:
+            self._was_paused, self._overflow = True, (revision, size_bytes)
+        else:
+            self.pause()
+
+    def on_live(self, registration: Registration, next_revision: int) -> None:
+        registration.next_revision = next_revision
+        self._stop_waiting_for(registration)
+        for watch in registration.watches.values():
+            if watch.start > self._progress_from:
+                self._progress_from = watch.start
+
+    def fall_behind(self, registration: Registration) -> None:
+        registration.group = None
+        registration.state = WatchState.BEHIND
+        registration.next_revision = max(registration.next_revision, self._deliveries.delivered_revision + 1)
+        self.live_registrations -= 1
+
+    def on_merged(self, registration: Registration) -> None:
+        del self.registrations[registration]
+
+    def pause(self, served: Registration | None = None) -> None:
+        """The stream is full: parks its registrations to stop deliveries.
+
+        `served` holds the served watches of a partly served registration.
+        """
+        if self.closed:
+            return
+        self.paused = True
+        if served is not None:
+            self.parked[served] = None
+        for registration in [item for item in self.registrations if item.state is not WatchState.PENDING]:
+            self._park(registration)
+
+    def _park(self, registration: Registration) -> None:
+        if registration.state is WatchState.LIVE:
+            registration.next_revision = max(registration.next_revision, self._deliveries.delivered_revision + 1)
+        self._unregister(registration)
+        registration.state = WatchState.PARKED
+        self._was_paused = True
+        self.parked[registration] = None
+        self._retain_pending_reply(registration)
+
+    def _retain_pending_reply(self, registration: Registration) -> None:
+        if registration.pending_reply is not None:
+            reply = registration.pending_reply[0]
+            if self._deliveries.retain_reply(reply):
+                reply.clear_framed()
+                self._pending_replies[registration] = None
+            else:
+                registration.pending_reply = None
+
+    def _release_pending_reply(self, registration: Registration) -> None:
+        if self._pending_replies.pop(registration, self) is None:
+            assert registration.pending_reply is not None
+            self._deliveries.release_reply(registration.pending_reply[0])
+        registration.pending_reply = None
+
+    def _resume(self) -> None:
+        """Sends the pending replies, then re-registers parked registrations, merging identical ones."""
+        while self._pending_replies:
+            registration = next(iter(self._pending_replies))
+            assert registration.pending_reply is not None
+            reply, revision = registration.pending_reply
+            self._release_pending_reply(registration)
+            served = registration.send_reply(reply, revision)
+            if served is not None:
+                self.parked[served] = None
+                self._retain_pending_reply(registration)
+            if served is not None or not self._wire.writable:
+                return
+        self.paused = False
+        parked, self.parked = self.parked, {}
+        merged: dict[tuple[WatchSpec, int], Registration] = {}
+        for registration in parked:
+            key = (registration.spec, registration.next_revision)
+            existing = merged.get(key)
+            if existing is None:
+                merged[key] = registration
+            elif len(existing.watches) < len(registration.watches):
+                registration.absorb(existing)
+                merged[key] = registration
+            else:
+                existing.absorb(registration)
+        self.parked = dict.fromkeys(merged.values())
+        self._order = self._order or CatchUpOrder()
+        self._order.on_writable(self.parked)
+        self._resume_next()
+
+    def _resume_next(self) -> None:
+        order = self._order
+        while order is not None and self.parked and not (order.resumed or self.paused or self._overflow):
+            for registration in order.take(self.parked, self._deliveries.delivered_revision):
+                self._register(registration, self._on_registered, registration)
+
+    def on_compacted(self, registration: Registration, compacted: int) -> None:
+        """The next revision is compacted: cancels the watches but keeps their IDs reserved (W14, W15)."""
+        del self.registrations[registration]
+        header = self._deliveries.header(0)
+        for watch in list(registration.watches.values()):
+            registration.discard(watch)
+            watch.event_at_last_tick = NO_MARK
+            self._compacted_watches += 1
+            self._wire.send(encode_compacted(header, watch.id_field, compacted))
+        self._stop_waiting_for(registration)
+        self._resume_next()
