@@ -12,6 +12,13 @@ from tests import virtual_time
 from tests.proxy.fake_member import LIMITS
 
 
+async def skip(seconds):
+    for _ in range(4 * seconds):
+        virtual_time.clock.advance(0.25)
+        for _ in range(3):
+            await asyncio.sleep(virtual_time.TICK_S)
+
+
 @pytest.mark.parametrize(
     ("clusters", "is_quick"),
     [("11?", True), ("1111?", True), ("11122?", True), ("1?", False), ("111?", False), ("11??", False)],
@@ -31,9 +38,9 @@ def test_survey_waits_only_for_an_endpoint_that_may_be_another_cluster(clusters,
         reports = []
         survey = Survey(list(cluster_of), DialOptions(LIMITS), lambda: reports.append(survey.is_settled))
         task = asyncio.create_task(survey.run())
-        await asyncio.sleep(1)
+        await skip(1)
         assert any(reports) == is_quick
-        await asyncio.sleep(10)
+        await skip(12)
         assert reports[-1] and not survey.is_complete
         task.cancel()
         await asyncio.wait([task])
