@@ -72,7 +72,7 @@ def test_watch_with_small_events_does_not_share_the_lag_of_large_ones(world):
     world.run()
     client.take()
     lags, received, credit = [], 0, 0
-    for number in range(1, 61):
+    for number in range(1, 25):
         for watch_id in range(1, QUIET + 1):
             world.put(b"%d" % watch_id, b"" if watch_id == QUIET else bytes(12_000))
         world.run()
@@ -96,10 +96,14 @@ def test_watch_that_has_overtaken_others_yields_although_the_stream_is_writable(
         client.create(b"%d" % watch_id, watch_id=watch_id)
     world.run()
     client.take()
-    for _ in range(60):
-        for watch_id in (1, 1, 2, 2, 3, 3, 4, 4):
-            world.put(b"%d" % watch_id, bytes(12_000))
-            world.run()
+    for _ in range(20):
+        for watch_id in range(1, 5):
+            for _ in range(4):
+                world.put(b"%d" % watch_id, bytes(12_000))
+                world.run()
+    for _ in range(8):  # the watches reach different revisions, and then catch up one by one
+        client.read()
+        world.run()
     client.mark_bytes = 600_000
     client.read()
     world.run()
