@@ -1,7 +1,7 @@
 """Runs a fleet of Go agents with mTLS against temporary servers, and prints the cost of each step.
 
 `make bench ARGS='--case fleet'` compares the default fleet with etcd's. The exit status is 1 if an agent misses an
-event, gets one twice or loses its lease.
+event, gets one twice or loses its lease, or if a proxy or gateway fails over from a server that is only busy.
 """
 
 import sys
@@ -42,6 +42,7 @@ def parse_arguments() -> tuple[Kind, Fleet]:
     variant.add_argument("--passwords", action="store_true", help="agents log in with a password")
     variant.add_argument("--keyspace", action="store_true", help="agents are a tenant with a keyspace")
     parser.add_argument("--failover", action="store_true", help="three members; the leader is killed in every step")
+    parser.add_argument("--gateway", action="store_true", help="three members; agents connect through a gateway")
     options.add_etcd(parser, "measure this etcd and its proxy instead")
     values = vars(parser.parse_args())
     etcd, fleet = values.pop("etcd"), Fleet(**values)
@@ -59,12 +60,15 @@ def parse_arguments() -> tuple[Kind, Fleet]:
 def main() -> None:
     kind, fleet = parse_arguments()
     raise_fd_limit()
-    lost_leases = 0.0
+    lost_leases = failovers = 0.0
     for step, measured in run_fleet(kind, fleet):
         print(format_step(step, measured), flush=True)
         lost_leases = max(lost_leases, measured["lost_leases"])
+        failovers += measured.get("failovers", 0)
     if lost_leases:
         sys.exit(f"{lost_leases:.0f} agents lost their leases")
+    if failovers and not fleet.failover:
+        sys.exit(f"{failovers:.0f} failovers without a fault")
 
 
 if __name__ == "__main__":

@@ -14,6 +14,7 @@ from loadtest.generators.go_load import LoadFailed
 from loadtest.harness import processes
 from loadtest.harness.deployment import Deployment, tenant
 from loadtest.harness.launcher import Kind, Server, wait_until
+from loadtest.harness.proxies import running_gateway
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster, disposable_cluster
 from loadtest.suite.loads import Measured
 
@@ -24,6 +25,12 @@ FAILOVER_DELAY_S: Final = 0.2
 EXPIRY_MARGIN_S: Final = 2.0
 
 MEMBER_COUNTERS: Final = {"ranges": "etcd_mvcc_range_total", "events": "etcd_debugging_mvcc_events_total"}
+
+FAILOVER_MESSAGES: Final = (
+    "endpoint in use changed",
+    "no member is reachable; closing client connections",
+    "closing the connections to a failed endpoint",
+)
 
 
 class Fleet(NamedTuple):
@@ -45,12 +52,14 @@ class Fleet(NamedTuple):
     keyspace: bool = False
     failover: bool = False
     """Three members, whose leader is killed during every step."""
+    gateway: bool = False
+    """Agents connect through a gateway, and there are three members, so that each tier could fail over."""
 
 
 def run_fleet(kind: Kind, fleet: Fleet) -> Iterator[tuple[str, Measured]]:
     """Yields each step's name and results. Raises LoadFailed if an agent misses an event or gets one twice."""
     with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(disposable_cluster(kind, {}, size=3 if fleet.failover else 1))
+        cluster = stack.enter_context(disposable_cluster(kind, {}, size=3 if fleet.failover or fleet.gateway else 1))
         tls, proxy_flags = cluster.tls, {"workers": str(fleet.workers)} if fleet.workers > 1 else {}
         if fleet.keyspace:
             cluster.enable_auth({})
@@ -72,8 +81,10 @@ def run_fleet(kind: Kind, fleet: Fleet) -> Iterator[tuple[str, Measured]]:
             proxies[: fleet.proxies] or cluster.members,
             proxies[fleet.proxies :] or cluster.members,
         )
+        if fleet.gateway:
+            targets = [stack.enter_context(running_gateway(kind, [target.address for target in targets]))]
         agents = stack.enter_context(running_agents(fleet.agents, _urls(targets), _urls(writer_targets), flags))
-        yield from _Steps(fleet, cluster, proxies, agents).run()
+        yield from _Steps(fleet, cluster, proxies, targets if fleet.gateway else [], agents).run()
 
 
 def check_events(kind: Kind, measured: Measured) -> None:
@@ -89,11 +100,20 @@ def _urls(servers: Sequence[Server]) -> list[str]:
 
 
 class _Steps:
-    def __init__(self, fleet: Fleet, cluster: SecureCluster, proxies: Sequence[Server], agents: Agents) -> None:
+    def __init__(
+        self,
+        fleet: Fleet,
+        cluster: SecureCluster,
+        proxies: Sequence[Server],
+        gateways: Sequence[Server],
+        agents: Agents,
+    ) -> None:
         self._fleet = fleet
         self._cluster = cluster
         self._agents = agents
-        self._servers = [*proxies, *cluster.members]
+        self._servers = [*proxies, *cluster.members, *gateways]
+        self._intermediaries = [*proxies, *gateways]
+        self._restarted_address: str | None = None
         self._killed_cpu_s: dict[Server, float] = {}
 
     def run(self) -> Iterator[tuple[str, Measured]]:
@@ -126,6 +146,7 @@ class _Steps:
         if not fleet.join_rate:  # a fleet that must join gradually cannot reconnect all at once either
             yield "storm", self._measure(storm)
         self._servers[0].kill()
+        self._restarted_address = self._servers[0].address
         yield "rejoin", self._measure(rejoin)
         time.sleep(fleet.ttl_s + EXPIRY_MARGIN_S)  # only now has a lease expired that was not renewed since
         yield "leases", {"lost_leases": fleet.agents - agents.count_registered()}
@@ -134,6 +155,7 @@ class _Steps:
         """A server that starts during the step counts with its start."""
         leader = self._find_leader() if self._fleet.failover else None
         counted, before = self._member_counters(), self._cpu_s()
+        failovers = self._count_failovers()
         began = time.perf_counter()
         with ThreadPoolExecutor(1) as pool:
             failover = pool.submit(self._kill_soon, leader) if leader is not None else None
@@ -145,7 +167,7 @@ class _Steps:
         used = {server: cpu_s - before.get(server, 0.0) for server, cpu_s in self._cpu_s().items()}
         measured = {"time": elapsed_s, "CPU": sum(used.values()), "MiB": self._pss_mib()}
         measured["member CPU"] = sum(used[member] for member in self._cluster.members)
-        measured |= self._agents.report()
+        measured |= self._agents.report() | {"failovers": self._count_failovers() - failovers}
         check_events(self._cluster.kind, measured)
         if leader is not None:
             self._killed_cpu_s.clear()
@@ -153,6 +175,15 @@ class _Steps:
         else:
             measured |= {name: value - counted.get(name, 0.0) for name, value in self._member_counters().items()}
         return measured
+
+    def _count_failovers(self) -> int:
+        """A gateway may leave the server that the last step restarts."""
+        return sum(
+            record.get("address", "") != self._restarted_address
+            for server in self._intermediaries
+            for text in FAILOVER_MESSAGES
+            for record in server.log_records(text)
+        )
 
     def _find_leader(self) -> Server:
         with Client(self._cluster.addresses, tls=self._cluster.tls, timeout=30) as client:

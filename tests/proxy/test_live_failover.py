@@ -16,8 +16,8 @@ from kvorum.pb.rpc_pb2 import (
     RangeRequest,
     StatusRequest,
 )
-from loadtest.harness.cluster import Cluster, status
-from loadtest.harness.launcher import Server, wait_until
+from loadtest.harness.cluster import Cluster, running_cluster, status
+from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.servers import start_gateway, start_kvorum, start_kvorum_cluster, start_proxy
 from tests.waiting import DEADLINE_S
@@ -188,3 +188,20 @@ def test_proxy_that_reaches_no_member_loses_its_clients_until_it_does(kvorum_ser
         member.resume()
         with Api(proxy.address) as direct:
             put_with_retries(direct, b"failover/shed", b"1")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("path", ["proxy and load balancer", "gateway"])
+def test_clients_of_one_address_leave_a_member_that_loses_its_peers(path):
+    """etcd's gateway stands for a load balancer, since it probes nothing."""
+    with (
+        running_cluster(Kind.KVORUM, 3, relayed=True) as cluster,
+        start_gateway(cluster.addresses, kind=Kind.KVORUM if path == "gateway" else Kind.ETCD) as gateway,
+        contextlib.nullcontext(gateway) if path == "gateway" else start_proxy([gateway.address]) as server,
+        Api(server.address) as api,
+    ):
+        isolated = current_member(api, cluster)
+        cluster.links.isolate(isolated.name)
+        put_with_retries(api, b"failover/isolated", b"1")
+        assert current_member(api, cluster) is not isolated
+        cluster.links.heal()
