@@ -78,6 +78,11 @@ class EndpointPool:
         first_by_endpoint = {target.index: target for rank, target in reversed(ranked) if rank is best}
         return first_by_endpoint[self._balancer.pick(sorted(first_by_endpoint))]
 
+    def best_addresses(self) -> dict[int, str]:
+        """The address that a new client of each endpoint would get."""
+        listed = sorted((target for target in self.monitor.targets if target.is_listed), key=lambda target: target.rank)
+        return {target.index: target.address for target in reversed(listed)}
+
     def on_dial_failed(self, target: Target, code: int) -> None:
         self.states[target.index].dial_failures += 1
         self._probes[target].on_dial_failed(code)
@@ -105,7 +110,10 @@ class EndpointPool:
     def tick(self) -> None:
         self.dialer.expire()
         for result in self._names.results():
-            self.on_resolved(result)
+            try:
+                self.on_resolved(result)
+            except OSError as error:  # `is_own` needs a descriptor
+                self.on_resolved(Resolved(result.host, (), str(error)))
         for target, probes in list(self._probes.items()):
             probes.expire()
             if not (target.is_listed or target.has_clients or probes.is_dialing):

@@ -9,7 +9,7 @@ import os
 import ssl
 import threading
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from kvorum.base.net.http import Connection
@@ -80,6 +80,7 @@ class Prober:
         self.clusters = clusters
         self.wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._log = log
+        self._members = members
         self._addresses = [str(Endpoint(member.host, member.port)) for member in members]
         self._logged = [Readiness.UNKNOWN] * len(members)
         self._results: deque[tuple[int, Readiness, str]] = deque()
@@ -87,6 +88,11 @@ class Prober:
         self._wakeups = [threading.Event() for _ in members]
         for index, member in enumerate(members):
             threading.Thread(target=self._run, args=(index, member), daemon=True).start()
+
+    def use_addresses(self, addresses: Mapping[int, str]) -> None:
+        """Later connections go to these addresses, instead of the first one that DNS returns."""
+        for index, address in addresses.items():
+            self._members[index].dial_host = address
 
     def results(self) -> Iterator[tuple[int, Readiness, str]]:
         os.eventfd_read(self.wake_fd)

@@ -180,6 +180,8 @@ class Gateway:
     def _tick(self) -> None:
         self._tick_at_s = self._now() + TICK_S
         self._pool.tick()
+        if self._prober is not None:
+            self._prober.use_addresses(self._pool.best_addresses())
         self._release_held()
         while self._held and self._held[0][0] <= self._now():
             self._reject(self._held.popleft()[1])
@@ -336,12 +338,15 @@ def listen(listen_address: ListenAddress) -> socket.socket:
 
 
 def is_local_address(address: str) -> bool:
-    with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM) as probe:
-        try:
+    """Raises OSError if descriptors have run out."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM) as probe:
             probe.bind((address, 0))
-        except OSError:
-            return False
-        return True
+    except OSError as error:
+        if error.errno in EXHAUSTION_ERRNOS:
+            raise
+        return False
+    return True
 
 
 def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:

@@ -24,6 +24,13 @@ from tests.waiting import DEADLINE_S
 UNUSED = "127.0.0.77"
 """An address without a listener."""
 OWN = "127.0.0.78"
+UNCHECKABLE = "127.0.0.79"
+
+
+def is_own(address, _port):
+    if address == UNCHECKABLE:
+        raise OSError("too many open files")
+    return address == OWN
 
 
 class Harness:
@@ -50,7 +57,7 @@ class Harness:
         epoll, logger = select.epoll(), SimpleNamespace(info=log, warn=log, error=log)
         names, relay = Names(self._lookup, now), Relay(epoll, 0)
         balancer = Balancer([Endpoint(host, port) for host in addresses], lambda: 0.5)
-        options = {"retry_delay_s": 1, "is_eligible": lambda _: True, "is_own": lambda address, _: address == OWN}
+        options = {"retry_delay_s": 1, "is_eligible": lambda _: True, "is_own": is_own}
         self.pool = EndpointPool(balancer, names, relay, epoll, logger, now, **options)
         for result in names.resolve_at_start(addresses):
             self.pool.on_resolved(result)
@@ -142,13 +149,14 @@ def test_client_that_dials_an_unresponsive_address_gets_the_next(harness, backen
         harness.start(backend.port, infra0=[UNUSED, "127.0.0.1"])
         client = harness.connect()
         harness.run_until(lambda: harness.pool.states[0].connections, TICK_S)
+        assert harness.pool.best_addresses() == {0: "127.0.0.1"}
         assert harness.echoes(client)
 
 
-@pytest.mark.parametrize("fault", ["no record", "hung", "own address"])
+@pytest.mark.parametrize("fault", ["no record", "hung", "own address", "no descriptor"])
 def test_known_addresses_stay_in_use_when_dns_fails(harness, backend, fault):
     harness.start(backend.port, infra0=["127.0.0.1"])
-    harness.addresses["infra0"] = [OWN] if fault == "own address" else []
+    harness.addresses["infra0"] = {"own address": [OWN], "no descriptor": [UNCHECKABLE]}.get(fault, [])
     harness.hung_names = {"infra0"} if fault == "hung" else set()
     harness.run_until(lambda: len(harness.lookups) >= (2 if fault == "hung" else 4), REFRESH_S)
     harness.tick(REFRESH_S)

@@ -232,3 +232,41 @@ def test_redialing_in_an_outage_leaves_no_reference_cycles(monkeypatch, fault):
                     gc.garbage.clear()
 
     check()
+
+
+@for_layouts
+@pytest.mark.parametrize("load", ["slow upload", "stream limit"])
+def test_proxy_stays_while_its_heartbeats_wait_for_its_own_calls_and_leaves_once_the_member_hangs(
+    monkeypatch, layout, load
+):
+    @with_members(2)
+    async def check(upstream, first, second):
+        async with probing(monkeypatch, upstream, first, second, layout) as (probes, stream):
+            channel = upstream.channel(upstream.endpoints.current)
+            if load == "slow upload":
+                first.on_call, channel.upload_state = first.hold, lambda: (upstream.now(), 1)
+            else:
+                channel._protocol.connection._max_calls = 1
+            await asyncio.sleep(30 * TICK_S)
+            assert probes.is_ready and not stream.end.done()
+            first.on_call, channel.upload_state = first.hold, lambda: (0, 1)
+            assert (await stream.end)[0] == Code.UNAVAILABLE
+
+    check()
+
+
+@with_members(1)
+async def test_upload_state_counts_acknowledged_bytes(upstream, member):
+    await call_upstream(upstream, PUT, bytes(100_000))
+    acked_bytes, unsent_bytes = upstream.channel(member.endpoint).upload_state()
+    assert (acked_bytes // 1000, unsent_bytes) == (100, 0)
+
+
+@with_members(1)
+async def test_proxy_that_reaches_only_a_standby_is_not_ready(upstream, standby):
+    script_member(standby, rejection=errors.IS_REPLICA)
+    with contextlib.closing(prober.HealthProber(upstream)) as probes:
+        await poll_until(lambda: len(standby.calls) > 8)
+        assert not probes.is_ready
+        script_member(standby)
+        await poll_until(lambda: probes.is_ready)

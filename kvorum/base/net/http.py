@@ -37,6 +37,9 @@ class Connection(http.client.HTTPConnection):
         local = (local_host, 0) if local_host and (":" in local_host) == (":" in host) else None
         super().__init__(host, port, timeout=timeout_s, source_address=local)
         self._address = address
+        self._local = local
+        self.dial_host = ""
+        """An address to connect to without resolving the host."""
         self._context = context
         self._server_name = server_name or host
         self._keepalive = keepalive
@@ -54,7 +57,10 @@ class Connection(http.client.HTTPConnection):
             self.sock.settimeout(self.timeout)
             self.sock.connect(self._address)
         else:
-            super().connect()
+            if self.dial_host:
+                self.sock = socket.create_connection((self.dial_host, self.port), self.timeout, self._local)
+            else:
+                super().connect()
             if self._keepalive:
                 enable_keepalive(self.sock)
         if self._is_aborted:

@@ -52,7 +52,7 @@ class HealthProber:
         self._stall = Stall()
         self._service = ServiceLevel.FULL
         """From the last heartbeat. An alternative must serve no less."""
-        self._message_mark = 0
+        self._message_mark = self._acked_bytes = self._unsent_bytes = 0
         self._received_at = 0.0
         self._alternative: _Alternative | None = None
         self._spares: set[Channel] = set()
@@ -104,9 +104,15 @@ class HealthProber:
     def _observe(self) -> None:
         """Advances the counters by what has arrived since the last tick."""
         mark, self._message_mark = self._message_mark, self._channel.message_mark
-        has_messages = self._channel.connected and mark != self._message_mark
-        self._stall.tick(has_messages)
-        is_busy = has_messages and self._stall.ticks >= FAILED_TICKS and not self._stall.has_failed
+        # The kernel of a hung member acknowledges data too, but it stops at the moment when a backlog forms.
+        acked_bytes, unsent_bytes = self._channel.upload_state()
+        is_uploading = self._unsent_bytes > 0 and acked_bytes > self._acked_bytes
+        self._acked_bytes, self._unsent_bytes = acked_bytes, unsent_bytes
+        if is_uploading:
+            self.unreachable_ticks = 0
+        has_moved_data = is_uploading or (self._channel.connected and mark != self._message_mark)
+        self._stall.tick(has_moved_data)
+        is_busy = has_moved_data and self._stall.ticks >= FAILED_TICKS and not self._stall.has_failed
         self._unserved_ticks = 0 if is_busy else self._unserved_ticks + 1
         for channel in (*self._upstream.channels, *self._spares):
             self._note_input(channel)
@@ -117,11 +123,9 @@ class HealthProber:
             self._received_at, self.unreachable_ticks = channel.received_at, 0
 
     def _may_switch_to(self, alternative: _Alternative) -> bool:
-        # Heartbeats cannot start while idle streams use up the member's --max-concurrent-streams.
-        is_pointless = self._channel.is_saturated and alternative.channel.peer == self._channel.peer
         is_known = alternative.endpoint in self._upstream.endpoints.all
         is_confirmed = self._ticks >= alternative.since_tick + CONFIRM_TICKS
-        return is_confirmed and is_known and alternative.channel.connected and not is_pointless
+        return is_confirmed and is_known and alternative.channel.connected
 
     def _reset(self) -> None:
         self._stall, self._error = Stall(), ""
@@ -153,11 +157,12 @@ class HealthProber:
             self._error = error
             return
         self._reset()
-        self._service, self._unserved_ticks = service, 0
+        self._service = service
         if self._has_warned:
             self._has_warned = False
             upstream.logger.info("the endpoint in use serves", endpoint=channel.address)
-        if service is ServiceLevel.FULL:
+        if service is ServiceLevel.FULL:  # another proxy may reach the active cluster
+            self._unserved_ticks = 0
             upstream.on_service(upstream.endpoints.current, service)
 
     def _on_serializable(self, stall: Stall, code: int, text: str, _message: bytes) -> None:
@@ -174,20 +179,28 @@ class HealthProber:
             others = [endpoint for endpoint in endpoints.all if endpoint != endpoints.current]
             candidates = [(endpoint, upstream.channel(endpoint)) for endpoint in others]
             if all(endpoints.health(endpoint) is not Health.UP for endpoint in others):
-                spare = upstream.new_channel(endpoints.current)
-                spare.avoided_peer = self._channel.peer
-                self._spares.add(spare)
-                candidates.append((endpoints.current, spare))
+                candidates.append((endpoints.current, self._new_spare(same_peer=False)))
+        if self._channel.is_saturated:
+            candidates.append((endpoints.current, self._new_spare(same_peer=True)))
         for endpoint, channel in candidates:
             self._read(channel, partial(self._on_candidate, self._stall, endpoint, channel))
 
+    def _new_spare(self, *, same_peer: bool) -> Channel:
+        spare = self._upstream.new_channel(self._upstream.endpoints.current)
+        spare.peer_order = {self._channel.peer: -1 if same_peer else 1}
+        self._spares.add(spare)
+        return spare
+
     def _on_candidate(
-        self, stall: Stall, endpoint: Endpoint, channel: Channel, service: ServiceLevel, _error: str
+        self, stall: Stall, endpoint: Endpoint, channel: Channel, service: ServiceLevel, error: str
     ) -> None:
         upstream = self._upstream
         if stall is not self._stall:
             return
-        if service < self._service:
+        if self._channel.is_saturated and channel.peer == self._channel.peer:
+            # Heartbeats cannot start while idle streams use up the member's --max-concurrent-streams.
+            self._on_heartbeat(self._channel, service, error)
+        elif service < self._service:
             if channel is upstream.alternative:
                 self._alternative = upstream.alternative = None
         elif self._alternative is None:

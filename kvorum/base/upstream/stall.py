@@ -26,9 +26,9 @@ class Stall:
         self._quiet_ticks = 0
         self._serializable_at: set[int] = set()
 
-    def tick(self, has_received_messages: bool) -> None:
+    def tick(self, has_moved_data: bool) -> None:
         self.ticks += 1
-        self._quiet_ticks = 1 if has_received_messages else self._quiet_ticks + 1
+        self._quiet_ticks = 1 if has_moved_data else self._quiet_ticks + 1
 
     def on_serializable_response(self) -> None:
         if not self._has_no_backlog:
@@ -40,7 +40,7 @@ class Stall:
 
     @property
     def has_failed(self) -> bool:
-        """A member that sends other responses is busy: the heartbeats are behind those. But if later serializable
+        """A member that moves other data is busy: the heartbeats are behind that data. But if later serializable
         reads keep overtaking them, it has lost its leader or its raft process hangs."""
         return self.ticks >= FAILED_TICKS and (self._quiet_ticks >= FAILED_TICKS or self._has_no_backlog)
 

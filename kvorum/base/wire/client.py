@@ -83,8 +83,8 @@ class Channel:
         self.address = address
         self.peer = ""
         """The resolved address of the latest connection."""
-        self.avoided_peer = ""
-        """A resolved address that has failed, and is dialed last."""
+        self.peer_order: dict[str, int] = {}
+        """Resolved addresses to dial before (-1) or after (1) the others."""
         self._local_host = local_host
         self._on_lost = on_lost
         self.limits = limits if limits is not None else ClientLimits()
@@ -131,6 +131,9 @@ class Channel:
     @property
     def message_mark(self) -> int:
         return 0 if self._protocol is None else self._protocol.connection.message_mark
+
+    def upload_state(self) -> tuple[int, int]:
+        return (0, 0) if self._protocol is None else self._protocol.upload_state()
 
     # Calls with callbacks.
 
@@ -196,7 +199,7 @@ class Channel:
 
     def drop(self, reason: str = "connection closed") -> None:
         """Aborts the current connection: its open and waiting calls fail with UNAVAILABLE and `reason`."""
-        self.avoided_peer = self.peer
+        self.peer_order = {self.peer: 1}
         for protocol in self._protocols():
             protocol.abort(reason)
         self._fail_waiting(Code.UNAVAILABLE, reason)
@@ -355,8 +358,8 @@ class Channel:
                 addresses = await self._resolve(host, int(port or 0))  # a missing port becomes 0, which has no listener
                 if len(addresses) == 1:
                     return await self._attempt(host, *addresses[0])
-                if self.avoided_peer:  # the clients of a failed server spread over the others
-                    addresses.sort(key=lambda item: (f"{item[0]}:{item[1]}" == self.avoided_peer, random.random()))
+                if self.peer_order:  # the clients of a failed server spread over the others
+                    addresses.sort(key=lambda item: (self.peer_order.get(f"{item[0]}:{item[1]}", 0), random.random()))
                 if await run_staggered([partial(self._attempt, host, *address) for address in addresses], errors):
                     return ""
         except _DIAL_ERRORS as error:

@@ -8,6 +8,7 @@ Handlers are called inside `data_received`; their responses go out in one write 
 """
 
 import asyncio
+import os
 import random
 import ssl
 import time
@@ -34,7 +35,8 @@ CLOSED_FOR_VIOLATION = "closed a connection that violated HTTP/2 or a transport 
 TOO_MANY_CONNECTIONS = "the tenant has too many connections"
 
 MAX_PING_CONNECTIONS = 10_000
-"""They need no certificate. Beyond the limit, gateways probe with new connections."""
+"""They need no certificate, so they also get at most a quarter of the descriptors. Beyond the limit, gateways probe
+with new connections."""
 
 _TICK_S = 1.0
 _FIRST_REQUEST_S = 0.2  # an HTTP client sends its request right behind the preface
@@ -338,7 +340,9 @@ class AcceptedProtocol(asyncio.Protocol):
 
     def _respond_to_ping(self, transport: asyncio.Transport) -> None:
         server = self._server
-        is_admitted = self in server.ping_connections or len(server.ping_connections) < MAX_PING_CONNECTIONS
+        is_admitted = self in server.ping_connections or len(server.ping_connections) < min(
+            MAX_PING_CONNECTIONS, os.sysconf("SC_OPEN_MAX") // 4
+        )
         if self._first_bytes != ping.PING or transport.get_write_buffer_size() or not is_admitted:
             transport.abort()
             return

@@ -108,12 +108,15 @@ class QueueEntry(NamedTuple):
 def lock(name: bytes, lease: int) -> Recipe:
     """Delivers a LockResponse once the lock is held (LE1-LE8)."""
     entry = yield from _enqueue(name, lease, b"")
+    written_at = entry.header.revision
     try:
+        if not entry.is_new and not entry.is_first:
+            written_at = yield from _take_over(entry)
         header = entry.header if entry.is_first else (yield from _wait_until_first(entry, SESSION_EXPIRED))
         yield Notify(LockResponse(header=header, key=entry.key))
     except ApiError:
         if entry.is_new or not entry.is_first:
-            yield from _dequeue(entry)
+            yield from _dequeue(entry, written_at)
         raise
 
 
@@ -176,15 +179,18 @@ def campaign(name: bytes, lease: int, value: bytes) -> Recipe:
     """Delivers a CampaignResponse once the caller leads (LE13-LE15)."""
     entry = yield from _enqueue(name, lease, value)
     leader = LeaderKey(name=name, key=entry.key, rev=entry.revision, lease=entry.lease)
+    written_at = entry.header.revision
     try:
         if entry.value != value:
-            yield from _put_as_leader(leader, value)
+            written_at = (yield from _put_as_leader(leader, value)).revision
+        elif not entry.is_new and not entry.is_first:
+            written_at = yield from _take_over(entry)
         if not entry.is_first:
             yield from _wait_until_first(entry, NOT_LEADER)
         yield Notify(CampaignResponse(header=entry.header, leader=leader))
     except ApiError:
         if entry.is_new or not entry.is_first:
-            yield from _dequeue(entry)
+            yield from _dequeue(entry, written_at)
         raise
 
 
@@ -308,10 +314,21 @@ def _wait_until_first(
         )
 
 
-def _dequeue(entry: QueueEntry) -> Recipe:
-    """Leave the queue. If that fails, the key expires with its lease, and the caller gets the original error."""
+def _take_over(entry: QueueEntry) -> Steps[int]:
+    """Rewrites the key of a waiter that repeats its call, and returns the revision. The first call may still be open
+    at a failed member or proxy, and its cleanup must not delete the key later."""
+    put = PutRequest(key=entry.key, value=entry.value, lease=entry.lease)
+    reply = yield _if_created_at(entry.key, entry.revision, RequestOp(request_put=put))
+    return int(reply.header.revision)
+
+
+def _dequeue(entry: QueueEntry, written_at: int) -> Recipe:
+    """Leave the queue, unless a later call has taken the key over. If that fails, the key expires with its lease, and
+    the caller gets the original error."""
+    request = _if_created_at(entry.key, entry.revision, _delete_op(entry.key))
+    request.compare.add(key=entry.key, target=Compare.MOD, result=Compare.LESS, mod_revision=written_at + 1)
     with suppress(ApiError):
-        yield _if_created_at(entry.key, entry.revision, _delete_op(entry.key))
+        yield request
 
 
 def range_oldest(prefix: bytes) -> RangeRequest:

@@ -74,7 +74,7 @@ def _leader_key(request: Any) -> Any:
 
 def _unless_first(dequeue: TxnRequest) -> TxnRequest:
     """Keeps the key if it holds the lock: its client may have repeated the call at another member, and succeeded."""
-    (own,) = dequeue.compare
+    own = dequeue.compare[0]
     prefix = own.key.rpartition(b"/")[0] + b"/"
     is_first = Compare(
         key=prefix,

@@ -56,22 +56,27 @@ def test_waiter_losing_permission_gets_error_and_its_key_is_deleted(root, method
 @pytest.mark.full
 def test_member_that_resumes_does_not_release_a_lock_that_its_client_has_acquired_elsewhere():
     method = Method(methods.LOCK, LockRequest, LockResponse)
-    with start_kvorum_cluster(3) as cluster, ThreadPoolExecutor(2) as pool:
+    with start_kvorum_cluster(3) as cluster, ThreadPoolExecutor(4) as pool:
         leader = cluster.wait_for_leader()
         follower = next(member for member in cluster.members if member is not leader)
         with Client(leader.address, timeout=DEADLINE_S) as db:
             db.put("name/holder", "")
-            retried, abandoned = (LockRequest(name=b"name", lease=db.grant_lease(600)) for _ in range(2))
+            retried, waiting, abandoned = (LockRequest(name=b"name", lease=db.grant_lease(600)) for _ in range(3))
             with Client(follower.address, timeout=DEADLINE_S) as first_path:
-                for count, request in enumerate((retried, abandoned), 2):
+                for count, request in enumerate((retried, waiting, abandoned), 2):
                     pool.submit(first_path.call, method, request)
                     wait_until(lambda count=count: first_path.count(prefix="name/") == count, "the waiter's key")
                 follower.suspend()
                 time.sleep(2)  # a proxy or gateway fails over after this long
             db.delete("name/holder")
             key = db.call(method, retried).key
+            revision = db.status().revision
+            still_waiting = pool.submit(db.call, method, waiting)
+            wait_until(lambda: db.status().revision > revision, "the repeated call takes its key over")
             follower.resume()
-            wait_until(lambda: db.count(prefix="name/") < 2, "the abandoned waiter's key is deleted")
+            wait_until(lambda: db.count(prefix="name/") < 3, "the abandoned waiter's key is deleted")
             with Client(follower.address, timeout=DEADLINE_S) as resumed:
                 resumed.put("after the cleanup", "")
             assert db.count(prefix=key) == 1
+            db.delete(key)
+            assert still_waiting.result().key == b"name/%x" % waiting.lease

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from kvorum.base.wire.grpc.client_connection import ClientConnection
 from kvorum.base.wire.transport.direct_write import plain_descriptor, write_direct_or_buffer
-from kvorum.base.wire.transport.sockets import discard_output_on_close, set_tcp_options
+from kvorum.base.wire.transport.sockets import discard_output_on_close, set_tcp_options, upload_state
 
 if TYPE_CHECKING:
     from kvorum.base.wire.client import Channel
@@ -116,6 +116,9 @@ class ClientProtocol(asyncio.Protocol):
         transport = self._transport
         sock = None if transport is None or transport.is_closing() else transport.get_extra_info("socket")
         return None if sock is None else int(sock.fileno())
+
+    def upload_state(self) -> tuple[int, int]:
+        return (0, 0) if self._transport is None or self._transport.is_closing() else upload_state(self._transport)
 
     def retire(self) -> None:
         """Stops accepting calls, and closes when the open ones finish."""

@@ -4,13 +4,14 @@ Unlike the event loop's transports, it writes immediately, and queues references
 """
 
 import asyncio
+import os
 import socket
 import struct
 from collections import deque
 from collections.abc import Iterable
 from enum import Enum, auto
 from itertools import islice
-from select import EPOLLIN, EPOLLOUT
+from select import EPOLLERR, EPOLLIN, EPOLLOUT
 from typing import Any, Final, cast
 
 from kvorum.base.wire.limits import KIB
@@ -196,6 +197,10 @@ class SocketTransport(asyncio.Transport):
 
     def on_events(self, events: int) -> None:
         try:
+            # Linux still returns the input that preceded a reset. After a hang those requests are stale: their client
+            # has moved to another server, and a late write would undo its newer ones.
+            if events & EPOLLERR and (code := self._sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
+                raise OSError(code, os.strerror(code))
             if events != EPOLLIN and self._unsent:
                 self._flush()
                 if self._is_write_paused and not self.is_closing() and self.get_write_buffer_size() <= self._low_bytes:

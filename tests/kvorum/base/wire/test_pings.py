@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import socket
+import struct
 import time
 
 import pytest
@@ -25,7 +26,10 @@ GET_HEADERS = bytes.fromhex("000006 01 05 00000001 828684 010168")
 
 
 class Page:
+    requests = 0
+
     def handle(self, exchange):
+        self.requests += 1
         exchange.respond(200, (), b"page")
 
 
@@ -107,5 +111,18 @@ def test_shedding_server_rejects_grpc_connections_and_serves_http():
             server.is_shedding = False
             assert await channel.unary("/s/m", b"x") == b"x"
             await channel.close()
+
+    virtual_time.run(test)
+
+
+def test_server_that_resumes_ignores_the_requests_of_a_connection_that_was_reset():
+    async def test():
+        async with serving() as (server, address, connect):
+            with socket.create_connection(("127.0.0.1", int(address.rpartition(":")[2]))) as evicted:
+                await (await connect())(GET)
+                evicted.sendall(GET)
+                evicted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            await (await connect())(GET)
+            assert server.http1.requests == 2
 
     virtual_time.run(test)

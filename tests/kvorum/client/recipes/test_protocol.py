@@ -98,7 +98,8 @@ def watched_keys(request: Any) -> list[tuple[bytes, int]]:
 
 def assert_deletes_own_key(request: Any, revision: int) -> None:
     """Asserts that the request deletes the caller's key if it still has this create revision."""
-    (guard,) = request.compare
+    guard, not_taken_over = request.compare
+    assert (not_taken_over.target, not_taken_over.result) == (Compare.MOD, Compare.LESS)
     (delete,) = request.success
     assert (guard.key, guard.target, guard.create_revision) == (OWN_KEY, Compare.CREATE, revision)
     assert delete.request_delete_range.key == OWN_KEY and not request.failure
