@@ -12,6 +12,7 @@ from itertools import count
 from operator import attrgetter
 from typing import Final
 
+from kvorum.base.protocol.reader_pace import ReaderPace
 from kvorum.proxy.watch.cohort import Cohort
 from kvorum.proxy.watch.spec import Spec
 
@@ -36,6 +37,7 @@ class ResumeQueue:
         self._recent_bytes: dict[Spec, float] = {}
         self._heap: list[tuple[int, int, Cohort]] = []
         self._numbers = count()
+        self.pace = ReaderPace()
         self.catch_up: Cohort | None = None
         """The last cohort that has reserved the stream for a response from the member."""
         self.has_timer = False

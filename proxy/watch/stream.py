@@ -158,8 +158,13 @@ class WatchStream:
         self._close()
 
     def on_writable(self) -> None:
-        if self._resume_queue is not None:
-            self._resume_queue.was_full = True
+        if (queue := self._resume_queue) is not None:
+            queue.was_full = True
+            queue.pace.on_writable(self._hub.now(), min((start for _, start in self._parked), default=0))
+            if queue.pace.is_fast:
+                self.resume()
+                self._note_if_full()
+                return
         self.resume_in_order()
 
     def resume_in_order(self) -> None:
@@ -178,8 +183,13 @@ class WatchStream:
                 self._resume_cohort(cohort)  # this sends nothing
             elif self.wire.writable:
                 self._serve_share(queue, cohort)
+        self._note_if_full()
         self._repeat_progress_request()
         self._maybe_resume_reading()
+
+    def _note_if_full(self) -> None:
+        if self._resume_queue is not None and not self.wire.writable:
+            self._resume_queue.pace.on_full(self._hub.now())
 
     def _serve_share(self, queue: ResumeQueue, cohort: Cohort) -> None:
         last = queue.catch_up
@@ -203,6 +213,7 @@ class WatchStream:
     def on_catch_up_batch(self, cohort: Cohort, batch: Batch, previous_bytes: int) -> None:
         if self._resume_queue is None:
             return
+        self._note_if_full()
         self._resume_queue.count_share(cohort.group.spec, batch.size_bytes)
         if (ids := cohort.members.get(self)) is not None:
             size_bytes = previous_bytes + batch.size_bytes
@@ -472,6 +483,7 @@ class WatchStream:
     # Flow control.
 
     def park(self, group: Group, ids: Ids, next_revision: int) -> None:
+        self._note_if_full()
         key = (group.spec, next_revision)
         cohort = self._parked.get(key)
         if cohort is None:

@@ -10,6 +10,7 @@ from collections.abc import Collection
 from operator import attrgetter
 from typing import Final
 
+from kvorum.base.protocol.reader_pace import ReaderPace
 from kvorum.node.front.watch.groups import Registration
 
 DECAY: Final = 0.99
@@ -39,15 +40,17 @@ def next_to_resume(parked: Collection[Registration], min_count: int) -> list[Reg
 class CatchUpOrder:
     """The state of a stream from its first pause until all its watches are live."""
 
-    __slots__ = ("_rounds", "_waiting_from", "resumed")
+    __slots__ = ("_rounds", "_waiting_from", "pace", "resumed")
 
     def __init__(self) -> None:
         self.resumed: set[Registration] = set()
         """The parked registrations wait until these are live or have overtaken them."""
+        self.pace = ReaderPace()
         self._waiting_from = 0
         self._rounds = 0
 
-    def on_writable(self, parked: Collection[Registration]) -> None:
+    def on_writable(self, parked: Collection[Registration], now: float) -> None:
+        self.pace.on_writable(now, min((item.next_revision for item in parked), default=0))
         self.resumed.clear()
         self._rounds = 0
         for registration in parked:
@@ -55,7 +58,7 @@ class CatchUpOrder:
 
     def take(self, parked: dict[Registration, None], revision: int) -> list[Registration]:
         """Removes the next registrations from `parked`. Those that start after `revision` delay no others."""
-        taken = next_to_resume(parked, 1 << max(0, self._rounds - STRICT_ROUNDS))
+        taken = list(parked) if self.pace.is_fast else next_to_resume(parked, 1 << max(0, self._rounds - STRICT_ROUNDS))
         self._rounds += 1
         for registration in taken:
             del parked[registration]

@@ -95,7 +95,9 @@ class StreamRegistrations:
         size_bytes += reply.size_bytes * len(registration.watches)
         split = registration.send_reply(reply, revision)
         must_yield = self._order is not None and self._order.on_served(registration, reply.size_bytes)
-        is_contended = self._order is not None and len(self.registrations) + len(self.parked) > 1
+        is_contended = (
+            self._order is not None and not self._order.pace.is_fast and len(self.registrations) + len(self.parked) > 1
+        )
         if split is not None:
             self.pause(split)
         elif self._wire.writable:
@@ -133,6 +135,8 @@ class StreamRegistrations:
         if self.closed:
             return
         self.paused = True
+        if self._order is not None:
+            self._order.pace.on_full(self._deliveries.now())
         if served is not None:
             self.parked[served] = None
         for registration in [item for item in self.registrations if item.state is not WatchState.PENDING]:
@@ -190,7 +194,7 @@ class StreamRegistrations:
                 existing.absorb(registration)
         self.parked = dict.fromkeys(merged.values())
         self._order = self._order or CatchUpOrder()
-        self._order.on_writable(self.parked)
+        self._order.on_writable(self.parked, self._deliveries.now())
         self._resume_next()
 
     def _resume_next(self) -> None:
