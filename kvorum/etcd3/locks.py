@@ -9,6 +9,7 @@ import uuid
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
 
 from kvorum.client import forks
 from kvorum.client.blocking.runner import Runner
@@ -47,6 +48,7 @@ class Lock(Scoped):
         self._acquired: dict[threading.Thread, tuple[int, Lease | None]] = {}
         """The key's revision and lease for each thread, because threads that share the object share its value. The
         lease is None if the thread gave up waiting for another of them."""
+        self._entered_by: WeakKeyDictionary[Undo, threading.Thread] = WeakKeyDictionary()
         forks.register(self)
 
     @property
@@ -159,9 +161,13 @@ class Lock(Scoped):
         if not self.acquire(ENTER_TIMEOUT_S):  # a subclass may override it
             raise LockNotAcquired(f"another client has held the lock {self.name!r} for {ENTER_TIMEOUT_S:.0f} s")
         acquired = self._acquired.get(thread)
+        if acquired is not None:
+            self._entered_by[block] = thread
 
     def _exit(self, block: Undo | None) -> None:
-        self.release()
+        thread = None if block is None else self._entered_by.get(block)
+        if thread is None or thread in self._acquired:  # otherwise it was released, and another thread may hold it
+            self.release()
 
     def _after_fork(self) -> None:
         self.uuid, self.lease, self._acquired = uuid.uuid4().bytes, None, {}

@@ -122,7 +122,7 @@ class Channel:
     @property
     def is_saturated(self) -> bool:
         """Whether calls wait for the server's limit on concurrent streams."""
-        return self._protocol is not None and bool(self._waiting)
+        return self._protocol is not None and bool(self._waiting) and self._protocol.connection.is_at_stream_limit
 
     @property
     def received_at(self) -> float:

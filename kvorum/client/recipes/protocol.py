@@ -6,8 +6,8 @@ A recipe is a generator. It yields a step, and its driver sends the outcome:
 - for `NextEvent`, a WatchResponse;
 - for `Notify`, None.
 
-To cancel a recipe, throw ApiError at a `NextEvent` or `Notify`; it then yields its cleanup and raises the error. A
-request always gets its outcome, so that the recipe knows what it has written. A member sends the request that follows
+To cancel a recipe, throw ApiError at any step; it then yields its cleanup and raises the error. A request that was
+sent always gets its outcome, so that the recipe knows what it has written. A member sends the request that follows
 an error with its own permissions, so that request may only delete the caller's key.
 """
 
@@ -115,8 +115,7 @@ def lock(name: bytes, lease: int) -> Recipe:
         header = entry.header if entry.is_first else (yield from _wait_until_first(entry, SESSION_EXPIRED))
         yield Notify(LockResponse(header=header, key=entry.key))
     except ApiError:
-        if entry.is_new or not entry.is_first:
-            yield from _dequeue(entry, written_at)
+        yield from _dequeue(entry, written_at)
         raise
 
 
@@ -189,8 +188,7 @@ def campaign(name: bytes, lease: int, value: bytes) -> Recipe:
             yield from _wait_until_first(entry, NOT_LEADER)
         yield Notify(CampaignResponse(header=entry.header, leader=leader))
     except ApiError:
-        if entry.is_new or not entry.is_first:
-            yield from _dequeue(entry, written_at)
+        yield from _dequeue(entry, written_at)
         raise
 
 
@@ -325,6 +323,8 @@ def _take_over(entry: QueueEntry) -> Steps[int]:
 def _dequeue(entry: QueueEntry, written_at: int) -> Recipe:
     """Leave the queue, unless a later call has taken the key over. If that fails, the key expires with its lease, and
     the caller gets the original error."""
+    if not entry.is_new and (entry.is_first or written_at == entry.header.revision):
+        return  # the key belongs to another call
     request = _if_created_at(entry.key, entry.revision, _delete_op(entry.key))
     request.compare.add(key=entry.key, target=Compare.MOD, result=Compare.LESS, mod_revision=written_at + 1)
     with suppress(ApiError):

@@ -149,11 +149,12 @@ class RecipeRun:
             recipe.close()  # the key stays: a retry with the same lease keeps its position in the queue
             self._listener.on_finished(error.status)
             return
+        is_cleanup = error is not None
         try:
             operation = recipe.send(response) if error is None else recipe.throw(error)
-            while isinstance(operation, Notify):
-                if self._is_aborted:
-                    operation = recipe.throw(ApiError(errors.CANCELED))
+            while isinstance(operation, Notify) or (self._is_aborted and not is_cleanup):
+                if self._is_aborted or not isinstance(operation, Notify):
+                    operation, is_cleanup = recipe.throw(ApiError(errors.CANCELED)), True
                 elif self._listener.send_response(operation.reply.SerializeToString()):
                     operation = recipe.send(None)
                 else:
@@ -164,7 +165,7 @@ class RecipeRun:
         except ApiError as failure:
             self._listener.on_finished(failure.status)
         else:
-            self._execute(operation, is_cleanup=error is not None)
+            self._execute(operation, is_cleanup)
         finally:
             del error  # its traceback refers to this frame, and cycles are not collected here
 

@@ -141,6 +141,10 @@ class ClientConnection(Connection):
         return self.next_id > frames.MAX_STREAM_ID
 
     @property
+    def is_at_stream_limit(self) -> bool:
+        return 0 < self._max_calls <= len(self.streams)
+
+    @property
     def message_mark(self) -> int:
         """A number that changes when message data arrives, but not with errors or control frames."""
         return self._recv_window

@@ -98,6 +98,12 @@ def test_holder_whose_key_is_deleted_has_lost_and_leaves_its_successor_alone(db,
     assert other_thread(lambda: db.txn([lock.held]) and not lock.lost.is_set())
 
 
+def test_etcd3_block_that_released_early_leaves_its_successor_alone(db, other_thread):
+    with etcd3_on(db).lock("n", ttl=TTL) as lock:
+        assert lock.release() and other_thread(lock.acquire)
+    assert other_thread(lock.release)
+
+
 def test_etcd3_lock_of_a_thread_that_lost_it_leaves_its_successor_alone(db, other_thread):
     lock = etcd3_on(db).lock("n", ttl=TTL)
     with lock:

@@ -184,6 +184,25 @@ def test_LE7_disconnect_deletes_lock_key_only_after_in_flight_txn_completes(fron
     assert not front.requests and not any(isinstance(response, bytes) for response in caller.responses)
 
 
+@pytest.mark.parametrize("is_first", [True, False], ids=["holder", "waiter"])
+@pytest.mark.parametrize("is_new", [True, False], ids=["own key", "key of the retry"])
+def test_LE7_call_that_was_in_flight_during_an_outage_leaves_a_retry_its_lock(front: Front, is_new, is_first) -> None:
+    front.member.had_outage = lambda: True
+    front.lock().disconnect()
+    older, own = front.world.put(OLDER), front.world.put(OWN)
+    response = front.enqueue_response(own if is_first else older)
+    if not is_new:
+        response.succeeded = False
+        response.responses[0].response_range.kvs.add(key=OWN, create_revision=own)
+    front.reply(response)
+    if is_new:
+        (none_older,) = front.take().compare
+        assert (none_older.key, none_older.create_revision) == (b"n/", own - 1)
+        assert not front.take().success and deletes_own_key(front.take().failure[0].request_txn)
+    else:
+        assert not front.requests
+
+
 def test_LE10_kv_errors_become_unknown_but_deadline_exceeded_keeps_code(front: Front) -> None:
     for status, code in ((errors.LEASE_NOT_FOUND, Code.UNKNOWN), (errors.DEADLINE_EXCEEDED, Code.DEADLINE_EXCEEDED)):
         caller = front.lock()
