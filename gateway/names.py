@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
+from kvorum.base.net.urls import is_ip
 from kvorum.gateway.config import Lookup
 
 REFRESH_S: Final = 10.0
@@ -48,6 +49,9 @@ class Names:
         if self._now() < self._resolved_at_s.get(host, -math.inf) + max_age_s:
             return
         self._resolved_at_s[host] = math.inf
+        if is_ip(host):
+            self._results.put(Resolved(host, (host,), ""))
+            return
         try:
             threading.Thread(target=self._resolve, args=(host,), daemon=True).start()
         except RuntimeError as error:  # the limit on threads is reached

@@ -1,6 +1,6 @@
 """Finds the losses and pauses in the journals of one tenant's clients. It does no I/O.
 
-The reference is the state that a member reports after the recovery, without proxy or gateway. All journals use the same
+The baseline is the state that a member reports after the recovery, without proxy or gateway. All journals use the same
 clock. `client.py` defines their records.
 """
 

@@ -113,6 +113,13 @@ def backend():
         yield server
 
 
+def test_ip_address_is_dialed_without_dns_lookup(harness, backend):
+    harness.start(backend.port, **{"::1": [], "127.0.0.1": []})
+    harness.tick(REFRESH_S)
+    assert harness.echoes()
+    assert harness.lookups == []
+
+
 def test_dialed_socket_has_keepalive_and_no_delay(harness, backend):
     harness.start(backend.port, infra0=["127.0.0.1"])
     results = []
