@@ -30,8 +30,12 @@ class Outages:
             self._outage_at = now
         return now - self._outage_at < RECENT_S
 
-    def _check(self) -> None:
+    def update(self) -> None:
+        """Call it when the leader changes, because the member may hang before the next periodic check."""
         self.is_recent()
         if self._has_leader():
             self._available_at = self._now()
+
+    def _check(self) -> None:
+        self.update()
         self._call_later(CHECK_INTERVAL_S, self._check)

@@ -127,7 +127,8 @@ class FrontProcess:
         self._time_slices = TimeSlices(loop.call_soon, time.monotonic)
         self.states = StateQueries(links.send_control, loop.call_later)
         self.member = Member(child.member_id, child.cluster_id, limits, self.calls)
-        self.member.had_outage = Outages(lambda: bool(self.member.leader), time.monotonic, loop.call_later).is_recent
+        self._outages = Outages(lambda: bool(self.member.leader), time.monotonic, loop.call_later)
+        self.member.had_outage = self._outages.is_recent
         member = self.member
         member.hold_renewal = lease.RenewalBatch(loop.call_later).add
         new_deliveries = partial(
@@ -464,6 +465,7 @@ class FrontProcess:
             self._leader_change_term = term
         self.member.term = term
         self.member.leader = leader
+        self._outages.update()
         self._scopes.sync_cluster_state()
         self._leader_history.on_leadership(leader, time.monotonic())
         self.calls.leader_reads.on_leader(leader)

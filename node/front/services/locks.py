@@ -176,7 +176,8 @@ class RecipeRun:
             if is_cleanup and self._locks.member.calls.auth_enabled:
                 # The caller's token or permission may be what failed, and a key left behind would hold the lock.
                 caller = caller._replace(user=INTERNAL_USER)
-            if is_cleanup and self._is_aborted and self._locks.member.had_outage():
+            if is_cleanup and self._locks.member.had_outage():
+                # A member that resumes may time out a request before it notices that the client has left.
                 operation = _unless_first(operation)
             self.handlers[path](self, 0, caller, operation.SerializeToString())
         elif self._is_aborted:

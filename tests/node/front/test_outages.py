@@ -26,3 +26,12 @@ def test_only_a_long_interruption_counts_and_only_for_a_while(cause, duration_s,
     assert outages.is_recent() == is_outage
     clock.advance(1)
     assert not outages.is_recent()
+
+
+def test_hang_right_after_the_first_election_counts():
+    clock, has_leader, hung_s = Clock(), False, 0
+    outages = Outages(lambda: has_leader, lambda: clock.time() + hung_s, clock.call_later)
+    has_leader = True
+    outages.update()
+    hung_s = 2
+    assert outages.is_recent()

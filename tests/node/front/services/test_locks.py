@@ -203,6 +203,16 @@ def test_LE7_call_that_was_in_flight_during_an_outage_leaves_a_retry_its_lock(fr
         assert not front.requests
 
 
+@pytest.mark.parametrize("status", [errors.TIMEOUT, errors.LEADER_CHANGED])
+def test_LE7_call_that_fails_after_an_outage_leaves_a_retry_its_lock(front: Front, status) -> None:
+    front.start_waiting_lock()
+    front.member.had_outage = lambda: True
+    front.world.delete(OLDER)
+    front.world.run()
+    front.reply(status)
+    assert not front.take().success and deletes_own_key(front.take().failure[0].request_txn)
+
+
 def test_LE10_kv_errors_become_unknown_but_deadline_exceeded_keeps_code(front: Front) -> None:
     for status, code in ((errors.LEASE_NOT_FOUND, Code.UNKNOWN), (errors.DEADLINE_EXCEEDED, Code.DEADLINE_EXCEEDED)):
         caller = front.lock()
