@@ -16,7 +16,7 @@ from kvorum.node import datadir
 from kvorum.node.apply.mvcc.database import ROWS_END, Cursor, Database
 from kvorum.node.apply.snapshots.etcd_export import cluster_buckets
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
-from kvorum.node.apply.snapshots.offline import OfflineStore, execute_entries
+from kvorum.node.apply.snapshots.offline import execute_entries, offline_machine
 from kvorum.node.datadir import DataDirError
 from kvorum.node.identity import read_identity
 from kvorum.node.links.frames import ENTRY_HEADER
@@ -97,7 +97,7 @@ def _store_with_entries_applied(store: Database, entries: list[Entry], member: N
             while batch := list(islice(rows, _COPY_ROWS)):
                 copy.write_unbatched(batch)
         with closing(Database(path)) as copy:  # reopened to load the copied cursor
-            machine = OfflineStore(copy).new_machine()
+            machine = offline_machine(copy)
             execute_entries(machine, b"")  # completes the parked requests
             for term, index, type_, data in entries:
                 execute_entries(machine, ENTRY_HEADER.pack(index, term, type_, len(data)) + data)

@@ -11,11 +11,7 @@ from kvorum.node.apply.keyspaces.purge import Purger
 from kvorum.node.apply.keyspaces.quotas import KeyspaceQuotas
 from kvorum.node.apply.keyspaces.tracker import KeyspaceTracker
 from kvorum.node.apply.leadership import Leadership
-from kvorum.node.apply.machine import alarms, lessor
-from kvorum.node.apply.machine.alarms import Alarms
-from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.auth.tokens import SimpleTokens
-from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.maintenance.auto_compaction import AutoCompaction, compactor_from_settings
@@ -48,7 +44,6 @@ from kvorum.node.links.frames import (
     Process,
 )
 from kvorum.node.links.link import Streams
-from kvorum.node.membership import Membership
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.slow_log import SlowLog
 
@@ -79,18 +74,11 @@ class ApplyComponents:
         store = self.store = host.open_store(leases, HeaderFields(child.cluster_id, child.member_id, 0))
         store.hashes_compactions = COMPACT_HASH_CHECK in gates
         self.health = StoreHealth(store.database, host, self.logger)
-        self.compactor = self._new_compactor(store.compaction)
-        table = store.database.scan_table
-        leases.restore(*map(table, (lessor.LEASE_TABLE, lessor.ATTACHED_TABLE, lessor.CHECKPOINT_TABLE)))
         self.machine = StateMachine(
             member_id=child.member_id,
             incarnation=child.incarnation,
             store=store,
             lessor=leases,
-            alarms=Alarms(table(alarms.TABLE)),
-            membership=Membership.load(table),
-            users=AuthStore(table(auth_rows.TABLE)),
-            compaction_waiters=self.compactor,
             on_login=lambda token, user, keyspace: self._tokens.add(token, user, host.now(), keyspace),
             timed=self.timer.timed,
             fronts=self.fronts,
@@ -120,11 +108,13 @@ class ApplyComponents:
             on_defragment=self._report_defragmenting,
         )
         self.feed = EventFeed(
-            self.store.history_steps, lambda: machine.users.enabled, lambda: HistoryView(machine.store.database)
+            self.store.history_steps,
+            lambda: machine.default.users.enabled,
+            lambda: HistoryView(machine.default.store.database),
         )
         self.store.is_watched = lambda: self.feed.wants_events
-        self.feeds = KeyspaceFeeds(machine.named.by_id, self.links, host.now)
-        self.keyspace_metrics = KeyspaceMetrics(machine.named.by_id)
+        self.feeds = KeyspaceFeeds(machine.keyspaces.named, self.links, host.now)
+        self.keyspace_metrics = KeyspaceMetrics(machine.keyspaces.named)
 
     def _report_defragmenting(self, is_in_progress: bool) -> None:
         """Has the fronts report NOT_SERVING during defragmentation, if the feature gate is enabled (MA19)."""
@@ -133,7 +123,7 @@ class ApplyComponents:
                 self.links.send_control(front, Kind.DEFRAGMENTING, DEFRAGMENTING.pack(is_in_progress))
 
     def _build_snapshots(self) -> None:
-        config, host, database, named = self.child.config, self.host, self.store.database, self.machine.named.by_id
+        config, host, database, named = self.child.config, self.host, self.store.database, self.machine.keyspaces.named
         self.flusher = Flusher(database, self.logger, host.run_in_thread, config.snapshot_count)
         self.checkpoints = Checkpoints(
             database,
@@ -160,7 +150,7 @@ class ApplyComponents:
 
     def _build_jobs(self) -> None:
         child, config, links, logger, host = self.child, self.child.config, self.links, self.logger, self.host
-        machine, named, store, leadership = self.machine, self.machine.named, self.store, self.leadership
+        machine, keyspaces, store, leadership = self.machine, self.machine.keyspaces, self.store, self.leadership
         proposals = self.proposals = InternalProposals(
             member_id=child.member_id,
             incarnation=child.incarnation,
@@ -171,7 +161,7 @@ class ApplyComponents:
         )
         self.lease_expiry = LeaseExpiry(machine, leadership, proposals, self.metrics, host)
         self.space = SpaceMonitor(child, links, host, machine, leadership, proposals, self.flusher)
-        compactions = Compactions(self.compactor, named, self._new_compactor, host.now)
+        compactions = self.compactions = Compactions(keyspaces, self._new_compactor, host.now)
         quotas = KeyspaceQuotas(leadership, proposals)
         scrubber = Scrubber(store.database)
         retention = compactor_from_settings(config.auto_compaction, host.now())
@@ -179,15 +169,15 @@ class ApplyComponents:
             self.lease_expiry,
             self.feeds,
             compactions,
-            Purger(named, host.now, logger),
+            Purger(keyspaces, host.now, logger),
             self.health,
             scrubber,
             BlobIndexer(store.database, host.now),
-            Reclaimer(store, named, self.health, scrubber, host, logger),
+            Reclaimer(keyspaces, self.health, scrubber, host, logger),
             SnapshotResults(self.checkpoints, self.backups, links),
             Periodic(store.mvcc.deltas.evict_idle),
             Periodic(self.reads.lists.evict_idle),
-            AutoCompaction(machine, retention, leadership, proposals, logger),
+            AutoCompaction(machine.default, retention, leadership, proposals, logger),
             Periodic(lambda _now: self.reads.leases.retry_waiting(), before_serving=False),
             self.space,
             quotas,
@@ -200,10 +190,10 @@ class ApplyComponents:
             from kvorum.server.audit.log import open_audit_log  # these are loaded only with the flag
 
             self.audit_log = open_audit_log(config.audit, "member", config.name, logger)
-            audit = machine.deletion_observer = DeletionAudit(self.audit_log, child.cluster_id)
+            audit = machine.context.deletion_observer = DeletionAudit(self.audit_log, child.cluster_id)
             jobs.append(audit)
         self.scheduler = Scheduler(jobs, leadership)
         self.tracker = KeyspaceTracker(
-            named, leadership, self.scheduler, self.feeds, self.lease_expiry, compactions, quotas
+            keyspaces, leadership, self.scheduler, self.feeds, self.lease_expiry, compactions, quotas
         )
         self.tracker.after_execution(host.now())  # announces the loaded keyspaces

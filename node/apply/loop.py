@@ -13,7 +13,7 @@ from typing import Final
 from kvorum import errors
 from kvorum.node.apply.builder import ApplyComponents
 from kvorum.node.apply.host.quota import is_disk_full
-from kvorum.node.apply.machine.cluster_state import Replies
+from kvorum.node.apply.machine.context import Replies
 from kvorum.node.apply.maintenance.internal_proposals import split_replies
 from kvorum.node.apply.maintenance.scheduler import TICK_S
 from kvorum.node.apply.maintenance.snapshot_results import TASK_TIMEOUT_S
@@ -62,8 +62,8 @@ class Apply:
         # Attributes of their own for what a request uses: each lookup counts.
         self._links, self._host, self._now = components.links, components.host, components.host.now
         machine = self._machine = components.machine
-        self._store, self._lessor = machine.store, machine.lessor
-        self._membership, self._named = machine.membership, machine.named
+        self._store, self._lessor = machine.default.store, machine.default.lessor
+        self._membership, self._keyspaces = machine.cluster.membership, machine.keyspaces
         self._leadership, self._metrics, self._outbox = components.leadership, components.metrics, components.outbox
         self._reads, self._read_index = components.reads, components.reads.read_index
         self._backlog, self._shares, self._queues = components.reads.backlog, machine.shares, machine.parking.queues
@@ -158,8 +158,8 @@ class Apply:
         if self._read_index.waiting:
             reads.enqueue_ready(self._read_index.take_ready(self._machine.dispatched_index))
         self._more_reads = reads.serve()
-        if self._machine.v2 is not None:
-            self._machine.v2.send_events(self._outbox)
+        if self._machine.cluster.v2 is not None:
+            self._machine.cluster.v2.send_events(self._outbox)
         self._outbox.flush()
         if not self._feed.is_idle:
             self._send_events()
@@ -181,7 +181,7 @@ class Apply:
         self._outbox.flush()
         if now >= writes.commit_at:  # before the round ends, because keyspaces are charged for it
             writes.commit(now)
-        if self._named.by_id and (was_busy or backlog.busy):
+        if self._keyspaces.named and (was_busy or backlog.busy):
             backlog.pace(self._host.cpu_wait_s())
         # After a parked request, the next iteration sends its events.
         self._turn_at = backlog.due_at(now) if executed == self._machine.executed_requests else now
@@ -199,8 +199,13 @@ class Apply:
             for long_reply in long_replies:
                 self._reads.send_long_reply(*long_reply)
             long_replies.clear()
+        if compaction_replies := self._machine.compaction_replies:
+            self._machine.compaction_replies = []
+            for reply in compaction_replies:
+                self._components.compactions.add_waiter(*reply)
         if (
-            (self._named.has_updates and self._tracker.after_execution(now))
+            (self._keyspaces.has_updates and self._tracker.after_execution(now))
+            or compaction_replies
             or self._reported_member_changes != self._membership.changes
             or not self._store.compaction.is_idle
         ):
@@ -239,8 +244,8 @@ class Apply:
             and self._store.compaction.is_idle
             and self._reported_member_changes == self._membership.changes
             and not self._lessor.has_backlog
-            and not (self._named.has_updates or self._feeds.pending)
-            and not (self._machine.v2 is not None and self._machine.v2.has_unsent_events)
+            and not (self._keyspaces.has_updates or self._feeds.pending)
+            and not (self._machine.cluster.v2 is not None and self._machine.cluster.v2.has_unsent_events)
         )
 
     def _on_data(self, frame: Frame) -> None:
@@ -263,7 +268,7 @@ class Apply:
             components.checkpoints.request(*CHECKPOINT_REQUEST.unpack_from(data, HEADER_BYTES))
         elif kind == Kind.BACKUP_REQUEST:
             request_id, keyspace_id = BACKUP_REQUEST.unpack_from(data, HEADER_BYTES)
-            is_ready = self._writes.catch_up_check(self._named.by_id.get(keyspace_id))
+            is_ready = self._writes.catch_up_check(self._keyspaces.named.get(keyspace_id))
             components.backups.request(frame.sender, request_id, keyspace_id, is_ready)
         elif kind == Kind.STATE_REQUEST:
             self._links.send_control(
@@ -306,7 +311,7 @@ class Apply:
             self._reads.enqueue_ready(self._read_index.take_all())
         if not was_serving:
             for front in self._components.fronts:
-                serving = SERVING.pack(self._store.revision, *self._machine.access)
+                serving = SERVING.pack(self._store.revision, *self._machine.default.access)
                 self._links.send_control(front, Kind.SERVING, serving)
 
     def _request_read_index(self, now: float) -> None:

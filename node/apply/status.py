@@ -15,13 +15,13 @@ from kvorum.pb.operator_pb2 import CatalogEntry, Progress
 
 def build_state_report(components: ApplyComponents, now: float) -> dict[str, Any]:
     child, machine, reads, health = components.child, components.machine, components.reads, components.health
-    store, membership = machine.store, machine.membership
+    store, membership = machine.default.store, machine.cluster.membership
     size, in_use = store.sizes()
     quota_bytes = child.config.quota_backend_bytes
     if quota_bytes is None:  # report the flag's value (MA15)
         quota_bytes = -1
-    active = machine.alarms.active()
-    keyspace = keyspace_report(machine.replica.entry, store.revision)
+    active = machine.default.alarms.active()
+    keyspace = keyspace_report(machine.default.replica.entry, store.revision)
     listed = child.config.join.peer_urls if child.config.join else ()
     return {
         "cluster_id": child.cluster_id,
@@ -44,12 +44,12 @@ def build_state_report(components: ApplyComponents, now: float) -> dict[str, Any
             **keyspace_metrics(keyspace),
             **components.metrics.snapshot(store, machine, reads.read_index, quota_bytes),
             **components.timer.snapshot(),
-            **(v2_metrics(machine.v2.counts if machine.v2 else {}) if child.config.enable_v2 else {}),
+            **(v2_metrics(machine.cluster.v2.counts if machine.cluster.v2 else {}) if child.config.enable_v2 else {}),
             "etcd_mvcc_db_open_read_transactions": reads.backlog.running_reads,
             "kvorum_parked_requests": sum(len(queue.requests) for queue in machine.parking.queues.values()),
             "kvorum_store_failing": int(bool(health.corruption or health.error)),
             "etcd_debugging_server_alarms": alarms.alarms_metric(active),
-            **components.keyspace_metrics.snapshot(now, machine.named.digest),
+            **components.keyspace_metrics.snapshot(now, machine.keyspaces.digest),
             "kvorum_force_new_cluster": int(child.config.started_with_force),
             "kvorum_join_missing_members": [[[url], 1] for url in missing_members(listed, membership)],
             **(components.audit_log.metrics() if components.audit_log else {}),

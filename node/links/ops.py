@@ -164,7 +164,7 @@ class Op(IntEnum):
     ACCESS = OpSpec(94, ANY_STATE, waits_for=CALLER)  # reply: ACCESS, then the keyspace's name
     # reply: a JSON list of [hash, previous compact revision, revision], the newest last
     COMPACTION_HASHES = OpSpec(95, ANY_STATE | MONITORING)
-    V2_READ = OpSpec(96, CLUSTER_ONLY | NO_TIMEOUT)
+    V2_READ = OpSpec(96, ANY_STATE | CLUSTER_ONLY | NO_TIMEOUT)  # `V2Machine.read` checks the state
     SHARE_RATES = OpSpec(100, ANY_STATE | CLUSTER_ONLY | FORWARDABLE, waits_for=CALLER)
     USAGE = OpSpec(101, rpc=methods.USAGE)
     REPORT_BACKUP = OpSpec(110, ANY_STATE | CLUSTER_ONLY, methods.OPERATOR_REPORT_BACKUP, waits_for=CALLER)

@@ -48,6 +48,7 @@ READ: Final = struct.Struct("<IBBHQ")
 """As RECORD, with the request's own sequence."""
 
 OP_OFFSET: Final = 4
+FLAGS_OFFSET: Final = 5
 
 LINEARIZABLE: Final = 1
 """READ flag: the response must reflect every write acknowledged before the request arrived."""
@@ -95,6 +96,9 @@ DESCRIBE_IMMEDIATELY: Final = b"\x20\x01"
 
 ADDRESS: Final = struct.Struct("<QQ")
 """A keyspace's ID and epoch. With ANY_EPOCH, the operator's requests are served in every state."""
+
+DEFAULT_KEYSPACE_ID: Final = 0
+"""It is never valid in an ADDRESS: the default keyspace's records have none."""
 
 USER: Final = struct.Struct("<BQ")
 """A packed user: AuthMethod and auth revision, followed by the name."""

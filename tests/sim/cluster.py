@@ -303,7 +303,7 @@ def _key_value(is_delete: bool, key: bytes, kv: bytes, revision: int) -> KeyValu
 
 
 def _digest_keyspaces(machine: StateMachine) -> dict[str, object]:
-    keyspaces = {0: machine, **machine.named.by_id}
+    keyspaces = {0: machine.default, **machine.keyspaces.named}
     return {
         f"{name} of keyspace {keyspace_id:x}": value
         for keyspace_id, keyspace in keyspaces.items()

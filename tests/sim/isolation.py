@@ -50,7 +50,7 @@ class _LongWrite:
     def __init__(self, generation: Generation, keyspace_ids: list[int]) -> None:
         self.steps = 0
         machine, scheduler = generation.machine, generation.scheduler
-        keyspaces = [machine.named.by_id.get(keyspace_id, machine) for keyspace_id in keyspace_ids]
+        keyspaces = [machine.keyspaces.named.get(keyspace_id, machine.default) for keyspace_id in keyspace_ids]
         step_parked, is_spent = machine.step_parked, machine.shares.is_spent
         self.until_s = scheduler.now_s + LONG_WRITE_S
 
@@ -150,7 +150,7 @@ def check_isolation(cluster: Cluster) -> None:
             raise InvariantViolation("a lease cannot be granted without faults")
 
     # If the slow member has not applied the grant yet, it parks that too, and the renewals rightly wait for it.
-    keyspace = slow.generation.machine.named.by_id.get(noisy.keyspace_id)
+    keyspace = slow.generation.machine.keyspaces.named.get(noisy.keyspace_id)
     is_granted = keyspace is not None and keyspace.lessor.exists(HELD)
     cluster.note(slow.id, "begins a long write")
     long_write = _LongWrite(slow.generation, [0, noisy.keyspace_id])
@@ -178,7 +178,7 @@ def check_isolation(cluster: Cluster) -> None:
     if not scheduler.run_until(scheduler.now_s + 30, lambda: proxy.renewed_at_s > long_write.until_s + TTL_S):
         raise InvariantViolation("a lease cannot be renewed after a long write")
     proxy.is_stopped = True
-    used_bytes = fast.generation.machine.named.by_id[noisy.keyspace_id].used_bytes
+    used_bytes = fast.generation.machine.keyspaces.named[noisy.keyspace_id].used_bytes
     if used_bytes > QUOTA_BYTES + MAX_EXCESS_WRITES * VALUE_BYTES:
         raise InvariantViolation(f"a keyspace with a quota of {QUOTA_BYTES} bytes has {used_bytes}")
     tenant.call(LeaseRevokeRequest(ID=HELD), lambda: False)

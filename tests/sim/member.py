@@ -344,7 +344,7 @@ class Generation:
         if self.member.id % 2:  # simulated stores are small, but both kinds of export must run
             components.backups.max_thread_bytes = -1
         if self.world.settings.v2:
-            self._observe_v2(components.machine.load_v2().tree)
+            self._observe_v2(components.machine.cluster.load_v2().tree)
         process.start()
         member = self.member
 

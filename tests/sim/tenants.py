@@ -59,7 +59,7 @@ class Tenant:
         deadline_s = self.scheduler.now_s + TIMEOUT_S
         while True:
             entries = [
-                [one.id for one in member.generation.machine.named.by_id.values() if one.name == self.request.name]
+                [one.id for one in member.generation.machine.keyspaces.named.values() if one.name == self.request.name]
                 for member in self.live_members()
             ]
             if all(entries):
@@ -76,7 +76,7 @@ class Tenant:
             if self.scheduler.now_s > deadline_s:
                 raise InvariantViolation("a tenant's put does not succeed without faults")
             if (leader := self._cluster.leader()) is not None:
-                keyspace = leader.generation.machine.named.by_id[self.keyspace_id]
+                keyspace = leader.generation.machine.keyspaces.named[self.keyspace_id]
                 for alarm in keyspace.alarms.active():
                     _call(self, ChangeRequest(action="UPDATE", id=keyspace.id, version=keyspace.replica.entry.version))
                     _call(self, AlarmRequest(action="DEACTIVATE", alarm=alarm.alarm, memberID=alarm.memberID))

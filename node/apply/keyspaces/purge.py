@@ -8,7 +8,7 @@ from math import inf
 from typing import Final
 
 from kvorum.base.telemetry.log import Logger
-from kvorum.node.apply.machine.named import PURGING, NamedKeyspace, NamedKeyspaces, keyspace_row, stored_ids
+from kvorum.node.apply.machine.named import PURGING, Keyspaces, NamedKeyspace, keyspace_row, stored_ids
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.mvcc.database import ROWS_END
 from kvorum.node.apply.mvcc.errors import is_database_error
@@ -23,9 +23,9 @@ RETRY_S: Final = 60.0
 
 
 class Purger(BackgroundJob):
-    def __init__(self, named: NamedKeyspaces, now: Callable[[], float], logger: Logger) -> None:
-        self._named = named
-        self._database = named.default.store.database
+    def __init__(self, keyspaces: Keyspaces, now: Callable[[], float], logger: Logger) -> None:
+        self._keyspaces = keyspaces
+        self._database = keyspaces.default.store.database
         self._now = now
         self._logger = logger
         self._queue = deque(stored_ids(self._database, PURGING))
@@ -67,4 +67,4 @@ class Purger(BackgroundJob):
         self._position = rows[-1] if rows else b""
         if not rows:
             self._queue.popleft()
-            self._named.reclaims += 1
+            self._keyspaces.reclaims += 1

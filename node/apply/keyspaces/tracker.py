@@ -8,7 +8,7 @@ from math import inf
 from kvorum.node.apply.keyspaces.feeds import KeyspaceFeeds
 from kvorum.node.apply.keyspaces.quotas import KeyspaceQuotas
 from kvorum.node.apply.leadership import Leadership
-from kvorum.node.apply.machine.named import NamedKeyspaces
+from kvorum.node.apply.machine.named import Keyspaces
 from kvorum.node.apply.maintenance.compactor import Compactions
 from kvorum.node.apply.maintenance.lease_expiry import LeaseExpiry
 from kvorum.node.apply.maintenance.scheduler import Scheduler
@@ -16,7 +16,7 @@ from kvorum.node.apply.maintenance.scheduler import Scheduler
 
 @dataclass(slots=True)
 class KeyspaceTracker:
-    named: NamedKeyspaces
+    keyspaces: Keyspaces
     leadership: Leadership
     scheduler: Scheduler
     feeds: KeyspaceFeeds
@@ -29,13 +29,13 @@ class KeyspaceTracker:
         term_and_primary = (self.leadership.term, self.leadership.is_primary)
         if term_and_primary != self._term_and_primary:
             self._term_and_primary = term_and_primary
-            for keyspace in self.named.by_id.values():
-                keyspace.store.follow_term(self.named.default.store)
+            for keyspace in self.keyspaces.named.values():
+                keyspace.store.follow_term(self.keyspaces.default.store)
                 self.lease_expiry.update_deadline(keyspace, now)
 
     def after_execution(self, now: float) -> bool:
         """Follows up on the executed requests. Returns whether a job has new work."""
-        changed, touched = self.named.take_updates()
+        changed, touched = self.keyspaces.take_updates()
         has_work = False
         for keyspace in changed:
             has_work = True

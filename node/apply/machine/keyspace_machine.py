@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from functools import cached_property, partial
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
 from google.protobuf.message import Message
 
+from kvorum import errors
 from kvorum.errors import ApiError, Status
+from kvorum.node.apply.machine import alarms
 from kvorum.node.apply.machine.alarms import Alarms
+from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.auth.authorizer import Authorizer
 from kvorum.node.apply.machine.auth.users import AuthStore
-from kvorum.node.apply.machine.lessor import Lessor
-from kvorum.node.apply.machine.parking import Parking, WriteQueue
+from kvorum.node.apply.machine.context import ExecutionContext, Handler, Handlers
+from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, CHECKPOINT_TABLE, LEASE_TABLE, Lessor
+from kvorum.node.apply.machine.parking import WriteQueue
 from kvorum.node.apply.machine.replica import Replica
 from kvorum.node.apply.mvcc import steps
 from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, USERS_FORMAT
@@ -28,11 +32,11 @@ from kvorum.node.links.frames import Process
 from kvorum.node.links.request_text import request_type
 from kvorum.node.links.requests import (
     ACCESS,
+    DEFAULT_KEYSPACE_ID,
     AuthMethod,
     Op,
     pack_user,
 )
-from kvorum.node.links.stats import Histogram
 from kvorum.pb.internal_pb2 import Login
 from kvorum.pb.operator_pb2 import Description
 from kvorum.pb.rpc_pb2 import (
@@ -52,88 +56,56 @@ REJECTED_ON_CORRUPT: Final = ops.having(ops.MODIFIES)
 USER_CHANGES: Final = {op: request_type(op) for op in sorted(ops.having(ops.CHANGES_USERS))}
 PUT: Final = int(Op.PUT)
 TXN: Final = int(Op.TXN)
+_KNOWN_OPS: Final = frozenset(Op)
 
 R = TypeVar("R", bound=Reply)
-
-Handler = Callable[[bytes], Reply]
-"""Takes a record's body, returns the reply or the steps that remain; raises ApiError, as they may."""
-
-Handlers = dict[int, Handler]
 
 CheckedHandler = Callable[[bytes, int, bytes, Handler], Reply]
 """Takes the caller (`pack_user`), the op, the body, and the handler to run if the request is allowed."""
 
 
-class DeletionObserver(Protocol):
-    """Is notified of the keys that this member's own requests delete without naming them."""
-
-    def on_revoke(self, keyspace: str, lease_id: int, keys: Collection[bytes], revision: int, is_expiry: bool) -> None:
-        """The keys are about to be deleted, at that revision."""
-
-    def on_v2_expiry(self, path: bytes, is_directory: bool, index: int) -> None: ...
-
-
-class SharedState(Protocol):
-    """What all keyspaces of a member share: see `StateMachine`."""
-
-    dispatched_index: int
-    parking: Parking[KeyspaceMachine]
-    txns: int
-    leases_granted: int
-    granted_ttl_s: Histogram
-    leases_revoked: int
-    on_login: Callable[[str, bytes, bytes], None]
-    timed: Callable[[int, Handler], Handler]
-    deletion_observer: DeletionObserver | None
-
-    @property
-    def request_index(self) -> int:
-        """The log entry of the current request."""
-
-    @property
-    def request_origin(self) -> int:
-        """The process that has proposed the current request; NO_CLIENT unless it belongs to this generation."""
-
-    @property
-    def has_client(self) -> bool:
-        """Whether this member responds to the current request."""
-
-    def require_format(self, number: int) -> None:
-        """Raises the store format with the current request."""
-
-    def notify_fronts(self, notice: bytes) -> None:
-        """Sends an ACCESS, ahead of the current request's reply and all later ones."""
-
-
 class KeyspaceMachine(Account):
-    """One keyspace. Its tables of handlers are built at first use, so that an unused keyspace stays small."""
+    """One keyspace, loaded from its store. The default keyspace is exactly this, and `NamedKeyspace` adds a tenant's
+    limits and life cycle. The tables of handlers are built at first use, so that an unused keyspace stays small."""
 
+    id = DEFAULT_KEYSPACE_ID
     address = b""
     is_deleted = False
     queue: WriteQueue | None = None
     parked_requests = 0
 
-    def __init__(self, shared: SharedState, store: Store, lessor: Lessor, alarms: Alarms, users: AuthStore) -> None:
-        self._shared = shared
+    def __init__(
+        self, context: ExecutionContext, store: Store, lessor: Lessor, cluster_alarms: Alarms | None = None
+    ) -> None:
+        """`lessor` is the store's, and still empty."""
+        table = store.database.scan_table
+        lessor.restore(*map(table, (LEASE_TABLE, ATTACHED_TABLE, CHECKPOINT_TABLE)))
+        self._context = context
         self.store = store
         self.lessor = lessor
-        self.alarms = alarms
-        self.users = users
-        self.replica = Replica(store, lessor, users, alarms)
+        self.alarms = Alarms(table(alarms.TABLE), cluster_alarms)
+        self.users = AuthStore(table(auth_rows.TABLE))
+        self.writes = self.reads = 0
+        self.replica = Replica(store, lessor, self.users, self.alarms)
         self._notified_access = self.access
-        self._permissions_for = users.permissions_for
-        self._may_grow: Callable[[TxnRequest], bool] = has_put
+        self._permissions_for = self.users.permissions_for
+        self.may_grow: Callable[[TxnRequest], bool] = has_put
+        """Whether NOSPACE rejects a transaction. A replay of etcd's WAL replaces this and `authorizer`."""
 
     @cached_property
     def authorizer(self) -> Authorizer:
         return Authorizer(self.users, self.lessor)
 
-    def _make_handlers(self, extra: Handlers) -> Handlers:
-        store = self.store
-        handlers: Handlers = {
+    @cached_property
+    def handlers(self) -> Handlers:
+        """By op. Puts are timed per slice, and all others individually."""
+        return {Op.PUT: self.store.put, **self._context.with_timers(self._untimed_handlers())}
+
+    def _untimed_handlers(self) -> Handlers:
+        return {
             Op.DELETE_RANGE: self._delete_range,
             Op.TXN: self._txn,
-            Op.COMPACT: store.compact,
+            Op.COMPACT: self.store.compact,
             Op.LEASE_GRANT: self._lease_grant,
             Op.LEASE_REVOKE: self._lease_revoke,
             Op.LEASE_CHECKPOINT: self._lease_checkpoint,
@@ -142,9 +114,7 @@ class KeyspaceMachine(Account):
             **{op: partial(self._change_users, request) for op, request in USER_CHANGES.items()},
             Op.CATALOG_CHANGE: partial(self._execute_replication, self.replica.change_entry),
             Op.REPLICATE: partial(self._execute_replication, self.replica.replicate),
-            **extra,
         }
-        return {Op.PUT: store.put, **{op: self._shared.timed(op, handler) for op, handler in handlers.items()}}
 
     @property
     def access(self) -> tuple[bool, int]:
@@ -170,8 +140,19 @@ class KeyspaceMachine(Account):
         """A token's key in the member's table, which binds it to this keyspace and epoch."""
         return f"{self.address.hex()}/{token}"
 
-    def _add_rows(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
+    def add_rows(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
         self.store.database.pending.update(rows)
+
+    def execute(self, caller: bytes, op: int, body: bytes) -> Reply:
+        """Checks and executes a logged request for `caller` (`pack_user`). Raises ApiError."""
+        handler = self.handlers.get(op)
+        if handler is None:
+            # Named keyspaces lack the cluster's operations. To skip any other would diverge.
+            assert self.address and op in _KNOWN_OPS, "this release does not know the operation"
+            raise ApiError(errors.NOT_IN_KEYSPACE)
+        self.writes += 1
+        checked = self.select_checks()
+        return handler(body) if checked is None else checked(caller, op, body, handler)
 
     def check_read(self, op: int, caller: bytes, body: bytes) -> None:
         """Authorizes a read-only request for `caller` (`pack_user`). Raises ApiError."""
@@ -179,7 +160,8 @@ class KeyspaceMachine(Account):
         if self.users.enabled:
             self.authorizer.check(op, caller, body)
 
-    def _select_checks(self) -> CheckedHandler | None:
+    def select_checks(self) -> CheckedHandler | None:
+        """The checks that requests need until the next one with the trait CHANGES_CHECKS, if any."""
         if self.alarms.any_active or self.replica.rejection:
             return self._execute_restricted
         return self._execute_authorized if self.users.enabled else None
@@ -207,7 +189,7 @@ class KeyspaceMachine(Account):
         return self.store.put(body, (request, key, lease))
 
     def _reject_if_alarmed(self, op: int, body: bytes) -> None:
-        grows = op in REJECTED_ON_NOSPACE or (op == Op.TXN and self._may_grow(TxnRequest.FromString(body)))
+        grows = op in REJECTED_ON_NOSPACE or (op == Op.TXN and self.may_grow(TxnRequest.FromString(body)))
         status: Status | None = self.alarms.rejection(grows)
         if status is not None:
             raise ApiError(status)
@@ -221,34 +203,34 @@ class KeyspaceMachine(Account):
         return {TXN: self.store.begin_txn, Op.DELETE_RANGE: self.store.begin_delete_range}[op](body, False, progress)
 
     def _delete_range(self, body: bytes) -> Reply:
-        return self.store.begin_delete_range(body, self._shared.has_client)
+        return self.store.begin_delete_range(body, self._context.has_client)
 
     def _txn(self, body: bytes) -> Reply:
-        self._shared.txns += 1
+        self._context.txns += 1
         fields = parse_guarded_put(body)
         reply = fields is not None and self.store.guarded_put(fields)
         if reply:
             return reply
-        shared = self._shared
-        return self.store.begin_txn(body, shared.has_client, postpones=shared.request_origin >= Process.FRONT)
+        context = self._context
+        return self.store.begin_txn(body, context.has_client, postpones=context.request_origin >= Process.FRONT)
 
     def _lease_grant(self, body: bytes) -> bytes:
         request = LeaseGrantRequest.FromString(body)
         self.lessor.grant(request.ID, request.TTL)
-        self._shared.leases_granted += 1
-        self._shared.granted_ttl_s.observe(request.TTL)
+        self._context.leases_granted += 1
+        self._context.granted_ttl_s.observe(request.TTL)
         return self.store.header() + LeaseGrantResponse(ID=request.ID, TTL=request.TTL).SerializeToString()
 
     def _lease_revoke(self, body: bytes) -> Reply:
         lease_id = LeaseRevokeRequest.FromString(body).ID
-        keys, shared = self.lessor.keys_of(lease_id), self._shared
-        if shared.deletion_observer is not None and keys and shared.has_client:
-            name, is_expiry = self.replica.entry.name, shared.request_origin == Process.APPLY
-            shared.deletion_observer.on_revoke(name, lease_id, keys, self.store.revision + 1, is_expiry)
+        keys, context = self.lessor.keys_of(lease_id), self._context
+        if context.deletion_observer is not None and keys and context.has_client:
+            name, is_expiry = self.replica.entry.name, context.request_origin == Process.APPLY
+            context.deletion_observer.on_revoke(name, lease_id, keys, self.store.revision + 1, is_expiry)
         if len(keys) * REVOKE_ROWS > steps.STEP_ROWS:
             return self._revoke_in_steps(lease_id)
         self.store.delete_keys(self.lessor.revoke(lease_id))
-        self._shared.leases_revoked += 1
+        self._context.leases_revoked += 1
         return self.store.header()
 
     def _revoke_in_steps(self, lease_id: int, progress: bytes = b"") -> steps.Steps[list[bytes]]:
@@ -256,7 +238,7 @@ class KeyspaceMachine(Account):
         reply = self.store.begin_delete_keys(self.lessor.keys_of(lease_id), progress)
         pieces = [reply] if isinstance(reply, bytes) else (yield from reply)
         self.lessor.revoke(lease_id)
-        self._shared.leases_revoked += 1
+        self._context.leases_revoked += 1
         return pieces
 
     def _lease_checkpoint(self, body: bytes) -> bytes:
@@ -265,27 +247,30 @@ class KeyspaceMachine(Account):
         return self.store.header()
 
     def _alarm(self, body: bytes) -> bytes:
-        alarms, rows = self.alarms.execute(AlarmRequest.FromString(body))
-        self._add_rows(rows)
-        return self.store.header() + AlarmResponse(alarms=alarms).SerializeToString()
+        listed, rows = self.alarms.execute(AlarmRequest.FromString(body))
+        self.add_rows(rows)
+        return self.store.header() + AlarmResponse(alarms=listed).SerializeToString()
 
     def _change_users(self, request: type[Message], body: bytes) -> bytes:
-        self._add_rows(self.users.execute(request.FromString(body)))
-        self._shared.require_format(USERS_FORMAT)
+        self.add_rows(self.users.execute(request.FromString(body)))
+        self._context.require_format(USERS_FORMAT)
         self._notify_access_change()
         return self.store.header()
+
+    def retire(self) -> bytes:
+        return self._execute_replication(self.replica.retire, b"")
 
     def _execute_replication(self, handler: Callable[[bytes], R], body: bytes) -> R:
         reply = handler(body)
         if self.replica.entry.version:
-            self._shared.require_format(CATALOG_FORMAT)
+            self._context.require_format(CATALOG_FORMAT)
         self._notify_access_change()
         return reply
 
     def _notify_access_change(self) -> None:
         if self._notified_access != self.access:
             self._notified_access = self.access
-            self._shared.notify_fronts(ACCESS.pack(*self._notified_access) + self.address)
+            self._context.notify_fronts(ACCESS.pack(*self._notified_access) + self.address)
 
     def _authenticate(self, body: bytes) -> bytes:
         """Issues a token after a verified login; its suffix is the entry's index (A10)."""
@@ -293,7 +278,7 @@ class KeyspaceMachine(Account):
         self.users.check_login(login.name, login.hash)
         # A client may take a replica's token to the source. etcd would wait for the index, but rejects a third part.
         suffix = ".standby" if self.replica.rejection else ""
-        token = f"{login.prefix}{suffix}.{self._shared.request_index}"
+        token = f"{login.prefix}{suffix}.{self._context.request_index}"
         user = pack_user(login.name, self.users.revision, AuthMethod.LOGIN)
-        self._shared.on_login(self.token_key(token), user, self.address)
+        self._context.on_login(self.token_key(token), user, self.address)
         return self.store.header() + AuthenticateResponse(token=token).SerializeToString()

@@ -1,10 +1,9 @@
-"""The named keyspaces of the state machine: their catalog, and the routing of requests by address."""
+"""The state machine's keyspaces: the catalog of the named ones, routing by address, and their joint commit."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from functools import cached_property
 from hashlib import blake2b
 from itertools import islice
 from math import inf
@@ -18,14 +17,13 @@ from kvorum.base.protocol import keyspaces
 from kvorum.base.tenancy.tenant_settings import MAX_WEIGHT
 from kvorum.errors import ApiError, Code, Status
 from kvorum.node.apply.machine import alarms, catalog, lessor
-from kvorum.node.apply.machine.auth import rows as auth_rows
-from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.catalog import require
+from kvorum.node.apply.machine.context import ExecutionContext, Handlers
 from kvorum.node.apply.machine.identities import IdentityIndex
-from kvorum.node.apply.machine.keyspace_machine import USER_CHANGES, Handlers, KeyspaceMachine, SharedState
+from kvorum.node.apply.machine.keyspace_machine import USER_CHANGES, KeyspaceMachine
 from kvorum.node.apply.machine.parking import LoggedRequest
 from kvorum.node.apply.mvcc.current import CachePool
-from kvorum.node.apply.mvcc.database import KEYSPACES_FORMAT, Database
+from kvorum.node.apply.mvcc.database import KEYSPACES_FORMAT, Cursor, Database
 from kvorum.node.apply.mvcc.steps import Reply
 from kvorum.node.apply.mvcc.store import CACHE_BYTES, EMPTY_BYTES, NamedStore
 from kvorum.node.links import ops
@@ -33,6 +31,7 @@ from kvorum.node.links.requests import (
     ACCESS,
     ADDRESS,
     AUTHENTICATED,
+    DEFAULT_KEYSPACE_ID,
     DELETED,
     IN_KEYSPACE,
     INTERNAL_USER,
@@ -74,7 +73,6 @@ RECENT_CHANGES: Final = 250
 
 _ADDRESS_BYTES: Final = ADDRESS.size
 _KEEP_ALIVE: Final = int(Op.LEASE_KEEP_ALIVE)
-_KNOWN_OPS: Final = frozenset(Op)
 _ACTIVATING: Final = (ChangeRequest.PROMOTE, ChangeRequest.FORCE, ChangeRequest.FINISH_IMPORT)
 _GROWS_USERS: Final = frozenset(USER_CHANGES[op] for op in ops.having(ops.GROWS_USERS))
 
@@ -92,36 +90,29 @@ class NamedKeyspace(KeyspaceMachine):
 
     store: NamedStore
 
-    def __init__(self, owner: NamedKeyspaces, keyspace_id: int, entry: CatalogEntry | None = None) -> None:
+    def __init__(self, owner: Keyspaces, keyspace_id: int, entry: CatalogEntry | None = None) -> None:
         default = owner.default
         leases = lessor.Lessor(clock=default.lessor)
         store = NamedStore(default.store, keyspace_id, leases, owner.caches)
-        table = store.database.scan_table
         if entry is not None:
             store.database.pending[catalog.ROW] = entry.SerializeToString(deterministic=True)
-        leases.restore(*map(table, (lessor.LEASE_TABLE, lessor.ATTACHED_TABLE, lessor.CHECKPOINT_TABLE)))
-        own_alarms = alarms.Alarms(table(alarms.TABLE), default.alarms)
-        super().__init__(owner.shared, store, leases, own_alarms, AuthStore(table(auth_rows.TABLE)))
+        super().__init__(owner.context, store, leases, default.alarms)
         if self.replica.entry.id != keyspace_id:
             raise store.database.missing_row_error(catalog.ROW)
         self.id = keyspace_id
         self.name = self.replica.entry.name
         self.quota_bytes = 0
         self.digest = 0
-        self.writes = self.reads = 0
         self.changed_index = 0
-        self._compaction_waiters: list[tuple[int, int, bytes]] = []
         self._owner = owner
 
-    @cached_property
-    def _handlers(self) -> Handlers:
-        return self._make_handlers(
-            {
-                Op.CATALOG_CHANGE: self._change_catalog,
-                Op.KEYSPACE_REPLACE: self._replace,
-                Op.KEYSPACE_CONFIGURE: self._configure,
-            }
-        )
+    def _untimed_handlers(self) -> Handlers:
+        return {
+            **super()._untimed_handlers(),
+            Op.CATALOG_CHANGE: self._change_catalog,
+            Op.KEYSPACE_REPLACE: self._replace,
+            Op.KEYSPACE_CONFIGURE: self._configure,
+        }
 
     @property
     def used_bytes(self) -> int:
@@ -133,32 +124,12 @@ class NamedKeyspace(KeyspaceMachine):
         usage.writes, usage.reads = self.writes, self.reads
         return usage
 
-    def execute(self, user: bytes, op: int, body: bytes) -> Reply:
-        handler = self._handlers.get(op)
-        if handler is None:
-            assert op in _KNOWN_OPS, "this release does not know the operation"  # skipping it would diverge
-            raise ApiError(errors.NOT_IN_KEYSPACE)
-        self.writes += 1
-        checked = self._select_checks()
-        return handler(body) if checked is None else checked(user, op, body, handler)
-
     def check_read(self, op: int, caller: bytes, body: bytes) -> None:
         if self.is_deleted:
             raise ApiError(errors.NO_KEYSPACE)
         super().check_read(op, caller, body)
         if op == _KEEP_ALIVE:
             self._owner._renewed[self] = None
-
-    def add_waiter(self, origin: int, sequence: int, reply: bytes) -> None:
-        self._compaction_waiters.append((origin, sequence, reply))
-
-    def take_compaction_waiters(self) -> list[tuple[int, int, bytes]]:
-        waiters, self._compaction_waiters = self._compaction_waiters, []
-        return waiters
-
-    def retire(self) -> None:
-        self._execute_replication(self.replica.retire, b"")
-        self._owner.reindex(self)
 
     def _change_catalog(self, body: bytes) -> bytes:
         action = ChangeRequest.FromString(body).action
@@ -181,11 +152,11 @@ class NamedKeyspace(KeyspaceMachine):
         member_ids = {alarm.memberID for alarm in self.alarms.active(AlarmType.NOSPACE)}
         for parked in self.queue.requests if self.queue is not None else ():
             if parked.op == Op.ALARM:
-                member_ids.add(AlarmRequest.FromString(self._shared.parking.body_of(parked)).memberID)
+                member_ids.add(AlarmRequest.FromString(self._context.parking.body_of(parked)).memberID)
         for member_id in sorted(member_ids):
             disarm = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member_id, alarm=AlarmType.NOSPACE)
             if self.queue is None:
-                self._add_rows(self.alarms.execute(disarm)[1])
+                self.add_rows(self.alarms.execute(disarm)[1])
             else:
                 self._park_own_request(Op.ALARM, disarm.SerializeToString())
 
@@ -193,9 +164,9 @@ class NamedKeyspace(KeyspaceMachine):
         """Appends a part of the current request to the queue, as a request without a client."""
         assert self.queue is not None
         caller = ADDRESS.pack(self.id, keyspaces.ANY_EPOCH) + INTERNAL_USER
-        request = LoggedRequest(self._shared.request_index, 0, op, AUTHENTICATED | IN_KEYSPACE, caller, body)
+        request = LoggedRequest(self._context.request_index, 0, op, AUTHENTICATED | IN_KEYSPACE, caller, body)
         request.parked_at = self.queue.requests[-1].parked_at
-        self._shared.parking.add(self, request)
+        self._context.parking.add(self, request)
 
     def _configure(self, body: bytes) -> bytes:
         request = ChangeRequest.FromString(body)
@@ -219,9 +190,9 @@ class NamedKeyspace(KeyspaceMachine):
     def _delete(self) -> None:
         self.is_deleted = True
         self._owner.remove(self)
-        self._shared.notify_fronts(ACCESS.pack(False, DELETED) + self.address)
+        self._context.notify_fronts(ACCESS.pack(False, DELETED) + self.address)
         self.store.compaction.release()
-        self._handlers.clear()
+        self.handlers.clear()
         self.authorizer.close()
         self.users.close()
 
@@ -242,14 +213,18 @@ class NamedKeyspace(KeyspaceMachine):
         return super()._change_users(request, body)
 
 
-class NamedKeyspaces:
-    """All named keyspaces. Nothing here costs time for an idle one."""
+class Keyspaces:
+    """The default keyspace and the named ones.
 
-    def __init__(self, shared: SharedState, default: KeyspaceMachine) -> None:
-        self.shared = shared
+    Nothing costs time for an idle named keyspace, because `touch` records those that need a commit or other follow-up.
+    The default one always gets both: its store holds the cursor, and its lessor is the clock of the others.
+    """
+
+    def __init__(self, context: ExecutionContext, default: KeyspaceMachine) -> None:
+        self.context = context
         self.default = default
         self.caches = CachePool(CACHE_BYTES)
-        self.by_id: dict[int, NamedKeyspace] = {}
+        self.named: dict[int, NamedKeyspace] = {}
         self.has_updates = False
         self.reclaims = 0
         """Finished compactions and purges, which leave garbage in the files."""
@@ -268,11 +243,14 @@ class NamedKeyspaces:
             for keyspace_id in stored_ids(self._database):
                 self._add(NamedKeyspace(self, keyspace_id))
 
+    def get(self, keyspace_id: int) -> KeyspaceMachine | None:
+        return self.default if keyspace_id == DEFAULT_KEYSPACE_ID else self.named.get(keyspace_id)
+
     def take_updates(self) -> tuple[dict[NamedKeyspace, None], dict[NamedKeyspace, None]]:
         """Since the last call: the keyspaces that were loaded, created or deleted or whose entry has changed, and
         those that have executed a request."""
         updates = self._changed, self._touched
-        index = self.shared.dispatched_index
+        index = self.context.dispatched_index
         for updated in updates:
             for keyspace in updated:
                 keyspace.changed_index = index
@@ -284,7 +262,7 @@ class NamedKeyspaces:
         return renewed
 
     def used_bytes(self) -> int:
-        return sum(keyspace.store.sizes()[1] for keyspace in self.by_id.values())
+        return sum(keyspace.store.sizes()[1] for keyspace in (self.default, *self.named.values()))
 
     # requests
 
@@ -294,7 +272,7 @@ class NamedKeyspaces:
         if found is not None:
             return found
         keyspace_id, epoch = ADDRESS.unpack_from(user)
-        found = self.by_id.get(keyspace_id)
+        found = self.named.get(keyspace_id)
         if found is None or epoch not in (keyspaces.ANY_EPOCH, found.replica.entry.epoch):
             raise ApiError(errors.NO_KEYSPACE)
         if epoch != keyspaces.ANY_EPOCH and op != Op.ACCESS:
@@ -308,17 +286,18 @@ class NamedKeyspaces:
         self.touch(keyspace)
         return keyspace.execute(user[_ADDRESS_BYTES:], op, body)
 
-    def touch(self, keyspace: NamedKeyspace) -> None:
+    def touch(self, keyspace: KeyspaceMachine) -> None:
         """The keyspace executes, continues or parks a request."""
-        self._touched[keyspace] = self._dirty[keyspace] = None
-        self.has_updates = True
+        if isinstance(keyspace, NamedKeyspace):
+            self._touched[keyspace] = self._dirty[keyspace] = None
+            self.has_updates = True
 
     def with_id_of(self, user: bytes) -> NamedKeyspace | None:
         """As `find`, at any epoch and in any state."""
-        return self.by_id.get(int.from_bytes(user[:8], "little"))
+        return self.named.get(int.from_bytes(user[:8], "little"))
 
     def uncommitted_rows(self) -> dict[KeyspaceMachine, int]:
-        return {keyspace: len(keyspace.store.database.pending) for keyspace in self._dirty}
+        return {keyspace: len(keyspace.store.database.pending) for keyspace in (self.default, *self._dirty)}
 
     def replace(self, body: bytes) -> Reply:
         """Executes KEYSPACE_REPLACE. With the flag IN_KEYSPACE, release 0.7.0 would skip it instead of stopping."""
@@ -350,7 +329,7 @@ class NamedKeyspaces:
             raise ApiError(errors.KEYSPACE_EXISTS)
         number = int.from_bytes(self._database.get(CREATED) or b"") + 1
         require(
-            len(self.by_id) < MAX_KEYSPACES and number < 1 << 32, f"a cluster has at most {MAX_KEYSPACES} keyspaces"
+            len(self.named) < MAX_KEYSPACES and number < 1 << 32, f"a cluster has at most {MAX_KEYSPACES} keyspaces"
         )
         if (status := alarms.Alarms((), self.default.alarms).rejection(grows=True)) is not None:
             raise ApiError(status)
@@ -363,7 +342,7 @@ class NamedKeyspaces:
             settings=request.settings,
         )
         entry.state, entry.epoch = (catalog.IMPORTING, 0) if request.importing else (catalog.ACTIVE, 1)
-        self.shared.require_format(KEYSPACES_FORMAT)
+        self.context.require_format(KEYSPACES_FORMAT)
         self._database.pending.update({CREATED: number.to_bytes(4), keyspace_row(entry.id): LIVE})
         keyspace = NamedKeyspace(self, entry.id, entry)
         self._add(keyspace)
@@ -375,15 +354,17 @@ class NamedKeyspaces:
         """It changes with the version of any catalog entry."""
         return self._digest
 
-    def retire_all(self) -> None:
-        for keyspace in self.by_id.values():
+    def retire_all(self, _body: bytes) -> bytes:
+        for keyspace in self.named.values():
             self._dirty[keyspace] = None
             keyspace.retire()
+            self.reindex(keyspace)
+        return self.default.retire()
 
     def list_page(self, body: bytes, free_bytes: int) -> bytes:
         request = ListRequest.FromString(body)
-        response = Catalog(digest=self._digest, free_bytes=free_bytes, index=self.shared.dispatched_index)
-        response.total = len(self.by_id)
+        response = Catalog(digest=self._digest, free_bytes=free_bytes, index=self.context.dispatched_index)
+        response.total = len(self.named)
         if not request.HasField("known_digest") or request.known_digest != self._digest:
             if request.changes_only and request.HasField("known_digest") and not request.names:
                 response.changed_names.extend(self._names_changed_since(request.known_digest))
@@ -393,10 +374,10 @@ class NamedKeyspaces:
             elif 0 < (since := request.changed_since) <= response.index:
                 response.partial = True
                 ids = SortedList(
-                    copy.id for copy in self.by_id.values() if copy.changed_index >= since or copy in self._touched
+                    copy.id for copy in self.named.values() if copy.changed_index >= since or copy in self._touched
                 )
             page = list(islice(ids.irange(request.after_id + 1), PAGE_ENTRIES + 1))
-            for keyspace in map(self.by_id.__getitem__, page[:PAGE_ENTRIES]):
+            for keyspace in map(self.named.__getitem__, page[:PAGE_ENTRIES]):
                 if request.usage:
                     response.keyspaces.add().MergeFromString(keyspace.replica.describe(b"", keyspace.usage()))
                 else:
@@ -419,7 +400,7 @@ class NamedKeyspaces:
     # the catalog
 
     def settings_of(self, keyspace_id: int) -> Settings | None:
-        keyspace = self.by_id.get(keyspace_id)
+        keyspace = self.named.get(keyspace_id)
         return None if keyspace is None else keyspace.replica.entry.settings
 
     def serving_copies(self, name: str) -> Iterator[NamedKeyspace]:
@@ -430,10 +411,10 @@ class NamedKeyspaces:
 
     def check_replaceable(self, name: str, keyspace_id: int) -> NamedKeyspace:
         """The active copy that a restore replaces. Raises ApiError."""
-        old = self.by_id.get(keyspace_id)
+        old = self.named.get(keyspace_id)
         is_active = old is not None and (old.name, old.replica.entry.state) == (name, catalog.ACTIVE)
         require(is_active, f'keyspace "{name}" was frozen, moved, deleted or replaced during the restore')
-        return self.by_id[keyspace_id]
+        return self.named[keyspace_id]
 
     def reindex(self, keyspace: NamedKeyspace) -> None:
         self._unindex(keyspace)
@@ -451,7 +432,7 @@ class NamedKeyspaces:
     def remove(self, keyspace: NamedKeyspace) -> None:
         """Takes a keyspace out of the catalog. Its rows are purged in the background."""
         self._unindex(keyspace)
-        del self.by_id[keyspace.id], self._dirty[keyspace], self._touched[keyspace]
+        del self.named[keyspace.id], self._dirty[keyspace], self._touched[keyspace]
         self._renewed.pop(keyspace, None)
         self._ids.remove(keyspace.id)
         self._by_name[keyspace.name].remove(keyspace)
@@ -461,7 +442,7 @@ class NamedKeyspaces:
         self._database.pending[keyspace_row(keyspace.id)] = PURGING
 
     def _add(self, keyspace: NamedKeyspace) -> None:
-        self.by_id[keyspace.id] = keyspace
+        self.named[keyspace.id] = keyspace
         self._ids.add(keyspace.id)
         self._by_name.setdefault(keyspace.name, []).append(keyspace)
         self.reindex(keyspace)
@@ -474,15 +455,12 @@ class NamedKeyspaces:
         self._changed[keyspace] = None
         self.has_updates = True
 
-    # commits
-
-    def before_commit(self) -> None:
-        """Adds all uncommitted rows to the default keyspace's batch."""
+    def commit(self, cursor: Cursor) -> None:
+        """Writes all uncommitted rows in the default keyspace's batch. Raises the database's error."""
         for keyspace in self._dirty:
-            keyspace.store.database.pending.update(keyspace.lessor.drain_rows())
+            keyspace.add_rows(keyspace.lessor.drain_rows())
             keyspace.store.before_commit()
-
-    def after_commit(self) -> None:
+        self.default.store.commit(cursor)
         for keyspace in self._dirty:
             keyspace.store.after_commit()
         self._dirty.clear()

@@ -23,7 +23,7 @@ from kvorum.node.apply.machine.auth.authorizer import ROOT_ONLY
 from kvorum.node.apply.machine.auth.tokens import index_of_token
 from kvorum.node.apply.machine.auth.users import ROOT
 from kvorum.node.apply.machine.keyspace_machine import USER_CHANGES, KeyspaceMachine
-from kvorum.node.apply.machine.named import NamedKeyspaces
+from kvorum.node.apply.machine.named import Keyspaces
 from kvorum.node.apply.machine.parking import Hold, LoggedRequest, WriteQueue
 from kvorum.node.links import ops
 from kvorum.node.links.ops import ACCOUNT, AUTH_MODE, CALLER, ENTRY, EVERY_QUEUE, LEASE, LOGIN, QUEUE, REPLICATION
@@ -170,36 +170,38 @@ def _shared_waits_for(request: LoggedRequest) -> int | None:
 
 
 def blocking_keyspace(
-    request: LoggedRequest, named: NamedKeyspaces, queues: dict[KeyspaceMachine, WriteQueue]
+    request: LoggedRequest, keyspaces: Keyspaces, queues: dict[KeyspaceMachine, WriteQueue]
 ) -> KeyspaceMachine | None:
     """A keyspace whose queue must advance before the log can pass this request, if there is one."""
     if request.op not in _SHARED or not (parts := _shared_waits_for(request)):
         return None
-    if not request.flags & IN_KEYSPACE and _is_denied(request, named.default):
+    if not request.flags & IN_KEYSPACE and _is_denied(request, keyspaces.default):
         return None
     if parts & EVERY_QUEUE:
         return next(iter(queues), None)
     op, caller, body = request.op, request.caller, request.body
-    receiver: KeyspaceMachine | None = named.default
+    receiver: KeyspaceMachine | None = keyspaces.default
     if request.flags & IN_KEYSPACE:
-        receiver, caller = named.with_id_of(caller), caller[ADDRESS.size :]
+        receiver, caller = keyspaces.with_id_of(caller), caller[ADDRESS.size :]
     if receiver is not None and is_blocked(receiver.queue, parts & CALLER, op, caller, body):
         return receiver
-    for target in _targets(request, receiver, named):
+    for target in _targets(request, receiver, keyspaces):
         if target is not None and is_blocked(target.queue, parts & ~CALLER, op, caller, body):
             return target
     return None
 
 
 def _targets(
-    request: LoggedRequest, receiver: KeyspaceMachine | None, named: NamedKeyspaces
+    request: LoggedRequest, receiver: KeyspaceMachine | None, keyspaces: Keyspaces
 ) -> tuple[KeyspaceMachine | None, ...]:
     """The existing keyspaces that a shared request reads or changes."""
     body = request.body
     match request.op:
         case Op.KEYSPACE_CREATE | Op.KEYSPACE_STAGE | Op.KEYSPACE_PROVISION:
-            return (named.by_id.get(CreateRequest.FromString(body).replaces),)
+            return (keyspaces.named.get(CreateRequest.FromString(body).replaces),)
         case Op.KEYSPACE_CONFIGURE | Op.KEYSPACE_REPLACE:
-            return named.with_id_of(body), named.by_id.get(ChangeRequest.FromString(body[ADDRESS.size :]).replaces)
+            return keyspaces.with_id_of(body), keyspaces.named.get(
+                ChangeRequest.FromString(body[ADDRESS.size :]).replaces
+            )
         case _:
             return (receiver,)

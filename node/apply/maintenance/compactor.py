@@ -9,7 +9,8 @@ from math import inf
 from typing import Final
 
 from kvorum.base.telemetry.log import Logger
-from kvorum.node.apply.machine.named import NamedKeyspace, NamedKeyspaces
+from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
+from kvorum.node.apply.machine.named import Keyspaces, NamedKeyspace
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.compaction import Compaction
@@ -52,7 +53,8 @@ class Compactor:
         return None if self.compaction.is_idle or self._damage else self._next_at
 
     def add_waiter(self, origin: int, sequence: int, reply: bytes) -> None:
-        """See CompactionWaiters. An empty partial reply notifies the front that the request was applied."""
+        """Sends `reply` when the current compaction finishes. Until then, an empty partial reply notifies the front
+        that the request was applied."""
         self.outbox.partial_reply(origin, sequence, b"")
         self._waiters.append((self.compaction.compacted_revision, origin, sequence, reply))
 
@@ -113,28 +115,29 @@ class Compactor:
 class Compactions(BackgroundJob):
     """The default keyspace compacts at its own pace. The named ones take turns and share another."""
 
-    default: Compactor
-    named: NamedKeyspaces
+    keyspaces: Keyspaces
     new_compactor: Callable[[Compaction], Compactor]
     now: Callable[[], float]
 
     def __post_init__(self) -> None:
-        self._queue: dict[NamedKeyspace, Compactor] = {}
+        self.default = self.new_compactor(self.keyspaces.default.store.compaction)
+        self._queue: dict[KeyspaceMachine, Compactor] = {}
         self._next_at = 0.0
 
-    def start(self, keyspace: NamedKeyspace) -> bool:
-        """Returns whether the compaction, or a client that waits for it, is new."""
-        is_new = keyspace not in self._queue
+    def start(self, keyspace: KeyspaceMachine) -> bool:
+        """Returns whether the keyspace had no compactor yet."""
+        is_new = keyspace is not self.keyspaces.default and keyspace not in self._queue
         if is_new:
             self._queue[keyspace] = self.new_compactor(keyspace.store.compaction)
-        waiters = keyspace.take_compaction_waiters()
-        for waiter in waiters:
-            self._queue[keyspace].add_waiter(*waiter)
-        return is_new or bool(waiters)
+        return is_new
+
+    def add_waiter(self, keyspace: KeyspaceMachine, origin: int, sequence: int, reply: bytes) -> None:
+        self.start(keyspace)
+        self._queue.get(keyspace, self.default).add_waiter(origin, sequence, reply)
 
     def on_keyspace_deleted(self, keyspace: NamedKeyspace) -> None:
-        self.start(keyspace)
-        self._queue.pop(keyspace).abandon()
+        if keyspace in self._queue:
+            self._queue.pop(keyspace).abandon()
 
     def due_at(self, now: float) -> float:
         named_at = self._next_at if self._queue else inf
@@ -149,7 +152,7 @@ class Compactions(BackgroundJob):
             if (due_at := compactor.due_at) is not None:
                 self._queue[keyspace] = compactor
                 self._next_at = due_at
-            self.named.reclaims += keyspace.store.compaction.is_idle
+            self.keyspaces.reclaims += keyspace.store.compaction.is_idle
 
     def close(self) -> None:
         for keyspace in self._queue:

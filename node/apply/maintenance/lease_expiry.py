@@ -57,10 +57,10 @@ class LeaseExpiry(BackgroundJob):
         machine = self.machine
         if machine.parking.queues or self._recently_parked:
             self._track_parked(now)
-        self._propose(machine, now)
-        if machine.named.by_id:
+        self._propose(machine.default, now)
+        if machine.keyspaces.named:
             self._expire_named(now)
-        v2 = machine.v2
+        v2 = machine.cluster.v2
         if v2 is not None and self.leadership.is_primary and (body := v2.sweep_request(self.host.wall_ns())):
             self.proposals.sweep_v2(body, now)
 
@@ -76,9 +76,9 @@ class LeaseExpiry(BackgroundJob):
                 del tracked[keyspace]
 
     def _expire_named(self, now: float) -> None:
-        for keyspace in self.machine.named.take_renewed():
+        for keyspace in self.machine.keyspaces.take_renewed():
             self.update_deadline(keyspace, now)
-        lease_time = self.machine.lessor.lease_time()
+        lease_time = self.machine.default.lessor.lease_time()
         budget = MAX_EXPIRING_KEYSPACES
         for keyspace in [keyspace for keyspace, due_s in self._deadlines.items() if due_s <= lease_time]:
             budget -= self._propose(keyspace, now)

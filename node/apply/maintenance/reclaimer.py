@@ -7,14 +7,13 @@ from typing import Final
 
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.apply.host.host import Host, Job
-from kvorum.node.apply.machine.named import NamedKeyspaces
+from kvorum.node.apply.machine.named import Keyspaces
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.maintenance.scrubber import Scrubber
 from kvorum.node.apply.maintenance.store_health import StoreHealth
 from kvorum.node.apply.mvcc.database import BlobUsage, TableUsage
 from kvorum.node.apply.mvcc.engine import LARGE_VALUE_BYTES, MIB
 from kvorum.node.apply.mvcc.errors import is_database_error
-from kvorum.node.apply.mvcc.store import Store
 
 GARBAGE_SHARE: Final = 0.4
 MIN_GARBAGE_BYTES: Final = 64 * MIB
@@ -61,13 +60,13 @@ class Reclaimer(BackgroundJob):
     """`run_slice` migrates rows; `tick` manages the thread that rewrites the files, which all keyspaces share."""
 
     def __init__(
-        self, store: Store, named: NamedKeyspaces, health: StoreHealth, scrubber: Scrubber, host: Host, logger: Logger
+        self, keyspaces: Keyspaces, health: StoreHealth, scrubber: Scrubber, host: Host, logger: Logger
     ) -> None:
-        self._named = named
+        self._keyspaces = keyspaces
         self._health = health
         self._scrubber = scrubber
+        store = self._store = keyspaces.default.store
         self._database = store.database
-        self._store = store
         self._seen_compaction = -1
         self._table_garbage_bytes = 0
         self._surviving_tombstones = 0
@@ -115,7 +114,7 @@ class Reclaimer(BackgroundJob):
 
     def _has_garbage(self) -> bool:
         blobs, tables, compaction = self._database.blob_usage, self._database.table_usage, self._store.compaction
-        finished = compaction.finished_revision + self._named.reclaims
+        finished = compaction.finished_revision + self._keyspaces.reclaims
         v2 = self._store.v2
         if v2 is not None:
             finished += 1 + v2.freed_bytes // V2_FREED_BYTES
@@ -123,7 +122,7 @@ class Reclaimer(BackgroundJob):
         if finished != self._seen_compaction:
             # RocksDB counts deleted values only when it compacts their rows, which a quiet store never does.
             self._seen_compaction = finished
-            used_bytes = self._store.sizes()[1] + self._named.used_bytes()
+            used_bytes = self._keyspaces.used_bytes()
             used_bytes += v2.window_bytes if v2 is not None else 0
             blobs = blobs._replace(garbage_bytes=max(blobs.garbage_bytes, blobs.size_bytes - used_bytes))
         self._surviving_tombstones = min(self._surviving_tombstones, tables.tombstones)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.apply.leadership import Leadership
-from kvorum.node.apply.machine.cluster_state import ClusterState
+from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.maintenance.internal_proposals import InternalProposals
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.maintenance.store_health import StoreHealth
@@ -19,7 +19,7 @@ class RepairSupport(BackgroundJob):
 
     def __init__(
         self,
-        machine: ClusterState,
+        machine: StateMachine,
         health: StoreHealth,
         leadership: Leadership,
         proposals: InternalProposals,
@@ -37,9 +37,9 @@ class RepairSupport(BackgroundJob):
 
     def tick(self, now: float) -> None:
         condition = StoreCondition(
-            auth_enabled=self._machine.users.enabled,
+            auth_enabled=self._machine.default.users.enabled,
             damage=self._health.damage.encode(errors="replace").decode(),
-            corrupt=[alarm.memberID for alarm in self._machine.alarms.active(AlarmType.CORRUPT)],
+            corrupt=[alarm.memberID for alarm in self._machine.default.alarms.active(AlarmType.CORRUPT)],
             applied_index=self._machine.applied_index,
         ).SerializeToString()
         if condition != self._reported:
@@ -50,8 +50,8 @@ class RepairSupport(BackgroundJob):
 
     def _clear_alarms(self, now: float) -> None:
         """Any other CORRUPT alarm stays: only an operator can tell whether its cause is gone."""
-        for alarm in self._machine.alarms.active(AlarmType.CORRUPT):
-            if alarm.memberID in self._machine.membership.join.repaired:
+        for alarm in self._machine.default.alarms.active(AlarmType.CORRUPT):
+            if alarm.memberID in self._machine.cluster.membership.join.repaired:
                 self._next_clear_at = now + self._proposals.timeout_s
                 self._logger.info("clearing the CORRUPT alarm of a repaired member", member_id=f"{alarm.memberID:x}")
                 self._proposals.clear_alarm(alarm)

@@ -45,7 +45,7 @@ class SpaceMonitor(BackgroundJob):
 
     def check(self) -> None:
         self.unchecked_bytes = 0
-        store = self.machine.store
+        store = self.machine.default.store
         free_bytes = self.host.free_bytes()
         unflushed_bytes = store.database.unflushed_bytes
         if self.leadership.is_serving:
@@ -53,7 +53,7 @@ class SpaceMonitor(BackgroundJob):
             if (reason := no_space_reason(store.sizes()[1], quota_bytes, free_bytes, unflushed_bytes)) is not None:
                 is_disk_shortage = no_space_reason(0, None, free_bytes, unflushed_bytes) is not None
                 self.raise_no_space(reason, is_disk_shortage=is_disk_shortage)
-        has_pressure = bool(self.machine.alarms.active(AlarmType.NOSPACE)) and (
+        has_pressure = bool(self.machine.default.alarms.active(AlarmType.NOSPACE)) and (
             self._has_disk_pressure or free_bytes < PRESSURE_BYTES
         )
         if has_pressure != self._has_disk_pressure:
@@ -68,8 +68,8 @@ class SpaceMonitor(BackgroundJob):
 
     def raise_no_space(self, reason: str, *, is_disk_shortage: bool) -> None:
         """For this member; a full disk also stops the named keyspaces."""
-        raised = [alarm.memberID for alarm in self.machine.alarms.active(AlarmType.NOSPACE)]
-        others = [ALL_KEYSPACES] if is_disk_shortage and self.machine.named.by_id else []
+        raised = [alarm.memberID for alarm in self.machine.default.alarms.active(AlarmType.NOSPACE)]
+        others = [ALL_KEYSPACES] if is_disk_shortage and self.machine.keyspaces.named else []
         for member_id in (self.child.member_id, *others):
             if self.leadership.is_serving and member_id not in raised:
                 self.proposals.raise_no_space(reason, self.host.now(), member_id=member_id)

@@ -16,7 +16,7 @@ class OpenV2Warning(BackgroundJob):
         self._was_open = False
 
     def tick(self, now: float) -> None:
-        is_open = self._machine.users.enabled and not self._machine.load_v2().accounts.enabled
+        is_open = self._machine.default.users.enabled and not self._machine.cluster.load_v2().accounts.enabled
         if is_open and not self._was_open:
             self._logger.warn("v3 authentication is enabled, but the v2 API is open: enable v2 authentication too")
         self._was_open = is_open

@@ -1,12 +1,14 @@
 """Dispatches the apply process's requests that bypass the Raft log: ranges, lease queries, hashes, member lists.
 
-Short reads are served immediately and long ones in slices (`sliced.py`).
+Every read of every keyspace takes one path, `_serve_read`: it waits for its turn, is authorized, and goes to its row in
+`_handler_table`. Short reads are served immediately and long ones in slices (`sliced.py`). `_serve_gets` is a shortcut
+for single-key gets that succeed, and leaves everything else to that path.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
 from math import inf
@@ -34,15 +36,15 @@ from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES
 from kvorum.node.apply.mvcc.store import decode_single_key
 from kvorum.node.apply.outbox import Outbox, Requester
 from kvorum.node.apply.read_index import PendingReads, ReadIndex
+from kvorum.node.apply.reads import queries
 from kvorum.node.apply.reads.backup_age import BackupAge
 from kvorum.node.apply.reads.leases import LeaseReads
-from kvorum.node.apply.reads.queries import QUERIES, Query, list_leases
-from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, MIN_BYTES, SharedList
+from kvorum.node.apply.reads.records import ReplyBatch, is_valid_forward, iter_reads, range_error, status_of
+from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, MIN_BYTES
 from kvorum.node.apply.reads.sliced import ReadRequest, SlicedReads
 from kvorum.node.apply.reads.usage import read_usage
-from kvorum.node.apply.timing import ApplyTimer, CompletedRead
+from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.capabilities import TENANTS, release_of
-from kvorum.node.check import check_range
 from kvorum.node.links import ops
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, HELD_READS, Frame, Process
 from kvorum.node.links.linearizable import RANGE, RETRY_S, split_linearizable
@@ -50,13 +52,14 @@ from kvorum.node.links.requests import (
     ADDRESS,
     DEFERRABLE,
     DEFERRED,
+    FLAGS_OFFSET,
     IN_KEYSPACE,
     INTERNAL_USER,
     NOT_LEADER,
+    OP_OFFSET,
     READ,
     REPLY,
     Op,
-    is_valid_user,
     pack_read,
     read_waits_for,
 )
@@ -65,7 +68,6 @@ from kvorum.pb.operator_pb2 import DescribeRequest, ShareRequest
 from kvorum.pb.rpc_pb2 import (
     DowngradeRequest,
     MemberListResponse,
-    RangeRequest,
 )
 
 TIME_BUDGET_S: Final = 0.004
@@ -73,19 +75,25 @@ TIME_BUDGET_S: Final = 0.004
 
 REPLY_BUDGET_BYTES: Final = LARGE_REPLY_BYTES
 
-CLOCK_CHECK_MASK: Final = 15
-"""Check the clock before every 16th range; checking each time would add 5 % to a get."""
+MAX_GETS: Final = 16
+"""Gets between two checks of the clock; checking each time would add 5 % to a get."""
 
-FORWARDABLE_OPS: Final = ops.having(ops.FORWARDABLE)
 CLUSTER_ONLY_OPS: Final = ops.having(ops.CLUSTER_ONLY)
 UNCOUNTED_OPS: Final = ops.having(ops.MONITORING)
-TXN_READ: Final = int(Op.TXN_READ)
-V2_READ: Final = int(Op.V2_READ)
+RAFT: Final = int(Process.RAFT)
+
+_READ_BYTES: Final = READ.size
+_unpack_read: Final = READ.unpack_from
+_pack_reply: Final = REPLY.pack
 
 MAX_FORWARDS: Final = 10_000
 
 QueuedFrame = tuple[bytes, int, bool, float]
 """A frame, the offset served so far, whether the store has all writes acknowledged before it, and its arrival time."""
+
+ReadHandler = Callable[[ReadRequest], bytes | None]
+"""Takes an authorized read. Returns the reply, or None if it sends that itself, now or later. Raises ApiError,
+ReadFailed and DecodeError."""
 
 
 class ReadDispatcher(SlicedReads):
@@ -121,17 +129,42 @@ class ReadDispatcher(SlicedReads):
         self._forwards: deque[tuple[bytes, QueuedFrame]] = deque()
         self._reply_bytes = 0
         self._quota_bytes = quota_bytes
-        self._rate_shares = RateShares(machine.named.settings_of)
+        self._rate_shares = RateShares(machine.keyspaces.settings_of)
         self.backup_age = BackupAge(now)
-        self._handlers: dict[int, Query] = {
-            **QUERIES,
+        self._handlers = self._handler_table(free_bytes)
+
+    def _handler_table(self, free_bytes: Callable[[], int]) -> dict[int, ReadHandler]:
+        """One row per read operation, for all keyspaces."""
+        return {
+            Op.RANGE: self._range,
+            Op.RANGE_STREAM: self._start_stream,
+            Op.STREAM_CREDIT: self._credit_stream,
+            Op.TXN_READ: self._read_txn,
+            Op.USAGE: self._usage,
+            Op.HASH_KV: self._hash_kv,
+            Op.HASH: lambda read: self._queue_long_read(read, read.keyspace.store.begin_hash, self._metrics.hash_s),
+            Op.COMPACTION_HASHES: queries.compaction_hashes,
+            Op.DEFRAGMENT: self._request_defragment,
+            Op.LEASE_KEEP_ALIVE: self.leases.keep_alive,
+            Op.LEASE_TIME_TO_LIVE: self.leases.time_to_live,
+            Op.LEASE_LEASES: self._list_leases,
+            Op.AUTH_STATUS: queries.auth_status,
+            Op.USER_GET: queries.get_user,
+            Op.USER_LIST: lambda read: queries.with_header(read, read.keyspace.users.user_names()),
+            Op.ROLE_GET: queries.get_role,
+            Op.ROLE_LIST: lambda read: queries.with_header(read, read.keyspace.users.role_names()),
+            Op.PASSWORD: queries.get_password_hash,
+            Op.TOKEN: self._find_token,
+            Op.ACCESS: queries.access,
+            **dict.fromkeys((Op.MAY_READ, Op.IS_ROOT, Op.IS_USER), lambda _read: b""),
             Op.MEMBER_LIST: self._member_list,
             Op.DOWNGRADE_VALIDATE: self._downgrade_validate,
             Op.DESCRIBE: self._describe,
             Op.LEADER_BARRIER: self._leader_barrier,
             Op.SHARE_RATES: self._share_rates,
-            Op.REPORT_BACKUP: lambda _keyspace, body: self.backup_age.record(body),
-            Op.KEYSPACE_LIST: lambda _keyspace, body: machine.named.list_page(body, free_bytes()),
+            Op.REPORT_BACKUP: lambda read: self.backup_age.record(read.body),
+            Op.KEYSPACE_LIST: lambda read: self._machine.keyspaces.list_page(read.body, free_bytes()),
+            Op.V2_READ: self._read_v2,
         }
 
     def on_frame(self, frame: Frame) -> None:
@@ -159,7 +192,7 @@ class ReadDispatcher(SlicedReads):
         """
         data = frame.data
         offset = HEADER_BYTES + FORWARD.size
-        if len(self._forwards) >= MAX_FORWARDS or not _is_valid_forward(data, offset):
+        if len(self._forwards) >= MAX_FORWARDS or not is_valid_forward(data, offset):
             return False
         requester = data[HEADER_BYTES:offset]
         if self._leadership.has_read_grant:
@@ -201,14 +234,14 @@ class ReadDispatcher(SlicedReads):
         """Fails reads that got no read index. An invalid range gets its validation error instead (P1)."""
         for requester, data, offset, _ in failed_reads:
             data = self._reject_invalid(requester, data, offset)
-            for sequence, _, _, _ in _records(data, offset):
+            for sequence, _, _, _ in iter_reads(data, offset):
                 self._outbox.fail(requester, sequence, *status)
 
     def _reject_invalid(self, requester: Requester, data: bytes, offset: int) -> bytes:
         """Rejects invalid ranges and returns the other records, prefixed with `data[:offset]`."""
         valid = [data[:offset]]
-        for sequence, op, body, record in _records(data, offset):
-            status = _range_error(body) if op == Op.RANGE else None
+        for sequence, op, body, record in iter_reads(data, offset):
+            status = range_error(body) if op == Op.RANGE else None
             if status is None:
                 valid.append(record)
             else:
@@ -260,311 +293,204 @@ class ReadDispatcher(SlicedReads):
 
         Unless it is their keyspace's turn, reads wait for its parked requests and its share of time.
         """
-        data, offset, is_current, arrived_at = queued
-        replies: list[bytes] = []  # header and body in turn, so that a body is copied only into the frame
-        machine = self._machine
-        begin_range = machine.store.begin_range
-        handlers = self._handlers
-        unpack = READ.unpack_from
-        pack_reply = REPLY.pack
-        now = self._now
-        started = now()
-        if started >= deadline:
-            return offset
-        start_offset = offset
-        end = len(data)
-        ranges = deferred = txns = 0
-        failed: dict[int, int] = {}
-        caller = b""
-        users = self._machine.users
-        auth_enabled = users.enabled
-        cached_caller = None
-        authorizer = self._machine.authorizer
-        get = self._machine.store.get
-        reply_bytes = self._reply_bytes
-        rejection = self._machine.replica.rejection
-        lists = self.lists.by_key
-        may_wait = not has_turn and (bool(machine.named.by_id) or machine.queue is not None)
-        keyspace: KeyspaceMachine | None = None  # of the last read, which began at `charged_at`
-        charged_at = started
-        while offset < end and reply_bytes < REPLY_BUDGET_BYTES:
-            if not ranges & CLOCK_CHECK_MASK and offset != start_offset and now() >= deadline:
-                break
-            length, op, flags, user_bytes, sequence = unpack(data, offset)
-            offset += READ.size
-            body = data[offset + user_bytes : offset + length]
-            if auth_enabled:
-                caller = data[offset : offset + user_bytes]
-            offset += length
-            if may_wait:
-                if keyspace is not None:
-                    charged_at = self._charge(keyspace, charged_at)
-                user_at = offset - length
-                address = data[user_at : user_at + ADDRESS.size] if flags & IN_KEYSPACE else b""
-                keyspace = machine.named.with_id_of(address) if address else machine
-                user = data[user_at + len(address) : user_at + user_bytes]
-                if keyspace is not None and self._must_wait(keyspace, op, flags, user, body):
-                    record = (data[user_at - READ.size : offset], 0, is_current, arrived_at)
-                    self._wait(keyspace, front, sequence, partial(self._serve_in_turn, front, record))
-                    continue
-            try:
-                if flags >= IN_KEYSPACE or ((rejection is not None or (lists and body in lists)) and op != V2_READ):
-                    ranges += op == RANGE
-                    user = data[offset - length : offset - length + user_bytes]
-                    outcome = self._serve_in_keyspace(front, sequence, op, flags, user, body, queued)
-                    if type(outcome) is not bytes:
-                        deferred += op == RANGE
-                        reply_bytes += outcome.size_bytes if isinstance(outcome, SharedList) else 0
-                        continue
-                    txns += op == TXN_READ
-                    reply = outcome
-                elif op == RANGE:
-                    ranges += 1
-                    if not auth_enabled:
-                        read = begin_range(body)
-                    else:
-                        key = decode_single_key(body)
-                        if key is not None and caller != cached_caller:  # consecutive reads usually share a user
-                            read_parity = users.permissions_for(caller).read_parity
-                            cached_caller = caller
-                        if key is not None and read_parity(key) & 1:
-                            read = get(key)  # the hot path: decoded only once
-                        else:
-                            authorizer.check(RANGE, caller, body)
-                            read = begin_range(body)
-                    if type(read) is not bytes:  # isinstance on an abstract class costs 0.2 us
-                        # Restart it when it is scheduled; this view would be stale by then.
-                        self._queue_long_read(
-                            ReadRequest(front, sequence, op, body, arrived_at, caller, flags, machine),
-                            partial(begin_range, body),
-                        )
-                        deferred += 1
-                        continue
-                    reply = read
-                    if len(reply) >= MIN_BYTES:
-                        self.lists.add(machine, body, [reply], machine.store.revision, started)
-                elif op == V2_READ:
-                    v2_result = machine.load_v2().read(body, machine.dispatched_index, front, self._outbox)
-                    if not isinstance(v2_result, bytes):
-                        self._queue_long_read(
-                            ReadRequest(front, sequence, op, body, arrived_at, b"", flags, machine), v2_result
-                        )
-                        continue
-                    reply = v2_result
-                else:
-                    if auth_enabled:
-                        if front == Process.RAFT:
-                            caller = INTERNAL_USER
-                        authorizer.check(op, caller, body)
-                    if op in handlers:
-                        reply = handlers[op](machine, body)
-                    else:
-                        result = self._start_read(
-                            ReadRequest(front, sequence, op, body, arrived_at, caller, flags, machine), is_current
-                        )
-                        if result is None:
-                            continue
-                        txns += 1
-                        reply = result
-            except (ApiError, ReadFailed) as error:
-                failed[op] = failed.get(op, 0) + 1
-                code, text = error.status
-                message = text.encode()
-                replies += (pack_reply(sequence, len(message), code), message)
-            except DecodeError as error:
-                failed[op] = failed.get(op, 0) + 1
-                message = f"grpc: error unmarshalling request: {error}".encode()
-                replies += (pack_reply(sequence, len(message), Code.INTERNAL), message)
-            else:
-                size_bytes = len(reply)
-                reply_bytes += size_bytes
-                if size_bytes > LARGE_REPLY_BYTES and flags & DEFERRABLE:  # larger than its first rows suggested
-                    self._outbox.fail(front, sequence, DEFERRED, "")
-                    deferred += 1
-                else:
-                    replies += (pack_reply(sequence, size_bytes, 0), reply)
-        if keyspace is not None:
-            self._charge(keyspace, charged_at)
-        self._reply_bytes = reply_bytes
-        self._metrics.ranges += ranges
-        txns += failed.get(Op.TXN_READ, 0)
-        served = ranges - deferred + txns
-        if served and self._timer.observe_read_batch(arrived_at, started, served, txns, failed):
-            self._timer.log_slow(arrived_at, islice(_completed_reads(data, start_offset, replies), MAX_LINES_PER_S))
-        self._outbox.add(front, replies)
+        data, offset, _, arrived_at = queued
+        keyspaces, shares = self._machine.keyspaces, self._machine.shares
+        may_wait = not has_turn and bool(keyspaces.named or keyspaces.default.queue)
+        batch = ReplyBatch()
+        started = now = self._now()
+        while offset < len(data) and now < deadline and self._reply_bytes < REPLY_BUDGET_BYTES:
+            keyspace: KeyspaceMachine | None = keyspaces.default
+            if data[offset + FLAGS_OFFSET] & IN_KEYSPACE:
+                keyspace = keyspaces.with_id_of(data[offset + _READ_BYTES : offset + _READ_BYTES + ADDRESS.size])
+            record_at = offset
+            if data[offset + OP_OFFSET] == RANGE and keyspace and not (may_wait and self._is_busy(keyspace)):
+                offset = self._serve_gets(keyspace, data, offset, batch)
+            if offset == record_at:
+                offset = self._serve_read(front, queued, offset, keyspace if may_wait else None, batch)
+            before, now = now, self._now()
+            if may_wait and keyspace:
+                shares.charge(keyspace, now - before)
+        if batch.reads and self._timer.observe_read_batch(arrived_at, started, batch.reads, batch.txns, batch.failed):
+            self._timer.log_slow(arrived_at, islice(batch.completed_reads(data, queued[1]), MAX_LINES_PER_S))
+        self._outbox.add(front, batch.parts)
         return offset
 
-    def _charge(self, keyspace: KeyspaceMachine, since: float) -> float:
-        now = self._now()
-        self._machine.shares.charge(keyspace, now - since)
-        return now
+    def _serve_gets(self, keyspace: KeyspaceMachine, data: bytes, offset: int, batch: ReplyBatch) -> int:
+        """The fast path: serves the keyspace's consecutive single-key gets, and returns the offset after them.
+
+        It stops before any read that might be denied, fails, or has a reply that is large enough to share.
+        """
+        if keyspace.replica.rejection is not None:
+            return offset
+        store, users, address, parts = keyspace.store, keyspace.users, keyspace.address, batch.parts
+        lists = self.lists.by_key
+        keyspace_flag = IN_KEYSPACE if address else 0
+        end, count, last_user = len(data), 0, None
+        try:
+            while offset < end and count < MAX_GETS:
+                length, op, flags, user_bytes, sequence = _unpack_read(data, offset)
+                user_at = offset + _READ_BYTES
+                body = data[user_at + user_bytes : user_at + length]
+                key = decode_single_key(body)
+                if key is None or op != RANGE or flags & IN_KEYSPACE != keyspace_flag:
+                    break
+                if address and not data.startswith(address, user_at):
+                    break
+                if users.enabled:
+                    if (user := data[user_at : user_at + user_bytes]) != last_user:
+                        last_user, read_parity = user, users.permissions_for(user[len(address) :]).read_parity
+                    if not read_parity(key) & 1:
+                        break
+                if (lists and (store, body) in lists) or (size_bytes := len(reply := store.get(key))) >= MIN_BYTES:
+                    break
+                parts += (_pack_reply(sequence, size_bytes, 0), reply)
+                self._reply_bytes += size_bytes
+                offset = user_at + length
+                count += 1
+        except (ApiError, ReadFailed):
+            pass  # the general path repeats this read, and reports its error
+        batch.reads += count
+        keyspace.reads += count
+        self._metrics.ranges += count
+        return offset
+
+    def _serve_read(
+        self, front: Requester, queued: QueuedFrame, offset: int, waits_in: KeyspaceMachine | None, batch: ReplyBatch
+    ) -> int:
+        """The general path: serves or queues the read at `offset`, and returns the offset of the next.
+
+        `waits_in` is its keyspace, unless the read cannot have to wait.
+        """
+        data, _, is_current, arrived_at = queued
+        length, op, flags, user_bytes, sequence = _unpack_read(data, offset)
+        user_at = offset + _READ_BYTES
+        end: int = user_at + length
+        user, body = data[user_at : user_at + user_bytes], data[user_at + user_bytes : end]
+        caller = user[ADDRESS.size :] if flags & IN_KEYSPACE else user
+        if waits_in is not None and self._must_wait(waits_in, op, flags, caller, body):
+            record = (data[offset:end], 0, is_current, arrived_at)
+            self._wait(waits_in, front, sequence, partial(self._serve_in_turn, front, record))
+            return end
+        self._metrics.ranges += op == RANGE
+        try:
+            keyspace = self._addressed_keyspace(user, op) if flags & IN_KEYSPACE else self._machine.default
+            if not keyspace.users.enabled:
+                caller = b""
+            elif front == RAFT:
+                caller = INTERNAL_USER
+            keyspace.check_read(op, caller, body)
+            fields = (front, sequence, op, body, arrived_at, caller, flags, keyspace, is_current)
+            reply = self._handlers[op](tuple.__new__(ReadRequest, fields))  # skips the constructor written in Python
+        except (ApiError, ReadFailed, DecodeError) as error:
+            batch.fail(sequence, op, status_of(error))
+            return end
+        if reply is not None:
+            self._reply_bytes += len(reply)
+            if len(reply) > LARGE_REPLY_BYTES and flags & DEFERRABLE:  # larger than its first rows suggested
+                self._outbox.fail(front, sequence, DEFERRED, "")
+            else:
+                batch.add(sequence, op, reply)
+        return end
+
+    def _addressed_keyspace(self, user: bytes, op: int) -> KeyspaceMachine:
+        """Finds a named keyspace and counts its read. Raises ApiError."""
+        if op in CLUSTER_ONLY_OPS:
+            raise ApiError(errors.NOT_IN_KEYSPACE)
+        keyspace = self._machine.keyspaces.find(user, op)
+        keyspace.reads += op not in UNCOUNTED_OPS or ADDRESS.unpack_from(user)[1] != ANY_EPOCH
+        return keyspace
+
+    def _is_busy(self, keyspace: KeyspaceMachine) -> bool:
+        return keyspace.queue is not None or self._machine.shares.is_spent(keyspace)
 
     def _must_wait(self, keyspace: KeyspaceMachine, op: int, flags: int, caller: bytes, body: bytes) -> bool:
         """A read that does not depend on keys is cheap, so it does not wait for the keyspace's share of time either."""
         parts = read_waits_for(op, flags, body)
-        if parts & ops.QUEUE:
-            return keyspace.queue is not None or self._machine.shares.is_spent(keyspace)
-        return is_blocked(keyspace.queue, parts, op, caller, body)
+        return self._is_busy(keyspace) if parts & ops.QUEUE else is_blocked(keyspace.queue, parts, op, caller, body)
 
     def _serve_in_turn(self, front: Requester, record: QueuedFrame) -> None:
         self._reply_bytes = 0
         self._serve_frame(front, record, inf, has_turn=True)
 
-    def _serve_in_keyspace(
-        self, front: Requester, sequence: int, op: int, flags: int, user: bytes, body: bytes, queued: QueuedFrame
-    ) -> bytes | SharedList | None:
-        """The general path: for a keyspace that is named or not active, and for a repeated list. Returns the reply, or
-        the list that it has replied with, or None if the reply follows later."""
-        keyspace: KeyspaceMachine = self._machine
-        if flags & IN_KEYSPACE:
-            if op in CLUSTER_ONLY_OPS:
-                raise ApiError(errors.NOT_IN_KEYSPACE)
-            keyspace = named = self._machine.named.find(user, op)
-            named.reads += op not in UNCOUNTED_OPS or ADDRESS.unpack_from(user)[1] != ANY_EPOCH
-            user = user[ADDRESS.size :]
-        if not keyspace.users.enabled:
-            user = b""
-        elif front == Process.RAFT:
-            user = INTERNAL_USER
-        keyspace.check_read(op, user, body)
-        if op == RANGE:
-            store = keyspace.store
-            shared = self.lists.find(keyspace, body, store.revision, self._now()) if self.lists.by_key else None
-            if shared is None:
-                if type(reply := store.begin_range(body)) is bytes:
-                    if len(reply) >= MIN_BYTES:
-                        self.lists.add(keyspace, body, [reply], store.revision, self._now())
-                    return reply
-            elif shared.size_bytes <= MAX_FRONT_COPY_BYTES:
-                self._reply_shared(ReadRequest(front, sequence, op, body, queued[3], user, flags, keyspace), shared)
-                return shared
-        if op in self._handlers:
-            return self._handlers[op](keyspace, body)
-        return self._start_read(ReadRequest(front, sequence, op, body, queued[3], user, flags, keyspace), queued[2])
+    # handlers
 
-    def _start_read(self, request: ReadRequest, is_current: bool) -> bytes | None:
-        """Starts a read that may take several slices or have to wait; returns None in that case."""
-        front, sequence, op, body, _, _, _, keyspace = request
+    def _range(self, read: ReadRequest) -> bytes | None:
+        keyspace, body = read.keyspace, read.body
         store = keyspace.store
-        match op:
-            case Op.TXN_READ:
-                self._metrics.read_txns += 1
-                return self._read_txn(request)
-            case Op.LEASE_KEEP_ALIVE:
-                self.leases.keep_alive(request, is_current=is_current)
-            case Op.LEASE_TIME_TO_LIVE:
-                self.leases.time_to_live(request)
-            case Op.LEASE_LEASES if len(keyspace.lessor) < steps.STEP_ROWS:
-                self._outbox.reply(front, sequence, steps.finish(list_leases(keyspace)))
-            case Op.LEASE_LEASES:
-                self._queue_long_read(request, lambda: steps.ReadInSteps(list_leases(keyspace)))
-            case Op.USAGE:
-                self._queue_long_read(request, lambda: steps.ReadInSteps(read_usage(keyspace, request.caller, body)))
-            case Op.TOKEN:
-                self._find_token(keyspace, front, sequence, body, is_current)
-            case Op.RANGE:
-                self._queue_long_read(request, partial(store.begin_range, body))
-            case Op.STREAM_CREDIT:
-                self._credit_stream(request)
-            case Op.HASH_KV:
-                if front == Process.RAFT and keyspace.replica.entry.state == IMPORTING:
-                    raise ApiError(errors.FUTURE_REV)  # a lagging member may have only part of a revision
-                self._queue_long_read(request, partial(store.begin_hash_kv, body), self._metrics.hash_rev_s)
-            case Op.HASH:
-                self._queue_long_read(request, store.begin_hash, self._metrics.hash_s)
-            case Op.DEFRAGMENT:
-                self._request_defragment(front, sequence)
-            case _:
-                assert op == Op.RANGE_STREAM, f"apply got a read of kind {op}"
-                self._start_stream(request)
+        shared = self.lists.find(keyspace, body, store.revision, self._now()) if self.lists.by_key else None
+        if shared is None:
+            if type(reply := store.begin_range(body)) is bytes:  # isinstance on an abstract class costs 0.2 us
+                if len(reply) >= MIN_BYTES:
+                    self.lists.add(keyspace, body, [reply], store.revision, self._now())
+                return reply
+        elif shared.size_bytes <= MAX_FRONT_COPY_BYTES:
+            self._reply_bytes += shared.size_bytes
+            self._reply_shared(read, shared)
+            return None
+        # It begins again when it is scheduled, because a view from now would be stale by then.
+        self._queue_long_read(read, partial(store.begin_range, body))
         return None
 
-    def _find_token(
-        self, keyspace: KeyspaceMachine, front: Requester, sequence: int, body: bytes, is_current: bool
-    ) -> None:
-        """Looks up a token's user. If its entry may not be applied yet, retries after a read index (A12)."""
-        token = body.decode()
-        user = self._tokens.find(keyspace.token_key(token), self._now())
-        if user is not None:
-            self._outbox.reply(front, sequence, user)
-        elif is_current or index_of_token(token) <= self._machine.applied_index:
-            self._outbox.fail(front, sequence, *errors.INVALID_AUTH_TOKEN)
-        elif not self.read_index.add(
-            front, pack_read(Op.TOKEN, sequence, body, address=keyspace.address), 0, self._now()
-        ):
-            self._outbox.fail(front, sequence, *errors.REQUEST_TOO_MANY_REQUESTS)
+    def _usage(self, read: ReadRequest) -> None:
+        self._queue_long_read(read, lambda: steps.ReadInSteps(read_usage(read.keyspace, read.caller, read.body)))
 
-    def _describe(self, keyspace: KeyspaceMachine, body: bytes) -> bytes:
+    def _hash_kv(self, read: ReadRequest) -> None:
+        if read.requester == RAFT and read.keyspace.replica.entry.state == IMPORTING:
+            raise ApiError(errors.FUTURE_REV)  # a lagging member may have only part of a revision
+        self._queue_long_read(read, partial(read.keyspace.store.begin_hash_kv, read.body), self._metrics.hash_rev_s)
+
+    def _list_leases(self, read: ReadRequest) -> bytes | None:
+        if len(read.keyspace.lessor) < steps.STEP_ROWS:
+            return steps.finish(queries.list_leases(read.keyspace))
+        self._queue_long_read(read, lambda: steps.ReadInSteps(queries.list_leases(read.keyspace)))
+        return None
+
+    def _read_v2(self, read: ReadRequest) -> bytes | None:
+        machine = self._machine
+        result = machine.cluster.load_v2().read(read.body, machine.dispatched_index, read.requester, self._outbox)
+        if isinstance(result, bytes):
+            return result
+        self._queue_long_read(read, result)
+        return None
+
+    def _find_token(self, read: ReadRequest) -> bytes | None:
+        """Looks up a token's user. If its entry may not be applied yet, retries after a read index (A12)."""
+        token = read.body.decode()
+        if (user := self._tokens.find(read.keyspace.token_key(token), self._now())) is not None:
+            return user
+        if read.is_current or index_of_token(token) <= self._machine.applied_index:
+            raise ApiError(errors.INVALID_AUTH_TOKEN)
+        retry = pack_read(Op.TOKEN, read.sequence, read.body, address=read.keyspace.address)
+        if not self.read_index.add(read.requester, retry, 0, self._now()):
+            raise ApiError(errors.REQUEST_TOO_MANY_REQUESTS)
+        return None
+
+    def _describe(self, read: ReadRequest) -> bytes:
+        keyspace, body = read.keyspace, read.body
         response = keyspace.usage(self._quota_bytes)
         response.max_request_bytes = self._max_request_bytes
-        if keyspace is self._machine:
-            response.origin.CopyFrom(self._machine.read_origin())
+        if keyspace is self._machine.default:
+            response.origin.CopyFrom(self._machine.cluster.read_origin())
             if DescribeRequest.FromString(body).v2:
-                response.v2.CopyFrom(self._machine.v2_summary())
+                response.v2.CopyFrom(self._machine.cluster.v2_summary())
         return keyspace.replica.describe(body, response)
 
-    def _leader_barrier(self, _keyspace: KeyspaceMachine, _body: bytes) -> bytes:
+    def _leader_barrier(self, _read: ReadRequest) -> bytes:
         if not self._leadership.is_leader:
             raise ApiError(Status(NOT_LEADER, ""))
         return b""
 
-    def _share_rates(self, keyspace: KeyspaceMachine, body: bytes) -> bytes:
-        leader = release_of(self._machine.membership.version_of(self._leadership.leader))
+    def _share_rates(self, read: ReadRequest) -> bytes:
+        leader = release_of(self._machine.cluster.membership.version_of(self._leadership.leader))
         if leader is not None and TENANTS.name not in leader.capabilities:
             raise ApiError(Status(Code.FAILED_PRECONDITION, UNSUPPORTED))
-        self._leader_barrier(keyspace, body)
-        return self._rate_shares.exchange(ShareRequest.FromString(body), self._now()).SerializeToString()
+        self._leader_barrier(read)
+        return self._rate_shares.exchange(ShareRequest.FromString(read.body), self._now()).SerializeToString()
 
-    def _member_list(self, _keyspace: KeyspaceMachine, _body: bytes) -> bytes:
-        members = self._machine.membership.members()
-        return self._machine.store.header(0) + MemberListResponse(members=members).SerializeToString()
+    def _member_list(self, _read: ReadRequest) -> bytes:
+        members = self._machine.cluster.membership.members()
+        return self._machine.default.store.header(0) + MemberListResponse(members=members).SerializeToString()
 
-    def _downgrade_validate(self, _keyspace: KeyspaceMachine, body: bytes) -> bytes:
-        reply = validate_downgrade(self._machine.membership, DowngradeRequest.FromString(body))
-        return self._machine.store.header() + reply
-
-
-def _records(data: bytes, offset: int) -> Iterator[tuple[int, int, bytes, bytes]]:
-    while offset < len(data):
-        length, op, _, user_bytes, sequence = READ.unpack_from(data, offset)
-        body_at = offset + READ.size
-        record_end = body_at + length
-        yield sequence, op, data[body_at + user_bytes : record_end], data[offset:record_end]
-        offset = record_end
-
-
-def _completed_reads(data: bytes, offset: int, replies: list[bytes]) -> Iterator[CompletedRead]:
-    replies_by_sequence = {}
-    for header, reply in zip(replies[::2], replies[1::2], strict=True):
-        sequence, _, code = REPLY.unpack(header)
-        replies_by_sequence[sequence] = code, reply
-    for sequence, op, body, _ in _records(data, offset):
-        if sequence in replies_by_sequence and op in (Op.RANGE, Op.TXN_READ):
-            code, reply = replies_by_sequence[sequence]
-            yield CompletedRead(op, body, b"", reply.decode()) if code else CompletedRead(op, body, reply)
-
-
-def _is_valid_forward(data: bytes, offset: int) -> bool:
-    """Validates a peer's frame: `data[offset:]` must be a sequence of READ records with forwardable ops."""
-    while offset + READ.size <= len(data):
-        length, op, flags, user_bytes, _ = READ.unpack_from(data, offset)
-        offset += READ.size
-        address_bytes = ADDRESS.size if flags & IN_KEYSPACE else 0
-        if (
-            op not in FORWARDABLE_OPS
-            or not address_bytes <= user_bytes <= length
-            or not is_valid_user(data[offset + address_bytes : offset + user_bytes])
-        ):
-            return False
-        offset += length
-    return offset == len(data)
-
-
-def _range_error(body: bytes) -> Status | None:
-    try:
-        check_range(RangeRequest.FromString(body))
-    except ApiError as error:
-        return error.status
-    except DecodeError as error:
-        return Status(Code.INTERNAL, f"grpc: error unmarshalling request: {error}")
-    return None
+    def _downgrade_validate(self, read: ReadRequest) -> bytes:
+        reply = validate_downgrade(self._machine.cluster.membership, DowngradeRequest.FromString(read.body))
+        return self._machine.default.store.header() + reply

@@ -55,18 +55,15 @@ class LeaseReads:
     def __post_init__(self) -> None:
         self._waiting: list[_LeaseRequest] = []
 
-    def keep_alive(self, request: ReadRequest, *, is_current: bool) -> None:
-        """Renews a lease. `is_current`: every grant that preceded the request is applied here.
-
-        If a revocation is in flight, the response waits for it (L9). Raises DecodeError.
-        """
-        self._try_keep_alive(self._with_deadline(request), is_current)
+    def keep_alive(self, request: ReadRequest) -> None:
+        """Renews a lease. If a revocation is in flight, the response waits for it (L9). Raises DecodeError."""
+        self._try_keep_alive(self._with_deadline(request), request.is_current)
 
     def time_to_live(self, request: ReadRequest) -> None:
         self._try_time_to_live(self._with_deadline(request))
 
     def _with_deadline(self, request: ReadRequest) -> _LeaseRequest:
-        requester, sequence, op, body, _, caller, _, keyspace = request
+        requester, sequence, op, body, _, caller, _, keyspace, _ = request
         return _LeaseRequest(requester, sequence, op, body, self.now() + self.timeout_s, caller, keyspace)
 
     @property

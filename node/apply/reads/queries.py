@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from itertools import islice
-from typing import Final
 
 import orjson
 from google.protobuf.message import Message
 
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.mvcc import steps
-from kvorum.node.links.requests import ACCESS, Op
+from kvorum.node.apply.reads.sliced import ReadRequest
+from kvorum.node.links.requests import ACCESS
 from kvorum.pb.rpc_pb2 import (
     AuthRoleGetRequest,
     AuthStatusResponse,
@@ -20,12 +19,9 @@ from kvorum.pb.rpc_pb2 import (
     LeaseStatus,
 )
 
-Query = Callable[[KeyspaceMachine, bytes], bytes]
-"""Takes the body of an authorized request, and returns the reply. Raises ApiError and DecodeError."""
 
-
-def _with_header(query: Callable[[KeyspaceMachine, bytes], Message]) -> Query:
-    return lambda keyspace, body: keyspace.store.header() + query(keyspace, body).SerializeToString()
+def with_header(read: ReadRequest, response: Message) -> bytes:
+    return read.keyspace.store.header() + response.SerializeToString()
 
 
 def list_leases(keyspace: KeyspaceMachine) -> steps.Steps[list[bytes]]:
@@ -40,30 +36,27 @@ def list_leases(keyspace: KeyspaceMachine) -> steps.Steps[list[bytes]]:
         yield
 
 
-def _auth_status(keyspace: KeyspaceMachine, _body: bytes) -> Message:
-    return AuthStatusResponse(enabled=keyspace.users.enabled, authRevision=keyspace.users.revision)
+def auth_status(read: ReadRequest) -> bytes:
+    users = read.keyspace.users
+    return with_header(read, AuthStatusResponse(enabled=users.enabled, authRevision=users.revision))
 
 
-def _get_user(keyspace: KeyspaceMachine, body: bytes) -> Message:
-    return keyspace.users.roles_of(AuthUserGetRequest.FromString(body).name)
+def get_user(read: ReadRequest) -> bytes:
+    return with_header(read, read.keyspace.users.roles_of(AuthUserGetRequest.FromString(read.body).name))
 
 
-def _get_role(keyspace: KeyspaceMachine, body: bytes) -> Message:
-    return keyspace.users.role_permissions(AuthRoleGetRequest.FromString(body).role)
+def get_role(read: ReadRequest) -> bytes:
+    return with_header(read, read.keyspace.users.role_permissions(AuthRoleGetRequest.FromString(read.body).role))
 
 
-def _get_password_hash(keyspace: KeyspaceMachine, body: bytes) -> bytes:
-    return keyspace.users.revision.to_bytes(8, "little") + keyspace.users.password_hash(body.decode())
+def get_password_hash(read: ReadRequest) -> bytes:
+    users = read.keyspace.users
+    return users.revision.to_bytes(8, "little") + users.password_hash(read.body.decode())
 
 
-QUERIES: Final[dict[int, Query]] = {
-    Op.AUTH_STATUS: _with_header(_auth_status),
-    Op.USER_GET: _with_header(_get_user),
-    Op.USER_LIST: _with_header(lambda keyspace, _body: keyspace.users.user_names()),
-    Op.ROLE_GET: _with_header(_get_role),
-    Op.ROLE_LIST: _with_header(lambda keyspace, _body: keyspace.users.role_names()),
-    Op.PASSWORD: _get_password_hash,
-    Op.COMPACTION_HASHES: lambda keyspace, _body: orjson.dumps(list(map(tuple, keyspace.store.compaction.hashes))),
-    Op.ACCESS: lambda keyspace, _body: ACCESS.pack(*keyspace.access) + keyspace.replica.entry.name.encode(),
-    **{op: lambda _keyspace, _body: b"" for op in (Op.MAY_READ, Op.IS_ROOT, Op.IS_USER)},
-}
+def compaction_hashes(read: ReadRequest) -> bytes:
+    return orjson.dumps(list(map(tuple, read.keyspace.store.compaction.hashes)))
+
+
+def access(read: ReadRequest) -> bytes:
+    return ACCESS.pack(*read.keyspace.access) + read.keyspace.replica.entry.name.encode()

@@ -50,18 +50,13 @@ class SharedList:
         """The fronts that hold a copy."""
 
 
-def list_key(keyspace: KeyspaceMachine, request: bytes) -> Hashable:
-    """In the default keyspace it is the request itself, which the hot path can look up without allocating."""
-    return (keyspace.store, request) if keyspace.address else request
-
-
 class SharedLists:
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
         self._ids = count(1)
         self._size_bytes = 0
         self.by_key: dict[Hashable, SharedList] = {}
-        """In order of last use."""
+        """By store and request, in order of last use."""
         self.encoding: set[Hashable] = set()
         """The keys of the sliced reads in progress."""
 
@@ -70,7 +65,7 @@ class SharedLists:
         # The rows of a replica can change without a new revision.
         if not MIN_BYTES <= sum(map(len, response)) <= MAX_BYTES or keyspace.replica.rejection is not None:
             return
-        key = list_key(keyspace, request)
+        key = (keyspace.store, request)
         if key in self.by_key:
             self._remove(key)
         shared = self.by_key[key] = SharedList(next(self._ids), list(response), revision, now)
@@ -80,7 +75,7 @@ class SharedLists:
 
     def find(self, keyspace: KeyspaceMachine, request: bytes, min_revision: int, now: float) -> SharedList | None:
         """The response to `request` at `min_revision` or later. Raises ReadFailed."""
-        key = list_key(keyspace, request)
+        key = (keyspace.store, request)
         shared = self.by_key.get(key)
         if shared is None or keyspace.replica.rejection is not None:
             return None

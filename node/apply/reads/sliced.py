@@ -19,7 +19,7 @@ from kvorum.node.apply.mvcc.steps import advance
 from kvorum.node.apply.mvcc.stream import RangeStream
 from kvorum.node.apply.mvcc.txn import UnfinishedResponse
 from kvorum.node.apply.outbox import Outbox, Requester
-from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, SharedList, SharedLists, body_pieces, list_key
+from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, SharedList, SharedLists, body_pieces
 from kvorum.node.apply.reads.txn import TxnRead
 from kvorum.node.apply.timing import ApplyTimer, CompletedRead
 from kvorum.node.links.frames import Process
@@ -54,6 +54,8 @@ class ReadRequest(NamedTuple):
     """The caller (`pack_user`); set only while authentication is enabled."""
     flags: int
     keyspace: KeyspaceMachine
+    is_current: bool
+    """Whether the store has every write that was acknowledged before the read arrived."""
 
 
 @dataclass(slots=True)
@@ -155,6 +157,7 @@ class SlicedReads:
 
     def _read_txn(self, request: ReadRequest) -> bytes | None:
         """The response to a read-only transaction, or None if it follows later."""
+        self._metrics.read_txns += 1
         store = request.keyspace.store
         txn = TxnRead(store.mvcc, request.body, store.header())
         while txn.rows <= SLICE_ROWS and txn.scanned_bytes <= LARGE_REPLY_BYTES:
@@ -181,11 +184,11 @@ class SlicedReads:
                 state.is_paused = False
                 self.backlog.add_long(state.request.keyspace, self._stream_task(state))
 
-    def _request_defragment(self, front: Requester, sequence: int) -> None:
-        self._defragment_requests.append((front, sequence))
+    def _request_defragment(self, request: ReadRequest) -> None:
+        self._defragment_requests.append((request.requester, request.sequence))
         if not self._defragmenting:
             self._defragmenting = True
-            self.backlog.add_sender(self._machine, self._defragment_task())
+            self.backlog.add_sender(self._machine.default, self._defragment_task())
 
     def _queue_long_read(
         self, request: ReadRequest, begin: Callable[[], bytes | SlicedRead], took_s: Histogram | None = None
@@ -197,8 +200,8 @@ class SlicedReads:
         self, request: ReadRequest, begin: Callable[[], bytes | SlicedRead], histogram: Histogram | None, revision: int
     ) -> Generator[bool, None, None]:
         """`revision` was the store's when the read was queued, so a shared list that is as recent is linearizable."""
-        front, sequence, op, body, arrived_at, _, flags, keyspace = request
-        key = list_key(keyspace, body) if op == Op.RANGE else None
+        front, sequence, op, body, arrived_at, _, flags, keyspace, _ = request
+        key = (keyspace.store, body) if op == Op.RANGE else None
         while (must_wait := not self._outbox.has_credit(front)) or self.lists.is_awaited(key, revision):
             yield not must_wait
         started = self._now()
@@ -261,7 +264,7 @@ class SlicedReads:
         return pieces
 
     def _reply_shared(self, request: ReadRequest, shared: SharedList) -> None:
-        front, sequence, op, body, arrived_at, _, _, keyspace = request
+        front, sequence, op, body, arrived_at, _, _, keyspace, _ = request
         assert isinstance(front, int), "ranges are not forwarded"
         self.lists.reply(shared, front, sequence, keyspace.store.header(shared.revision))
         completed = CompletedRead(op, body, shared.pieces[-1], size_bytes=shared.size_bytes)
@@ -294,7 +297,7 @@ class SlicedReads:
             request.keyspace.check_read(request.op, request.caller, request.body)
 
     def _stream_task(self, state: _StreamState) -> Task:
-        front, sequence, _, body, _, _, flags, keyspace = state.request
+        front, sequence, _, body, _, _, flags, keyspace, _ = state.request
         try:
             if state.stream is None:
                 self._reauthorize(state.request)
@@ -337,7 +340,7 @@ class SlicedReads:
 
         Requests that arrive meanwhile are served by the next run.
         """
-        database = self._machine.store.database
+        database = self._machine.default.store.database
         self._on_defragment(True)
         while self._defragment_requests:
             requests = self._defragment_requests

@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError, Message
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.node.apply.machine.auth.etcd_authorizer import EtcdAuthorizer
 from kvorum.node.apply.mvcc.database import Cursor, Database
-from kvorum.node.apply.snapshots.offline import OfflineStore, execute_entries
+from kvorum.node.apply.snapshots.offline import execute_entries, offline_machine
 from kvorum.node.links import ops
 from kvorum.node.links.frames import ENTRY_HEADER, Process
 from kvorum.node.links.requests import AuthMethod, pack_batch, pack_record, pack_user
@@ -68,11 +68,12 @@ class EtcdWalImport:
 
         `version` is etcd's cluster version at the cursor, or empty if not yet set. Raises CorruptFile.
         """
-        offline = OfflineStore(database)
-        self._store, self._users = offline.store, offline.users
-        self._authorizer = EtcdAuthorizer(self._users, offline.lessor, offline.alarms)
+        self._machine = offline_machine(database)
+        keyspace = self._machine.default
+        self._store, self._users = keyspace.store, keyspace.users
+        self._authorizer = EtcdAuthorizer(self._users, keyspace.lessor, keyspace.alarms)
         self._use_version_rules(version or _DEFAULT_CLUSTER_VERSION)
-        self._machine = offline.new_machine(authorizer=self._authorizer, may_grow=self._authorizer.may_grow)
+        keyspace.authorizer, keyspace.may_grow = self._authorizer, self._authorizer.may_grow
 
     def execute(self, entries: Iterable[LogEntry]) -> None:
         """Applies entries, which must follow the cursor without a gap.

@@ -17,7 +17,7 @@ from math import inf
 from typing import Final
 
 from kvorum.node.apply.host.host import Host
-from kvorum.node.apply.machine.cluster_state import Replies
+from kvorum.node.apply.machine.context import Replies
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.mvcc.errors import is_database_error
@@ -63,7 +63,7 @@ DISK_FULL: Final = PipelineState.DISK_FULL
 
 
 class WritePipeline:
-    """The pipeline for raft's entry frames. No other code clears `StateMachine.replies`."""
+    """The pipeline for raft's entry frames. No other code clears `ExecutionContext.replies`."""
 
     def __init__(
         self,
@@ -84,7 +84,7 @@ class WritePipeline:
         self.commit_at = inf
         self.has_entries = False
         self._machine = machine
-        self._database = machine.store.database
+        self._database = machine.default.store.database
         self._links = links
         self._now = host.now
         self._background_heartbeats = host.background_heartbeats
@@ -158,7 +158,7 @@ class WritePipeline:
         forwarded = self._execute_slices(now, self._send_or_forward_replies)
         index = entry_index_of(frame)
         if self._speculation.has_replied(index):
-            self._machine.replies = {}
+            self._machine.context.replies = {}
         else:
             self.state = AWAITING_WAL_SYNC
             self._speculation.begin(index, forwarded=forwarded)
@@ -170,7 +170,7 @@ class WritePipeline:
         if held is not None:
             self.state = COMMIT_DEFERRED
             if self._speculation.raft_responded:
-                self._machine.replies = {}
+                self._machine.context.replies = {}
             else:
                 self._send_replies()
         return held
@@ -181,7 +181,7 @@ class WritePipeline:
         if self.state is IDLE or (self.state is DISK_FULL and now < self.commit_at):
             return
         machine = self._machine
-        rows = machine.uncommitted_rows() if machine.named.by_id else {}
+        rows = machine.keyspaces.uncommitted_rows() if machine.keyspaces.named else {}
         started = self._now()
         if self._commit_to_store():
             took_s = self._now() - started
@@ -217,7 +217,11 @@ class WritePipeline:
             self.state = COMMIT_DEFERRED
             self.commit_at = now + DEFER_S
         machine = self._machine
-        rows = sum(machine.uncommitted_rows().values()) if machine.named.by_id else len(self._database.pending)
+        rows = (
+            sum(machine.keyspaces.uncommitted_rows().values())
+            if machine.keyspaces.named
+            else len(self._database.pending)
+        )
         if (
             self.has_entries
             or self._executor.executed_bytes >= DEFER_BYTES
@@ -241,9 +245,9 @@ class WritePipeline:
         return True
 
     def _send_replies(self) -> bool:
-        replies = self._machine.replies
+        replies = self._machine.context.replies
         if replies:
-            self._machine.replies = {}
+            self._machine.context.replies = {}
             self._respond(replies)
         return False
 
@@ -254,9 +258,9 @@ class WritePipeline:
             return False
         if self._speculation.claim_replies(machine.dispatched_index):
             return self._send_replies()
-        if len(machine.replies) != 1:
+        if len(machine.context.replies) != 1:
             return False
-        ((front, replies),) = machine.replies.items()
+        ((front, replies),) = machine.context.replies.items()
         if front < Process.FRONT:
             return False
         payload = DEFERRED_REPLIES.pack(machine.dispatched_index, front, self._has_commit_waiters()) + b"".join(replies)

@@ -5,18 +5,12 @@ from pathlib import Path
 
 from google.protobuf.message import Message
 
-from kvorum.node import membership
-from kvorum.node.apply.machine import alarms, lessor
-from kvorum.node.apply.machine.alarms import Alarms
-from kvorum.node.apply.machine.auth import rows as auth_rows
-from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.keyspace_machine import USER_CHANGES
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.links.frames import ENTRY_HEADER, Kind, Process, pack_frame
 from kvorum.node.links.requests import REPLY, Op, pack_batch, pack_record
-from kvorum.node.membership import Membership
 from kvorum.node.raft.core.change import ChangeType, ConfChange, encode_change
 from kvorum.node.raft.core.messages import EntryType
 from kvorum.pb import rpc_pb2 as rpc
@@ -117,17 +111,6 @@ def replies(packed: list[bytes]) -> Iterator[tuple[int, int, bytes]]:
         yield sequence, code, reply[REPLY.size :]
 
 
-class PhysicalReplies:
-    """Records the replies that wait for a physical compaction to finish."""
-
-    def __init__(self) -> None:
-        self.waiting: list[tuple[int, int]] = []
-
-    def add_waiter(self, origin: int, sequence: int, reply: bytes) -> None:
-        assert reply
-        self.waiting.append((origin, sequence))
-
-
 class MachineUnderTest:
     """A machine on a store in a directory; `reopen` loses what was not committed."""
 
@@ -140,27 +123,17 @@ class MachineUnderTest:
         self.database = FailingDatabase(str(self.path))
         self.lessor = Lessor()
         self.store = Store(self.database, self.lessor, IDENTITY)
-        self.lessor.restore(
-            self.database.scan(lessor.LEASE_TABLE, lessor.LEASE_TABLE + b"\xff" * 9),
-            self.database.scan(lessor.ATTACHED_TABLE, bytes((lessor.ATTACHED_TABLE[0] + 1,))),
-        )
-        self.alarms = Alarms(self.database.scan(alarms.TABLE, bytes((alarms.TABLE[0] + 1,))))
-        self.membership = Membership(self.database.scan(membership.TABLE, bytes((membership.TABLE[0] + 1,))))
-        self.users = AuthStore(self.database.scan(auth_rows.TABLE, bytes((auth_rows.TABLE[0] + 1,))))
         self.logins: list[tuple[str, bytes]] = []
-        self.physical = PhysicalReplies()
         self.machine = StateMachine(
             member_id=MEMBER,
             incarnation=INCARNATION,
             store=self.store,
             lessor=self.lessor,
-            membership=self.membership,
-            alarms=self.alarms,
-            users=self.users,
-            compaction_waiters=self.physical,
             on_login=lambda token, user, _keyspace: self.logins.append((token, user)),
             fronts=(FRONT, FRONT + 1),
         )
+        self.alarms, self.users = self.machine.default.alarms, self.machine.default.users
+        self.membership = self.machine.cluster.membership
 
     def reopen(self) -> None:
         self.close()
@@ -184,13 +157,17 @@ class MachineUnderTest:
         self.store.take_events()
 
     def take_replies(self) -> list[tuple[int, int, bytes]]:
-        taken, self.machine.replies = self.machine.replies, {}
+        taken, self.machine.context.replies = self.machine.context.replies, {}
         return list(replies(taken.get(FRONT, [])))
 
     def request(self, request: Message, user: bytes = b"") -> tuple[int, bytes]:
         """Execute one request in an entry of its own: (code, body or text)."""
         ((_, code, body),) = self.execute(normal_entry(batch(request, user=user)))
         return code, body
+
+    def compaction_waiters(self) -> list[tuple[int, int]]:
+        """(origin, sequence) of the replies that wait for a physical compaction to finish."""
+        return [(origin, sequence) for _, origin, sequence, reply in self.machine.compaction_replies if reply]
 
     def rows(self) -> dict[bytes, bytes]:
         """Everything in the database but the cursor."""

@@ -41,12 +41,12 @@ def member(tmp_path):
 
 
 def test_named_keyspace_responds_like_default_and_is_isolated_from_others(member):
-    member.machine.named.caches = CachePool(30_000)
+    member.machine.keyspaces.caches = CachePool(30_000)
     before, keyspace, after = (member.create(name) for name in "abc")
     member.fill(before, after, seed=2)
     member.fill(b"", keyspace)
     for _ in range(2):
-        for revision in range(15, member.machine.store.revision + 2, 3):
+        for revision in range(15, member.machine.default.store.revision + 2, 3):
             for order in ("ASCEND", "DESCEND"):
                 request = rpc.RangeRequest(key=b"0", range_end=b"\0", revision=revision, sort_order=order, limit=4)
                 assert member.read(keyspace, Op.RANGE, request) == member.read(b"", Op.RANGE, request)
@@ -82,7 +82,7 @@ def test_request_with_wrong_epoch_or_to_frozen_keyspace_is_rejected(member):
     )
     member.change(keyspace, "FREEZE", attempt=Attempt(id=1))
     assert member.outcome(keyspace, rpc.PutRequest(key=b"k")) == member.read(keyspace, Op.HASH_KV) == errors.IS_FROZEN
-    assert member.describe(keyspace).header.revision == member.machine.store.revision == 1
+    assert member.describe(keyspace).header.revision == member.machine.default.store.revision == 1
 
 
 def test_tokens_are_bound_to_keyspace_and_epoch(member):
@@ -159,7 +159,7 @@ def test_keyspace_deletion_frees_rows_memory_and_name(member):
     keyspace, other = member.create("a"), member.create("b")
     member.fill(keyspace, other, b"")
     assert member.outcome(b"", CreateRequest(name="a", lineage=1)) == errors.KEYSPACE_EXISTS
-    store = weakref.ref(member.machine.named.find(keyspace, 0).store)
+    store = weakref.ref(member.machine.keyspaces.find(keyspace, 0).store)
     gc.disable()
     try:
         member.change(keyspace, "DELETE")
@@ -168,7 +168,7 @@ def test_keyspace_deletion_frees_rows_memory_and_name(member):
         gc.enable()
     member.restart()
     member.advance(1)
-    assert not [row for row in member.machine.store.database.keys(b"", b"\xff") if row[1:9] == keyspace[7::-1]]
+    assert not [row for row in member.machine.default.store.database.keys(b"", b"\xff") if row[1:9] == keyspace[7::-1]]
     assert member.contents(other) == member.contents(b"")
     assert member.create("a") != keyspace and member.read(keyspace, Op.RANGE, ALL) == errors.NO_KEYSPACE
 
@@ -176,11 +176,13 @@ def test_keyspace_deletion_frees_rows_memory_and_name(member):
 def test_imported_keyspace_has_same_contents_and_hash_as_source(member):
     member.fill(b"")
     expected = member.contents(b"")
-    rows = [Row(key=key, value=value) for key, value in dict(cluster_buckets(member.machine.store.database))[b"key"]]
+    rows = [
+        Row(key=key, value=value) for key, value in dict(cluster_buckets(member.machine.default.store.database))[b"key"]
+    ]
     keyspace = member.create("a", importing=True)
     member.send(keyspace, rows=rows[:30])
-    leases = [rpc.LeaseGrantRequest(ID=lease, TTL=ttl) for lease, ttl in member.machine.lessor.ttls().items()]
-    finish = {"revision": member.machine.store.revision, "compact_revision": 20, "lease_count": len(leases)}
+    leases = [rpc.LeaseGrantRequest(ID=lease, TTL=ttl) for lease, ttl in member.machine.default.lessor.ttls().items()]
+    finish = {"revision": member.machine.default.store.revision, "compact_revision": 20, "lease_count": len(leases)}
     for bad, text in (([rows[0]], "not in order"), ([Row(key=rows[30].key, value=b"\n\1k\x10\0")], "damaged")):
         with pytest.raises(ApiError, match=text):
             member.send(keyspace, rows=bad, after_row=rows[29].key)
@@ -199,7 +201,7 @@ def test_cluster_snapshot_restores_named_keyspaces_as_retired(member, tmp_path):
     member.create("unfinished", importing=True)
     member.fill(keyspace)
     member.contents(keyspace)
-    original = member.machine.named.find(keyspace, 0)
+    original = member.machine.keyspaces.find(keyspace, 0)
 
     def data(database):
         return [row for table in b"kcvla" for row in database.scan_table(bytes((table,)))]
@@ -207,11 +209,11 @@ def test_cluster_snapshot_restores_named_keyspaces_as_retired(member, tmp_path):
     for keyspace_id in (0, original.id):
         path = tmp_path / str(keyspace_id)
         with path.with_suffix(".db").open("w+b") as file, closing(Database(str(path))) as database:
-            write_store(file, member.machine.store.database, keyspace_id)
+            write_store(file, member.machine.default.store.database, keyspace_id)
             file.flush()
             EtcdImport(BackupDatabase(file.fileno()), database).run(0, [], Cursor(1, 0, 1))
         with closing(MachineUnderTest(path)) as restored:
-            (copy,) = [restored.machine] if keyspace_id else restored.machine.named.by_id.values()
+            (copy,) = [restored.machine.default] if keyspace_id else restored.machine.keyspaces.named.values()
             assert data(copy.store.database) == data(original.store.database)
             assert copy.replica.entry.state == (CatalogEntry.ACTIVE if keyspace_id else CatalogEntry.RETIRED)
             assert restored.database.format == (3 if keyspace_id else 5)
@@ -251,8 +253,8 @@ def test_keyspace_metrics_cover_only_fullest_and_busiest(member, monkeypatch):
     monkeypatch.setattr(metrics, "MAX_SELECTED", 1)
     _, full, busy = (member.create(name) for name in ("idle", "full", "busy"))
     member.write(full, rpc.PutRequest(key=b"k"))
-    member.machine.shares.charge(member.machine.named.with_id_of(busy), 1.0)
-    found = metrics.KeyspaceMetrics(member.machine.named.by_id).snapshot(0)
+    member.machine.shares.charge(member.machine.keyspaces.with_id_of(busy), 1.0)
+    found = metrics.KeyspaceMetrics(member.machine.keyspaces.named).snapshot(0)
     assert found["kvorum_keyspace_keys"] == [[["full", "active"], 1], [["busy", "active"], 0]]
     assert [["active"], 3] in found["kvorum_keyspaces"]
 

@@ -518,12 +518,12 @@ def test_C8_compaction_resumes_after_restart(apply: ApplyUnderTest, tmp_path: Pa
     puts = [PutRequest(key=b"%d" % (number % 10)) for number in range(300)]
     apply.run_once(apply.entries(normal_entry(batch(*puts))))
     apply.run_once(apply.entries(normal_entry(batch(CompactionRequest(revision=301, physical=True), first=301))))
-    assert apply.components.compactor.due_at is not None
+    assert apply.components.compactions.default.due_at is not None
     apply.take_replies()
     apply.close()
     restarted = ApplyUnderTest(tmp_path)
-    assert restarted.components.compactor.due_at is not None
-    while restarted.components.compactor.due_at is not None:
+    assert restarted.components.compactions.default.due_at is not None
+    while restarted.components.compactions.default.due_at is not None:
         restarted.run_once()
     assert restarted.log.has("finished scheduled compaction")
     assert restarted.apply._store.compaction.finished_revision == 301

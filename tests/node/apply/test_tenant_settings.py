@@ -88,7 +88,7 @@ def test_operations_of_earlier_releases_store_tenant_settings_unchecked(member):
     first, second = member.create("a", settings=settings), member.create("b")
     member.change(second, "UPDATE", settings=settings)
     assert member.describe(first).entry.settings == member.describe(second).entry.settings
-    assert {keyspace.weight for keyspace in member.machine.named.by_id.values()} == {1000}
+    assert {keyspace.weight for keyspace in member.machine.keyspaces.named.values()} == {1000}
     member.change(first, "DELETE")
     assert 'keyspace "b" has' in provision(member, "c", common_names=["cn"])
 

@@ -47,7 +47,7 @@ UNCHECKED: Final = (
     *(Op.STREAM_CREDIT, Op.ACCESS),  # internal to the front
     *(Op.AUTHENTICATE, Op.AUTH_STATUS, Op.PASSWORD, Op.TOKEN),  # precede authentication (A36, A58)
     *(Op.PUBLISH, Op.CLUSTER_VERSION, Op.LEASE_CHECKPOINT),  # internal to members
-    *(Op.V2_WRITE, Op.V2_OVERWRITE),  # v2 has users of its own
+    *(Op.V2_WRITE, Op.V2_OVERWRITE, Op.V2_READ),  # v2 has users of its own
     # already checked by IS_ROOT
     *(Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE, Op.MOVE_LEADER),
 )

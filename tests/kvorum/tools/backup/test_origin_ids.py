@@ -29,7 +29,7 @@ def started(cluster, release=THIS_RELEASE, origin_id=0):
 
 
 def restored_from(source, cluster):
-    cluster.machine.store.database.pending[origin.ROW] = origin.successor(source.machine.read_origin())
+    cluster.machine.default.store.database.pending[origin.ROW] = origin.successor(source.machine.cluster.read_origin())
     return started(cluster)
 
 
@@ -44,10 +44,10 @@ async def outlast_retention(world, follow, is_running, directory):
 @simulated
 async def test_origin_survives_restarts_and_is_renewed_after_an_earlier_release_has_run(new_cluster):
     cluster = started(new_cluster(1), EARLIER)
-    assert not cluster.machine.read_origin().id
-    first = started(cluster).machine.read_origin()
-    assert first.id and not first.began_empty and started(cluster).machine.read_origin() == first
-    assert started(started(cluster, EARLIER)).machine.read_origin().ancestors == [first.id]
+    assert not cluster.machine.cluster.read_origin().id
+    first = started(cluster).machine.cluster.read_origin()
+    assert first.id and not first.began_empty and started(cluster).machine.cluster.read_origin() == first
+    assert started(started(cluster, EARLIER)).machine.cluster.read_origin().ancestors == [first.id]
 
 
 @is_running

@@ -66,7 +66,9 @@ class Cluster(Member):
 
     def entries(self, name=None):
         return [
-            keyspace.replica.entry for keyspace in self.machine.named.by_id.values() if name in (None, keyspace.name)
+            keyspace.replica.entry
+            for keyspace in self.machine.keyspaces.named.values()
+            if name in (None, keyspace.name)
         ]
 
     def advance(self, _seconds=0):
@@ -112,7 +114,7 @@ class Cluster(Member):
 
     def events(self, address, start):
         """Stands in for the watch process: the stored history from a revision on."""
-        store = (self.machine.named.find(address, Op.RANGE) if address else self.machine).store
+        store = (self.machine.keyspaces.find(address, Op.RANGE) if address else self.machine.default).store
         response = rpc.WatchResponse(header=rpc.ResponseHeader(cluster_id=self.id, revision=store.revision))
         if start < store.compacted_revision:
             response.canceled, response.compact_revision = True, store.compacted_revision
@@ -161,7 +163,7 @@ class KeyspaceWire(SimulatedConnection):
         machine.commit()
         with tempfile.TemporaryFile() as file:
             try:
-                write_store(file, machine.store.database, self._cluster.id)
+                write_store(file, machine.default.store.database, self._cluster.id)
             except FileNotFoundError as error:
                 raise ReplicationError(str(error)) from None
             file.flush()

@@ -129,7 +129,7 @@ class StandbyWorld:
     def revisions(self, cluster, name):
         """The mod revisions of the keys in the name's only copy."""
         (entry,) = cluster.entries(name)
-        current = cluster.machine.named.by_id[entry.id].store.mvcc.current
+        current = cluster.machine.keyspaces.named[entry.id].store.mvcc.current
         return [current.get(key)[2] for key in sorted(current.index)]
 
     def lag_s(self, name):

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from kvorum.node.apply.machine.named import NamedKeyspaces
+from kvorum.node.apply.machine.named import Keyspaces
 from kvorum.node.apply.machine.replica import Replica
 from kvorum.node.links.requests import ADDRESS, Op
 from kvorum.pb import rpc_pb2 as rpc
@@ -208,8 +208,8 @@ async def thaws_instead_of_retiring(self, attempt):
     await OperatorClient(self._connection).thaw(attempt)
 
 
-def reads_in_any_state(self, user, op, find=NamedKeyspaces.find):
-    found = self.by_id.get(ADDRESS.unpack_from(user)[0])
+def reads_in_any_state(self, user, op, find=Keyspaces.find):
+    found = self.named.get(ADDRESS.unpack_from(user)[0])
     if found is None or op != Op.RANGE:
         return find(self, user, op)
     found.check_read = lambda *_: None
@@ -230,7 +230,7 @@ def promotes_without_history(self, body, change=Replica.change_entry):
     return reply
 
 
-def revokes_in_all_keyspaces(self, user, op, body, execute=NamedKeyspaces.execute):
+def revokes_in_all_keyspaces(self, user, op, body, execute=Keyspaces.execute):
     if op == Op.LEASE_REVOKE:
         for keyspace in self.serving_copies("neighbour"):
             if keyspace.lessor.exists(rpc.LeaseRevokeRequest.FromString(body).ID):
@@ -250,10 +250,10 @@ def keeps_the_seeded_settings(*arguments, **_options):
     ("owner", "name", "bug", "symptom"),
     [
         (Cutover, "_retire", thaws_instead_of_retiring, "two copies are active"),
-        (NamedKeyspaces, "find", reads_in_any_state, "not linearizable"),
+        (Keyspaces, "find", reads_in_any_state, "not linearizable"),
         (OperatorClient, "freeze", shortens_leases, "the lock is held twice"),
         (Replica, "change_entry", promotes_without_history, "an event was lost"),
-        (NamedKeyspaces, "execute", revokes_in_all_keyspaces, "a neighbour has changed"),
+        (Keyspaces, "execute", revokes_in_all_keyspaces, "a neighbour has changed"),
         (CatalogClient, "delete", deletes_nothing, "an unfinished copy remains"),
         (move, "CutoverOptions", keeps_the_seeded_settings, "an update was lost"),
     ],

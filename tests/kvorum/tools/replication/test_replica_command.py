@@ -256,7 +256,7 @@ def test_move_keeps_a_replica_whose_source_is_forced_as_the_move_starts(site, mo
 
 @pytest.mark.parametrize("mode", ["default"])
 def test_follow_keeps_a_new_replica_whose_unlinked_source_was_restored_during_the_import(site, mode, monkeypatch):
-    load, source = Importer.load, site.world.source.machine.replica
+    load, source = Importer.load, site.world.source.machine.default.replica
 
     async def load_and_restore(*arguments, **options):
         replica = await load(*arguments, **options)

@@ -76,7 +76,7 @@ async def test_idle_keyspaces_get_no_calls_of_their_own_and_are_reported_as_caug
     assert set(addressed) == {"Replicate"} and len(addressed) <= 9, "only the shared report"
     assert all(request.changed_since for _, name, request in operator.calls if name == "List")
     assert max(map(world.lag_s, world.acknowledged)) < 1.5
-    metrics = KeyspaceMetrics(world.target.machine.named.by_id).snapshot(0)
+    metrics = KeyspaceMetrics(world.target.machine.keyspaces.named).snapshot(0)
     assert now() - metrics["kvorum_keyspaces_caught_up_timestamp_seconds"] < 1.5
     world.down.add(world.source)
     await asyncio.sleep(5)
@@ -87,12 +87,12 @@ async def test_idle_keyspaces_get_no_calls_of_their_own_and_are_reported_as_caug
 
 @simulated
 async def test_standby_of_members_without_partial_lists_reads_whole_catalogs(clusters, monkeypatch):
-    def list_as_before(self, body, free_bytes, list_page=named.NamedKeyspaces.list_page):
+    def list_as_before(self, body, free_bytes, list_page=named.Keyspaces.list_page):
         request = ListRequest.FromString(body)
         request.ClearField("changed_since")
         return list_page(self, request.SerializeToString(), free_bytes) + b"\x50\0\x60\0"  # no index or total
 
-    monkeypatch.setattr(named.NamedKeyspaces, "list_page", list_as_before)
+    monkeypatch.setattr(named.Keyspaces, "list_page", list_as_before)
     world = StandbyWorld(clusters)
     operator = await following(world)
     world.change("a", "DELETE")

@@ -26,7 +26,7 @@ ATTEMPT = Attempt(id=5)
 class ReplicaMachine(MachineUnderTest):
     @property
     def entry(self):
-        return self.machine.replica.entry
+        return self.machine.default.replica.entry
 
     def call(self, request, user=INTERNAL_USER):
         _, code, body = self.execute(normal_entry(batch(request, user=user)))[-1]

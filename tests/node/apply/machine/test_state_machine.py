@@ -176,7 +176,8 @@ def test_replies_go_only_to_requests_of_this_member_and_incarnation(machine: Mac
     machine.commit()
     assert machine.store.revision == 7
     replied = {
-        origin: [sequence for sequence, _, _ in replies(packed)] for origin, packed in machine.machine.replies.items()
+        origin: [sequence for sequence, _, _ in replies(packed)]
+        for origin, packed in machine.machine.context.replies.items()
     }
     assert replied == {FRONT: [5, 6], FRONT + 1: [9], Process.APPLY: [3]}
 
@@ -268,17 +269,17 @@ def test_lease_grant_and_revoke_apply_with_expected_headers_and_errors(machine: 
     assert (code, PutResponse.FromString(body).header.revision) == (0, 4)
     assert machine.request(LeaseRevokeRequest(ID=-5)) == _error_reply(errors.LEASE_NOT_FOUND)
     assert machine.request(PutRequest(key=b"b", lease=-5)) == _error_reply(errors.LEASE_NOT_FOUND)
-    assert (machine.machine.leases_granted, machine.machine.leases_revoked) == (1, 1)
+    assert (machine.machine.context.leases_granted, machine.machine.context.leases_revoked) == (1, 1)
 
 
 def test_C7_physical_compaction_reply_is_deferred_only_on_proposing_member(machine: MachineUnderTest) -> None:
     machine.request(PutRequest(key=b"a"))
     assert machine.execute(normal_entry(batch(CompactionRequest(revision=1, physical=True), first=8))) == []
-    assert machine.physical.waiting == [(FRONT, 8)]
+    assert machine.compaction_waiters() == [(FRONT, 8)]
     assert machine.request(CompactionRequest(revision=1, physical=True)) == _error_reply(errors.COMPACTED)
     foreign = normal_entry(batch(CompactionRequest(revision=2, physical=True), member=1))
     assert machine.execute(foreign) == []
-    assert machine.physical.waiting == [(FRONT, 8)], "the other member defers the reply to its own client"
+    assert machine.compaction_waiters() == [(FRONT, 8)], "the other member defers the reply to its own client"
 
 
 def _error_reply(status: errors.Status) -> tuple[int, bytes]:
@@ -324,7 +325,7 @@ def test_physical_compaction_reply_is_deferred_with_auth_enabled(machine: Machin
     machine.request(PutRequest(key=b"a"), INTERNAL_USER)
     root = pack_user("root", 7, AuthMethod.LOGIN)
     assert machine.execute(normal_entry(batch(CompactionRequest(revision=2, physical=True), user=root))) == []
-    assert machine.physical.waiting == [(FRONT, 1)]
+    assert machine.compaction_waiters() == [(FRONT, 1)]
 
 
 def test_internal_proposal_needs_no_user(machine: MachineUnderTest) -> None:
@@ -341,7 +342,7 @@ def test_all_fronts_are_notified_of_auth_change_before_reply(machine: MachineUnd
     while not machine.machine.step():
         pass
     notification = (ACCESS_SEQUENCE, MORE, b"\0\0")
-    first, second = (list(replies(machine.machine.replies[front])) for front in (FRONT, FRONT + 1))
+    first, second = (list(replies(machine.machine.context.replies[front])) for front in (FRONT, FRONT + 1))
     assert (first[0], second) == (notification, [notification])
     assert first[1][:2] == (1, 0)
 

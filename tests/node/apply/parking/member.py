@@ -96,7 +96,11 @@ class ParkingMember(Member):
     def rows(self):
         """Without the rows that hold the cursor."""
         self.machine.commit()
-        return {row: value for row, value in self.machine.store.database.scan(b"", b"\xff") if not row.endswith(CURSOR)}
+        return {
+            row: value
+            for row, value in self.machine.default.store.database.scan(b"", b"\xff")
+            if not row.endswith(CURSOR)
+        }
 
 
 def operator(address):
@@ -104,7 +108,7 @@ def operator(address):
 
 
 def keyspace_at(member, address):
-    return member.machine.named.with_id_of(address) if address else member.machine
+    return member.machine.keyspaces.with_id_of(address) if address else member.machine.default
 
 
 def long_txn(compares):

@@ -133,7 +133,7 @@ def test_denied_shared_request_does_not_stop_the_log(secured, shared):
     denied = secured.submit(b"", shared, user=GUEST)
     create = secured.submit(b"", CreateRequest(name="a", nonce=1, lineage=1), user=ROOT)
     assert secured.responses.get(denied) == errors.PERMISSION_DENIED
-    assert create in secured.responses and secured.machine.queue
+    assert create in secured.responses and secured.machine.default.queue
 
 
 def test_shared_request_is_allowed_by_a_parked_grant_of_the_root_role(secured):
@@ -160,7 +160,7 @@ def test_disabling_disabled_authentication_does_not_delay_the_operator(member):
 
 
 def test_parked_change_of_a_password_applies_to_the_next_request(secured):
-    old = pack_user("root", secured.machine.users.revision, AuthMethod.LOGIN)
+    old = pack_user("root", secured.machine.default.users.revision, AuthMethod.LOGIN)
     secured.submit(b"", rpc.AuthUserChangePasswordRequest(name="root", hashedPassword="aQ=="), user=old)
     check, password = secured.query(b"", Op.IS_ROOT, user=old), secured.query(b"", Op.PASSWORD, b"root", user=b"")
     stale_login, login = (
@@ -308,7 +308,7 @@ def test_requests_that_overtake_parked_ones_have_the_results_of_strict_log_order
             one.load(b"")
             one.load(named)
         for number in range(1, 150):
-            revision = rng.choice((999, plain.machine.users.revision))
+            revision = rng.choice((999, plain.machine.default.users.revision))
             user = rng.choice([pack_user(name, revision, AuthMethod.LOGIN) for name in ("root", "root", "guest")])
             address, request, draw = rng.choice((b"", b"", named)), random_change(rng), rng.random()
             if draw < 0.1:

@@ -108,11 +108,13 @@ def test_postponed_ranges_see_what_they_would_have_seen_within_the_write(tmp_pat
             first, expected, requests = postponing.sequence, [], []
             for _ in range(8):
                 keys = rng.sample([b"%03d" % n for n in range(12)], 12)
-                requests.append(rpc.TxnRequest(success=random_operations(rng, keys, inline.machine.store.revision)))
+                requests.append(
+                    rpc.TxnRequest(success=random_operations(rng, keys, inline.machine.default.store.revision))
+                )
                 monkeypatch.setattr(steps, "STEP_ROWS", 10**6)
                 expected += inline.call(b"", requests[-1])
             monkeypatch.setattr(steps, "STEP_ROWS", rng.choice((1, 8, 30)))
             postponing.submit(b"", *requests)
             postponing.settle()
             assert [postponing.responses[first + n] for n in range(8)] == expected
-        assert not postponing.machine.store.compaction.pins
+        assert not postponing.machine.default.store.compaction.pins

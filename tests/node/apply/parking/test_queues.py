@@ -201,7 +201,7 @@ def test_backup_during_a_large_write_has_the_revision_before_it(member, noisy):
     member.call(noisy, rpc.LeaseGrantRequest(ID=1, TTL=60))
     member.load(noisy, lease=1)
     member.machine.commit()
-    database = member.machine.store.database
+    database = member.machine.default.store.database
 
     def backup():
         file = BytesIO()
@@ -235,7 +235,7 @@ def test_store_has_format_7_only_while_requests_are_parked(member, noisy):
 
     member.submit(noisy, DELETE_ALL, PUT)
     member.crash()
-    member.machine.store.database.flush()
+    member.machine.default.store.database.flush()
     assert stored_format() == (7, True)
     member.restart()
     assert stored_format() == (5 if noisy else 3, False)
@@ -379,7 +379,7 @@ def test_rows_and_responses_do_not_depend_on_steps_or_crashes(tmp_path, monkeypa
             address = rng.choice(addresses)
             requests = [rng.choice((random_request, large_request))(rng) for _ in range(4)]
             requests.append(rpc.LeaseGrantRequest(ID=1, TTL=60))
-            has_alarm = bool(plain.machine.alarms.active())
+            has_alarm = bool(plain.machine.default.alarms.active())
             if rng.random() < (0.5 if has_alarm else 0.1):
                 action = "DEACTIVATE" if has_alarm else "ACTIVATE"
                 address, requests = b"", [rpc.AlarmRequest(action=action, alarm="NOSPACE")]
@@ -421,7 +421,7 @@ def test_cursor_within_an_entry_survives_commits_before_the_entry_is_redelivered
     assert member.machine.parking.queues
     member.settle()
     member.machine.commit()
-    assert member.machine.store.database.position.cursor == cursor
+    assert member.machine.default.store.database.position.cursor == cursor
 
 
 def test_new_leader_does_not_expire_a_lease_whose_renewal_is_parked(member, noisy):
@@ -460,4 +460,4 @@ def test_link_is_not_parked_so_that_a_forced_new_cluster_finds_it(member):
     member.submit(b"", DELETE_ALL, ChangeRequest(action="LINK", new_id=1, lineage=1))
     while member.machine.has_frame:
         member.run_once()
-    assert member.machine.membership.store_format == CATALOG_FORMAT
+    assert member.machine.cluster.membership.store_format == CATALOG_FORMAT

@@ -69,7 +69,7 @@ class ReadsUnderTest:
 
     @property
     def long_reads(self) -> int:
-        return self.reads.backlog.count(self.machine.machine)
+        return self.reads.backlog.count(self.machine.machine.default)
 
     def request(self, *requests: tuple[int, bytes]) -> list[tuple[int, int, bytes]]:
         """Sends the reads and returns all replies."""

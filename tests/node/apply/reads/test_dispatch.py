@@ -471,7 +471,7 @@ def test_M6_member_list_returns_bootstrap_members(under_test: ReadsUnderTest) ->
 
 def test_unknown_read_op_is_fatal(under_test: ReadsUnderTest) -> None:
     under_test.reads.on_frame(reads_frame((99, b"")))
-    with pytest.raises(AssertionError, match="kind 99"):
+    with pytest.raises(KeyError, match="99"):
         under_test.run_once()
 
 

@@ -46,7 +46,7 @@ class V2Member(Member):
 
     @property
     def database(self):
-        return self.machine.store.database
+        return self.machine.default.store.database
 
     def call(self, action, path=b"", ttl=None, **fields):
         """The status and the JSON, or an API error."""
@@ -128,12 +128,12 @@ def test_random_writes_expiry_and_restarts_agree_with_a_model_and_leave_no_rows(
         member.call(Action.DELETE, name, flags=RECURSIVE)
     member.advance(1)
     assert {row[:2] for row, _ in member.rows()} == {rows.STATE, rows.EVENTS}
-    assert member.machine.store.v2.size_bytes == 0
+    assert member.machine.default.store.v2.size_bytes == 0
 
 
 def test_store_format_is_raised_only_by_first_v2_write(member):
     member.write(b"", PutRequest(key=b"k"))
-    assert member.machine.v2 is None
+    assert member.machine.cluster.v2 is None
     assert member.call(Action.GET) == (200, {"action": "get", "node": {"dir": True}})
     member.advance(2)
     assert member.database.format < 6 and not member.rows()
@@ -372,7 +372,7 @@ def test_listing_a_queue_scans_no_deleted_rows(member, monkeypatch, stuck):
         assert len(member.keys()) == 2 + min(number, stuck)
         assert not [row for row in deleted for start, end in scanned if start <= row < end]
         if number >= stuck:
-            deleted.append(member.machine.v2.tree.row_of(job))
+            deleted.append(member.machine.cluster.v2.tree.row_of(job))
             member.call(Action.DELETE, job)
 
 
