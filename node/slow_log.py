@@ -22,6 +22,11 @@ class SlowLog:
         self._second = 0
         self._lines = 0
 
+    @property
+    def is_over_limit(self) -> bool:
+        """Whether the rate limit has dropped a line in the current second."""
+        return self._lines > MAX_LINES_PER_S and self._second == int(self.unix_s())
+
     def write(self, message: str, fields: Callable[[], Mapping[str, object]]) -> None:
         """Logs one line. `fields` is evaluated only within the rate limit."""
         second = int(self.unix_s())

@@ -10,6 +10,7 @@ from kvorum.base.protocol import keyspaces
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.node.front.keyspaces.operators import OperatorAuth, credential_of
+from kvorum.node.front.keyspaces.router import STREAMS
 from kvorum.node.front.member import ANONYMOUS, Member, resolve_user, with_credentials
 from kvorum.node.links.requests import USER, AuthMethod
 from kvorum.server.audit.calls import Auditor
@@ -44,9 +45,10 @@ class MemberAuditor(Auditor):
             keyspace_id, epoch, _ = keyspaces.split_path(call.keyspace) or (0, 0, "")
             call.keyspace = self.name_of(keyspace_id, epoch) or f"id:{keyspace_id:x}"
 
-    def wrap_scoped(self, scope: Scope, handler: Callable[..., Any], *, is_stream: bool) -> Callable[..., Any]:
+    def wrap_scoped(self, scope: Scope, method: str, handler: Callable[..., Any]) -> Callable[..., Any]:
         """Completes the identity of a call that the router has admitted to a named keyspace."""
         member, name, is_operator = scope.member, scope.name, scope.is_operator
+        is_stream = method in STREAMS
 
         def handle(sink: Any, *arguments: Any) -> Any:
             call, head = sink.audited_call, arguments[0 if is_stream else 1]

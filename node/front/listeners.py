@@ -6,13 +6,15 @@ import asyncio
 import socket
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 
-from kvorum.base.telemetry.log import Logger
+from kvorum.base.protocol.keyspaces import ROUTES
+from kvorum.base.telemetry.series import MetricValues
 from kvorum.base.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
-from kvorum.base.wire.routes import RequestContext
 from kvorum.base.wire.server import CLOSED_FOR_VIOLATION, Server
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls
-from kvorum.node.front.handlers import Handlers
+from kvorum.node.front.core import Front
+from kvorum.node.front.http.metrics import grpc_metrics, traffic_metrics
 from kvorum.node.front.http.routes import ClientHttp, MetricsHttp
 from kvorum.node.processes.child import ChildContext, Listener, ListenerKind
 from kvorum.node.tls import reloading_server_context
@@ -24,24 +26,15 @@ class Listeners:
     `http_for` returns the HTTP endpoints of a listener, or None if it serves only gRPC.
     """
 
-    def __init__(
-        self,
-        child: ChildContext,
-        logger: Logger,
-        handlers: Handlers,
-        http_for: Callable[[Listener], MetricsHttp | ClientHttp | None],
-        request_context: RequestContext,
-        has_tenants: Callable[[], bool],
-        is_ready: Callable[[], bool],
-    ) -> None:
-        self._child = child
-        self._logger = logger
-        self._has_tenants = has_tenants
+    def __init__(self, front: Front, http_for: Callable[[Listener], MetricsHttp | ClientHttp | None]) -> None:
+        self._child = child = front.child
+        self._logger = logger = front.runtime.logger
+        self._has_tenants = lambda: front.calls.admission.has_tenants
         self._acceptors: list[Acceptor] = []
         self._rejection_log = RejectionLog(logger, "rejected connection on client endpoint", time.monotonic)
         self._servers: dict[tuple[ListenerKind, bool], Server] = {}
         violations = RejectionLog(logger, CLOSED_FOR_VIOLATION, time.monotonic)
-        unary, streams = handlers.all_unary(), handlers.all_streams()
+        unary, streams = front.handlers.all_unary(), front.handlers.all_streams()
         for listener in child.listeners:
             serves, http = listener.serves, http_for(listener)
             has_grpc = serves in (ListenerKind.ALL, ListenerKind.GRPC)
@@ -53,16 +46,19 @@ class Listeners:
                 limits=_server_limits(child, limits_pings),
                 http1=http,
                 http2=http if listener.is_secure else None,  # with TLS, HTTP clients may also negotiate HTTP/2 (HT21)
-                request_context=request_context,
+                request_context=front.calls.request_context,
                 on_violation=violations.report,
-                is_ready=is_ready,
+                is_ready=lambda: bool(front.member.leader),
             )
+        for server in self.servers:
+            front.metric_sources += (partial(_default_metrics, server), partial(_named_metrics, server))
 
     @property
     def servers(self) -> list[Server]:
         return list(self._servers.values())
 
-    async def open(self, listeners: Sequence[Listener]) -> None:
+    def open(self, *, for_metrics: bool) -> None:
+        listeners = [item for item in self._child.listeners if (item.serves is ListenerKind.METRICS) is for_metrics]
         for fd in dict.fromkeys(listener.fd for listener in listeners):
             self._acceptors.append(self._open(fd, [listener for listener in listeners if listener.fd == fd]))
 
@@ -89,6 +85,17 @@ class Listeners:
         for acceptor in self._acceptors:
             acceptor.close()
         await asyncio.gather(*(server.stop_accepting() for server in self.servers))
+
+
+def _default_metrics(server: Server) -> MetricValues:
+    routes = {path: route for path, route in server.routes.items() if not path.startswith(ROUTES)}
+    return grpc_metrics(routes) | traffic_metrics(server.bytes_received, server.bytes_sent)
+
+
+def _named_metrics(server: Server) -> MetricValues:
+    """Calls of named keyspaces count under the same methods."""
+    used = ((path, route) for path, route in server.routes.items() if route.started and path.startswith(ROUTES))
+    return grpc_metrics({path.removeprefix(ROUTES): route for path, route in used})
 
 
 def _server_limits(child: ChildContext, limits_pings: bool) -> ServerLimits:

@@ -12,7 +12,7 @@ from kvorum import errors
 from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.base.wire.routes import CancelReason, ReplyStream, Sink
 from kvorum.node.front.dispatch.calls import ClientSink
-from kvorum.node.front.dispatch.interfaces import Calls
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.links.requests import MAX_NAME_BYTES, AuthMethod, Op, pack_rejected_user, pack_user
 
 
@@ -121,7 +121,7 @@ class Member:
     member_id: int
     cluster_id: int
     limits: Limits
-    calls: Calls
+    calls: KeyspaceCalls
     term: int = 0
     leader: int = 0
     is_changing_leader: bool = False

@@ -4,10 +4,6 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.base.timers import CallLater
-
-CHECK_INTERVAL_S: Final = 0.5
-
 MIN_OUTAGE_S: Final = 1.25
 """Proxies and gateways leave a member only after a longer time."""
 
@@ -16,13 +12,10 @@ RECENT_S: Final = 10.0
 
 
 class Outages:
-    def __init__(self, has_leader: Callable[[], bool], now: Callable[[], float], call_later: CallLater) -> None:
-        self._has_leader = has_leader
+    def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._call_later = call_later
         self._available_at = math.inf  # a member has no clients before its first leader
         self._outage_at = -math.inf
-        self._check()
 
     def is_recent(self) -> bool:
         now = self._now()
@@ -30,12 +23,8 @@ class Outages:
             self._outage_at = now
         return now - self._outage_at < RECENT_S
 
-    def update(self) -> None:
-        """Call it when the leader changes, because the member may hang before the next periodic check."""
+    def update(self, *, has_leader: bool) -> None:
+        """Call it on every tick, and when the leader changes, because the member may hang before the next tick."""
         self.is_recent()
-        if self._has_leader():
+        if has_leader:
             self._available_at = self._now()
-
-    def _check(self) -> None:
-        self.update()
-        self._call_later(CHECK_INTERVAL_S, self._check)

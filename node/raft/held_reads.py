@@ -4,7 +4,7 @@ Reads that go to the apply process first wake it twice: to request the index, an
 This is only a shortcut for the normal case. If there is no leader, the leader changes or no response arrives, the reads
 go to the apply process without an index, and it retries or fails them like any others (`node/apply/read_index.py`).
 
-A front sends one small batch at a time (`node/front/dispatch/read_routing.py`), which bounds the memory.
+A front sends one small batch at a time (`node/front/dispatch/reads.py`), which bounds the memory.
 """
 
 from collections.abc import Callable

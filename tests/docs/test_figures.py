@@ -15,7 +15,7 @@ from kvorum.node.apply.v2 import accounts, listing, window
 from kvorum.node.flags import build, checks
 from kvorum.node.flags.table import FLAGS
 from kvorum.node.front.auth import passwords
-from kvorum.node.front.dispatch import admission, calls, lease_forwarding
+from kvorum.node.front.dispatch import admission, lease_forwarding, proposals, reads
 from kvorum.node.front.services import snapshots
 from kvorum.node.front.v2 import forms, watches
 from kvorum.node.links import v2
@@ -48,9 +48,9 @@ LIMITS = {
     "member, proxy: stall of a client within such a response": bodies.SWEEP_S * bodies.STALLED_SWEEPS,
     "member, proxy: stall of a client in the last output of a closing or timed-out connection": linger.STALL_S,
     "member: storage quota, `--quota-backend-bytes`": build.DEFAULT_QUOTA_BYTES,
-    "member: writes in flight, per front": calls.MAX_PROPOSALS,
-    "member: size of the writes in flight, per front": calls.MAX_PROPOSAL_BYTES,
-    "member: reads in flight, per front": calls.MAX_READS,
+    "member: writes in flight, per front": proposals.MAX_PROPOSALS,
+    "member: size of the writes in flight, per front": proposals.MAX_PROPOSAL_BYTES,
+    "member: reads in flight, per front": reads.MAX_READS,
     "member: snapshots in flight, per front": snapshots.MAX_SNAPSHOTS,
     "member: streams per connection; `--max-concurrent-streams` lowers it": ServerLimits.streams_hard_limit,
     "member: simple tokens of one tenant: a named keyspace, or a user of the default keyspace": (

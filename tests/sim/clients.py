@@ -30,7 +30,6 @@ from kvorum.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from tests.fakes import Head
 from tests.linearizability.history import History, Operation, Request, Session, is_rejection
 from tests.sim.clock import Scheduler
 from tests.sim.front import SimulatedFront
@@ -88,7 +87,7 @@ class Call:
         keyspace_id: int = 0,
     ) -> None:
         self.on_done: Callable[[bytes | Status | None], None]
-        self._head = Head({"token": (token,)} if token else None)
+        self._token = token
         self._on_client_gone: Callable[[], None] = lambda: None
         self._scheduler = scheduler
         self._generation = generation
@@ -108,7 +107,7 @@ class Call:
         front = random_serving_front(self._scheduler, generation)
         if front is not None:
             generation.calls[self] = None
-            front.worker.post(lambda: front.call(path, body, self, self._head, self._keyspace_id))
+            front.worker.post(lambda: front.call(path, body, self, self._token, self._keyspace_id))
         else:
             self._scheduler.call_after(client_latency_s(self._scheduler), lambda: self._finish(CONNECTION_REFUSED))
 
@@ -123,6 +122,9 @@ class Call:
     def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
         """See ClientSink."""
         self._on_client_gone = on_cancel
+
+    def trust(self) -> None:
+        """See ServerConnection."""
 
     def lost(self) -> None:
         """The member has died."""

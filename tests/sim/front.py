@@ -1,49 +1,31 @@
-"""A front without its transport: the real services, calls and watch streams, with clients in place of connections."""
+"""The shell of the real `Front` core in the simulator, with clients in place of connections."""
 
 from __future__ import annotations
 
 import struct
 from collections import deque
-from collections.abc import Callable, Iterable
-from functools import partial
-from math import ceil
-from random import Random
+from collections.abc import Callable
+from math import inf
+from types import SimpleNamespace
 from typing import Any, Protocol
 
-from kvorum import API_VERSION, errors
-from kvorum.base.protocol import methods
-from kvorum.base.protocol.keyspaces import ANY_EPOCH
-from kvorum.base.tenancy.time_slices import TimeSlices
-from kvorum.errors import Status
-from kvorum.node.config import Config
-from kvorum.node.front.auth.tokens import SimpleTokenProvider
-from kvorum.node.front.dispatch.calls import PendingCalls
-from kvorum.node.front.keyspaces.scope import Scope, SharedServices
-from kvorum.node.front.keyspaces.scopes import Scopes
-from kvorum.node.front.leader_history import LeaderHistory
-from kvorum.node.front.member import Limits, Member, with_admission
-from kvorum.node.front.publish import Publisher
-from kvorum.node.front.services import auth, cluster, kv, lease, maintenance, operator
-from kvorum.node.front.services.auth import Authenticator
-from kvorum.node.front.v2.routes import V2Routes
-from kvorum.node.front.watch.deliveries import Deliveries
-from kvorum.node.front.watch.service import WatchService
-from kvorum.node.links.frames import BACKUP, BACKUP_REQUEST, HEADER_BYTES, LEADERSHIP, SERVING, Kind, Process
-from kvorum.node.links.shared_indexes import SharedIndexes
-from kvorum.node.links.state import StateQueries, States, state_response
-from kvorum.pb.internal_pb2 import MembershipState, Publish
-from tests.fakes import Head
+from kvorum.base.protocol import keyspaces, methods
+from kvorum.base.telemetry.log import Logger
+from kvorum.node.front.core import Front
+from kvorum.node.front.features import Features
+from kvorum.node.front.runtime import FrontRuntime
+from kvorum.node.links.frames import HEADER_BYTES, LEADERSHIP, Kind
+from kvorum.node.processes.child import ChildContext
+from kvorum.node.processes.event_loop import TICK_S
 from tests.sim.bcrypt import SimulatedBcrypt
 from tests.sim.clock import Scheduler
 from tests.sim.links import SimulatedLinks
 from tests.sim.worker import Worker
 
-TICK_S = 0.5
 STREAMS = {"Watch": methods.WATCH, "LeaseKeepAlive": methods.KEEP_ALIVE, "RangeStream": methods.RANGE_STREAM}
 FRAMED = struct.Struct(">BI")
 
 
-NO_HEAD = Head()
 HIGH_WATER_BYTES = 4096
 """A stream is unwritable while this much is in flight to its client."""
 
@@ -82,11 +64,7 @@ class SimulatedStream:
 
     # the service's side
 
-    def open(self, opener: Callable[[Any, Any], Any]) -> None:
-        """Messages that have arrived earlier wait for this."""
-        if not self._cancelled:
-            self.handler = opener(self, NO_HEAD)
-            self._read()
+    connection = SimpleNamespace(trust=lambda: None)
 
     @property
     def writable(self) -> bool:
@@ -162,219 +140,93 @@ class SimulatedStream:
 
 
 class SimulatedFront:
-    """Stands in for `kvorum.node.front.process.Front` between its links and its services."""
+    """The event loop and the Transport of a `Front`."""
 
     def __init__(
         self,
-        *,
-        number: int,
-        config: Config,
-        member_id: int,
-        cluster_id: int,
-        incarnation: int,
+        child: ChildContext,
         links: SimulatedLinks,
-        indexes: SharedIndexes,
         worker: Worker,
         scheduler: Scheduler,
-        random: Random,
-        senders: Iterable[tuple[int, int]],
+        logger: Logger,
         on_leader: Callable[[int, int], None],
     ) -> None:
         self._links = links
         self.worker = worker
         self._scheduler = scheduler
-        self._config = config
         self._on_leader = on_leader
         self._soon: deque[Callable[[], None]] = deque()
-        limits = Limits(
-            max_request_bytes=config.max_request_bytes,
-            max_txn_ops=config.max_txn_ops,
-            min_lease_ttl_s=ceil(1.5 * config.election_timeout_s),
-            request_timeout_s=config.request_timeout_s,
-        )
-        self._leaders = LeaderHistory(member_id, config.election_timeout_s)
-        self.calls = PendingCalls(
-            origin=Process.FRONT + number,
-            member=member_id,
-            incarnation=incarnation,
-            send=links.send,
-            indexes=indexes,
-            call_soon=self._soon.append,
-            call_later=worker.call_later,
-            now=worker.now,
-            timeout_s=limits.request_timeout_s,
-            timeout_error=self._leaders.timeout_error,
-        )
-        states = self._states = StateQueries(links.send_control, worker.call_later)
-        self.member = Member(member_id, cluster_id, limits, self.calls)
-        self.member.client_cert_auth = True
-
-        def new_tokens(calls: Any, _keyspace: str) -> SimpleTokenProvider:
-            return SimpleTokenProvider(calls, worker.call_later, config.auth_tokens.ttl_s, random.randrange)
-
-        tokens = self.member.tokens = new_tokens(self.calls, "")
-        passwords = SimulatedBcrypt(worker, random).passwords
-        logins = Authenticator(self.calls, tokens, passwords)
-        new_lease_id = partial(random.getrandbits, 63)
-        self.unary = {
-            **auth.unary_handlers(self.member, passwords),
-            methods.AUTHENTICATE: with_admission(self.member, logins.authenticate),
-            **kv.unary_handlers(self.member),
-            **lease.unary_handlers(self.member, new_lease_id),
-            **maintenance.unary_handlers(self.member, states),
-            **operator.unary_handlers(self.member),
-            **cluster.unary_handlers(
-                self.member, max_learners=config.max_learners, unix_s=lambda: 1.7e9 + scheduler.now_s
-            ),
-        }
-        self.v2 = V2Routes(config, self.member, passwords, self.unary, states, lambda: int(scheduler.now_s * 1e9))
-        self.calls.on_v2_event = self.v2.watches.on_event
-        new_deliveries = partial(
-            Deliveries,
-            call_soon=self._soon.append,
-            call_later=worker.call_later,
-            now=worker.now,
-            random=random.random,
-            progress_interval_s=config.watch_progress_notify_interval_s,
-        )
-        self.deliveries = new_deliveries(self.member, send=links.send)
-        self.watches = WatchService(self.deliveries)
-        self._openers: dict[str, Callable[[Any, Any], Any]] = {
-            "Watch": self.watches.open,
-            "LeaseKeepAlive": lease.keep_alive_opener(self.member),
-            "RangeStream": kv.range_stream_opener(self.member),
-        }
-        slices = TimeSlices(self._soon.append, worker.now)
-        shared = SharedServices(
-            self.member, self.calls, states, passwords, None, new_tokens, new_deliveries, new_lease_id, slices
-        )
-        self._scopes = Scopes(shared, links.send, self._soon.append, worker.call_later)
-        self._snapshot_requests = 0
-        self._snapshots: dict[int, Callable[[str | None], None]] = {}
         self.serving = False
-        publish = Publish(
-            member_id=member_id,
-            name=config.name,
-            client_urls=[str(url) for url in config.advertise_client_urls],
-            version=API_VERSION,
+        runtime = FrontRuntime(
+            now=worker.now,
+            loop_time=worker.now,
+            unix_ns=lambda: int(scheduler.now_s * 1e9),
+            call_soon=self._soon.append,
+            call_later=worker.call_later,
+            run_in_thread=lambda work, on_done: worker.post(lambda: on_done(work())),
+            random=scheduler.random,
+            secure_random=scheduler.random,
+            logger=logger,
+            yield_cpu=lambda: None,
+            is_cpu_short=lambda: child.incarnation % 2 == 0,
         )
-        self._publisher = Publisher(
-            self.member,
-            self.calls,
-            publish if number == 0 else None,
-            on_published=lambda: None,
-            on_ready=self._start_serving,
-        )
-        for sender, kind in senders:
-            links.open_inlet(sender, kind)
+        self.core = Front(child, links, runtime, SimulatedBcrypt(worker, scheduler.random).passwords, self)
+        self.core.member.client_cert_auth = True  # There is no TLS, but each client has a certificate's name.
+        self.serve_v2 = Features(self.core).v2
+        self._handlers = self.core.handlers.all_unary() | self.core.handlers.all_streams()
         worker.run_once = self._run_once
         self._tick()
-        worker.call_later(config.election_timeout_s, self._check_leader)
 
-    def _start_serving(self) -> None:
+    def _run_once(self) -> float:
+        links = self._links
+        if frames := links.receive_control():
+            for frame in frames:
+                if frame.kind == Kind.LEADERSHIP:
+                    self._on_leader(*LEADERSHIP.unpack_from(frame.data, HEADER_BYTES)[:2])
+            self.core.on_control(frames)
+        if frames := links.receive():
+            self.core.on_data(frames)
+        while self._soon:
+            self._soon.popleft()()
+        return 0.0 if links.has_more_data or links.waiting else inf
+
+    def _tick(self) -> None:
+        self.worker.call_later(TICK_S, self._tick)
+        self.core.tick()
+
+    # Transport
+
+    def start_serving(self) -> None:
         self.serving = True
+
+    def flush(self) -> None:
+        """Each client schedules the delivery of its own responses."""
+
+    def share_input(self, _time_slices: object) -> None:
+        """Requests arrive parsed."""
 
     # clients
 
     @property
     def has_leader(self) -> bool:
-        return self.member.leader != 0
+        return self.core.member.leader != 0
 
-    def call(self, path: str, message: bytes, sink: Any, head: Head, keyspace_id: int = 0) -> None:
-        if keyspace_id:
-            self._in_keyspace(keyspace_id, path, lambda handler: handler(sink, 0, head, message), partial(sink.fail, 0))
-        else:
-            self.unary[path](sink, 0, head, message)
+    def call(self, method: str, message: bytes, sink: Any, token: str = "", keyspace_id: int = 0) -> None:
+        head = _head(method, token, keyspace_id)
+        self._handlers[keyspaces.route_of(head.path)](sink, 0, head, message)
 
-    def _in_keyspace(self, keyspace_id: int, path: str, run: Callable[[Any], None], fail: Callable[..., None]) -> None:
-        """Stands in for the router, without its check of the operator."""
-
-        def on_scope(scope: Scope | Status) -> None:
-            if isinstance(scope, Status):
-                fail(*scope)
-            else:
-                run(self._scopes.handler(scope, f"{scope.number}{path}", path))
-
-        self._scopes.open((keyspace_id, ANY_EPOCH if ".Operator/" in path else 1), on_scope)
+    def open_stream(self, name: str, client: StreamClient, keyspace_id: int = 0) -> SimulatedStream:
+        stream, head = SimulatedStream(client, self._scheduler, self.worker), _head(STREAMS[name], "", keyspace_id)
+        stream.handler = self._handlers[keyspaces.route_of(head.path)](stream, head)
+        return stream
 
     def take_snapshot(self, done: Callable[[str | None], None]) -> None:
         """Gives `done` the file's path on the member's disk, or None."""
-        self._snapshot_requests += 1
-        self._snapshots[self._snapshot_requests] = done
-        self._links.send_control(Process.APPLY, Kind.BACKUP_REQUEST, BACKUP_REQUEST.pack(self._snapshot_requests, 0))
+        call = SimpleNamespace(keyspace_id=0, start_streaming=done, fail=lambda _text: done(None))
+        self.core.shared.snapshots.request_file(call)
 
-    def open_stream(self, name: str, client: StreamClient, keyspace_id: int = 0) -> SimulatedStream:
-        stream = SimulatedStream(client, self._scheduler, self.worker)
-        if keyspace_id:
-            self._in_keyspace(keyspace_id, STREAMS[name], stream.open, stream.end)
-        else:
-            stream.open(self._openers[name])
-        return stream
 
-    # incoming frames
-
-    def _run_once(self) -> float:
-        links = self._links
-        for frame in links.receive_control():
-            kind = frame.kind
-            if kind == Kind.STATE:
-                self._states.on_state(frame)
-            elif kind == Kind.STATE_REQUEST:
-                links.send_control(frame.sender, Kind.STATE, state_response(frame, {}))
-            elif kind == Kind.LEADERSHIP:
-                term, leader, _, single_voter = LEADERSHIP.unpack_from(frame.data, HEADER_BYTES)
-                self.calls.on_leadership(single_voter=single_voter)
-                self._on_leadership(term, leader)
-            elif kind == Kind.BACKUP:
-                number, succeeded = BACKUP.unpack_from(frame.data, HEADER_BYTES)
-                text = frame.data[HEADER_BYTES + BACKUP.size :].decode()
-                self._snapshots.pop(number)(text if succeeded else None)
-            elif kind == Kind.MEMBERS:
-                state = MembershipState.FromString(frame.data[HEADER_BYTES:])
-                self._leaders.voters = [member.ID for member in state.members if not member.isLearner]
-                self._publisher.on_members(state)
-                self._scopes.sync_cluster_state()
-            else:
-                assert kind == Kind.SERVING, f"a front got a control frame of kind {kind}"
-                self.calls.on_serving(*SERVING.unpack_from(frame.data, HEADER_BYTES)[1:])
-                self._publisher.on_caught_up()
-        for frame in links.receive():
-            if frame.kind == Kind.REPLIES:
-                self.calls.on_replies(frame.data)
-            elif frame.kind == Kind.KEYSPACE_DELIVERIES:
-                self._scopes.on_deliveries(frame.data, is_only_frame=True)
-            else:
-                assert frame.kind == Kind.DELIVERIES, f"a front got a frame of kind {frame.kind}"
-                self.deliveries.on_deliveries(frame.data, is_only_frame=True)
-            links.consume(frame.sender, frame.kind, frame.end - frame.start)
-        while self._soon:
-            self._soon.popleft()()
-        return 0.0 if links.has_more_data or links.waiting else float("inf")
-
-    def _on_leadership(self, term: int, leader: int) -> None:
-        self._on_leader(term, leader)
-        self.member.term = term
-        self.member.leader = leader
-        self._scopes.sync_cluster_state()
-        self._leaders.on_leadership(leader, self.worker.now())
-        self.calls.leader_reads.on_leader(leader)
-        self._publisher.advance()
-
-    def _tick(self) -> None:
-        self.worker.call_later(TICK_S, self._tick)
-        oldest_s = self.calls.oldest_proposal_s
-        if oldest_s is not None and self.worker.now() - oldest_s > self.member.limits.request_timeout_s / 2:
-            self._states.query({Process.RAFT}, self._on_raft_state)
-        self.calls.expire()
-        self._publisher.advance()
-
-    def _on_raft_state(self, states: States) -> None:
-        connected = states.get(Process.RAFT, {}).get("connected_since")
-        self._leaders.connected_since = None if connected is None else dict(connected)
-
-    def _check_leader(self) -> None:
-        if self._leaders.check_leaderless():
-            self.watches.close_leaderless()
-            for stream in list(self.member.leader_streams):
-                stream.stop(errors.NO_LEADER)
-        self.worker.call_later(self._config.election_timeout_s, self._check_leader)
+def _head(method: str, token: str, keyspace_id: int) -> SimpleNamespace:
+    epoch = keyspaces.ANY_EPOCH if ".Operator/" in method else 1
+    prefix = keyspaces.path_prefix(keyspace_id, epoch) if keyspace_id else ""
+    return SimpleNamespace(path=prefix + method, metadata={"token": (token,)} if token else {})

@@ -16,7 +16,8 @@ from kvorum.node.apply.reads import sliced
 from kvorum.node.apply.v2 import machine as v2_machine
 from kvorum.node.apply.v2 import tree, window
 from kvorum.node.apply.writes import flusher
-from kvorum.node.front.dispatch import calls
+from kvorum.node.front.dispatch import proposals as front_proposals
+from kvorum.node.front.services import lease
 from kvorum.node.front.watch import deliveries as watch_deliveries
 from kvorum.node.front.watch import service as front_watch
 from kvorum.node.links import inbox
@@ -39,7 +40,7 @@ _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
     (registry, "MAX_REVISIONS", (3, 1000)),
     (catchup, "MAX_HITS", (4, 8192)),
     (registry, "LINGER_S", (0.5, 10.0)),
-    (calls, "MAX_PROPOSALS", (3, 20_000)),
+    (front_proposals, "MAX_PROPOSALS", (3, 20_000)),
     (proposer, "MAX_BACKLOG_BYTES", (2_000, 64 << 20)),
     (proposals, "MAX_HELD_BYTES", (500, 64 << 20)),
     (read_index, "MAX_WAITING", (2, 200_000)),
@@ -58,6 +59,10 @@ _V2_CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
 _FIXED: tuple[tuple[Any, str, Any], ...] = (
     (lessor, "CHECKPOINT_INTERVAL_S", 0.5),
     (engine, "LARGE_VALUE_BYTES", 20),
+    (lease, "MIN_HOLD_STREAMS", 1),
+    (lease, "MIN_PERIOD_S", 0.3),
+    (sliced, "LARGE_REPLY_BYTES", 200),
+    (sliced, "_MIN_PIECE_BYTES", 40),
     (migration, "SLICE_BYTES", 200),
     (named, "NamedStore", ObservedNamedStore),
 )

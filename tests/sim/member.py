@@ -270,7 +270,7 @@ class Generation:
             indexes=self.indexes,
         )
         processes = [lambda: self._start_apply(child), self._start_watch, self._start_raft]
-        processes += [partial(self._start_front, front) for front in FRONTS]
+        processes += [partial(self._start_front, child, front) for front in FRONTS]
         self.scheduler.random.shuffle(processes)  # what each does at its start may come in any order
         for start_process in processes:
             start_process()
@@ -407,29 +407,11 @@ class Generation:
         worker.run_once = run_once
         worker.wake()
 
-    def _start_front(self, process: int) -> None:
-        member = self.member
+    def _start_front(self, child: ChildContext, process: int) -> None:
+        child = replace(child, role=Role.FRONT, index=process - Process.FRONT)
         links = self._links.links_of(process, [Process.RAFT, Process.APPLY, Process.WATCH, *FRONTS])
-        front = SimulatedFront(
-            indexes=self.indexes,
-            number=process - Process.FRONT,
-            config=member.config,
-            member_id=member.id,
-            cluster_id=self.world.cluster_id,
-            incarnation=self.incarnation,
-            links=links,
-            worker=self.workers[process],
-            scheduler=self.scheduler,
-            random=self.scheduler.random,
-            senders=(
-                (Process.RAFT, Kind.REPLIES),
-                (Process.APPLY, Kind.REPLIES),
-                (Process.WATCH, Kind.DELIVERIES),
-                (Process.WATCH, Kind.KEYSPACE_DELIVERIES),
-            ),
-            on_leader=member.world.on_leader,
-        )
-        self.fronts.append(front)
+        worker = self.workers[process]
+        self.fronts.append(SimulatedFront(child, links, worker, self.scheduler, self.logger, self.world.on_leader))
 
     def _start_raft(self) -> None:
         member = self.member
@@ -549,5 +531,6 @@ def member_config(base: Config, settings: Settings, name: str) -> Config:
         quota_backend_bytes=settings.quota_bytes,
         watch_progress_notify_interval_s=2.0,
         enable_v2=settings.v2,
+        enable_grpc_gateway=False,
         feature_gates=base.feature_gates | ({"LeaseCheckpoint"} if settings.lease_checkpoints else set()),
     )

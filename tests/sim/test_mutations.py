@@ -26,7 +26,8 @@ from kvorum.node.apply.v2.tree import Tree
 from kvorum.node.apply.v2.window import EventWindow
 from kvorum.node.apply.writes import flusher
 from kvorum.node.apply.writes.speculative import Speculation
-from kvorum.node.front.dispatch import read_routing
+from kvorum.node.front.dispatch import reads
+from kvorum.node.front.services.lease import RenewalBatch
 from kvorum.node.front.v2 import calls as v2_calls
 from kvorum.node.front.v2.watches import Watches
 from kvorum.node.join import waiting
@@ -99,7 +100,7 @@ def reads_without_read_index(patch: Patch) -> None:
     def split(data: bytes, at: int) -> tuple[bytes | None, bytes | None]:
         return None, data
 
-    patch.setattr(read_routing, "split_linearizable", split)
+    patch.setattr(reads, "split_linearizable", split)
     patch.setattr(dispatch, "split_linearizable", split)
 
 
@@ -162,6 +163,22 @@ def expires_leases_early_after_election(patch: Patch) -> None:
             self._schedule(lease, kept + 0.1)
 
     patch.setattr(Lessor, "_reschedule_all", restart_with_short_ttl)
+
+
+def acknowledges_held_renewals_locally(patch: Patch) -> None:
+    """The front repeats a stream's previous response instead of sending the batch to the leader."""
+    add = RenewalBatch.add
+
+    def repeat_response(self: RenewalBatch, renew: Any) -> None:
+        stream, (_, token, _) = renew.func.__self__, renew.args
+        add(self, lambda: stream.reply(token, stream._last_response))
+
+    patch.setattr(RenewalBatch, "add", repeat_response)
+
+
+def never_sends_second_batch_of_renewals(patch: Patch) -> None:
+    """A sent batch is not cleared, so the next renewal starts no timer."""
+    patch.setattr(RenewalBatch, "_release", lambda self: [renew() for renew in self._renewals])
 
 
 def starts_watch_one_revision_late(patch: Patch) -> None:
@@ -375,6 +392,8 @@ PLANTED = [
     (applies_uncommitted_entries, Theme.ANYTHING, 69),
     (persists_stale_cursor, Theme.ANYTHING, 1),
     (expires_leases_early_after_election, Theme.ANYTHING, 24),
+    (acknowledges_held_renewals_locally, Theme.ANYTHING, 1),
+    (never_sends_second_batch_of_renewals, Theme.TENANTS, 1),
     (starts_watch_one_revision_late, Theme.ANYTHING, 3),
     (deletes_lease_keys_in_member_specific_order, Theme.ANYTHING, 3),
     (reports_flush_without_flushing, Theme.ANYTHING, 29),

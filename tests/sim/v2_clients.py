@@ -48,7 +48,7 @@ class SimulatedExchange:
             self.lost()
         else:
             self._generation.calls[self] = None
-            front.worker.post(lambda: front.v2.serve(Request(self)))
+            front.worker.post(lambda: front.serve_v2(Request(self)))
 
     # the front's side: see Exchange
 

@@ -10,7 +10,7 @@ from kvorum import errors
 from kvorum.base.telemetry.log import Logger
 from kvorum.errors import Status
 from kvorum.node.front.auth.tokens import CallbackSink
-from kvorum.node.front.dispatch.interfaces import Calls
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.pb.auth_pb2 import UserAddOptions
 from kvorum.pb.rpc_pb2 import AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest
@@ -26,7 +26,7 @@ _STEPS: Final = (
 class AuthEnabler:
     """Every step is idempotent, so all fronts of all members may take them at once. `on_ready` runs once."""
 
-    def __init__(self, calls: Calls, logger: Logger, on_ready: Callable[[], None]) -> None:
+    def __init__(self, calls: KeyspaceCalls, logger: Logger, on_ready: Callable[[], None]) -> None:
         self._calls = calls
         self._logger = logger
         self._on_ready: Callable[[], None] | None = on_ready

@@ -26,7 +26,7 @@ from kvorum.base.timers import CallLater
 from kvorum.errors import Code, Status
 from kvorum.node.config import AuthTokens
 from kvorum.node.front.auth.tokens import UserCallback, respond_with_token
-from kvorum.node.front.dispatch.interfaces import Calls
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.links.requests import MAX_NAME_BYTES, AuthMethod, pack_user
 
 VERIFY_ONLY: Final = Status(Code.UNKNOWN, "auth: token signing attempted with verify-only key")
@@ -128,7 +128,7 @@ class JwtTokens:
 
     settings: AuthTokens
     keys: JwtKeys
-    calls: Calls
+    calls: KeyspaceCalls
     _: KW_ONLY
     call_later: CallLater
     run_in_thread: RunInThread

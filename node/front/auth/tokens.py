@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 from kvorum import errors
 from kvorum.base.timers import CallLater
 from kvorum.errors import Status
-from kvorum.node.front.dispatch.interfaces import Calls
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.links.requests import PROBE, Op
 from kvorum.pb.internal_pb2 import Login
 from kvorum.pb.rpc_pb2 import AuthenticateResponse, AuthStatusResponse
@@ -46,7 +46,7 @@ class Tokens(Protocol):
 class NoTokens:
     epoch = 0
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: KeyspaceCalls) -> None:
         self._calls = calls
 
     def cached_user(self, _token: str) -> None:
@@ -66,7 +66,11 @@ class SimpleTokenProvider:
     """
 
     def __init__(
-        self, calls: Calls, call_later: CallLater, ttl_s: float, random_below: Callable[[int], int] = secrets.randbelow
+        self,
+        calls: KeyspaceCalls,
+        call_later: CallLater,
+        ttl_s: float,
+        random_below: Callable[[int], int] = secrets.randbelow,
     ) -> None:
         """`random_below` must be cryptographically secure."""
         self.epoch = 0
@@ -148,7 +152,7 @@ class CallbackSink:
         self._on_done(Status(code, text))
 
 
-def read_with_retry(calls: Calls, op: Op, body: bytes, flags: int, on_done: UserCallback) -> None:
+def read_with_retry(calls: KeyspaceCalls, op: Op, body: bytes, flags: int, on_done: UserCallback) -> None:
     """A read that authenticates a client, retried when the leader changes.
 
     The Go client retries neither a login nor a write that fails with `leader changed`, and a failed login cancels the
@@ -164,7 +168,7 @@ def read_with_retry(calls: Calls, op: Op, body: bytes, flags: int, on_done: User
     calls.read(CallbackSink(on_response), 0, op, body, flags)
 
 
-def respond_with_token(token: str, calls: Calls, on_done: Callable[[bytes | Status], None]) -> None:
+def respond_with_token(token: str, calls: KeyspaceCalls, on_done: Callable[[bytes | Status], None]) -> None:
     """Builds an AuthenticateResponse for a token issued by the front, with the header of an AuthStatus reply."""
 
     def on_status(reply: bytes | Status) -> None:

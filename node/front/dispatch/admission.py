@@ -76,6 +76,8 @@ class Admission:
 
     def __init__(self, calls: PendingCalls, is_cpu_short: Callable[[], bool]) -> None:
         self._is_cpu_short = is_cpu_short
+        self.has_tenants = False
+        """Whether named keyspaces exist. The default keyspace is then a tenant like them."""
         self._narrow_until = -inf
         self._calls = calls
         self._memory = QueueMemory()
@@ -126,7 +128,7 @@ class Admission:
         if now >= tenant.describe_at:
             tenant.describe_at = inf
             operator = ADDRESS.pack(keyspace_id, ANY_EPOCH)
-            self._calls.read(self, keyspace_id, Op.DESCRIBE, DESCRIBE_IMMEDIATELY, 0, INTERNAL_USER, operator)
+            self._calls.reads.read(self, keyspace_id, Op.DESCRIBE, DESCRIBE_IMMEDIATELY, 0, INTERNAL_USER, operator)
         return False
 
     def _resume(
@@ -141,16 +143,16 @@ class Admission:
         error: Status | None,
     ) -> None:
         if error is not None:
-            self._calls.failed += flags is None
+            self._calls.proposals.failed += flags is None
             sink.fail(token, *error)
         elif is_call_closed(sink, token):
             sink.fail(token, Code.CANCELLED, CANCELLED_TEXT)  # ends its trace
         else:
             self._is_resuming = True
             if flags is None:
-                self._calls.propose(sink, token, op, body, user, address)
+                self._calls.proposals.propose(sink, token, op, body, user, address)
             else:
-                self._calls.read(sink, token, op, body, flags, user, address)
+                self._calls.reads.read(sink, token, op, body, flags, user, address)
             self._is_resuming = False
 
     def release(self, sequences: Iterable[int]) -> None:
@@ -186,9 +188,9 @@ class Admission:
             if not was_used and not tenant.was_used:
                 del self._tenants[keyspace_id]
         now = self._calls.now()
-        if not self._calls.has_tenants and calls_so_far > self._found_after_calls and now >= self._find_at:
+        if not self.has_tenants and calls_so_far > self._found_after_calls and now >= self._find_at:
             self._find_at, self._found_after_calls = inf, calls_so_far + 1
-            self._calls.read(self, _FIND_KEYSPACES, Op.KEYSPACE_LIST, _COUNT_KEYSPACES, 0, INTERNAL_USER)
+            self._calls.reads.read(self, _FIND_KEYSPACES, Op.KEYSPACE_LIST, _COUNT_KEYSPACES, 0, INTERNAL_USER)
 
     def metrics(self) -> MetricValues:
         self._report_rejections()
@@ -204,7 +206,7 @@ class Admission:
 
     def reply(self, keyspace_id: int, message: bytes) -> None:
         if keyspace_id == _FIND_KEYSPACES:
-            self._calls.has_tenants |= Catalog.FromString(message).total > 0
+            self.has_tenants |= Catalog.FromString(message).total > 0
         elif (tenant := self._tenants.get(keyspace_id)) is not None:
             entry = Description.FromString(message).entry
             tenant.name = entry.name

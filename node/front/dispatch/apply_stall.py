@@ -4,33 +4,30 @@ Apply blocks when the store's disk hangs, and on a single voter also when the WA
 a range has no timeout in the front.
 """
 
-from collections.abc import Mapping
-
-from kvorum.node.front.dispatch.large_replies import Call
+from kvorum.node.front.dispatch.table import CallTable
 from kvorum.node.links.requests import DEFERRABLE, FIRST_READ_SEQUENCE, LINEARIZABLE, READ, Op
 from kvorum.node.links.shared_indexes import SharedIndexes
 
 
 class ApplyStall:
-    def __init__(self, indexes: SharedIndexes, timeout_s: float) -> None:
+    def __init__(self, indexes: SharedIndexes) -> None:
         self._indexes = indexes
-        self._timeout_s = timeout_s
         self._ticks = 0
         self._ticked_at = 0.0
         self.abandoned = 0
         """The reads that have timed out during this stall. They still occupy apply's queue."""
 
-    def take_overdue(self, in_flight: Mapping[int, Call], now: float) -> list[int]:
+    def take_overdue(self, table: CallTable, cutoff: float, now: float) -> list[int]:
         """The reads that have waited for a whole timeout in which apply has not run. Call it on every tick."""
-        ticks, cutoff = self._indexes.apply_ticks, now - self._timeout_s
+        ticks = self._indexes.apply_ticks
         if ticks != self._ticks or not ticks:  # without a tick, apply is still starting
             self._ticks, self._ticked_at, self.abandoned = ticks, now, 0
         if self._ticked_at > cutoff:
             return []
         overdue = [
             sequence
-            for sequence, (_, _, _, record, arrived_at) in in_flight.items()
-            if sequence >= FIRST_READ_SEQUENCE and arrived_at < cutoff and record and _may_abandon(record)
+            for sequence, call in table.items()
+            if sequence >= FIRST_READ_SEQUENCE and call.arrived_at < cutoff and _may_abandon(call.record)
         ]
         self.abandoned += len(overdue)
         return overdue

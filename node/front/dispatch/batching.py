@@ -46,10 +46,10 @@ class Batcher:
 
     def __init__(
         self,
-        send_batch: Callable[[], None],
         call_soon: CallSoon,
         call_later: CallLater,
         yield_cpu: Callable[[], None],
+        send_batch: Callable[[], None],
         min_pipelined: int,
         is_persistent: Callable[[], bool] = lambda: False,
     ) -> None:

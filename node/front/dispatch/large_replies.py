@@ -7,17 +7,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Hashable
 from functools import partial
-from typing import Any
 
 from kvorum import errors
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
-from kvorum.base.wire.grpc.reply_budget import ReplyBudget, connection_of, is_call_closed, reply_shared
+from kvorum.base.wire.grpc.reply_budget import (
+    LARGE_REPLY_BYTES,
+    ReplyBudget,
+    connection_of,
+    is_call_closed,
+    reply_shared,
+)
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.errors import Status
+from kvorum.node.front.dispatch.table import Call
 from kvorum.node.links.requests import ADDRESS, DEFERRABLE, FIRST_READ_SEQUENCE, IN_KEYSPACE, READ, SHARED_ID
-
-Call = tuple[Any, int, bool, bytes, float]
-"""Sink, token, whether the request timeout applies (see also `ops.NO_TIMEOUT`), packed record, arrival time."""
 
 
 class LargeReplies:
@@ -35,20 +38,18 @@ class LargeReplies:
 
     def _client_of(self, call: Call) -> Hashable:
         """Whose share of the budget a read uses: its keyspace's, since a proxy has one connection for all of them."""
-        sink, _, _, record, _ = call
-        if READ.unpack_from(record)[2] & IN_KEYSPACE:
-            keyspace_id: int = ADDRESS.unpack_from(record, READ.size)[0]
+        if _flags_of(call) & IN_KEYSPACE:
+            keyspace_id: int = ADDRESS.unpack_from(call.record, READ.size)[0]
             return keyspace_id
-        return 0 if self._has_tenants() else connection_of(sink) or sink
+        return 0 if self._has_tenants() else connection_of(call.sink) or call.sink
 
     def on_reply(self, sequence: int, call: Call, reply: bytes) -> None:
-        sink, token, _, record, _ = call
-        is_deferrable = sequence >= FIRST_READ_SEQUENCE and READ.unpack_from(record)[2] & DEFERRABLE
-        if not is_deferrable:
-            sink.reply(token, reply)
-        elif self._budget.has_capacity(self._client_of(call), sink, len(reply)):
-            sink.reply(token, reply)
-            self._budget.track_reply(self._client_of(call), sink, token)
+        """Sends a successful reply of any size, or defers the read if the reply exceeds the budget."""
+        if len(reply) <= LARGE_REPLY_BYTES or sequence < FIRST_READ_SEQUENCE or not _flags_of(call) & DEFERRABLE:
+            call.sink.reply(call.token, reply)
+        elif self._budget.has_capacity(client := self._client_of(call), call.sink, len(reply)):
+            call.sink.reply(call.token, reply)
+            self._budget.track_reply(client, call.sink, call.token)
         else:
             self.defer(sequence, call)
 
@@ -59,17 +60,16 @@ class LargeReplies:
             del self._shared_bodies[body_id]
 
     def resolve(self, reply: bytes) -> tuple[bytes, bytes]:
-        """The header and body of a SHARED_REPLY. The body is empty if apply has deleted it since."""
-        return reply[SHARED_ID.size :], self._shared_bodies.get(SHARED_ID.unpack_from(reply)[0], b"")
+        """The header and body of a SHARED_REPLY."""
+        return reply[SHARED_ID.size :], self._shared_bodies[SHARED_ID.unpack_from(reply)[0]]
 
     def on_shared_reply(self, sequence: int, call: Call, reply: bytes) -> None:
-        sink, token, _, record, _ = call
+        sink, token = call.sink, call.token
         client, (header, body) = self._client_of(call), self.resolve(reply)
-        assert body, "apply has not sent a shared body"
         if (admitted := self.admitted.pop(sequence, None)) is not None:
             self._budget.send_shared(admitted[1], sink, token, header, body)
             self._budget.release(admitted[1])
-        elif not READ.unpack_from(record)[2] & DEFERRABLE:
+        elif not _flags_of(call) & DEFERRABLE:
             reply_shared(sink, token, header, body)
         elif self._budget.can_share(client, sink, token, body):
             self._budget.send_shared(client, sink, token, header, body)
@@ -79,30 +79,30 @@ class LargeReplies:
     def defer(self, sequence: int, call: Call) -> None:
         self._deferred[sequence] = call
         client = self._client_of(call)
-        if not self._budget.add_waiter(client, call[0], partial(self._start, sequence, client)):
+        if not self._budget.add_waiter(client, call.sink, partial(self._start, sequence, client)):
             del self._deferred[sequence]
-            call[0].fail(call[1], *errors.REQUEST_TOO_MANY_REQUESTS)
+            call.sink.fail(call.token, *errors.REQUEST_TOO_MANY_REQUESTS)
 
     def _start(self, sequence: int, client: Hashable) -> bool:
         call = self._deferred.pop(sequence, None)
         if call is None:
             return False
-        if is_call_closed(call[0], call[1]):
-            call[0].fail(call[1], errors.Code.CANCELLED, CANCELLED_TEXT)  # ends its trace
+        if is_call_closed(call.sink, call.token):
+            call.sink.fail(call.token, errors.Code.CANCELLED, CANCELLED_TEXT)  # ends its trace
             return False
         self.admitted[self._resend(call)] = (call, client)
         return True
 
     def release_completed(self, in_flight: Container[int]) -> None:
         for sequence in [admitted for admitted in self.admitted if admitted not in in_flight]:
-            (sink, token, *_), client = self.admitted.pop(sequence)
-            self._budget.track_reply(client, sink, token)
+            call, client = self.admitted.pop(sequence)
+            self._budget.track_reply(client, call.sink, call.token)
             self._budget.release(client)
 
     def fail_deferred(self, status: Status) -> None:
         deferred, self._deferred = self._deferred, {}
-        for sink, token, *_ in deferred.values():
-            sink.fail(token, *status)
+        for call in deferred.values():
+            call.sink.fail(call.token, *status)
 
     def on_piece(
         self, sink: ServerConnection, token: int, sequence: int, size_bytes: int, offset: int, piece: memoryview
@@ -122,3 +122,7 @@ class LargeReplies:
 
     def discard_pieces(self, sequence: int) -> None:
         self._buffered.pop(sequence, None)
+
+
+def _flags_of(read: Call) -> int:
+    return int(READ.unpack_from(read.record)[2])

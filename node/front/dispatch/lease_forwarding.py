@@ -8,12 +8,13 @@ renewals are idempotent.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from kvorum import errors
+from kvorum.base.timers import CallSoon
 from kvorum.errors import Status
+from kvorum.node.front.dispatch.table import Call, Send
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.ops import UNARY_RPCS
 from kvorum.node.links.requests import FIRST_FORWARD_SEQUENCE, IN_KEYSPACE, NOT_LEADER, Op, pack_read
@@ -30,37 +31,32 @@ NO_MEMBER: Final = 0
 RETRY_S: Final = 1.0
 
 
+@dataclass(slots=True)
 class _PendingQuery:
-    __slots__ = ("address", "body", "deadline", "flags", "op", "sent_at", "sent_to", "sink", "token", "user")
-
-    def __init__(self, sink: Sink, token: int, op: int, body: bytes, flags: int, user: bytes, deadline: float) -> None:
-        self.sink = sink
-        self.token = token
-        self.op = op
-        self.body = body
-        self.flags = flags
-        self.user = user
-        self.deadline = deadline
-        self.address = b""
-        self.sent_to = NO_MEMBER
-        self.sent_at = 0.0
+    sink: Sink
+    token: int
+    op: int
+    body: bytes
+    flags: int
+    user: bytes
+    address: bytes
+    deadline: float
+    sent_to: int = NO_MEMBER
+    sent_at: float = 0.0
 
 
 @dataclass(eq=False)
 class LeaseForwarder:
     """A front's pending lease queries, and the Sink for their responses, with the request number as token.
 
-    `header` is the front's FORWARD header; `now` and `timeout_s` are those of `PendingCalls`.
+    `header` is the front's FORWARD header.
     """
 
     calls: PendingCalls
-    _: KW_ONLY
     member_id: int
     header: bytes
-    send: Callable[[int, int, bytes], None]
-    call_soon: Callable[[Callable[[], None]], object]
-    now: Callable[[], float]
-    timeout_s: float
+    send: Send
+    call_soon: CallSoon
 
     def __post_init__(self) -> None:
         self._leader = 0
@@ -79,29 +75,29 @@ class LeaseForwarder:
 
         A timeout fails with `request timed out`, or `no leader` if there was none (L12).
         """
-        if len(self._pending) + (self._by_address[address] if self.calls.has_tenants else 0) >= MAX_REQUESTS:
+        if len(self._pending) + (self._by_address[address] if self.calls.admission.has_tenants else 0) >= MAX_REQUESTS:
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
             return
         if address:
             flags, user = flags | IN_KEYSPACE, address + user
         request_id = self._next_request_id
         self._next_request_id += 1
-        now = self.now()
-        pending = self._pending[request_id] = _PendingQuery(sink, token, op, body, flags, user, now + self.timeout_s)
-        pending.address = address
+        now = self.calls.now()
+        pending = _PendingQuery(sink, token, op, body, flags, user, address, now + self.calls.timeout_s)
+        self._pending[request_id] = pending
         self._by_address[address] += 1
         self._send_to_leader(request_id, pending, now)
 
     def on_leader(self, leader: int) -> None:
         self._leader = leader
         if leader:
-            now = self.now()
+            now = self.calls.now()
             for request_id, query in list(self._pending.items()):
                 if query.sent_to != leader:
                     self._send_to_leader(request_id, query, now)
 
     def expire(self) -> None:
-        now = self.now()
+        now = self.calls.now()
         timed_out: list[int] = []
         for request_id, query in self._pending.items():
             if query.deadline > now:
@@ -133,11 +129,11 @@ class LeaseForwarder:
         if not self._leader:
             return
         if self._leader == self.member_id:
-            self.calls.read(self, request_id, query.op, query.body, query.flags, query.user)
+            self.calls.reads.read(self, request_id, query.op, query.body, query.flags, query.user)
             return
         query.sent_at = now
         sequence = FIRST_FORWARD_SEQUENCE + request_id
-        self.calls.expect_reply(sequence, self, request_id)
+        self.calls.table[sequence] = Call(self, request_id, b"", now)
         if not self._records:
             self.call_soon(self._flush)
         self._records.append(pack_read(query.op, sequence, query.body, query.flags, query.user))
@@ -156,7 +152,7 @@ class LeaseForwarder:
     def _remove(self, request_id: int) -> _PendingQuery | None:
         query = self._pending.pop(request_id, None)
         if query is not None:
-            self.calls.cancel_expected(FIRST_FORWARD_SEQUENCE + request_id)
+            self.calls.table.pop(FIRST_FORWARD_SEQUENCE + request_id, None)
             self._by_address[query.address] -= 1
             if not self._by_address[query.address]:
                 del self._by_address[query.address]
@@ -165,5 +161,5 @@ class LeaseForwarder:
     def _log_if_slow(self, query: _PendingQuery) -> None:
         """Times a completed request. Keep-alives belong to a stream and are not timed."""
         if query.op == Op.LEASE_TIME_TO_LIVE:
-            took_s = self.now() - query.deadline + self.timeout_s
+            took_s = self.calls.now() - query.deadline + self.calls.timeout_s
             self.calls.slow_calls.on_call_finished(query.sink, UNARY_RPCS[query.op], took_s)

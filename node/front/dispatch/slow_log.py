@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
+from math import inf
 from typing import NamedTuple
 
+from kvorum.node.front.dispatch.table import Call
+from kvorum.node.links.ops import UNARY_RPCS
 from kvorum.node.links.request_text import format_request, format_serialized_request, range_count, second_field
-from kvorum.node.links.requests import Op
+from kvorum.node.links.requests import FIRST_READ_SEQUENCE, READ, RECORD, Op
 from kvorum.node.slow_log import SlowLog, format_go_duration
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 
@@ -26,6 +29,23 @@ class SlowCallLog:
     def __init__(self, slow_log: SlowLog) -> None:
         self._slow_log = slow_log
         self.limit_s = slow_log.limit_s
+
+    def slow_before(self, now: float) -> float:
+        """Only calls that arrived before this time need `on_reply`. Under overload, the rate limit makes that none."""
+        return -inf if self._slow_log.is_over_limit else now - self.limit_s
+
+    def on_reply(
+        self, sequence: int, call: Call, now: float, parts: Sequence[bytes | memoryview] = (), size_bytes: int = 0
+    ) -> None:
+        """Records a finished request of raft or apply. See `call_stats` for the reply, which `parts` make up."""
+        if now - call.arrived_at > self.limit_s and call.record and call.op in UNARY_RPCS:
+
+            def stats() -> CallStats:
+                head = READ if sequence >= FIRST_READ_SEQUENCE else RECORD
+                request = call.record[head.size + head.unpack_from(call.record)[3] :]
+                return call_stats(call.op, request, b"".join(parts), size_bytes)
+
+            self.on_call_finished(call.sink, UNARY_RPCS[call.op], now - call.arrived_at, stats)
 
     def on_call_finished(
         self, sink: object, method: str, took_s: float, stats: Callable[[], CallStats] = CallStats

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from kvorum import __version__
 from kvorum.base.protocol.methods import HEALTH_WATCH, OPERATOR_SNAPSHOT, OPERATOR_WATCH
@@ -71,14 +71,16 @@ def grpc_type(path: str) -> str:
     return "server_stream" if path in (HEALTH_WATCH, OPERATOR_SNAPSHOT) else "unary"
 
 
-def client_request_metrics(counts: Mapping[tuple[str, str], int]) -> MetricValues:
-    """etcd_server_client_requests_total, from (client API version, kind of call) -> calls."""
-    return {"etcd_server_client_requests_total": [[list(labels), count] for labels, count in counts.items()]}
+def labelled(counts: Mapping[Any, int]) -> list[Any]:
+    """The value of a metric, from its counts by tuples of label values."""
+    return [[list(labels), count] for labels, count in counts.items()]
 
 
-def stream_failure_metrics(counts: Mapping[tuple[str, str], int]) -> MetricValues:
-    """etcd_network_server_stream_failures_total, from (service, direction) -> streams."""
-    return {"etcd_network_server_stream_failures_total": [[list(labels), count] for labels, count in counts.items()]}
+def traffic_metrics(received_bytes: int, sent_bytes: int) -> MetricValues:
+    return {
+        "etcd_network_client_grpc_received_bytes_total": received_bytes,
+        "etcd_network_client_grpc_sent_bytes_total": sent_bytes,
+    }
 
 
 def member_metrics(*, member_id: int, api_version: str, cluster_version: str | None) -> MetricValues:

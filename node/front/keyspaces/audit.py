@@ -16,8 +16,8 @@ from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.errors import Status
 from kvorum.node.front.auth.tokens import read_with_retry
-from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.front.keyspaces.operators import OperatorAuth, credential_of
+from kvorum.node.front.keyspaces.scope import Scope
 from kvorum.node.links.requests import DESCRIBE_IMMEDIATELY, MAX_NAME_BYTES, Op
 from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, Description
 from kvorum.pb.rpc_pb2 import AuthUserChangePasswordRequest
@@ -67,7 +67,10 @@ class OperatorLog:
 
         self._operators.identify(credential_of(sink, head, is_operator=True), on_done)
 
-    def wrap(self, calls: Calls, keyspace_id: int, method: str, handler: Callable[..., Any]) -> Callable[..., Any]:
+    def wrap_scoped(self, scope: Scope, method: str, handler: Callable[..., Any]) -> Callable[..., Any]:
+        if not scope.is_operator:
+            return handler
+        calls, keyspace_id = scope.member.calls, scope.keyspace_id
 
         def log(fields: dict[str, str], proceed: Callable[[], None], operator: str) -> None:
             def on_described(reply: bytes | Status) -> None:

@@ -1,4 +1,4 @@
-"""Addresses a front's requests to one named keyspace. They share their batches with all other requests."""
+"""The services' interface to raft and apply: requests to one keyspace, which share their batches with all others."""
 
 from __future__ import annotations
 
@@ -11,43 +11,45 @@ from kvorum.node.links.requests import ADDRESS, INTERNAL_USER
 
 
 class KeyspaceCalls:
-    """See `Calls`. With ANY_EPOCH the caller is the operator, who has full access."""
+    """See `Proposals`, `Reads` and `LeaseForwarder`. The default keyspace has ID 0, and its records no address."""
 
-    def __init__(self, calls: PendingCalls, keyspace_id: int, epoch: int) -> None:
-        self._calls = calls
-        self._address = ADDRESS.pack(keyspace_id, epoch)
-        self._user = INTERNAL_USER if epoch == ANY_EPOCH else b""
+    def __init__(self, calls: PendingCalls, keyspace_id: int = 0, epoch: int = ANY_EPOCH) -> None:
+        self.keyspace_id, self.epoch = keyspace_id, epoch
+        self.is_operator = keyspace_id != 0 and epoch == ANY_EPOCH
+        """The router has checked that the callers are operators, who have full access."""
+        self._proposals, self._reads, self._leader_reads = calls.proposals, calls.reads, calls.leader_reads
+        self._address = ADDRESS.pack(keyspace_id, epoch) if keyspace_id else b""
+        self._user = INTERNAL_USER if self.is_operator else b""
         self.now = calls.now
         self.slow_calls = calls.slow_calls
+        self.credit_stream = calls.reads.credit_stream
         self.auth_enabled = False
+        """Apply reports a change before it responds to the request that made it."""
         self.rejection: Status | None = None
-
-    @property
-    def leader_reads(self) -> KeyspaceCalls:
-        return self
+        """The error for clients while the keyspace is not active, reported in the same way."""
 
     @property
     def next_read_sequence(self) -> int:
-        return self._calls.next_read_sequence
+        return self._reads.next_sequence
 
     def propose(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"") -> None:
-        self._calls.propose(sink, token, op, body, self._user or user, self._address)
+        self._proposals.propose(sink, token, op, body, self._user or user, self._address)
 
     def propose_urgently(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"") -> None:
-        self._calls.propose_urgently(sink, token, op, body, self._user or user, self._address)
+        self._proposals.propose_urgently(sink, token, op, body, self._user or user, self._address)
 
     def propose_addressed(self, sink: Sink, token: int, op: int, message: bytes) -> None:
         """For the operator. See `NamedKeyspaces.replace`."""
-        self._calls.propose(sink, token, op, self._address + message, self._user)
+        self._proposals.propose(sink, token, op, self._address + message, self._user)
 
     def read(self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
-        self._calls.read(sink, token, op, body, flags, self._user or user, self._address)
+        self._reads.read(sink, token, op, body, flags, self._user or user, self._address)
 
-    def query(self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
-        self._calls.leader_reads.query(sink, token, op, body, flags, self._user or user, self._address)
+    def query_leader(self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
+        self._leader_reads.query(sink, token, op, body, flags, self._user or user, self._address)
 
     def send_change(self, sink: Sink, token: int, op: int, body: bytes) -> None:
-        sink.fail(token, *errors.NOT_IN_KEYSPACE)
-
-    def credit_stream(self, sequence: int, *, keep_going: bool) -> None:
-        self._calls.credit_stream(sequence, keep_going=keep_going)
+        if self.keyspace_id:
+            sink.fail(token, *errors.NOT_IN_KEYSPACE)
+        else:
+            self._proposals.send_change(sink, token, op, body)

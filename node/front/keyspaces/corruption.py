@@ -34,7 +34,7 @@ from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ListRequest
 MAX_PASS_S: Final = 10.0
 
 Read = Callable[[CallbackSink, int, int, bytes, int, bytes, bytes], None]
-"""`PendingCalls.read`."""
+"""`Reads.read`."""
 
 PeerHashes = Callable[[int, Callable[[PeerResponses], None], int], None]
 """`MemberHashes.peer_hashes`."""

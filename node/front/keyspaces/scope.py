@@ -3,28 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from functools import cached_property
+from typing import Final, NamedTuple
 
-from kvorum.base.protocol import keyspaces, methods
-from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
+from kvorum.base.protocol import methods
+from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.errors import Status
+from kvorum.node.config import Config
 from kvorum.node.front.auth.passwords import PasswordQueue
 from kvorum.node.front.auth.tokens import Tokens
-from kvorum.node.front.dispatch.calls import PendingCalls
-from kvorum.node.front.dispatch.interfaces import Calls
-from kvorum.node.front.keyspaces.audit import OperatorLog
+from kvorum.node.front.dispatch.notices import Access
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Member
+from kvorum.node.front.runtime import FrontRuntime
+from kvorum.node.front.services.locks import LockService
 from kvorum.node.front.services.snapshots import SnapshotService
-from kvorum.node.front.services.table import KeyspaceServices
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.requests import INTERNAL_USER, REJECTIONS
 from kvorum.node.links.state import StateQueries
-
-if TYPE_CHECKING:
-    from kvorum.node.front.audit import MemberAuditor
 
 OPERATOR_UNARY: Final = (
     methods.OPERATOR_DESCRIBE,
@@ -38,19 +35,18 @@ OPERATOR_STREAMS: Final = (methods.OPERATOR_WATCH, methods.OPERATOR_SNAPSHOT)
 
 
 class SharedServices(NamedTuple):
-    """The parts of a front that all scopes use. `new_deliveries` takes a Member and `send`."""
+    """The parts of a front that all scopes use."""
 
-    member: Member
-    calls: PendingCalls
+    config: Config
+    runtime: FrontRuntime
     states: StateQueries
     passwords: PasswordQueue
     snapshots: SnapshotService
-    new_tokens: Callable[[Calls, str], Tokens]
-    new_deliveries: Callable[..., Deliveries]
-    random_id: Callable[[], int]
+    new_tokens: Callable[[KeyspaceCalls, str], Tokens]
     time_slices: TimeSlices
-    audit: OperatorLog | None = None
-    auditor: MemberAuditor | None = None
+
+    def random_lease_id(self) -> int:
+        return self.runtime.random.getrandbits(63)
 
 
 class _OperatorTokens:
@@ -68,55 +64,44 @@ class _OperatorTokens:
 class Scope:
     """`number` is never reused in a front. `send` takes the payloads for the watch process."""
 
-    def __init__(
-        self, shared: SharedServices, keyspace_id: int, epoch: int, number: int, send: Callable[[bytes], None]
-    ) -> None:
-        self.keyspace_id, self.epoch, self.number = keyspace_id, epoch, number
-        self.is_operator = epoch == keyspaces.ANY_EPOCH
+    def __init__(self, shared: SharedServices, member: Member, number: int, send: Callable[[bytes], None]) -> None:
+        calls, runtime = member.calls, shared.runtime
+        self.shared, self.member, self.number = shared, member, number
+        self.keyspace_id, self.epoch, self.is_operator = calls.keyspace_id, calls.epoch, calls.is_operator
         self.name = ""
         self.was_used = True
         self.undelivered_bytes = 0
         self.is_paused = False
         """Whether the watch process withholds its events, because so many wait for the keyspace's time."""
-        self._shared = shared
-        calls = KeyspaceCalls(shared.calls, keyspace_id, epoch)
-        tokens = shared.new_tokens(calls, f"{keyspace_id:x}.{epoch}")
-        resolver = _OperatorTokens() if self.is_operator else tokens
-        self.member = replace(
-            shared.member, calls=calls, tokens=resolver, client_cert_auth=False, streams={}, metadata_cache={}
+        self.tokens = shared.new_tokens(calls, f"{self.keyspace_id:x}.{self.epoch}" if self.keyspace_id else "")
+        member.tokens = _OperatorTokens() if self.is_operator else self.tokens
+        self.deliveries = Deliveries(
+            member,
+            send=lambda _to, _kind, payload: send(payload),
+            call_soon=runtime.call_soon,
+            call_later=runtime.call_later,
+            now=runtime.loop_time,
+            random=runtime.random.random,
+            progress_interval_s=shared.config.watch_progress_notify_interval_s,
         )
-        self.member.time_share = TimeShare(shared.time_slices)
-        self.deliveries = shared.new_deliveries(self.member, send=lambda _to, _kind, payload: send(payload))
         self.watches = WatchService(self.deliveries)
-        self._services = KeyspaceServices(
-            self.member,
-            tokens,
-            self.watches,
-            shared.states,
-            shared.snapshots,
-            shared.passwords.for_keyspace,
-            shared.random_id,
-            keyspace_id=keyspace_id,
-            propose_addressed=calls.propose_addressed,
-        )
 
-    def set_access(self, auth_enabled: bool, state: int) -> None:
-        self.member.calls.auth_enabled = auth_enabled or self.is_operator
-        self.member.calls.rejection = REJECTIONS.get(state)
+    @cached_property
+    def passwords(self) -> PasswordQueue:
+        return self.shared.passwords.for_keyspace() if self.keyspace_id else self.shared.passwords
+
+    @cached_property
+    def locks(self) -> LockService:
+        return LockService(self.member, self.watches, self.shared.random_lease_id)
+
+    def set_access(self, access: Access) -> None:
+        self.member.calls.auth_enabled = access.auth_enabled or self.is_operator
+        self.member.calls.rejection = REJECTIONS.get(access.state)
 
     def sync_cluster_state(self, member: Member) -> None:
         scoped = self.member
         scoped.term, scoped.leader, scoped.is_learner = member.term, member.leader, member.is_learner
         scoped.is_changing_leader = member.is_changing_leader
-
-    def handler(self, method: str) -> Callable[..., Any]:
-        """Builds the handler of a method that the router's allow-lists have admitted."""
-        handler, audit = self._services.handler(method), self._shared.audit
-        if audit and self.is_operator:
-            handler = audit.wrap(self.member.calls, self.keyspace_id, method, handler)
-        if (auditor := self._shared.auditor) is not None:
-            handler = auditor.wrap_scoped(self, handler, is_stream=method in (*methods.STREAMING, *OPERATOR_STREAMS))
-        return handler
 
     def close_streams(self, status: Status) -> None:
         self.watches.close_all(status)

@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 from kvorum import errors
 from kvorum.base.protocol.keyspaces import ANY_EPOCH
-from kvorum.base.timers import CallLater, CallSoon
+from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.errors import Status
 from kvorum.node.front.auth.tokens import read_with_retry
-from kvorum.node.front.dispatch.calls import Send
+from kvorum.node.front.dispatch.calls import PendingCalls
+from kvorum.node.front.dispatch.notices import Access
+from kvorum.node.front.dispatch.table import Send
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.keyspaces.scope import Scope, SharedServices
+from kvorum.node.front.member import Member
+from kvorum.node.front.services.table import build_handler
 from kvorum.node.front.watch.deliveries import MAX_RETAINED_BYTES
 from kvorum.node.links.frames import PAUSE, PAUSE_BYTES, RESUME, SECTION, Kind, Process, iter_sections
-from kvorum.node.links.requests import ACCESS, ADDRESS, DELETED, LINEARIZABLE, REJECTIONS, Op
+from kvorum.node.links.requests import ACCESS, DELETED, LINEARIZABLE, REJECTIONS, Op
 
 IDLE_TIMEOUT_S: Final = 30.0
 
@@ -25,25 +30,36 @@ ScopeCallback = Callable[[Scope | Status], None]
 
 
 class Scopes:
-    """A scope exists only for a keyspace that apply has confirmed."""
+    """The default keyspace always has a scope, with `member`. A named one gets one when apply has confirmed it."""
 
-    def __init__(self, shared: SharedServices, send: Send, call_soon: CallSoon, call_later: CallLater) -> None:
+    def __init__(
+        self,
+        shared: SharedServices,
+        member: Member,
+        calls: PendingCalls,
+        send: Send,
+        on_default_state: Callable[[], None],
+    ) -> None:
         self._shared = shared
+        self._calls = calls
         self._send = send
-        self._call_soon = call_soon
-        self._call_later = call_later
-        self.by_number: dict[int, Scope] = {}
+        self._on_default_state = on_default_state
+        self._call_soon, self._call_later = shared.runtime.call_soon, shared.runtime.call_later
+        self.default = Scope(shared, member, 0, partial(send, Process.WATCH, Kind.WATCHES))
+        self.by_number = {self.default.number: self.default}
+        self.wrappers: list[Callable[[Scope, str, Callable[..., Any]], Callable[..., Any]]] = []
+        """Each takes a named keyspace's scope, a method and its handler, and returns a handler that logs the call."""
         self.handlers: dict[str, tuple[Scope, Callable[..., Any]]] = {}
         """By request path."""
         self.past_events = 0
         self._by_address: dict[Address, Scope] = {}
         self._paths: dict[Scope, list[str]] = {}
         self._opening: dict[Address, list[ScopeCallback]] = {}
-        self._notices: dict[Address, bytes] = {}  # received while opening
+        self._notices: dict[Address, Access] = {}  # received while opening
         self._sections: list[bytes] = []
         self._last_number = 0
         self._has_timer = False
-        shared.calls.on_keyspace_access = self._on_access_notice
+        calls.notices.on_access = self._on_access_notice
 
     def open(self, address: Address, on_done: ScopeCallback) -> None:
         """Gives `on_done` the scope or an error, possibly synchronously."""
@@ -57,7 +73,7 @@ class Scopes:
 
     def _look_up(self, address: Address, flags: int) -> None:
         """The first read is local, so that serializable reads need no quorum. A rejection is confirmed linearizably."""
-        calls = KeyspaceCalls(self._shared.calls, *address)
+        calls = KeyspaceCalls(self._calls, *address)
         read_with_retry(calls, Op.ACCESS, b"", flags, partial(self._on_access, address, flags))
 
     def name_of(self, keyspace_id: int, epoch: int) -> str:
@@ -67,7 +83,10 @@ class Scopes:
 
     def handler(self, scope: Scope, path: str, method: str) -> Callable[..., Any]:
         if path not in self.handlers:
-            self.handlers[path] = scope, scope.handler(method)
+            handler = build_handler(scope, method)
+            for wrap in self.wrappers:
+                handler = wrap(scope, method, handler)
+            self.handlers[path] = scope, handler
             self._paths[scope].append(path)
         scope.was_used = True
         return self.handlers[path][1]
@@ -79,8 +98,8 @@ class Scopes:
         if isinstance(reply, Status):
             result = reply
         else:
-            auth_enabled, state = ACCESS.unpack_from(notice or reply)
-            result = _closing_error(address[1], state) or self._add(address, auth_enabled, state)
+            access = notice or Access(*ACCESS.unpack_from(reply))
+            result = _closing_error(address[1], access.state) or self._add(address, access)
             if isinstance(result, Scope):
                 result.name = reply[ACCESS.size :].decode()
         if isinstance(result, Status) and not flags:
@@ -89,28 +108,34 @@ class Scopes:
         for on_done in self._opening.pop(address):
             on_done(result)
 
-    def _add(self, address: Address, auth_enabled: bool, state: int) -> Scope:
+    def _add(self, address: Address, access: Access) -> Scope:
         number = self._last_number = self._last_number + 1
-        scope = Scope(self._shared, *address, number, partial(self._send_to_watch, number, address[0].to_bytes(8)))
-        scope.set_access(auth_enabled, state)
-        self._shared.calls.has_tenants = True
+        calls = KeyspaceCalls(self._calls, *address)
+        member = replace(self.default.member, calls=calls, client_cert_auth=False, streams={}, metadata_cache={})
+        member.time_share = TimeShare(self._shared.time_slices)
+        scope = Scope(self._shared, member, number, partial(self._send_to_watch, number, address[0].to_bytes(8)))
+        scope.set_access(access)
+        self._calls.admission.has_tenants = True
         self.by_number[number] = self._by_address[address] = scope
         self._paths[scope] = []
-        scope.deliveries.max_retained_bytes = MAX_RETAINED_BYTES // len(self.by_number)
+        scope.deliveries.max_retained_bytes = MAX_RETAINED_BYTES // len(self._by_address)
         if not self._has_timer:
             self._has_timer = True
             self._call_later(IDLE_TIMEOUT_S, self._drop_idle)
         return scope
 
-    def _on_access_notice(self, notice: bytes) -> None:
-        auth_enabled, state = ACCESS.unpack_from(notice)
-        keyspace_id, epoch = ADDRESS.unpack_from(notice, ACCESS.size)
+    def _on_access_notice(self, notice: Access) -> None:
+        _, state, keyspace_id, epoch = notice
         for address in ((keyspace_id, epoch), (keyspace_id, ANY_EPOCH)):
             if address in self._opening:
                 self._notices[address] = notice
         for scope in [scope for scope in self.by_number.values() if scope.keyspace_id == keyspace_id]:
-            scope.set_access(auth_enabled, state)
-            if status := _closing_error(scope.epoch, state if scope.epoch in (epoch, ANY_EPOCH) else DELETED):
+            rejection = scope.member.calls.rejection
+            scope.set_access(notice)
+            if scope is self.default:
+                if rejection != scope.member.calls.rejection:
+                    self._on_default_state()
+            elif status := _closing_error(scope.epoch, state if scope.epoch in (epoch, ANY_EPOCH) else DELETED):
                 self._drop(scope, status)
 
     def _drop(self, scope: Scope, status: Status) -> None:
@@ -124,9 +149,9 @@ class Scopes:
             del self.handlers[path]
 
     def _drop_idle(self) -> None:
-        for scope in list(self.by_number.values()):
+        for scope in list(self._by_address.values()):
             was_used, scope.was_used = scope.was_used, bool(scope.member.streams or scope.deliveries.streams)
-            scope.deliveries.max_retained_bytes = MAX_RETAINED_BYTES // len(self.by_number)
+            scope.deliveries.max_retained_bytes = MAX_RETAINED_BYTES // len(self._by_address)
             if not was_used and not scope.was_used:
                 self._drop(scope, errors.STOPPED)
         self._call_later(IDLE_TIMEOUT_S, self._drop_idle)
@@ -134,7 +159,7 @@ class Scopes:
     def sync_cluster_state(self) -> None:
         """Call it after a change of the leader or the membership."""
         for scope in self.by_number.values():
-            scope.sync_cluster_state(self._shared.member)
+            scope.sync_cluster_state(self.default.member)
 
     def on_deliveries(self, data: bytes, *, is_only_frame: bool) -> None:
         parts = list(iter_sections(data))

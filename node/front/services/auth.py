@@ -18,7 +18,7 @@ from kvorum.errors import Status, unmarshal_error
 from kvorum.node.front.auth.passwords import PasswordQueue, cost_of
 from kvorum.node.front.auth.tokens import Tokens, read_with_retry
 from kvorum.node.front.dispatch.calls import ClientSink
-from kvorum.node.front.dispatch.interfaces import Calls
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import (
     Caller,
     Member,
@@ -141,7 +141,7 @@ def unary_handlers(member: Member, passwords: PasswordHasher) -> dict[str, Unary
 class Authenticator:
     """The Authenticate service. An unknown user takes as long to reject as a wrong password."""
 
-    def __init__(self, calls: Calls, tokens: Tokens, passwords: PasswordQueue) -> None:
+    def __init__(self, calls: KeyspaceCalls, tokens: Tokens, passwords: PasswordQueue) -> None:
         self.calls = calls
         self.tokens = tokens
         self.passwords = passwords

@@ -96,7 +96,7 @@ def handlers(
                 revoke(sink, token, op, message, caller.user)
             elif op is Op.LEASE_TIME_TO_LIVE:  # a linearizable read at the leader
                 request = strip_unknown_fields(message_type, message)
-                calls.leader_reads.query(sink, token, op, request, LINEARIZABLE, caller.user)
+                calls.query_leader(sink, token, op, request, LINEARIZABLE, caller.user)
             else:
                 calls.read(sink, token, op, message, 0, caller.user)
 
@@ -222,7 +222,7 @@ class KeepAliveStream:
         return last.ID == lease_id and period_s <= last.TTL / 2
 
     def _renew(self, caller: Caller, token: int, request: bytes) -> None:
-        query_leader = self._member.calls.leader_reads.query
+        query_leader = self._member.calls.query_leader
         resolve_user(
             self._member, caller, lambda user: query_leader(self, token, Op.LEASE_KEEP_ALIVE, request, 0, user)
         )

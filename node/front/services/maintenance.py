@@ -44,15 +44,15 @@ VERSION: Final = re.compile(
 """A semantic version; the patch number and what follows it are optional."""
 
 
-def unary_handlers(member: Member, states: StateQueries, *, in_keyspace: bool = False) -> dict[str, UnaryHandler]:
+def unary_handlers(member: Member, states: StateQueries) -> dict[str, UnaryHandler]:
     calls = member.calls
 
     def alarm(sink: Sink, token: int, caller: Caller, message: bytes, request: AlarmRequest) -> None:
         if request.action not in AlarmRequest.AlarmAction.values():
             sink.fail(token, *UNKNOWN_ALARM_ACTION)
-        elif in_keyspace and request.action != AlarmRequest.GET and request.alarm == AlarmType.CORRUPT:
+        elif calls.keyspace_id and request.action != AlarmRequest.GET and request.alarm == AlarmType.CORRUPT:
             sink.fail(token, *errors.NOT_IN_KEYSPACE)
-        elif in_keyspace and request.action == AlarmRequest.DEACTIVATE:
+        elif calls.keyspace_id and request.action == AlarmRequest.DEACTIVATE:
             on_done = partial(disarm_below_quota, sink, token, caller, message)
             describe = partial(calls.read, CallbackSink(on_done), 0, Op.DESCRIBE, b"", LINEARIZABLE, INTERNAL_USER)
             authorize_unary(member, caller, Op.IS_ROOT, sink, token, describe)
@@ -77,7 +77,7 @@ def unary_handlers(member: Member, states: StateQueries, *, in_keyspace: bool = 
                 sink.fail(token, *errors.TIMEOUT)
                 return
             response = status_response(reports[Process.RAFT], reports[Process.APPLY])
-            if in_keyspace:
+            if calls.keyspace_id:
                 on_described = partial(_respond_with_keyspace_status, sink, token, response)
                 calls.read(CallbackSink(on_described), 0, Op.DESCRIBE, b"", 0, INTERNAL_USER)
             else:

@@ -12,7 +12,7 @@ from kvorum.base.tenancy.tenant_settings import has_tenant_settings
 from kvorum.base.wire.routes import Sink
 from kvorum.errors import Status
 from kvorum.node.front.auth.tokens import CallbackSink
-from kvorum.node.front.dispatch.interfaces import Calls
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Caller, Member, UnaryHandler, is_too_large, with_admission
 from kvorum.node.front.services.kv import parse_error
 from kvorum.node.links.requests import LINEARIZABLE, NOT_LEADER, Op
@@ -28,16 +28,14 @@ from kvorum.pb.operator_pb2 import (
 from kvorum.pb.rpc_pb2 import HashKVRequest
 
 
-def unary_handlers(
-    member: Member, propose_addressed: Callable[[Sink, int, int, bytes], None] | None = None
-) -> dict[str, UnaryHandler]:
-    """The unary methods of kvorum.Operator by path. A named keyspace has `propose_addressed`."""
+def unary_handlers(member: Member) -> dict[str, UnaryHandler]:
+    """The unary methods of kvorum.Operator by path."""
     calls = member.calls
 
     def propose(op: Op, sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-        op = _logged_op(op, message, is_named=propose_addressed is not None)
-        if propose_addressed and op in (Op.KEYSPACE_REPLACE, Op.KEYSPACE_CONFIGURE):
-            propose_addressed(sink, token, op, message)
+        op = _logged_op(op, message, is_named=calls.keyspace_id != 0)
+        if calls.keyspace_id and op in (Op.KEYSPACE_REPLACE, Op.KEYSPACE_CONFIGURE):
+            calls.propose_addressed(sink, token, op, message)
         else:
             calls.propose(sink, token, op, message, caller.user)
 
@@ -57,7 +55,7 @@ def unary_handlers(
         elif op == Op.SHARE_RATES:
             share_rates(calls, sink, token, message, caller.user)
         elif op == Op.DESCRIBE and DescribeRequest.FromString(message).leases:
-            calls.leader_reads.query(CallbackSink(read), 0, Op.LEADER_BARRIER, b"", LINEARIZABLE, caller.user)
+            calls.query_leader(CallbackSink(read), 0, Op.LEADER_BARRIER, b"", LINEARIZABLE, caller.user)
         else:
             read()
 
@@ -76,10 +74,10 @@ def unary_handlers(
     return {path: with_admission(member, partial(handle, *row)) for path, row in table.items()}
 
 
-def share_rates(calls: Calls, sink: Sink, token: int, message: bytes, user: bytes) -> None:
+def share_rates(calls: KeyspaceCalls, sink: Sink, token: int, message: bytes, user: bytes) -> None:
     """The local apply first checks the leader's release: an earlier one drops the whole frame, with keep-alives."""
     calls.read(
-        _ForwardingSink(sink, partial(calls.leader_reads.query, sink, token, Op.SHARE_RATES, message, 0, user)),
+        _ForwardingSink(sink, partial(calls.query_leader, sink, token, Op.SHARE_RATES, message, 0, user)),
         token,
         Op.SHARE_RATES,
         message,

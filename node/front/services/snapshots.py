@@ -55,7 +55,6 @@ def close_in_thread(fd: int) -> None:
 class SnapshotService:
     """This front's Snapshot calls in progress. `send_request` sends apply a BACKUP_REQUEST payload."""
 
-    member: Member
     send_request: Callable[[bytes], None]
     run_in_thread: RunInThread
     close_file: Callable[[int], None] = close_in_thread
@@ -65,16 +64,13 @@ class SnapshotService:
         self._last_request_id = 0
         self._waiting: dict[int, SnapshotCall] = {}
 
-    def open(
-        self, stream: ReplyStream, head: CallHeaders, member: Member | None = None, keyspace_id: int = 0
-    ) -> SnapshotCall | None:
-        """Opens a call, by default for the whole cluster; a learner serves it, too (M25)."""
-        member = member or self.member
+    def open(self, member: Member, stream: ReplyStream, head: CallHeaders) -> SnapshotCall | None:
+        """Opens a call, in the default keyspace for the whole cluster; a learner serves it, too (M25)."""
         caller = check_metadata(member, head, "stream")
         if not isinstance(caller, Caller):
             stream.end(*caller)
             return None
-        call = SnapshotCall(self, stream, with_credentials(caller, head, stream), member, keyspace_id)
+        call = SnapshotCall(self, stream, with_credentials(caller, head, stream), member)
         member.streams[call] = None
         if caller.needs_leader:
             member.leader_streams[call] = None
@@ -101,11 +97,9 @@ class SnapshotService:
 class SnapshotCall:
     """One Snapshot stream: a single request, then the file in chunks, then its checksum in a separate message."""
 
-    def __init__(
-        self, service: SnapshotService, stream: ReplyStream, caller: Caller, member: Member, keyspace_id: int
-    ) -> None:
+    def __init__(self, service: SnapshotService, stream: ReplyStream, caller: Caller, member: Member) -> None:
         self._member = member
-        self.keyspace_id = keyspace_id
+        self.keyspace_id = member.calls.keyspace_id
         self._service = service
         self._caller = caller
         self._stream = stream

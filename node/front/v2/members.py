@@ -20,6 +20,7 @@ from kvorum.node.links import v2
 from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.node.links.v2 import HttpError
 from kvorum.pb import rpc_pb2 as pb
+from kvorum.pb.internal_pb2 import MembershipState
 
 _HEX_ID: Final = re.compile(rb"0*[0-9a-fA-F]{1,16}")
 
@@ -50,7 +51,7 @@ class _Sink:
 
 
 class MemberRoutes:
-    """`cluster` has the unary methods of the Cluster service by path. The front keeps `removed` up to date."""
+    """`cluster` has the unary methods of the Cluster service by path."""
 
     def __init__(
         self, member: Member, cluster: Mapping[str, UnaryHandler], auth: AuthRoutes, responder: Responder
@@ -59,7 +60,10 @@ class MemberRoutes:
         self._cluster = cluster
         self._auth = auth
         self._responder = responder
-        self.removed: Collection[int] = ()
+        self._removed: Collection[int] = ()
+
+    def on_members(self, state: MembershipState) -> None:
+        self._removed = state.removed
 
     def serve_machines(self, request: Request) -> None:
 
@@ -142,7 +146,7 @@ class MemberRoutes:
         self._cluster[f"/etcdserverpb.Cluster/{method}"](sink, 0, _ANONYMOUS, message.SerializeToString())
 
     def _fail(self, request: Request, member_id: int, status: errors.Status) -> None:
-        if status == errors.MEMBER_NOT_FOUND and request.method == "DELETE" and member_id in self.removed:
+        if status == errors.MEMBER_NOT_FOUND and request.method == "DELETE" and member_id in self._removed:
             error = HttpError(410, f"Member permanently removed: {member_id:x}")
         elif status == errors.MEMBER_NOT_FOUND:
             error = HttpError(404, f"No such member: {member_id:x}")

@@ -11,10 +11,8 @@ from urllib.parse import quote
 from kvorum.base.net.http_paths import MOVED_PERMANENTLY, redirect
 from kvorum.base.protocol.limits import V2_ANY_STATE_HEADER, V2_FORM_FACTOR
 from kvorum.base.wire.exchange import Request
-from kvorum.base.wire.routes import RequestContext
-from kvorum.node.config import Config
-from kvorum.node.front.auth.passwords import PasswordQueue
-from kvorum.node.front.member import Member, UnaryHandler
+from kvorum.node.front.core import Front
+from kvorum.node.front.member import UnaryHandler
 from kvorum.node.front.v2 import forms
 from kvorum.node.front.v2.auth import AuthRoutes
 from kvorum.node.front.v2.calls import V2Calls, error_response
@@ -23,7 +21,6 @@ from kvorum.node.front.v2.responder import Responder
 from kvorum.node.front.v2.stats import WATCHERS, StatsRoutes
 from kvorum.node.front.v2.watches import Watches
 from kvorum.node.links import v2
-from kvorum.node.links.state import StateQueries
 from kvorum.node.links.stats import MetricValues
 from kvorum.node.links.v2 import Action, KeysError
 
@@ -45,26 +42,18 @@ _is_plain_key: Final = re.compile(r"/v2/keys(?:/[-\w][-.:@\w]{0,127}+){1,16}", r
 
 
 class V2Routes:
-    """The v2 API of one front. `cluster` has the methods of the Cluster service, and `now_ns` is the wall clock."""
+    """The v2 API of one front. `cluster` has the methods of the Cluster service."""
 
-    def __init__(
-        self,
-        config: Config,
-        member: Member,
-        passwords: PasswordQueue,
-        cluster: Mapping[str, UnaryHandler],
-        states: StateQueries,
-        now_ns: Callable[[], int],
-        request_context: RequestContext | None = None,
-    ) -> None:
-        self._now_ns = now_ns
+    def __init__(self, front: Front, cluster: Mapping[str, UnaryHandler]) -> None:
+        member, shared = front.member, front.shared
+        self._now_ns = front.runtime.unix_ns
         self._max_value_bytes = member.limits.max_request_bytes
-        self.calls = V2Calls(member, passwords, request_context)
+        self.calls = V2Calls(member, shared.passwords.for_keyspace(), front.calls.request_context)
         self._responder = Responder(member)
         self._auth = AuthRoutes(self.calls, self._responder)
         self.watches = Watches(self.calls, self._responder)
         self.members = MemberRoutes(member, cluster, self._auth, self._responder)
-        self._stats = StatsRoutes(config, self.calls, states, self._responder, now_ns)
+        self._stats = StatsRoutes(shared.config, self.calls, shared.states, self._responder, self._now_ns)
 
     def metrics(self) -> MetricValues:
         return {WATCHERS: self.watches.count, "etcd_debugging_store_watch_requests_total": self.watches.requests}

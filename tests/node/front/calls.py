@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Any
 
+from kvorum import errors
 from kvorum.node.front.dispatch.calls import PendingCalls
+from kvorum.node.front.dispatch.slow_log import SlowCallLog
 from kvorum.node.links.frames import Process
 from kvorum.node.links.shared_indexes import SharedIndexes
+from kvorum.node.slow_log import SlowLog
 
 
 def make_calls(**overrides: Any) -> PendingCalls:
@@ -21,5 +25,10 @@ def make_calls(**overrides: Any) -> PendingCalls:
         "call_later": lambda _delay_s, callback: callback(),
         "now": lambda: 0.0,
         "timeout_s": 7.0,
+        "timeout_error": lambda _sent_at: errors.TIMEOUT,
+        "slow_calls": SlowCallLog(SlowLog(print, inf)),
+        "flush": lambda: None,
+        "yield_cpu": lambda: None,
+        "is_cpu_short": lambda: False,
     }
     return PendingCalls(**{**defaults, **overrides})

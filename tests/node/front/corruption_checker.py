@@ -8,6 +8,7 @@ from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.errors import Status
 from kvorum.node.corruption import PeerHash, PeerResponses, StoreHash
 from kvorum.node.front.corruption_checks import CorruptionChecker
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Limits, Member
 from tests.fakes import Clock
 from tests.node.front.calls import make_calls
@@ -21,7 +22,7 @@ class CheckerUnderTest:
 
     def __init__(self) -> None:
         calls = make_calls(member=ME)
-        self.member = Member(ME, 1, Limits(1, 1, 1, 7.0), calls, leader=ME)
+        self.member = Member(ME, 1, Limits(1, 1, 1, 7.0), KeyspaceCalls(calls), leader=ME)
         self.clock = Clock()
         self.hash_result: PeerHash | Status = PeerHash(DATA, 10)
         self.compactions: Sequence[StoreHash] = ()

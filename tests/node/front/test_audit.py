@@ -46,22 +46,27 @@ def front(monkeypatch):
     return Front(monkeypatch)
 
 
+def delete_keyspace(front):
+    scope = SimpleNamespace(is_operator=True, keyspace_id=1, member=SimpleNamespace(calls=front))
+    front.audit.wrap_scoped(scope, methods.OPERATOR_CHANGE, front.execute)(front, 1, HEAD, DELETE)
+
+
 def test_burst_of_requests_is_logged_without_sampling(front):
     handlers = front.audit.wrap_creation(
         dict.fromkeys((methods.OPERATOR_CREATE, methods.OPERATOR_PROVISION), front.execute)
     )
     for _ in range(150):
         handlers[methods.OPERATOR_CREATE](front, 1, HEAD, CreateRequest(name="alpha").SerializeToString())
-        front.audit.wrap(front, 1, methods.OPERATOR_CHANGE, front.execute)(front, 1, HEAD, DELETE)
+        delete_keyspace(front)
     assert len(front.lines) == len(front.executed) == 300
 
 
 def test_request_that_outlasts_the_login_cache_is_logged_with_the_operator(front):
-    front.audit.wrap(front, 1, methods.OPERATOR_CHANGE, front.execute)(front, 1, HEAD, DELETE)
+    delete_keyspace(front)
     assert b'"operator":"alice"' in front.lines[0] and front.executed
 
 
 def test_request_whose_operator_is_no_longer_valid_is_rejected(front):
     front.is_root = False
-    front.audit.wrap(front, 1, methods.OPERATOR_CHANGE, front.execute)(front, 1, HEAD, DELETE)
+    delete_keyspace(front)
     assert front.failures == [errors.PERMISSION_DENIED] and not front.executed

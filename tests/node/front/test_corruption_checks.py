@@ -9,6 +9,7 @@ from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.corruption import PeerHash, StoreHash
 from kvorum.node.front.corruption_checks import MemberHashes, corrupt_alarm_raiser
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Limits, Member
 from kvorum.node.links.frames import Kind, Process, pack_frame
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, INTERNAL_USER, LINEARIZABLE, READ, REPLY, Op
@@ -95,7 +96,7 @@ def test_hashes_are_fetched_from_peer_urls_and_from_local_apply() -> None:
     under_test = CheckerUnderTest()
     sent: list[bytes] = []
     calls = make_calls(member=ME, send=lambda _process, _kind, payload: sent.append(payload))
-    member = Member(ME, 1, Limits(1, 1, 1, 7.0), calls, leader=ME)
+    member = Member(ME, 1, Limits(1, 1, 1, 7.0), KeyspaceCalls(calls), leader=ME)
     callbacks: queue.SimpleQueue[tuple[Any, ...]] = queue.SimpleQueue()
 
     def query_hash(url: str, revision: int, _keyspace_id: int) -> PeerHash | str:

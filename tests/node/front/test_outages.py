@@ -3,6 +3,7 @@
 import pytest
 
 from kvorum.node.front.outages import RECENT_S, Outages
+from kvorum.node.processes.event_loop import TICK_S
 from tests.fakes import Clock
 
 
@@ -10,7 +11,13 @@ from tests.fakes import Clock
 @pytest.mark.parametrize(("duration_s", "is_outage"), [(0.5, False), (1.5, True), (60, True)])
 def test_only_a_long_interruption_counts_and_only_for_a_while(cause, duration_s, is_outage):
     clock, has_leader, hung_s = Clock(), False, 0
-    outages = Outages(lambda: has_leader, lambda: clock.time() + hung_s, clock.call_later)
+    outages = Outages(lambda: clock.time() + hung_s)
+
+    def tick():
+        outages.update(has_leader=has_leader)
+        clock.call_later(TICK_S, tick)
+
+    tick()
     clock.advance(5)
     has_leader = True
     clock.advance(1)
@@ -26,12 +33,3 @@ def test_only_a_long_interruption_counts_and_only_for_a_while(cause, duration_s,
     assert outages.is_recent() == is_outage
     clock.advance(1)
     assert not outages.is_recent()
-
-
-def test_hang_right_after_the_first_election_counts():
-    clock, has_leader, hung_s = Clock(), False, 0
-    outages = Outages(lambda: has_leader, lambda: clock.time() + hung_s, clock.call_later)
-    has_leader = True
-    outages.update()
-    hung_s = 2
-    assert outages.is_recent()

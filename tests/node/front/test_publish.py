@@ -5,6 +5,7 @@ import pytest
 from kvorum import errors
 from kvorum.base.wire.routes import Sink
 from kvorum.node.capabilities import published_version
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.publish import Publisher
 from kvorum.node.links.requests import Op
@@ -35,7 +36,7 @@ class Proposals:
 class PublisherUnderTest:
     def __init__(self, own: Publish | None) -> None:
         calls = make_calls(member=ME)
-        self.member = Member(ME, 1, Limits(1, 1, 1, 7.0), calls, leader=OTHER)
+        self.member = Member(ME, 1, Limits(1, 1, 1, 7.0), KeyspaceCalls(calls), leader=OTHER)
         self.proposals = Proposals()
         self.events: list[str] = []
         self.publisher = Publisher(

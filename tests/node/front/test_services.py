@@ -8,6 +8,7 @@ from kvorum import errors
 from kvorum.base.protocol.relayed_renewals import MAX_TOKEN_BYTES, PER_RENEWAL_TOKEN, encode_error, with_number
 from kvorum.base.wire.routes import CancelReason
 from kvorum.errors import Code
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import (
     KEEP_ALIVE,
     MAX_CLIENT_VERSIONS,
@@ -44,8 +45,10 @@ from tests.node.front.services.harness import CLUSTER, MEMBER
 class Front:
     def __init__(self) -> None:
         self.sent: list[bytes] = []
-        calls = make_calls(member=MEMBER, send=lambda _process, _kind, payload: self.sent.append(payload))
-        self.member = Member(MEMBER, CLUSTER, Limits(1_572_864, 128, 2, 7.0), calls, term=2, leader=MEMBER)
+        calls = self.calls = make_calls(member=MEMBER, send=lambda _process, _kind, payload: self.sent.append(payload))
+        self.member = Member(
+            MEMBER, CLUSTER, Limits(1_572_864, 128, 2, 7.0), KeyspaceCalls(calls), term=2, leader=MEMBER
+        )
         self.sink = Sink()
         self.health = health.Health()
         states = StateQueries(lambda *_: None, lambda *_: None)
@@ -164,7 +167,7 @@ PING = LeaseKeepAliveRequest(ID=7).SerializeToString()
 def test_periodic_renewals_of_a_fleet_are_held_and_sent_together(streams, previous_id, period_s, is_held):
     front, clock, queried = Front(), Clock(100.0), []
     front.member.calls.now = clock.time
-    front.member.calls.leader_reads.query = lambda sink, *_: queried.append(sink)
+    front.member.calls.query_leader = lambda sink, *_: queried.append(sink)
     front.member.hold_renewal = lease.RenewalBatch(clock.call_later).add
     handlers = [keep_alive(front)[0] for _ in range(streams)]
     for handler in handlers:
@@ -192,7 +195,7 @@ def test_relayed_renewal_with_oversized_token_fails_without_a_lookup() -> None:
 
 def test_numbered_renewals_get_their_responses_in_any_order() -> None:
     front, tokens = Front(), []
-    front.member.calls.leader_reads.query = lambda _sink, token, *_: tokens.append(token)
+    front.member.calls.query_leader = lambda _sink, token, *_: tokens.append(token)
     handler, stream = keep_alive(front)
     for number in (5, 6):
         handler.on_message(RelayedRenewalRequest(ID=7, number=number).SerializeToString())
@@ -206,7 +209,7 @@ def test_numbered_renewals_get_their_responses_in_any_order() -> None:
 @pytest.mark.parametrize("is_overtaken", [True, False])
 def test_timeout_of_a_numbered_renewal_closes_the_stream_unless_a_later_one_succeeded(is_overtaken: bool) -> None:
     front, tokens = Front(), []
-    front.member.calls.leader_reads.query = lambda _sink, token, *_: tokens.append(token)
+    front.member.calls.query_leader = lambda _sink, token, *_: tokens.append(token)
     handler, stream = keep_alive(front)
     for number in (1, 2, 3):
         handler.on_message(RelayedRenewalRequest(ID=10 + number, number=number).SerializeToString())
@@ -443,7 +446,7 @@ def test_range_stream_cancelled_before_its_first_chunk_is_cancelled_in_apply() -
 
 def test_unknown_fields_are_stripped_from_time_to_live_request() -> None:
     front = Front()
-    front.member.calls.leader_reads.on_leader(MEMBER)
+    front.calls.leader_reads.on_leader(MEMBER)
     request = LeaseTimeToLiveRequest(ID=-1, keys=True).SerializeToString()
     assert front.call("/etcdserverpb.Lease/LeaseTimeToLive", request + b"\xfa\x0a\x7f" + bytes(127)) == []
     assert front.sent[-1][READ.size :] == request

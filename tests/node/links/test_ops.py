@@ -8,7 +8,7 @@ from kvorum.node.apply.machine import keyspace_machine, named, replica, state_ma
 from kvorum.node.apply.reads import dispatch, records
 from kvorum.node.apply.snapshots import etcd_wal_import
 from kvorum.node.capabilities import CAPABILITIES
-from kvorum.node.front.dispatch import calls
+from kvorum.node.front.dispatch import table
 from kvorum.node.links.ops import REQUEST_TYPES, UNARY_RPCS
 from kvorum.node.links.requests import Op
 
@@ -51,7 +51,7 @@ SETS = {
     ),
     "UNCOUNTED_OPS": (dispatch.UNCOUNTED_OPS, "HASH_KV DESCRIBE COMPACTION_HASHES"),
     "NO_TIMEOUT_OPS": (
-        calls.NO_TIMEOUT_OPS,
+        table.NO_TIMEOUT_OPS,
         "RANGE RANGE_STREAM LEASE_KEEP_ALIVE LEASE_TIME_TO_LIVE HASH HASH_KV DEFRAGMENT MOVE_LEADER V2_READ",
     ),
 }

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from kvorum.node.apply.event_feed import EventFeed
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService, WatchStream
@@ -163,7 +164,7 @@ class FrontSide:
         self.soon: list[Callable[[], None]] = []
         limits = Limits(max_request_bytes, 128, 2, 7.0)
         calls = make_calls(origin=number, member=MEMBER_ID, call_soon=lambda _: None, now=world.clock.time)
-        self.member = Member(MEMBER_ID, CLUSTER_ID, limits, calls, term=TERM, leader=MEMBER_ID)
+        self.member = Member(MEMBER_ID, CLUSTER_ID, limits, KeyspaceCalls(calls), term=TERM, leader=MEMBER_ID)
         self.deliveries = Deliveries(
             self.member,
             send=self._send,

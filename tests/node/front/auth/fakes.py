@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvorum.node.front.auth.passwords import PasswordQueue
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.links.frames import HEADER_BYTES
 from kvorum.node.links.requests import READ, RECORD, REPLY, iter_batches
 from tests.fakes import Clock
@@ -15,7 +16,10 @@ class FakeApply:
     def __init__(self) -> None:
         self.clock = Clock()
         self._sent: list[bytes] = []
-        self.calls = make_calls(send=lambda _process, _kind, payload: self._sent.append(payload), now=self.clock.time)
+        self._pending = make_calls(
+            send=lambda _process, _kind, payload: self._sent.append(payload), now=self.clock.time
+        )
+        self.calls = KeyspaceCalls(self._pending)
 
     def read(self) -> tuple[int, int, bytes]:
         """The single read sent since the last call: (sequence, op, body)."""
@@ -37,7 +41,7 @@ class FakeApply:
         return bool(self._sent)
 
     def reply(self, sequence: int, body: bytes, code: int = 0) -> None:
-        self.calls.on_replies(bytes(HEADER_BYTES) + REPLY.pack(sequence, len(body), code) + body)
+        self._pending.on_replies(bytes(HEADER_BYTES) + REPLY.pack(sequence, len(body), code) + body)
 
 
 COST = 4

@@ -45,9 +45,9 @@ class Front:
             call_later=lambda _delay_s, _callback: SimpleNamespace(cancel=lambda: None),
             now=lambda: self.time,
         )
-        self.calls.has_tenants = has_tenants
+        self.calls.admission.has_tenants = has_tenants
         self.calls.on_leadership(single_voter=False)
-        self.calls._read_batcher.is_enabled = False
+        self.calls.reads.batcher.is_enabled = False
 
     def _on_frame(self, _process, kind, data):
         if kind == Kind.PROPOSALS:
@@ -73,7 +73,7 @@ class Front:
 
     def put(self, tokens, address=NOISY, user=b""):
         for token in tokens:
-            self.calls.propose(self, token, Op.PUT, b"%d" % token, user, address)
+            self.calls.proposals.propose(self, token, Op.PUT, b"%d" % token, user, address)
         self.run()
 
     def respond(self, *sequences, code=0, body=b""):
@@ -113,17 +113,17 @@ def test_window_narrows_while_cpu_is_short_and_a_neighbour_is_active(has_neighbo
 
 
 def test_open_range_streams_do_not_block_a_neighbours_write(monkeypatch):
-    monkeypatch.setattr("kvorum.node.front.dispatch.calls.MAX_PROPOSALS", 3)
+    monkeypatch.setattr("kvorum.node.front.dispatch.proposals.MAX_PROPOSALS", 3)
     front = Front()
     for token in range(5):
-        front.calls.read(front, token, Op.RANGE_STREAM, b"", 0, b"", NOISY)
+        front.calls.reads.read(front, token, Op.RANGE_STREAM, b"", 0, b"", NOISY)
     front.put([100], QUIET)
     assert front.sent_tokens == [100]
 
 
 def test_large_write_fills_window():
     front = Front()
-    front.calls.propose(front, 0, Op.PUT, bytes(WINDOW_BYTES), b"", NOISY)
+    front.calls.proposals.propose(front, 0, Op.PUT, bytes(WINDOW_BYTES), b"", NOISY)
     front.put([1])
     assert not front.sent_tokens
     front.respond(1, code=Code.NOT_FOUND)
@@ -145,9 +145,9 @@ def test_full_queue_rejects_and_counts_only_its_keyspace(monkeypatch):
 def test_keep_alives_and_operator_bypass_full_window():
     front = Front()
     for token in range(WINDOW + 1):
-        front.calls.read(front, token, Op.RANGE, b"%d" % token, 0, b"", NOISY)
-    front.calls.read(front, 10, Op.LEASE_KEEP_ALIVE, b"10", 0, b"", NOISY)
-    front.calls.read(front, 11, Op.HASH_KV, b"11", 0, INTERNAL_USER, NOISY)
+        front.calls.reads.read(front, token, Op.RANGE, b"%d" % token, 0, b"", NOISY)
+    front.calls.reads.read(front, 10, Op.LEASE_KEEP_ALIVE, b"10", 0, b"", NOISY)
+    front.calls.reads.read(front, 11, Op.HASH_KV, b"11", 0, INTERNAL_USER, NOISY)
     front.run()
     assert front.sent_tokens == [0, 1, 2, 3, 10, 11]
 
@@ -156,8 +156,8 @@ def test_keep_alives_and_operator_bypass_full_window():
 def test_login_bypasses_only_the_window_of_the_default_keyspace(address, sent):
     front = Front()
     for token in range(WINDOW + 1):
-        front.calls.read(front, token, Op.RANGE, b"%d" % token, 0, b"", address)
-    front.calls.read(front, 10, Op.PASSWORD, b"10", 0, b"", address)
+        front.calls.reads.read(front, token, Op.RANGE, b"%d" % token, 0, b"", address)
+    front.calls.reads.read(front, 10, Op.PASSWORD, b"10", 0, b"", address)
     front.run()
     assert front.sent_tokens == [0, 1, 2, 3, *sent]
 
@@ -187,18 +187,18 @@ def test_default_keyspace_is_limited_once_a_named_one_exists():
 
 def test_parked_write_outlives_timeout_and_is_timed_once():
     front = Front(has_tenants=False)
-    front.calls.read(front, 9, Op.RANGE, b"9")  # so that the puts share a batch
+    front.calls.reads.read(front, 9, Op.RANGE, b"9")  # so that the puts share a batch
     front.put(range(3), b"")
     front.respond(2, code=MORE)
     front.respond(3, 1)
-    assert (front.calls.pending_proposals, front.calls.oldest_proposal_s) == (1, None)
+    assert (front.calls.proposals.pending, front.calls.proposals.oldest_at) == (1, None)
     front.time = 60
     front.calls.expire()
     assert 1 not in front.results
     for offset in (0, 2):
         front.calls.on_piece(pack_frame(Process.APPLY, Kind.PIECES, 0, PIECE.pack(2, 4, offset) + b"ab"))
-    assert (front.results[1], front.calls.pending_proposals, front.calls._sent_bytes) == (b"abab", 0, 0)
-    ((_, histogram),) = front.calls.request_s.snapshot()
+    assert (front.results[1], front.calls.proposals.pending, front.calls.proposals.pending_bytes) == (b"abab", 0, 0)
+    ((_, histogram),) = front.calls.proposals.request_s.snapshot()
     assert (histogram["count"], histogram["sum"]) == (3, 60)
 
 
@@ -207,7 +207,7 @@ def test_queued_read_is_cancelled_when_its_client_leaves(leaves_first):
     front, callbacks = Front(), []
     front.grpc_connection = SimpleNamespace(streams=[] if leaves_first else [1])
     front.on_abandon = lambda _token, callback: callbacks.append(callback)
-    front.calls.read(front, 1, Op.HASH_KV, b"1", 0, b"", NOISY)
+    front.calls.reads.read(front, 1, Op.HASH_KV, b"1", 0, b"", NOISY)
     front.respond(front.sent[b"1"], code=MORE)
     assert (Op.STREAM_CREDIT in front.ops) == leaves_first
     for callback in callbacks:
@@ -219,7 +219,7 @@ def test_queued_read_is_cancelled_when_its_client_leaves(leaves_first):
 def test_keyspace_holds_one_slot_of_reply_budget():
     front = Front()
     for token, address in enumerate((NOISY, NOISY, NOISY, QUIET)):
-        front.calls.read(front, token, Op.RANGE, b"%d" % token, DEFERRABLE, b"", address)
+        front.calls.reads.read(front, token, Op.RANGE, b"%d" % token, DEFERRABLE, b"", address)
     front.run()
     first = dict(front.sent)
     front.respond(*first.values(), code=DEFERRED)

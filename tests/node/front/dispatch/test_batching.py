@@ -44,7 +44,7 @@ class Harness:
         self.batcher = self.new_batcher()
 
     def new_batcher(self) -> Batcher:
-        return Batcher(self.flush, self.soon.append, self.call_later, self.yield_cpu, MIN_BATCH)
+        return Batcher(self.soon.append, self.call_later, self.yield_cpu, self.flush, MIN_BATCH)
 
     def flush(self) -> None:
         if self.queued:
@@ -217,7 +217,7 @@ def test_batcher_with_holding_disabled_sets_no_timer(h: Harness) -> None:
 
 
 def test_persistent_batcher_backs_off_only_after_repeated_misses(h: Harness) -> None:
-    h.batcher = Batcher(h.flush, h.soon.append, h.call_later, h.yield_cpu, MIN_BATCH, lambda: True)
+    h.batcher = Batcher(h.soon.append, h.call_later, h.yield_cpu, h.flush, MIN_BATCH, lambda: True)
     h.submit(8)
     h.flush()
     for count in (8, 7, 6):

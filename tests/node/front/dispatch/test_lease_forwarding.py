@@ -88,7 +88,7 @@ def test_leader_sends_lease_request_to_own_apply_process(h: Harness) -> None:
     assert (process, body) == (Process.APPLY, b"body1")
     h.reply(sequence, body=b"reply")
     assert h.take_results() == [(1, b"reply")]
-    assert len(h.reads) == h.calls.in_flight == 0
+    assert len(h.reads) == len(h.calls.table) == 0
 
 
 def test_L12_follower_forwards_lease_requests_in_one_frame_per_iteration(h: Harness) -> None:
@@ -106,7 +106,7 @@ def test_L12_follower_forwards_lease_requests_in_one_frame_per_iteration(h: Harn
     assert h.take_results() == [(2, b"reply"), (1, Code.UNKNOWN, "no")]
     h.reply(first[1], body=b"twice")
     assert h.take_results() == []
-    assert len(h.reads) == h.calls.in_flight == 0
+    assert len(h.reads) == len(h.calls.table) == 0
 
 
 def test_lease_request_waits_until_leader_is_known(h: Harness) -> None:
@@ -131,7 +131,7 @@ def test_leader_change_resends_request_and_first_reply_wins(h: Harness) -> None:
     assert (process, body) == (Process.APPLY, b"body2")
     h.reply(sequence, body=b"own")
     assert h.take_results() == [(1, b"late"), (2, b"own")]
-    assert h.calls.in_flight == 0
+    assert len(h.calls.table) == 0
 
 
 def test_forwarded_request_is_retried_without_reply(h: Harness) -> None:
@@ -179,7 +179,7 @@ def test_L12_request_timeout_fails_with_no_leader_or_timeout(h: Harness, leader:
     assert h.take_results() == [(1, *status)]
     h.advance(1)
     assert h.take_results() == [(2, *status)]
-    assert len(h.reads) == h.calls.in_flight == 0
+    assert len(h.reads) == len(h.calls.table) == 0
 
 
 def test_pending_lease_requests_are_bounded(h: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -195,7 +195,7 @@ def test_P16_shutdown_fails_pending_lease_requests(h: Harness) -> None:
     h.request(2)
     h.calls.fail_all()
     assert h.take_results() == [(1, *errors.STOPPED), (2, *errors.STOPPED)]
-    assert h.calls.in_flight == 0
+    assert len(h.calls.table) == 0
 
 
 def test_forward_header_identifies_member_incarnation_and_front(h: Harness) -> None:

@@ -97,7 +97,7 @@ def message(request: Message) -> bytes:
 
 def test_slow_call_is_logged_with_etcd_request_stats_fields() -> None:
     h = Harness()
-    h.calls.propose(h.client, 1, Op.PUT, message(PutRequest(key=b"foo", value=b"secret")))
+    h.calls.proposals.propose(h.client, 1, Op.PUT, message(PutRequest(key=b"foo", value=b"secret")))
     h.time += 0.5
     h.reply((1, 0, message(PutResponse(header=HEADER))))
     assert h.lines == [
@@ -127,7 +127,7 @@ def test_every_unary_client_op_has_grpc_method_name() -> None:
 def test_call_within_threshold_is_not_logged() -> None:
     h = Harness()
     for n in range(10):
-        h.calls.read(h.client, n, Op.RANGE, b"\n\1a")
+        h.calls.reads.read(h.client, n, Op.RANGE, b"\n\1a")
         h.time += 0.3
         h.reply((FIRST_READ_SEQUENCE + n, 0, b""))
     assert h.lines == []
@@ -135,9 +135,9 @@ def test_call_within_threshold_is_not_logged() -> None:
 
 def test_slow_read_is_logged_but_faster_later_reads_are_not() -> None:
     h = Harness()
-    h.calls.read(h.client, 0, Op.RANGE, b"\n\1a")
+    h.calls.reads.read(h.client, 0, Op.RANGE, b"\n\1a")
     for n in range(1, 20):
-        h.calls.read(h.client, n, Op.RANGE, b"\n\1b")
+        h.calls.reads.read(h.client, n, Op.RANGE, b"\n\1b")
         h.run_once()
         h.time += 0.05
         h.reply((FIRST_READ_SEQUENCE + n, 0, b""))
@@ -145,7 +145,7 @@ def test_slow_read_is_logged_but_faster_later_reads_are_not() -> None:
     h.reply((FIRST_READ_SEQUENCE, 0, b""))
     ((logged,), h.lines) = (h.lines, [])
     assert (logged["request content"], logged["time spent"]) == ('key:"a"', "950ms")
-    h.calls.read(h.client, 20, Op.RANGE, b"\n\1c")
+    h.calls.reads.read(h.client, 20, Op.RANGE, b"\n\1c")
     h.time += 0.31
     h.reply((FIRST_READ_SEQUENCE + 20, 0, b""))
     assert h.methods() == ["Range"]
@@ -153,9 +153,9 @@ def test_slow_read_is_logged_but_faster_later_reads_are_not() -> None:
 
 def test_failed_and_timed_out_calls_are_logged_but_partial_replies_are_not() -> None:
     h = Harness()
-    h.calls.propose(h.client, 1, Op.COMPACT, message(CompactionRequest(revision=1, physical=True)))
-    h.calls.propose(h.client, 2, Op.PUT, b"\n\1a")
-    h.calls.send_change(h.client, 3, Op.MEMBER_ADD, b"")
+    h.calls.proposals.propose(h.client, 1, Op.COMPACT, message(CompactionRequest(revision=1, physical=True)))
+    h.calls.proposals.propose(h.client, 2, Op.PUT, b"\n\1a")
+    h.calls.proposals.send_change(h.client, 3, Op.MEMBER_ADD, b"")
     h.run_once()
     h.time += 1
     h.reply((1, MORE, b""))
@@ -169,13 +169,13 @@ def test_failed_and_timed_out_calls_are_logged_but_partial_replies_are_not() -> 
 
 def test_streams_and_internal_requests_are_not_logged() -> None:
     h = Harness()
-    h.calls.read(h.client, 0, Op.RANGE_STREAM, b"\n\1a")
-    h.calls.read(Sink(), 1, Op.RANGE, b"\n\1a")
-    h.calls.propose(Sink(), 2, Op.PUBLISH, b"")
+    h.calls.reads.read(h.client, 0, Op.RANGE_STREAM, b"\n\1a")
+    h.calls.reads.read(Sink(), 1, Op.RANGE, b"\n\1a")
+    h.calls.proposals.propose(Sink(), 2, Op.PUBLISH, b"")
     h.run_once()
     h.time += 1
     h.reply((FIRST_READ_SEQUENCE, 0, b""), (FIRST_READ_SEQUENCE + 1, 0, b""), (1, 0, b""))
-    assert (h.lines, h.calls.in_flight) == ([], 0)
+    assert (h.lines, len(h.calls.table)) == ([], 0)
 
 
 def test_forwarded_lease_request_duration_includes_wait_for_leader() -> None:
@@ -197,13 +197,13 @@ def test_forwarded_lease_request_duration_includes_wait_for_leader() -> None:
 def test_slow_call_log_is_rate_limited() -> None:
     h = Harness()
     for n in range(3 * MAX_LINES_PER_S):
-        h.calls.propose(h.client, n, Op.PUT, b"\n\1a")
+        h.calls.proposals.propose(h.client, n, Op.PUT, b"\n\1a")
     h.run_once()
     h.time += 1
     for n in range(3 * MAX_LINES_PER_S):
         h.reply((n + 1, 0, b""))
     assert len(h.methods()) == MAX_LINES_PER_S
-    h.calls.propose(h.client, 0, Op.PUT, b"\n\1a")
+    h.calls.proposals.propose(h.client, 0, Op.PUT, b"\n\1a")
     h.time += 1
     h.reply((3 * MAX_LINES_PER_S + 1, 0, b""))
     assert h.methods() == ["Put"]

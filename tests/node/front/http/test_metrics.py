@@ -18,7 +18,7 @@ from kvorum.base.telemetry.series import MetricValues, SeriesType
 from kvorum.base.wire.grpc.server_connection import Route
 from kvorum.errors import CODE_NAMES, Code
 from kvorum.node.front.http.exporter import render
-from kvorum.node.front.http.metrics import client_request_metrics, grpc_metrics, grpc_type, member_metrics
+from kvorum.node.front.http.metrics import grpc_metrics, grpc_type, labelled, member_metrics
 from kvorum.node.front.http.process_metrics import process_metrics_of
 from kvorum.node.links.frames import Process
 from kvorum.node.links.stats import SERIES, histogram
@@ -133,12 +133,12 @@ def test_metrics_of_several_processes_are_summed() -> None:
     first_values: MetricValues = {
         "etcd_server_health_success": 2,
         "etcd_disk_wal_fsync_duration_seconds": durations.snapshot(),
-        **client_request_metrics({("3.7", "unary"): 5, ("unknown", "unary"): 1}),
+        "etcd_server_client_requests_total": labelled({("3.7", "unary"): 5, ("unknown", "unary"): 1}),
     }
     second_values: MetricValues = {
         "etcd_server_health_success": 3,
         "etcd_disk_wal_fsync_duration_seconds": durations.snapshot(),
-        **client_request_metrics({("3.7", "unary"): 7, ("3.7", "stream"): 1}),
+        "etcd_server_client_requests_total": labelled({("3.7", "unary"): 7, ("3.7", "stream"): 1}),
     }
     text = render({16: first_values, 17: second_values}, [], {})
     page = samples(text)
@@ -169,7 +169,7 @@ def test_rendering_undeclared_metric_raises() -> None:
 
 def test_label_values_are_escaped() -> None:
     version = 'a"b\\c\nd é'
-    page = samples(render({1: client_request_metrics({(version, "unary"): 1})}, [], {}))
+    page = samples(render({1: {"etcd_server_client_requests_total": labelled({(version, "unary"): 1})}}, [], {}))
     assert page["etcd_server_client_requests_total", (("client_api_version", version), ("type", "unary"))] == 1
 
 

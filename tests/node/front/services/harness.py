@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from google.protobuf.message import Message
 
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Limits, Member, UnaryHandler
 from kvorum.node.front.services import cluster, maintenance
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process
@@ -29,7 +30,7 @@ class Front:
         self.states = StateQueries(
             lambda process, _kind, payload: self.queries.append((process, payload)), self.clock.call_later
         )
-        member = self.member = Member(MEMBER, CLUSTER, Limits(1_572_864, 128, 2, 7.0), calls)
+        member = self.member = Member(MEMBER, CLUSTER, Limits(1_572_864, 128, 2, 7.0), KeyspaceCalls(calls))
         self.sink = Sink()
         self.unary: dict[str, UnaryHandler] = {
             **cluster.unary_handlers(member, max_learners=3, unix_s=lambda: NOW_S),

@@ -12,6 +12,8 @@ from google.protobuf.message import Message
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.errors import Status
+from kvorum.node.front.dispatch.notices import Access
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import MAX_CACHED_METADATA, Limits, Member
 from kvorum.node.front.services import auth, cluster, kv, lease
 from kvorum.node.links.frames import HEADER_BYTES, Kind
@@ -73,7 +75,8 @@ class Front:
         self.sent: list[tuple[int, int, bytes]] = []
         self.calls = make_calls(send=lambda process, kind, payload: self.sent.append((process, kind, payload)))
         self.tokens = Tokens()
-        self.member = Member(1, 2, Limits(1_572_864, 128, 2, 7.0), self.calls, term=2, leader=1)
+        self.member = Member(1, 2, Limits(1_572_864, 128, 2, 7.0), KeyspaceCalls(self.calls), term=2, leader=1)
+        self.calls.notices.on_access = lambda access: setattr(self.member.calls, "auth_enabled", access.auth_enabled)
         self.member.tokens = self.tokens
         self.sink = ClientSink()
         self.unary = {
@@ -105,7 +108,7 @@ class Front:
 
     def reply(self, code: int = 0, text: str = "") -> None:
         """Delivers apply's reply to the last request."""
-        *_, sequence = self.calls._in_flight
+        *_, sequence = self.calls.table
         self.calls.on_replies(bytes(HEADER_BYTES) + REPLY.pack(sequence, len(text), code) + text.encode())
 
 
@@ -119,12 +122,12 @@ def front() -> Front:
 def test_auth_change_notification_overrides_serving_message_in_any_order() -> None:
     """The two messages arrive on separate links."""
     front = Front()
-    front.calls.on_serving(True)
-    assert front.calls.auth_enabled
+    front.calls.notices.on_serving(Access(True, 0))
+    assert front.member.calls.auth_enabled
     front = Front()
     front.set_auth_enabled(False)
-    front.calls.on_serving(True)
-    assert not front.calls.auth_enabled, "A18: otherwise an irrelevant token would be rejected"
+    front.calls.notices.on_serving(Access(True, 0))
+    assert not front.member.calls.auth_enabled, "A18: otherwise an irrelevant token would be rejected"
 
 
 PUT = rpc.PutRequest(key=b"a")

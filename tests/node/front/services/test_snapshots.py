@@ -33,12 +33,11 @@ class FrontUnderTest:
     """The service, with the test acting as apply. Thread work waits for `run`."""
 
     def __init__(self, directory: Path) -> None:
-        calls: Any = SimpleNamespace(auth_enabled=False, read=lambda sink, *_, **__: sink.reply(0, b""))
+        calls: Any = SimpleNamespace(keyspace_id=0, auth_enabled=False, read=lambda sink, *_, **__: sink.reply(0, b""))
         self.member = Member(1, 2, Limits(1 << 20, 128, 2, 5.0), calls)
         self.requests: list[int] = []
         self.thread_work: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
         self.service = SnapshotService(
-            self.member,
             lambda payload: self.requests.extend(BACKUP_REQUEST.unpack(payload)[:1]),
             lambda work, done: self.thread_work.append((work, done)),
             close_file=lambda file: self.thread_work.append((partial(os.close, file), lambda _: None)),
@@ -46,7 +45,7 @@ class FrontUnderTest:
         self.path = directory / "backup-16-1"
 
     def open(self, stream: Stream) -> SnapshotCall:
-        call = self.service.open(stream, Head())
+        call = self.service.open(self.member, stream, Head())
         assert call is not None
         call.on_message(b"")
         call.on_half_close()
@@ -179,7 +178,8 @@ def test_learner_serves_snapshot(front: FrontUnderTest) -> None:
 def test_snapshot_slots_are_limited_per_keyspace_and_reserved_for_operators(front: FrontUnderTest) -> None:
     def is_admitted(member: Member, keyspace_id: int, user: bytes = b"") -> bool:
         stream = Stream()
-        front.service.open(stream, Head(), member, keyspace_id)._on_user(user)
+        member.calls.keyspace_id = keyspace_id
+        front.service.open(member, stream, Head())._on_user(user)
         return stream.end_status is None
 
     def keyspace() -> Member:

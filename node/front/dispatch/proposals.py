@@ -1,0 +1,232 @@
+"""Batches a front's writes for the raft process, limits them, measures them and times them out.
+
+Invariants:
+
+- Sequences have no gaps, because a batch stores only its first.
+- A batch is open, sent, overtaken or finished, in that order. Raft may lose a batch, so a response to a later one
+  proves nothing about it: it keeps its timeout while any of its calls is neither completed nor parked.
+- `pending_bytes` counts the open batch, the sent ones and the parked proposals.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import KW_ONLY, dataclass
+from typing import Final
+
+from kvorum import errors
+from kvorum.base.wire.routes import RequestContext, Sink
+from kvorum.errors import Status
+from kvorum.node.front.dispatch.admission import Admission
+from kvorum.node.front.dispatch.batching import MIN_PIPELINED_PROPOSALS, Batcher
+from kvorum.node.front.dispatch.reads import MAX_READS
+from kvorum.node.front.dispatch.table import Call, CallTable, Send, Timeouts, with_timeout
+from kvorum.node.links.frames import Kind, Process
+from kvorum.node.links.ops import REQUEST_TYPES, Op
+from kvorum.node.links.requests import FIRST_CHANGE_SEQUENCE, NEVER_PROPOSED, URGENT, USER, AuthMethod, pack_record
+from kvorum.node.links.stats import Histograms
+
+MAX_PROPOSALS: Final = 20_000
+MAX_PROPOSAL_BYTES: Final = 64 << 20
+MAX_CHANGES: Final = 100
+"""Limits on requests in flight; further calls are rejected immediately."""
+
+BATCH_BYTES: Final = 1 << 20
+"""A batch is closed at this size, the target limit of a log entry."""
+
+REJECTION_WAIT_S: Final = 1.0
+"""Only raft knows that it has not proposed a request. Without a leader, a front waits this long beyond the request
+timeout for that rejection, and then reports an unknown outcome."""
+
+_PUT: Final = Op.PUT
+_REJECTED: Final = int(AuthMethod.REJECTED)
+
+
+@dataclass(slots=True)
+class ProposalBatch:
+    """`opened_at` is the arrival time of its first request."""
+
+    opened_at: float
+    sequences: range
+    size_bytes: int
+    non_put_ops: list[int]
+
+
+@dataclass(eq=False)
+class Proposals:
+    """`pack_batch` takes the first sequence, the records and the flags. `timeout_error` takes an arrival time (P12)."""
+
+    table: CallTable
+    admission: Admission
+    _: KW_ONLY
+    send: Send
+    pack_batch: Callable[[int, list[bytes], int], bytes]
+    new_batcher: Callable[..., Batcher]
+    now: Callable[[], float]
+    timeout_error: Callable[[float], Status]
+    request_context: RequestContext
+
+    def __post_init__(self) -> None:
+        self.batcher = self.new_batcher(self._send_batch, MIN_PIPELINED_PROPOSALS)
+        self.next_sequence = 1
+        self.pending_bytes = 0
+        self.failed = 0
+        self.request_s = Histograms("etcd_server_request_duration_seconds")
+        self._put_s = self.request_s.labels(REQUEST_TYPES[_PUT], "true")
+        # These four are the open batch.
+        self._records: list[bytes] = []
+        self._opened_at = 0.0
+        self._size_bytes = 0
+        self._non_put_ops: list[int] = []
+        self._sent: deque[ProposalBatch] = deque()
+        self._overtaken: deque[ProposalBatch] = deque()
+        self.parked: CallTable = {}
+        """The proposals that apply has accepted without a response, once their batches are no longer sent ones."""
+        self._changes: list[int] = []
+        self._next_change = FIRST_CHANGE_SEQUENCE
+
+    @property
+    def pending(self) -> int:
+        """The number of proposals that are parked or arrived after the last completed one."""
+        return len(self.parked) + len(self._records) + sum(len(batch.sequences) for batch in self._sent)
+
+    @property
+    def oldest_at(self) -> float | None:
+        return min((batches[0].opened_at for batches in (self._overtaken, self._sent) if batches), default=None)
+
+    def propose(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"", address: bytes = b"") -> None:
+        """Proposes a validated request for `user` (`pack_user`; empty: anonymous). The sink gets the response."""
+        has_tenants, batcher = self.admission.has_tenants, self.batcher
+        # Where tenants exist, one's open reads must not use up the others' writes.
+        is_full = len(self.table) >= (MAX_PROPOSALS + MAX_READS if has_tenants else MAX_PROPOSALS)
+        if is_full or self.pending_bytes >= MAX_PROPOSAL_BYTES or (user and user[0] == _REJECTED):
+            self._reject(sink, token, user)
+            return
+        if has_tenants and not self.admission.admit(self.next_sequence, sink, token, op, body, None, user, address):
+            return
+        if self._size_bytes + len(body) > BATCH_BYTES:
+            self._send_batch()
+        self._append(sink, token, op, len(body), pack_record(op, body, user, address))
+        if not batcher.is_scheduled:
+            batcher.schedule(
+                self._opened_at, is_only_request=len(self.table) == 1 and not self.request_context.has_more
+            )
+        elif len(self._records) == batcher.target_size:
+            self._send_batch()
+
+    def propose_urgently(
+        self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"", address: bytes = b""
+    ) -> None:
+        """As `propose`, in a separate batch that raft accepts even under overload (P5)."""
+        if len(self.table) >= 2 * MAX_PROPOSALS or (user and user[0] == _REJECTED):
+            self._reject(sink, token, user)
+            return
+        self._send_batch()
+        self._append(sink, token, op, len(body), pack_record(op, body, user, address))
+        self._send_batch(URGENT)
+
+    def send_change(self, sink: Sink, token: int, op: int, body: bytes) -> None:
+        """Sends a membership change or leadership transfer in a batch of its own, because raft inspects each one."""
+        self._changes = [sequence for sequence in self._changes if sequence in self.table]
+        if len(self._changes) >= MAX_CHANGES:
+            sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
+            return
+        sequence, record = self._next_change, pack_record(op, body)
+        self._next_change += 1
+        self._changes.append(sequence)
+        self.table[sequence] = Call(sink, token, record, self.now())
+        self.send(Process.RAFT, Kind.CHANGES, self.pack_batch(sequence, [record], 0))
+
+    def _reject(self, sink: Sink, token: int, user: bytes) -> None:
+        if user and user[0] == _REJECTED:
+            sink.fail(token, USER.unpack_from(user)[1], user[USER.size :].decode())
+        else:
+            self.failed += 1
+            sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
+
+    def _append(self, sink: Sink, token: int, op: int, size_bytes: int, record: bytes) -> None:
+        if not self._records:
+            self._opened_at = self.now()
+        if op is not _PUT:
+            self._non_put_ops.append(op)
+        self._records.append(record)
+        self.table[self.next_sequence] = Call(sink, token, record, self._opened_at)
+        self.next_sequence += 1
+        self._size_bytes += size_bytes
+        self.pending_bytes += size_bytes
+
+    def _send_batch(self, flags: int = 0) -> None:
+        if records := self._records:
+            sequences = range(self.next_sequence - len(records), self.next_sequence)
+            self._sent.append(ProposalBatch(self._opened_at, sequences, self._size_bytes, self._non_put_ops))
+            self._records, self._size_bytes, self._non_put_ops = [], 0, []
+            self.batcher.on_sent(self.now(), len(self.table))
+            self.send(Process.RAFT, Kind.PROPOSALS, self.pack_batch(sequences.start, records, flags))
+
+    def on_acknowledged(self, last_sequence: int, now: float) -> None:
+        """This proposal has completed or was parked, so no batch up to it is ahead of the open one any more."""
+        sent, count = self._sent, 0
+        while sent and sent[0].sequences.stop <= last_sequence + 1:
+            batch = sent.popleft()
+            self.pending_bytes -= batch.size_bytes
+            count += len(batch.sequences)
+            if self.table and not self.table.keys().isdisjoint(batch.sequences):
+                self._keep_unfinished(batch, now)
+            else:
+                self._observe_latency(now - batch.opened_at, len(batch.sequences), batch.non_put_ops)
+        if count and not sent:
+            self.batcher.on_response(now, count, len(self._records))
+
+    def _keep_unfinished(self, batch: ProposalBatch, now: float) -> None:
+        """Parked proposals are counted and timed singly from now on. Raft has lost or delayed any others."""
+        calls = {sequence: self.table[sequence] for sequence in self.table.keys() & batch.sequences}
+        parked = {sequence: call for sequence, call in calls.items() if call.is_accepted}
+        self.parked |= parked
+        for call in parked.values():
+            self.pending_bytes += len(call.record)
+            if call.op in batch.non_put_ops:
+                batch.non_put_ops.remove(call.op)
+        if len(parked) < len(calls):
+            self._overtaken.append(batch)
+        else:
+            self._observe_latency(now - batch.opened_at, len(batch.sequences) - len(parked), batch.non_put_ops)
+
+    def release_parked(self, finished: Iterable[int], now: float) -> None:
+        for sequence in self.parked.keys() & finished:
+            call = self.parked.pop(sequence)
+            self.pending_bytes -= len(call.record)
+            self._observe_latency(now - call.arrived_at, 1, [call.op])
+
+    def _observe_latency(self, took_s: float, count: int, non_put_ops: list[int]) -> None:
+        """Records the latency of proposals that completed together, whatever their results."""
+        if non_put_ops:
+            for op in REQUEST_TYPES.keys() & non_put_ops:
+                self.request_s.labels(REQUEST_TYPES[op], "true").observe(took_s, non_put_ops.count(op))
+        if count > len(non_put_ops):
+            self._put_s.observe(took_s, count - len(non_put_ops))
+
+    def count_failure(self, sequence: int, call: Call, now: float) -> None:
+        self.failed += 1
+        if sequence < FIRST_CHANGE_SEQUENCE and call.op in REQUEST_TYPES:
+            self.request_s.labels(REQUEST_TYPES[call.op], "false").observe(now - call.arrived_at)
+
+    def take_overdue(self, cutoff: float) -> Timeouts:
+        """The proposals that arrived before `cutoff`. Their outcome is unknown (P12)."""
+        for batches in (self._sent, self._overtaken):
+            while batches and self._is_overdue(batches[0].opened_at, cutoff):
+                batch = batches.popleft()
+                self.pending_bytes -= batch.size_bytes if batches is self._sent else 0
+                yield with_timeout(self.table, batch.sequences), self._unknown_outcome(batch.opened_at)
+        for sequence in with_timeout(self.table, self._changes):
+            if (arrived_at := self.table[sequence].arrived_at) < cutoff:
+                yield [sequence], self._unknown_outcome(arrived_at)
+
+    def _is_overdue(self, opened_at: float, cutoff: float) -> bool:
+        return opened_at < cutoff and (
+            opened_at < cutoff - REJECTION_WAIT_S or self.timeout_error(opened_at) != NEVER_PROPOSED
+        )
+
+    def _unknown_outcome(self, arrived_at: float) -> Status:
+        status = self.timeout_error(arrived_at)
+        return errors.TIMEOUT if status == NEVER_PROPOSED else status  # raft has not confirmed it

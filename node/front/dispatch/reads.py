@@ -1,0 +1,169 @@
+"""Batches a front's reads for the apply process, limits them and times them out.
+
+A small linearizable batch goes through raft, which adds its read index and so saves apply a wake-up
+(`node/raft/held_reads.py`).
+
+Invariants:
+
+- Raft holds at most one batch of a front. The others go directly to apply.
+- Once apply has responded to a read, the timeouts of all earlier batches are apply's. The front then times a read out
+  only while raft holds it or apply is blocked, as when a disk hangs (P13).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
+from typing import Final
+
+from kvorum import errors
+from kvorum.base.wire.routes import RequestContext, Sink
+from kvorum.node.front.dispatch.admission import Admission
+from kvorum.node.front.dispatch.apply_stall import ApplyStall
+from kvorum.node.front.dispatch.batching import MIN_PIPELINED_READS, Batcher
+from kvorum.node.front.dispatch.table import Call, CallTable, Send, Timeouts, with_timeout
+from kvorum.node.links.frames import HELD_READS, Kind, Process
+from kvorum.node.links.linearizable import split_linearizable
+from kvorum.node.links.requests import DEFERRABLE, FIRST_READ_SEQUENCE, OP_OFFSET, READ, STREAM_CREDIT, Op, pack_read
+from kvorum.node.links.shared_indexes import SharedIndexes
+
+MAX_READS: Final = 100_000
+"""The limit on requests in flight; further reads are rejected immediately."""
+
+MAX_HELD_READS: Final = 32
+MAX_HELD_BYTES: Final = 32 << 10
+"""For a larger batch, finding out whether it is linearizable would cost the front more than the wake-up."""
+
+_RANGE_STREAM: Final = int(Op.RANGE_STREAM)
+
+
+@dataclass(slots=True)
+class ReadBatch:
+    """`opened_at` is the arrival time of its first request."""
+
+    opened_at: float
+    sequences: range
+
+
+@dataclass(eq=False)
+class Reads:
+    """`origin` is the address of this front."""
+
+    table: CallTable
+    admission: Admission
+    _: KW_ONLY
+    origin: int
+    send: Send
+    indexes: SharedIndexes
+    new_batcher: Callable[..., Batcher]
+    now: Callable[[], float]
+    is_cpu_short: Callable[[], bool]
+    request_context: RequestContext
+
+    def __post_init__(self) -> None:
+        self.has_peers = False
+        """A single voter needs no read index."""
+        self.batcher = self.new_batcher(
+            self._send_batch, MIN_PIPELINED_READS, lambda: self.has_peers and self.is_cpu_short()
+        )
+        self.next_sequence = FIRST_READ_SEQUENCE
+        self._records: list[bytes] = []
+        self._opened_at = 0.0
+        self._sent: deque[ReadBatch] = deque()
+        self._held_count = 0
+        self._last_held = ReadBatch(0.0, range(0))
+        self._apply_stall = ApplyStall(self.indexes)
+
+    def read(
+        self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"", address: bytes = b""
+    ) -> None:
+        """Sends apply a request that bypasses the Raft log, on behalf of `user`. The sink gets the response."""
+        table, batcher, sequence = self.table, self.batcher, self.next_sequence
+        if len(table) + self._apply_stall.abandoned >= MAX_READS:
+            sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
+            return
+        if self.admission.has_tenants and not self.admission.admit(
+            sequence, sink, token, op, body, flags, user, address
+        ):
+            return
+        if not batcher.is_scheduled:
+            self._opened_at = self.now()
+        record = pack_read(op, sequence, body, flags, user, address)
+        table[sequence] = Call(sink, token, record, self._opened_at)
+        self._records.append(record)
+        self.next_sequence = sequence + 1
+        if not batcher.is_scheduled:
+            batcher.schedule(self._opened_at, is_only_request=len(table) == 1 and not self.request_context.has_more)
+        elif len(self._records) == batcher.target_size:
+            self._send_batch()
+
+    def resend(self, call: Call) -> int:
+        """Sends a deferred read again, so that apply cannot defer it. Returns its new sequence."""
+        length, op, flags, user_bytes, _ = READ.unpack_from(call.record)
+        sequence = self.next_sequence
+        call.record = READ.pack(length, op, flags & ~DEFERRABLE, user_bytes, sequence) + call.record[READ.size :]
+        self.table[sequence] = call
+        self._append(call.record)
+        return sequence
+
+    def credit_stream(self, sequence: int, *, keep_going: bool) -> None:
+        """Lets a RangeStream send one more message, or cancels any read. This is never rejected."""
+        if sequence in self.table:
+            self.send_credit(sequence, keep_going=keep_going)
+
+    def send_credit(self, sequence: int, *, keep_going: bool) -> None:
+        self._append(pack_read(Op.STREAM_CREDIT, self.next_sequence, STREAM_CREDIT.pack(sequence, keep_going)))
+
+    def _append(self, record: bytes) -> None:
+        self._records.append(record)
+        self.next_sequence += 1
+        if not self.batcher.is_scheduled:
+            self._opened_at = self.now()
+            self.batcher.schedule(self._opened_at, is_only_request=False)
+
+    def _send_batch(self) -> None:
+        records, self._records = self._records, []
+        if not records:
+            return
+        batch = ReadBatch(self._opened_at, range(self.next_sequence - len(records), self.next_sequence))
+        self._sent.append(batch)
+        self.batcher.on_sent(self.now(), len(self.table))
+        payload = b"".join(records)
+        if self.has_peers and not self._raft_holds_batch() and _may_hold(records, payload):
+            self._held_count, self._last_held = self._held_count + 1, batch
+            self.send(Process.RAFT, Kind.HELD_READS, HELD_READS.pack(self.origin, 0, batch.opened_at) + payload)
+        else:
+            self.send(Process.APPLY, Kind.READS, payload)
+
+    def _raft_holds_batch(self) -> bool:
+        return self.indexes.released_batches(self.origin) < self._held_count
+
+    def on_acknowledged(self, last_sequence: int, now: float) -> None:
+        """Apply has completed or accepted this read."""
+        sent, count = self._sent, 0
+        while sent and sent[0].sequences.stop <= last_sequence + 1:
+            count += len(sent.popleft().sequences)
+        if count and not sent:
+            self.batcher.on_response(now, count, len(self._records))
+
+    def take_overdue(self, cutoff: float) -> Timeouts:
+        """The reads that arrived before `cutoff`, and that apply cannot time out. Call it on every tick."""
+        while self._sent and self._sent[0].opened_at < cutoff:
+            yield with_timeout(self.table, self._sent.popleft().sequences), errors.TIMEOUT
+        if self._raft_holds_batch() and self._last_held.opened_at < cutoff:
+            yield list(self._last_held.sequences), errors.TIMEOUT
+        if stalled := self._apply_stall.take_overdue(self.table, cutoff, self.now()):
+            for sequence in stalled:
+                self.send_credit(sequence, keep_going=False)
+            yield stalled, errors.TIMEOUT
+
+
+def _may_hold(records: list[bytes], payload: bytes) -> bool:
+    """A RangeStream is never held: after its timeout, apply would wait for its credit."""
+    return (
+        len(records) <= MAX_HELD_READS
+        and len(payload) <= MAX_HELD_BYTES
+        and split_linearizable(payload, 0)[1] is None
+        and _RANGE_STREAM not in [record[OP_OFFSET] for record in records]
+    )
