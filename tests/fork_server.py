@@ -13,11 +13,13 @@ import os
 import pkgutil
 import resource
 import runpy
+import signal
 import socket
 import subprocess
 import sys
 import threading
 import time
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 
@@ -35,11 +37,18 @@ PRELOADED = {
         "kvorum.node.front.v2.routes",
         "kvorum.node.apply.v2.machine",
         "encodings.idna",
+        "bcrypt",
     ),
     "tests.node.member": ("kvorum.node.__main__", "kvorum.node.processes.shared_code", "tests.node.children"),
     "kvorum.proxy": ("kvorum.proxy.command", "kvorum.proxy.supervisor", "kvorum.proxy.process"),
     "kvorum.gateway": ("kvorum.gateway.command", "kvorum.gateway.process"),
-    "kvorum.ctl.command": ("kvorum.ctl.command", "kvorum.ctl.session", "kvorum.ctl.subcommands.*", "encodings.idna"),
+    "kvorum.ctl.command": (
+        "kvorum.ctl.command",
+        "kvorum.base.cli.main",
+        "kvorum.ctl.session",
+        "kvorum.ctl.subcommands.*",
+        "encodings.idna",
+    ),
     "kvorum.utl.command": ("kvorum.utl.*",),
 }
 """The modules that are forked, and what their fork servers import first."""
@@ -48,6 +57,9 @@ SCRIPTS = {
     str(Path(sys.executable).with_name("kvorumctl")): "kvorum.ctl.command",
     str(Path(sys.executable).with_name("kvorumutl")): "kvorum.utl.command",
 }
+
+FORKED_HELPERS = ("kvorum-passwords", "kvorum-proxy")
+"""The children that a forked server forks too, instead of starting an interpreter. RocksDB does not survive a fork."""
 
 PR_SET_CHILD_SUBREAPER = 36
 MAX_REQUEST_BYTES = 100_000
@@ -147,19 +159,45 @@ def _fork(module, request, streams):
 
 
 def _preload(module):
-    from kvorum.base.runtime.lazy_imports import defer_dataclass_methods, defer_unused_imports
+    from kvorum.base.runtime import pinned_code
+    from kvorum.base.runtime.lazy_imports import defer_unused_imports
 
     gc.disable()
     defer_unused_imports()
-    defer_dataclass_methods()
+    # Copying all sources and comparing them again is a third of a member's start. A fork's code is already imported.
+    pinned_code.is_code_replaced = lambda: False
     for name in PRELOADED[module]:
         package = import_module(name.removesuffix(".*"))
         for child in pkgutil.walk_packages(package.__path__, name[:-1]) if name.endswith(".*") else ():
             import_module(child.name)
+    if module not in SCRIPTS.values():
+        pinned_code.pin_code()
+        util = sys.modules.get("multiprocess.util")
+        if util is not None:
+            util.spawnv_passfds = partial(_fork_or_spawn_helper, util.spawnv_passfds)
     for name in (f"{module}.__main__", *SCRIPTS.values()):  # runpy executes these again
         sys.modules.pop(name, None)
     gc.freeze()
     gc.enable()
+
+
+def _fork_or_spawn_helper(spawn, path, command, passed_fds):
+    """A forked helper still gets only its pickled arguments and its own descriptors."""
+    if not command[-1].startswith(FORKED_HELPERS):
+        return spawn(path, command, passed_fds)
+    if pid := os.fork():
+        return pid
+    status = 1
+    try:
+        gc.freeze()  # The parent's garbage would close descriptors whose numbers are in use again.
+        signal.set_wakeup_fd(-1)
+        import_module("kvorum.base.runtime.fork")._close_all_but({0, 1, 2, *passed_fds})
+        arguments_fd = passed_fds[-2]
+        status = import_module("multiprocess.spawn")._main(arguments_fd, os.dup(arguments_fd))
+    except BaseException:
+        sys.excepthook(*sys.exc_info())
+    finally:
+        os._exit(status)
 
 
 def _serve():
