@@ -5,21 +5,18 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 
 # One worker runs the simulations at a low priority: see tests/scheduling.py.
-PARALLEL = --numprocesses=$(or $(JOBS),6) --dist=loadfile --no-loadscope-reorder
+PARALLEL = --workers=$(or $(JOBS),6)
 
 # Status 5 means that no test ran. That is an error, unless ARGS selects tests of the other tier.
 ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
 
-# The tiers of tests/tiers.py.
-define ALL_TIERS
-$(BIN)/python -m pytest $(PARALLEL) -m 'not timed' -ra --durations=20 $(ARGS) $(ALLOW_EMPTY)
-$(BIN)/python -m pytest -m timed $(ARGS) $(ALLOW_EMPTY)
-endef
+# The timed tier of tests/tiers.py. It runs when everything else has finished.
+TIMED_TESTS = $(BIN)/python -m pytest -m timed $(ARGS) $(ALLOW_EMPTY)
 
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: docs reference run cluster tenants moves test test-full test-extra test-root test-fast test-pauses test-kubernetes lint types types-portable compiled-tests proto bench backup neighbours fleet soak loadtest crash damage restarts stack cutover standby sim upgrade test-lowest clean help
+.PHONY: docs reference run cluster tenants moves test test-full test-extra test-root test-fast test-pauses test-kubernetes lint types types-portable untimed-tests proto bench backup neighbours fleet soak loadtest crash damage restarts stack cutover standby sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -52,8 +49,8 @@ tenants: $(VENV)/installed  ## two clusters and a proxy with two keyspace tenant
 	exec $(BIN)/python -m ops.local_tenants $(ARGS)
 
 test: lint  ## lint, types and all tests except those marked `full`; JOBS=6 files at a time
-	$(MAKE) --no-print-directory --jobs=2 types compiled-tests
-	$(ALL_TIERS)
+	$(MAKE) --no-print-directory --jobs=2 types untimed-tests
+	$(TIMED_TESTS)
 
 test-full: types-portable  ## `make test` with all random cases, and the tests marked `full`
 	KVORUM_FULL=1 $(MAKE) --no-print-directory test
@@ -61,7 +58,8 @@ test-full: types-portable  ## `make test` with all random cases, and the tests m
 test-extra: export KVORUM_FULL = 1
 test-extra: export KVORUM_FULL_ONLY = 1
 test-extra: types-portable  ## only what `make test-full` adds to `make test`
-	$(ALL_TIERS)
+	$(MAKE) --no-print-directory untimed-tests
+	$(TIMED_TESTS)
 
 test-root: $(VENV)/installed-test  ## only the tests that need root, including those marked `full`
 	KVORUM_FULL=1 $(BIN)/python -m pytest -m root -ra $(ARGS) $(ALLOW_EMPTY)
@@ -90,8 +88,8 @@ types-portable: $(VENV)/installed-test  ## mypy for the client and kvorumctl on 
 types-on-%:
 	$(BIN)/mypy --platform $* --cache-dir .mypy_cache/$* -p kvorum.client -p kvorum.ctl -p kvorum.etcd3
 
-compiled-tests: $(VENV)/installed-test  # else each worker does it, all at the same time
-	@$(BIN)/python -m pytest --collect-only -p no:cacheprovider $(ARGS) > $(VENV)/collected || true
+untimed-tests: $(VENV)/installed-test
+	$(BIN)/python -m pytest $(PARALLEL) -m 'not timed' -ra --durations=20 $(ARGS) $(ALLOW_EMPTY)
 
 proto: $(VENV)/installed-test  ## regenerate kvorum/pb from proto/
 	$(BIN)/python -m ops.messages

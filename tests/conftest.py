@@ -6,22 +6,21 @@ import random
 import signal
 import sys
 from collections.abc import Generator
-from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from loadtest.harness.cluster import Cluster
-from loadtest.harness.launcher import BUILD_CACHE_DIR, Kind
+from loadtest.harness.launcher import BUILD_CACHE_DIR
 from tests import fork_server
-from tests.extra_stage import has_rounds, may_have_extra_tests
 from tests.pauses import PAUSE_S, Pauses
-from tests.scheduling import Controller, Worker
-from tests.seeds import FRESH, FULL, FULL_ONLY, seed
+from tests.seeds import FRESH, seed
 from tests.servers import STABLE_LEADER, attach_logs
 from tests.tiers import Tiers, is_long
 
-# Python may be told to keep nothing that it compiles. Then each worker would take half a minute for the tests alone.
+pytest_plugins = ["tests.costs", "tests.extra_stage", "tests.workers"]
+
+# Python may be told to keep nothing that it compiles. Then each run would take half a minute for the tests alone.
 if sys.dont_write_bytecode:
     sys.dont_write_bytecode = False
     sys.pycache_prefix = str(BUILD_CACHE_DIR)
@@ -45,7 +44,6 @@ GC_THRESHOLD = 50_000
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.pluginmanager.register(Worker() if hasattr(config, "workerinput") else Controller())
     config.pluginmanager.register(Tiers())
     if PAUSE_S:
         config.pluginmanager.register(Pauses())
@@ -66,45 +64,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     fork_server.enabled = item.get_closest_marker("real_exec") is None
 
 
-def _mark_runs_against_etcd(items: list[pytest.Item]) -> None:
-    """A test that runs against each server runs against etcd only in `make test-full`."""
-
-    def kinds(item: pytest.Item) -> set[Kind]:
-        values = item.callspec.params.values() if hasattr(item, "callspec") else ()
-        return {value for value in values if isinstance(value, Kind)}
-
-    with_kvorum = {
-        item.function for item in items if kinds(item) == {Kind.KVORUM} and not item.get_closest_marker("full")
-    }
-    for item in items:
-        if kinds(item) == {Kind.ETCD} and item.function in with_kvorum:
-            item.add_marker(pytest.mark.full)
-
-
-def _is_selected(item: pytest.Item) -> bool:
-    if item.get_closest_marker("full"):
-        return FULL
-    return not FULL_ONLY or has_rounds(item.path, item.nodeid.split("::")[1].partition("[")[0])
-
-
-def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    is_unneeded = FULL_ONLY and collection_path.match("test_*.py") and not may_have_extra_tests(collection_path)
-    return is_unneeded or None
-
-
-def _check_that_extra_stage_imports_all_full_tests(items: list[pytest.Item]) -> None:
-    for path in {item.path for item in items if item.get_closest_marker("full")}:
-        if not may_have_extra_tests(path):
-            raise pytest.UsageError(
-                f"`make test-extra` would miss the `full` tests of {path}: see tests/extra_stage.py"
-            )
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    _mark_runs_against_etcd(items)
-    _check_that_extra_stage_imports_all_full_tests(items)
-    config.hook.pytest_deselected(items=[item for item in items if not _is_selected(item)])
-    items[:] = filter(_is_selected, items)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if is_long(item.path):
             item.add_marker(pytest.mark.long)

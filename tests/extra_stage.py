@@ -1,65 +1,64 @@
-"""What `make test-extra` runs: the tests marked `full`, and those that have more random cases than in `make test`.
+"""Selects the tests of `make test`, `make test-full` and `make test-extra`.
 
-Both questions are decided from source text, so that the stage does not import the hundreds of files that add nothing.
+`make test-extra` runs the tests marked `full`, and those marked `rounds`, which have fewer random cases in `make test`.
+A test that calls `rounds` needs that marker. If an import calls it, any test of the file may use the result, so the
+marker belongs in `pytestmark`.
 """
 
-import ast
-import re
-from functools import cache
-from pathlib import Path
+from collections.abc import Generator
 
-TESTS = Path(__file__).parent
+import pytest
 
-_MAY_ADD_TESTS = re.compile(r"mark\.full|\brounds\(|Kind\.ETCD|\(Kind\)|, Kind\)|\.conftest import")
-"""A test with a `Kind` parameter is marked `full` for etcd (tests/conftest.py). An imported fixture may have one."""
+from loadtest.harness.launcher import Kind
+from tests import seeds
 
 
-def may_have_extra_tests(path: Path) -> bool:
-    """Whether the stage must import a test file. Every other run checks that no file with such a test is missed."""
-    conftests = [folder / "conftest.py" for folder in path.parents if TESTS in folder.parents]
-    return any(_may_add_tests(file) for file in (path, *conftests))
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    _mark_runs_against_etcd(items)
+    config.hook.pytest_deselected(items=[item for item in items if not _is_selected(item)])
+    items[:] = filter(_is_selected, items)
 
 
-@cache
-def _may_add_tests(path: Path) -> bool:
-    return path.exists() and _MAY_ADD_TESTS.search(path.read_text()) is not None
+def _mark_runs_against_etcd(items: list[pytest.Item]) -> None:
+    """A test that runs against each server runs against etcd only in `make test-full`."""
+
+    def kinds(item: pytest.Item) -> set[Kind]:
+        values = item.callspec.params.values() if hasattr(item, "callspec") else ()
+        return {value for value in values if isinstance(value, Kind)}
+
+    with_kvorum = {
+        item.function for item in items if kinds(item) == {Kind.KVORUM} and not item.get_closest_marker("full")
+    }
+    for item in items:
+        if kinds(item) == {Kind.ETCD} and item.function in with_kvorum:
+            item.add_marker(pytest.mark.full)
 
 
-def has_rounds(path: Path, test_name: str) -> bool:
-    """Whether a test has more random cases in `make test-full`. `test_name` is its function or its class."""
-    return test_name in _names_with_rounds(path)
+def _is_selected(item: pytest.Item) -> bool:
+    if item.get_closest_marker("full"):
+        return seeds.FULL
+    return not seeds.FULL_ONLY or _is_in_extra_stage(item)
 
 
-@cache
-def _names_with_rounds(path: Path) -> set[str]:
-    source = path.read_text()
-    return names_with_rounds(source) if re.search(r"\brounds\(", source) else set()
+def _is_in_extra_stage(node: pytest.Item | pytest.Collector) -> bool:
+    return any(marker.name in ("full", "rounds") for marker in node.iter_markers())
 
 
-def names_with_rounds(source: str) -> set[str]:
-    """The global names of a module that depend on `rounds`, also through constants, helpers, decorators or fixtures."""
-    statements = [(_defined_names(statement), _used_names(statement)) for statement in ast.parse(source).body]
-    found = {"rounds"}
-    while more := {name for defined, used in statements if used & found for name in defined} - found:
-        found |= more
-    is_for_all_tests = found & {"pytestmark", "pytest_generate_tests", "autouse"}
-    return {name for defined, _ in statements for name in defined} if is_for_all_tests else found
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator:
+    return (yield from _require_marker(collector, "the file calls `rounds`, so `pytestmark` needs the marker `rounds`"))
 
 
-def _defined_names(statement: ast.stmt) -> set[str]:
-    if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-        is_autouse = any("autouse" in ast.unparse(decorator) for decorator in statement.decorator_list)
-        return {statement.name, "autouse"} if is_autouse else {statement.name}
-    # `TestMachine.settings = …` changes TestMachine. Any other kind of statement may change each name that it mentions.
-    targets = statement.targets if isinstance(statement, ast.Assign) else [statement]
-    return {node.id for target in targets for node in ast.walk(target) if isinstance(node, ast.Name)}
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator:
+    return (yield from _require_marker(item, "the test calls `rounds`, so it needs the marker `rounds`"))
 
 
-def _used_names(statement: ast.stmt) -> set[str]:
-    """Parameters and strings count too, because they may name fixtures."""
-    names = set()
-    for node in ast.walk(statement):
-        match node:
-            case ast.Name(id=name) | ast.arg(arg=name) | ast.Constant(value=str(name)):
-                names.add(name)
-    return names
+def _require_marker(node: pytest.Item | pytest.Collector, message: str) -> Generator:
+    """Fails the report of a node without the marker if `rounds` was called since the previous report."""
+    report = yield
+    was_called, seeds.rounds_was_called = seeds.rounds_was_called, False
+    if was_called and report.passed and not _is_in_extra_stage(node):
+        report.outcome, report.longrepr = "failed", message
+    return report

@@ -33,15 +33,17 @@ class Pauses:
         self._paused: list[int] = []
         self._is_live = threading.Event()
         self._finished = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="pauses", daemon=True)
 
-    def pytest_sessionstart(self) -> None:
+    @pytest.fixture(scope="session", autouse=True)
+    def pausing_thread(self) -> Generator[None]:
+        """A fixture, because each worker needs a thread and random numbers of its own."""
+        self._random.seed()
         os.kill = self._kill_for_test
-        self._thread.start()
-
-    def pytest_sessionfinish(self) -> None:
+        thread = threading.Thread(target=self._run, name="pauses", daemon=True)
+        thread.start()
+        yield
         self._finished.set()
-        self._thread.join()
+        thread.join()
         os.kill = _kill
 
     @pytest.hookimpl(wrapper=True)

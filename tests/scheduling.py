@@ -6,43 +6,34 @@ tests at a low priority, in the CPU time that the live tests of the other worker
 
 import os
 import threading
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from xdist.scheduler import LoadFileScheduling
 
 from kvorum.embed import process_group
-from tests.tiers import ROOT, is_long, may_start_processes
+from tests.tiers import is_long, may_start_processes
 
 NICENESS = 4
 """Four tenths of a normal share. With much less, these tests would finish last, on one core."""
 
 
-class LongTestsTogether(LoadFileScheduling):
-    def _split_scope(self, nodeid: str) -> str:
-        file = super()._split_scope(nodeid)
-        return "long" if is_long(ROOT / file) else file
+def batches_of(items: list[pytest.Item]) -> list[list[pytest.Item]]:
+    """Each file's tests, in the order in which workers take them. The last are short, so that all finish together."""
+    batches = defaultdict(list)
+    for item in items:
+        batches["long" if is_long(item.path) else item.path].append(item)
+    return sorted(
+        batches.values(), key=lambda batch: (not is_long(batch[0].path), not any(map(may_start_processes, batch)))
+    )
 
 
-class Controller:
-    """The plugin of the process that distributes the tests."""
-
-    @pytest.hookimpl(optionalhook=True)
-    def pytest_xdist_make_scheduler(self, config: pytest.Config, log) -> LoadFileScheduling | None:
-        return LongTestsTogether(config, log) if config.getvalue("dist") == "loadfile" else None
-
-
-class Worker:
-    """The plugin of a process that runs tests."""
+class SharedCpu:
+    """The plugin of a process that runs tests beside others."""
 
     def pytest_configure(self) -> None:
         # A poll often sends a request to each member. While one test waits, the others have a use for that CPU time.
         process_group.POLL_S, process_group.POLL_SHARE, process_group.MAX_POLL_S = 0.01, 0.08, 0.15
-
-    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
-        # Workers take the next file in this order. The last ones are short, so that none waits for another's.
-        live_files = {item.path for item in items if may_start_processes(item)}
-        items.sort(key=lambda item: 0 if is_long(item.path) else 1 if item.path in live_files else 2)
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_pyfunc_call(self, pyfuncitem: pytest.Function) -> object:

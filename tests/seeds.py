@@ -11,9 +11,14 @@ FULL = os.environ.get("KVORUM_FULL") == "1"
 FULL_ONLY = os.environ.get("KVORUM_FULL_ONLY") == "1"
 """Set by `make test-extra`, which leaves out what `make test` has."""
 
+rounds_was_called = False
+"""Lets tests/extra_stage.py detect a missing marker."""
+
 
 def rounds(full: int, variable: str = "", *, in_make_test: int = 0) -> int:
     """The number of random cases: that of the environment variable, else `full`; in `make test`, an eighth."""
+    global rounds_was_called
+    rounds_was_called = True
     return int(os.environ.get(variable, full if FULL else in_make_test or (full + 7) // 8))
 
 

@@ -25,7 +25,7 @@ from tests.crash.verify import verify
 from tests.seeds import rounds, seed
 from tests.servers import FAST_ELECTIONS, SUBJECT
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
 SECONDS = rounds(15, "KVORUM_CLUSTER_SECONDS", in_make_test=5)
 SEED = seed("KVORUM_CRASH_SEED")

@@ -26,7 +26,7 @@ from tests.seeds import rounds, seed
 from tests.servers import SUBJECT, start
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
 ROUNDS = rounds(5, "KVORUM_CRASH_ROUNDS")
 SEED = seed("KVORUM_CRASH_SEED")

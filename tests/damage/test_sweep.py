@@ -34,7 +34,7 @@ from tests.node.apply.fakes import LogCapture
 from tests.seeds import rounds, seed
 from tests.v2 import V2
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
 CASES = rounds(16, "KVORUM_DAMAGES")
 FLAGS = {"front-workers": "1", "enable-v2": "true"}

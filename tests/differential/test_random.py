@@ -16,7 +16,7 @@ from tests.differential.steps import Step, example_settings, sequences
 from tests.seeds import rounds
 from tests.servers import start_etcd, start_kvorum, start_proxy_and_gateway
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
 EXAMPLES = rounds(150, "KVORUM_DIFFERENTIAL_EXAMPLES")
 PROXY_EXAMPLES = rounds(60, "KVORUM_DIFFERENTIAL_PROXY_EXAMPLES")

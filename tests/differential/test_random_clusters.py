@@ -14,7 +14,7 @@ from tests.differential.steps import Step, cluster_sequences, example_settings
 from tests.seeds import rounds
 from tests.servers import start_etcd_cluster, start_kvorum_cluster
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
 EXAMPLES = rounds(30, "KVORUM_DIFFERENTIAL_CLUSTER_EXAMPLES")
 

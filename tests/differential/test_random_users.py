@@ -49,7 +49,7 @@ from tests.differential.steps import example_settings
 from tests.seeds import rounds
 from tests.servers import start_etcd, start_kvorum, start_proxy_and_gateway
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
 EXAMPLES = rounds(100, "KVORUM_DIFFERENTIAL_USERS_EXAMPLES")
 

@@ -15,7 +15,7 @@ from tests.seeds import rounds, seed
 from tests.servers import start_etcd, start_kvorum
 from tests.v2 import FLAGS, V2
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
 SEED = seed("KVORUM_V2_SEED")
 NAMES = ["a", "a", "b", "b", "c", "_h", "x%20y+", "%C3%A9%FF", "p%2Fq"]

@@ -19,6 +19,8 @@ from kvorum.gateway.relay import FREE_PIPES_MAX, PIPE_BYTES, SMALL_READ_BYTES, R
 from tests.seeds import rounds
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.rounds
+
 RESET = struct.pack("ii", 1, 0)
 MANY_BYTES = 1_000_000_000
 """More than all socket buffers and pipes of a connection hold."""

@@ -20,6 +20,8 @@ from kvorum.pb.rpc_pb2 import Member
 from tests.node.apply.entries import MEMBER, MachineUnderTest, batch, bootstrap_entry, normal_entry
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Iterator[MachineUnderTest]:

@@ -14,6 +14,8 @@ from kvorum.node.apply.mvcc.database import Cursor, Database, Position
 from tests.seeds import rounds
 from tests.sim.database import DatabaseFiles, SimulatedDatabase
 
+pytestmark = pytest.mark.rounds
+
 ROWS = st.sampled_from([b"a", b"ab", b"b", b"c\0", b"c\0\xff", b"d", b"z"])
 WRITES = st.dictionaries(ROWS, st.sampled_from([None, b"", b"1", b"22"]), max_size=4)
 STEPS = st.lists(

@@ -9,7 +9,7 @@ from tests.sim.faults import Theme
 from tests.sim.run import run
 from tests.sim.seeds import digest_with_hash_seed, run_seeds
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
 SEEDS_IN_MAKE_TEST = 4
 SEEDS = rounds(40, "KVORUM_SIM_SEEDS", in_make_test=SEEDS_IN_MAKE_TEST)

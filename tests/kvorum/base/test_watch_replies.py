@@ -23,6 +23,8 @@ from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import ResponseHeader, WatchResponse
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 INT64 = st.integers(-(2**63), 2**63 - 1)
 UINT64 = st.integers(0, 2**64 - 1)
 

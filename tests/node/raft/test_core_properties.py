@@ -10,6 +10,8 @@ from tests import seeds
 from tests.node.raft.core_chaos import ChaosGroup
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 FIRST = seeds.seed("KVORUM_RAFT_FIRST_SEED", 0)
 SEEDS = rounds(80, "KVORUM_RAFT_SEEDS")
 STEPS = 8000

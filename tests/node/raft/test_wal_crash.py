@@ -19,6 +19,8 @@ from tests.node.raft.wal_logs import METADATA, all_entries, content, create, ent
 from tests.seeds import rounds
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.rounds
+
 State = tuple[int, tuple[Entry, ...], HardState, SnapshotRecord]
 
 

@@ -20,6 +20,8 @@ from tests.node.raft.simulated_disk import SimulatedDirectory, SimulatedDisk
 from tests.node.raft.wal_logs import METADATA, SMALL, all_entries, content, create, entry, reopen, segment_names
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 
 class TestOnTheRealDisk:
     def test_segment_is_not_preallocated_if_free_space_is_insufficient(

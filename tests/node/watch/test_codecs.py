@@ -36,6 +36,8 @@ from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.pb.varint import varint
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 numbers = st.integers(0, 2**63 - 1)
 small = st.binary(max_size=20)
 change = st.tuples(st.booleans(), small, small, st.none() | small)

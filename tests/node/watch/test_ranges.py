@@ -2,12 +2,15 @@
 
 import math
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum.base.protocol.ranges import covers
 from kvorum.node.watch.ranges import CACHED_KEYS, Range, RangeIndex, _Node
 from tests.seeds import rounds
+
+pytestmark = pytest.mark.rounds
 
 keys = st.binary(max_size=3).map(lambda key: bytes(byte % 4 for byte in key) or b"\0")
 ends = st.one_of(st.just(b""), st.just(b"\0"), keys)

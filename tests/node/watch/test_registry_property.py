@@ -14,6 +14,8 @@ from tests.node.watch.client_steps import create_identical, finish, play
 from tests.node.watch.oracle import StreamOracle
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 OPERATIONS = [
     *("put", "put", "put", "put", "txn", "txn", "delete", "compact"),
     *("create", "create", "create_alike", "cancel", "progress", "read", "read", "time"),

@@ -235,6 +235,7 @@ class Simulation:
         self.last_fault_s = self.world.clock.now
 
 
+@pytest.mark.rounds
 def test_shared_reads_are_linearizable_and_authorized() -> None:
     shared_lists = 0
     first = seed("KVORUM_SHARING_SEED")

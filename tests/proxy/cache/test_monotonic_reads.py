@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+import pytest
 from hypothesis import event, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -34,6 +35,8 @@ from kvorum.proxy.cache.invalidation import Invalidator
 from kvorum.proxy.cache.range_cache import MAX_AGE_S, RangeCache
 from kvorum.proxy.cache.shared import SharedInvalidations, region_bytes
 from tests.seeds import rounds
+
+pytestmark = pytest.mark.rounds
 
 KEYS = (b"a", b"a/1", b"a/2", b"a/2/x", b"b", b"b/1", b"c")
 RANGES = ((b"a", b"b"), (b"a/", b"a0"), (b"b", b"c"), (b"\0", b"\0"), (b"a/2", b"c"), (b"b", b"\0"))

@@ -14,6 +14,8 @@ from kvorum.proxy.lease import renewals as module
 from kvorum.proxy.lease.renewals import MAX_IN_FLIGHT, MAX_INTERVAL_S, REPEAT_S, Renewals
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 A, B, C = 1, 2, 3
 LEASE = 77
 ROUNDING_S = 1e-9

@@ -6,6 +6,7 @@ through the rewriting. Both must respond alike, and the foreign keys must not ch
 
 from typing import Any
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
@@ -26,6 +27,8 @@ from tests.node.apply.mvcc.model import Model
 from tests.node.apply.mvcc.store import outcome
 from tests.node.apply.mvcc.strategies import DELETES, PUTS, RANGES, txns
 from tests.seeds import rounds
+
+pytestmark = pytest.mark.rounds
 
 PREFIXES = (b"t/", b"\xff", b"a\xff", b"a", b"\0")
 

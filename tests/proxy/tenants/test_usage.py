@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -10,6 +11,8 @@ from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import PutRequest, TxnRequest
 from kvorum.proxy.tenants.prefix.usage import UNKNOWN_OUTCOME_S, Growth, Usage
 from tests.seeds import rounds
+
+pytestmark = pytest.mark.rounds
 
 
 def kv(key: bytes, value: bytes = b"") -> KeyValue:

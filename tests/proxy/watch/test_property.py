@@ -19,6 +19,8 @@ from tests.node.watch.oracle import StreamOracle
 from tests.proxy.watch.assembly import ProxyWorld
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 OPERATIONS = [
     *("put", "put", "put", "put", "txn", "txn", "delete", "compact"),
     *("create", "create", "create_alike", "create_alike", "cancel", "progress", "progress", "read", "read", "leave"),

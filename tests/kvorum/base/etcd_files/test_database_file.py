@@ -16,7 +16,7 @@ from kvorum.base.etcd_files.writer import write_database
 from loadtest.harness.launcher import etcd_tool
 from tests.seeds import rounds
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
 
 def write_file(tmp_path_factory, buckets):

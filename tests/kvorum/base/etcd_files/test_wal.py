@@ -12,6 +12,8 @@ from kvorum.base.etcd_files.wal import EtcdWal
 from tests.kvorum.base.etcd_files.log_files import LogFiles, entries, entry, snapshot, state
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 
 def data(log: EtcdWal, after_index: int = 0) -> list[tuple[int, bytes]]:
     return [(found.index, found.data) for found in log.entries(after_index)]

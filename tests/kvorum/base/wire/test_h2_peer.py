@@ -9,6 +9,7 @@ import h2.connection
 import h2.events
 import h2.exceptions
 import h2.settings
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -18,6 +19,8 @@ from kvorum.base.wire.limits import ClientLimits, ServerLimits
 from tests.kvorum.base.wire.peer import ClientPeer, ServerPeer, message, request_fields
 from tests.kvorum.base.wire.serving import Echo
 from tests.seeds import rounds
+
+pytestmark = pytest.mark.rounds
 
 SETTING = st.sampled_from(
     [{h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: size} for size in (0, 1, 100, 20_000, 65_535, 1_000_000)]

@@ -12,6 +12,8 @@ from kvorum.base.wire.http2.hpack import Decoder, Encoder, HeaderListTooLarge, H
 from kvorum.base.wire.http2.hpack_tables import HUFFMAN_CODES, STATIC_TABLE
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 NAMES = st.sampled_from([b":path", b":authority", b"content-type", b"token", b"grpc-timeout", b"x" * 60])
 FIELD = st.tuples(NAMES | st.binary(min_size=1, max_size=80), st.binary(max_size=200) | st.sampled_from([b"a", b"b"]))
 BLOCKS = st.lists(st.tuples(st.lists(FIELD, max_size=8), st.sampled_from([None, 0, 100, 4096])), max_size=8)

@@ -19,6 +19,8 @@ from tests.kvorum.base.wire.peer import ClientPeer, Peer, ServerPeer, body, data
 from tests.kvorum.base.wire.serving import Echo
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 
 class Log:
     """Records the calls of a server's handlers."""

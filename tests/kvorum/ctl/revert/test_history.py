@@ -108,6 +108,7 @@ def test_single_key_is_reverted_without_its_prefix_and_reported_as_json(server, 
     assert contents(db) == {b"k": (b"old", 0)}
 
 
+@pytest.mark.rounds
 def test_random_history_is_reverted_to_any_revision(server, db):
     keys = [bytes(random.choices(b"\0a/\xff", k=random.randint(1, 3))) for _ in range(40)]
     leases, states = [0, 0, db.grant_lease(600)], {}

@@ -14,6 +14,8 @@ from kvorum.pb.auth_pb2 import Permission
 from kvorum.server.json_api.messages import MAX_DEPTH, JsonError, decode, decode_bytes, encode, parse
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 
 def decode_json(text: str, message: Message) -> Any:
     decode(parse(text.encode()), message)

@@ -82,6 +82,7 @@ def restored_keys(snapshot, directory, *, is_started):
         shutil.rmtree(directory)  # etcd preallocates 64 MB for each
 
 
+@pytest.mark.rounds
 @pytest.mark.parametrize("kind", list(Kind))
 def test_exports_match_the_source_although_the_backup_is_killed_and_its_store_fails(kind, tmp_path):
     rng, source, backup = random.Random(seed("KVORUM_BACKUP_SEED")), SourceRecord(), tmp_path / "backup"

@@ -16,6 +16,8 @@ from tests.kvorum.tools.replication.standby_world import Operator
 from tests.kvorum.tools.replication.world import simulate
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 NAMES = ("a", "b")
 
 

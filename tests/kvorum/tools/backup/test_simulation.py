@@ -22,6 +22,8 @@ from tests.kvorum.tools.replication.standby_world import Operator
 from tests.kvorum.tools.replication.world import simulate
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 SETTLE_S = 3
 STEPS = 46
 STORE_STEPS = 236

@@ -37,6 +37,8 @@ from tests.node.apply.mvcc.strategies import (
 from tests.node.transactions import guarded
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 
 class StoreMachine(RuleBasedStateMachine):
     @initialize(

@@ -20,6 +20,8 @@ from tests.node.apply.entries import MEMBER
 from tests.node.apply.parking.member import KEYS, PUT, ParkingMember, keyspace_at, long_txn, operator
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 ROOT, GUEST = (pack_user(name, 99, AuthMethod.LOGIN) for name in ("root", "guest"))
 LOGIN = Login(name="root", hash=b"h", prefix="p")
 ARM, DISARM = (rpc.AlarmRequest(action=action, alarm="NOSPACE", memberID=7) for action in ("ACTIVATE", "DEACTIVATE"))

@@ -14,6 +14,8 @@ from tests.node.apply.keyspace_member import ALL
 from tests.node.apply.parking.member import DELETE_ALL, KEYS, PUT, ParkingMember, keyspace_at, operator
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 SORTED = {"request_range": {"key": b"\0", "range_end": b"\0", "sort_target": "MOD", "sort_order": "DESCEND"}}
 PUT_AND_READS = rpc.TxnRequest(success=[{"request_put": PUT}, *[SORTED] * 64])
 

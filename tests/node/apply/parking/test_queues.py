@@ -50,6 +50,8 @@ from tests.node.apply.keyspace_member import ALL
 from tests.node.apply.parking.member import DELETE_ALL, KEYS, PUT, ParkingMember, keyspace_at, long_txn, operator
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 
 def test_neighbour_proceeds_while_later_requests_of_the_keyspace_wait(member, noisy):
     quiet = member.create("quiet")

@@ -24,6 +24,8 @@ from kvorum.pb.rpc_pb2 import AlarmMember, AlarmType, PutRequest, RangeRequest, 
 from tests.node.apply.entries import IDENTITY, MachineUnderTest
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.rounds
+
 VALID_ROW = (encode_revision_mark(2, 0), encode_key_value(b"a", 2, 2, 1, b"1", 0))
 
 

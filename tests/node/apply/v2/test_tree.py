@@ -27,6 +27,8 @@ from tests.node.apply.entries import FRONT, INCARNATION, MEMBER, frame, normal_e
 from tests.node.apply.keyspace_member import Member
 from tests.seeds import rounds, seed
 
+pytestmark = pytest.mark.rounds
+
 
 class V2Member(Member):
     def __init__(self, path):
