@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from kvorum.base.telemetry.log import Logger
-from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.apply.host.host import Host
 from kvorum.node.apply.keyspaces.feeds import KeyspaceFeeds
 from kvorum.node.apply.keyspaces.metrics import KeyspaceMetrics
@@ -29,7 +28,6 @@ from kvorum.node.apply.maintenance.store_health import StoreHealth
 from kvorum.node.apply.maintenance.v2_warning import OpenV2Warning
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.compaction import Compaction
-from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.outbox import Outbox
 from kvorum.node.apply.reads.dispatch import ReadDispatcher
@@ -107,13 +105,7 @@ class ApplyComponents:
             quota_bytes=config.quota_backend_bytes or 0,
             on_defragment=self._report_defragmenting,
         )
-        self.feed = EventFeed(
-            self.store.history_steps,
-            lambda: machine.default.users.enabled,
-            lambda: HistoryView(machine.default.store.database),
-        )
-        self.store.is_watched = lambda: self.feed.wants_events
-        self.feeds = KeyspaceFeeds(machine.keyspaces.named, self.links, host.now)
+        self.feeds = KeyspaceFeeds(machine.keyspaces, self.links, host.now)
         self.keyspace_metrics = KeyspaceMetrics(machine.keyspaces.named)
 
     def _report_defragmenting(self, is_in_progress: bool) -> None:

@@ -96,7 +96,7 @@ class ReadHistory(Protocol):
 
 
 class EventFeed:
-    """The sender of the EVENTS stream. `wants_events` and `wants_prev` select what the store reports.
+    """One keyspace's part of the EVENTS stream. `wants_events` and `wants_prev` select what the store reports.
 
     `new_view` is needed for previous values that are pointers.
     """
@@ -212,10 +212,11 @@ class EventFeed:
         return not self.wants_events and not self._requests
 
     def take_payload(self, has_credit: bool, revision: int, compacted: int) -> bytes | None:
-        """Returns the payload of the next EVENTS frame, or None if there is nothing to send.
+        """Returns the payload of the next EVENTS section, or None if there is nothing to send.
 
-        `has_credit`: the stream has credit. `revision` and `compacted` are the store's, and `on_revisions` must have
-        seen all its events. Reads at most one history slice per call, so that other work is not starved.
+        `has_credit`: the stream has credit, and the keyspace is not paused. `revision` and `compacted` are the store's,
+        and `on_revisions` must have seen all its events. Reads at most one history slice per call, so that other work
+        is not starved.
         """
         items = self._items
         self._has_credit = has_credit

@@ -67,7 +67,7 @@ class Apply:
         self._leadership, self._metrics, self._outbox = components.leadership, components.metrics, components.outbox
         self._reads, self._read_index = components.reads, components.reads.read_index
         self._backlog, self._shares, self._queues = components.reads.backlog, machine.shares, machine.parking.queues
-        self._feed, self._feeds, self._tracker = components.feed, components.feeds, components.tracker
+        self._feeds, self._tracker = components.feeds, components.tracker
         self._flusher, self._space = components.flusher, components.space
         self._writes = WritePipeline(
             machine,
@@ -103,7 +103,7 @@ class Apply:
         deadline = writes.due_at
         if writes.state is AWAITING_WAL_SYNC:
             return min(TICK_S, max(0.0, deadline - self._now()))
-        if self._more_reads or self._feed.has_request or (self._feeds.pending and self._feeds.can_send):
+        if self._more_reads or (self._feeds.pending and self._feeds.has_credit()):
             return 0
         if self._turn_at < deadline:
             deadline = self._turn_at
@@ -119,8 +119,7 @@ class Apply:
     def run_once(self, arrivals: Arrivals) -> None:
         now = self._now()
         self._host.heartbeat(now)
-        writes = self._writes
-        reads = self._reads
+        writes, reads = self._writes, self._reads
         if writes.state is AWAITING_WAL_SYNC:
             held = writes.resume(arrivals, now)
             if held is None:
@@ -147,6 +146,11 @@ class Apply:
                 now = self._after_execution()
             else:
                 self._on_data(frame)
+        self._work(now)
+
+    def _work(self, now: float) -> None:
+        """The rest of an iteration, after its frames are queued."""
+        writes, reads = self._writes, self._reads
         if self._read_index.waiting:
             self._request_read_index(now)
         if writes.has_entries:
@@ -161,8 +165,6 @@ class Apply:
         if self._machine.cluster.v2 is not None:
             self._machine.cluster.v2.send_events(self._outbox)
         self._outbox.flush()
-        if not self._feed.is_idle:
-            self._send_events()
         if self._feeds.pending:
             self._feeds.send()
         if self._queues or self._backlog.reads or self._turn_at < inf or self._shares.charged:
@@ -195,6 +197,7 @@ class Apply:
         """Returns the current time. New leases start from it, so slow execution never shortens them."""
         now = self._now()
         self._reads.leases.retry_waiting()
+        self._feeds.on_executed(self._machine.default)
         if long_replies := self._machine.long_replies:
             for long_reply in long_replies:
                 self._reads.send_long_reply(*long_reply)
@@ -237,7 +240,7 @@ class Apply:
 
     def _has_commit_waiters(self) -> bool:
         return not (
-            self._feed.is_idle
+            not self._store.is_watched()
             and self._leadership.is_caught_up
             and self._reads.is_idle
             and not self._queues
@@ -261,8 +264,6 @@ class Apply:
         self._writes.commit(now)  # snapshots and metrics must include every acknowledged write
         self._background_at = 0.0
         if kind == Kind.WATCH_REQUEST:
-            self._feed.on_request(data, HEADER_BYTES)
-        elif kind == Kind.KEYSPACE_WATCH_REQUEST:
             self._feeds.on_requests(data)
         elif kind == Kind.CHECKPOINT_REQUEST:
             components.checkpoints.request(*CHECKPOINT_REQUEST.unpack_from(data, HEADER_BYTES))
@@ -363,7 +364,6 @@ class Apply:
             space.check()
         if self._reported_member_changes != self._membership.changes:
             self._report_members()
-        self._feed_events()
 
     def _on_commit_error(self, error: Exception) -> None:
         # A defragmentation that has found the damage responds before the member exits.
@@ -372,18 +372,6 @@ class Apply:
         self._components.logger.error("cannot write to the database, trying again", error=str(error))
         if is_disk_full(error):
             self._space.raise_no_space(str(error), is_disk_shortage=True)
-
-    def _feed_events(self) -> None:
-        events = self._store.take_events()
-        if events:
-            self._feed.on_executed(events, self._store.load_previous)
-
-    def _send_events(self) -> None:
-        self._feed_events()
-        outlet = self._links.outlet(Process.WATCH, Kind.EVENTS)
-        payload = self._feed.take_payload(outlet.has_credit(), self._store.revision, self._store.compacted_revision)
-        if payload is not None:
-            self._links.send(Process.WATCH, Kind.EVENTS, payload)
 
     def _on_proposal_rejected(self, frame: Frame) -> None:
         """Raft rejected an internal proposal because the WAL's disk is full."""
@@ -396,6 +384,5 @@ class Apply:
         with self._host.long_operation("flushing the database"):
             self._writes.close()
             self._reads.close()
-            self._feed.close()
             self._components.scheduler.close()
             self._store.close()

@@ -49,7 +49,6 @@ _INLETS: Final = (
     (Process.APPLY, Kind.REPLIES),
     (Process.APPLY, Kind.PIECES),
     (Process.WATCH, Kind.DELIVERIES),
-    (Process.WATCH, Kind.KEYSPACE_DELIVERIES),
 )
 _REPLIES: Final = int(Kind.REPLIES)
 _DELIVERIES: Final = int(Kind.DELIVERIES)
@@ -171,9 +170,6 @@ class Front:
             if frame.kind == _REPLIES:
                 self.calls.on_replies(frame.data)
             elif frame.kind == _DELIVERIES:
-                consume = partial(self.links.consume, frame.sender, frame.kind, frame.end - frame.start)
-                self.scopes.default.deliveries.on_shared_deliveries(frame.data, HEADER_BYTES, len(frames) == 1, consume)
-            elif frame.kind == Kind.KEYSPACE_DELIVERIES:
                 self.scopes.on_deliveries(frame.data, is_only_frame=len(frames) == 1)
             else:
                 assert frame.kind == Kind.PIECES, f"a front got a frame of kind {frame.kind}"
@@ -182,8 +178,7 @@ class Front:
         if not self.calls.table:  # A client that waits may have been woken on this core: see `Batcher`.
             self.runtime.yield_cpu()
         for frame in frames:
-            if frame.kind != _DELIVERIES:
-                self.links.consume(frame.sender, frame.kind, frame.end - frame.start)
+            self.links.consume(frame.sender, frame.kind, frame.end - frame.start)
 
     def on_control(self, frames: Sequence[Frame]) -> None:
         for frame in frames:

@@ -1,6 +1,6 @@
 """Wire format of the EVENTS stream (apply to watch) and of WATCH_REQUEST frames (watch to apply).
 
-An EVENTS frame holds items in revision order:
+A keyspace's section of an EVENTS frame holds items in revision order:
 
     REVISION   the events of one revision
     MARKER     response to a marker request: the receiver is now exactly at the store's revision

@@ -6,7 +6,6 @@ sender to one inbox across two transports (`inbox.py`). The kind defines the pay
 """
 
 import struct
-from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple
 
@@ -28,9 +27,9 @@ class Kind(IntEnum):
     ENTRIES = 2  # raft -> apply: committed entries
     READS = 3  # front -> apply: requests that need no log
     REPLIES = 4  # apply -> front
-    EVENTS = 5  # apply -> watch: events, markers and slices of history, in revision order
-    WATCHES = 6  # front -> watch: creates, cancels and progress requests
-    DELIVERIES = 7  # watch -> front: created, events, progress
+    EVENTS = 5  # apply -> watch, by keyspace: events, markers and history; an empty SECTION: no such keyspace
+    WATCHES = 6  # front -> watch, by scope: a keyspace ID, then creates and cancels; an empty SECTION closes the scope
+    DELIVERIES = 7  # watch -> front, by scope: created, events, progress
     CHANGES = 8  # front -> raft: single-record batches, each a membership change or leadership transfer
     FORWARDS = 9  # front -> raft -> (the leader's raft) -> apply: reads that only the leader can serve
     FORWARD_REPLIES = 10  # apply -> raft -> (the origin's raft), which sends its front REPLIES
@@ -40,9 +39,6 @@ class Kind(IntEnum):
     DEFERRED_REPLIES = 14  # apply -> raft: responses to forward once the speculative entry is synced
     SYNCED_AND_REPLIED = 15  # raft -> apply: the entry is synced and its responses were forwarded
     SYNC_QUERY = 16  # apply -> raft: requests SYNCED or SYNCED_AND_REPLIED for this entry
-    KEYSPACE_EVENTS = 17  # apply -> watch: EVENTS of named keyspaces, in SECTIONs; an empty one: no such keyspace
-    KEYSPACE_WATCHES = 18  # front -> watch: SECTIONs by scope: a keyspace ID, then WATCHES; an empty one closes it
-    KEYSPACE_DELIVERIES = 19  # watch -> front: DELIVERIES in SECTIONs by scope
     IN_SHARED_MEMORY = 20  # the position of any large data frame, which the inbox returns instead
     HELD_READS = 21  # front -> raft, which adds the read index -> apply: linearizable reads
 
@@ -51,7 +47,7 @@ class Kind(IntEnum):
     APPLIED = 33  # apply -> raft: the store's position at startup
     LEADERSHIP = 34  # raft -> apply, front: term, leader, and the conditions for serving reads
     FLUSHED = 35  # apply -> raft: the index up to which the store is on disk
-    WATCH_REQUEST = 36  # watch -> apply: a marker or a slice of history
+    WATCH_REQUEST = 36  # watch -> apply, by keyspace: a marker or a slice of history
     STATE_REQUEST = 37  # front -> any process: counters and state for Status and metrics
     STATE = 38  # any process -> front
     SERVING = 39  # apply -> front: the store has caught up, reads may be served
@@ -65,7 +61,6 @@ class Kind(IntEnum):
     CHECKPOINT = 47  # apply -> raft: the checkpoint's path
     BACKUP_REQUEST = 48  # front -> apply: a client wants a snapshot
     BACKUP = 49  # apply -> front: the backup file's path
-    KEYSPACE_WATCH_REQUEST = 50  # watch -> apply: WATCH_REQUESTs of named keyspaces, in SECTIONs
     STORE_CONDITION = 51  # apply -> raft, with --join: a StoreCondition message
     OUTVOTED = 52  # front -> raft, with --join: a member's hash differs from that of a majority of the voters
     DISK_PRESSURE = 58  # apply -> raft: the store needs the WAL's disk space, or no longer does
@@ -127,7 +122,8 @@ DEFERRED_REPLIES: Final = struct.Struct("<QQ?")
 """Raft index of the entry; the front, whose REPLIES follow; whether apply waits for SYNCED_AND_REPLIED."""
 FORWARD: Final = struct.Struct("<QQQ")  # FORWARDS and FORWARD_REPLIES: originating member, incarnation, front
 ENTRY_HEADER: Final = struct.Struct("<QQBxxxI")  # per entry: index, term, type, data length
-SECTION: Final = struct.Struct("<QI")  # a keyspace's ID or a front's scope, and the length of its payload
+SECTION: Final = struct.Struct("<QI")
+"""The four kinds of watch frames consist of sections: a keyspace's ID or a front's scope, and the payload's length."""
 
 PAUSE: Final = b"\x01"
 RESUME: Final = b"\x00"
@@ -137,8 +133,10 @@ PAUSE_BYTES: Final = 16 << 20
 """The unprocessed events of one keyspace at which a receiver pauses it."""
 
 
-def iter_sections(data: bytes, offset: int = HEADER_BYTES) -> Iterator[tuple[int, bytes]]:
+def split_sections(data: bytes, offset: int = HEADER_BYTES) -> list[tuple[int, bytes]]:
+    sections = []
     while offset < len(data):
-        keyspace_id, length = SECTION.unpack_from(data, offset)
+        number, length = SECTION.unpack_from(data, offset)
         offset += SECTION.size + length
-        yield keyspace_id, data[offset - length : offset]
+        sections.append((number, data[offset - length : offset]))
+    return sections

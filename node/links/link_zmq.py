@@ -26,16 +26,7 @@ RECONNECT_MS: Final = 5
 """A process may connect before its peer binds; ZeroMQ's default of 100 ms would delay every start."""
 
 FLOW_CONTROLLED: Final = frozenset(
-    {
-        Kind.ENTRIES,
-        Kind.SPECULATIVE_ENTRIES,
-        Kind.REPLIES,
-        Kind.PIECES,
-        Kind.EVENTS,
-        Kind.DELIVERIES,
-        Kind.KEYSPACE_EVENTS,
-        Kind.KEYSPACE_DELIVERIES,
-    }
+    {Kind.ENTRIES, Kind.SPECULATIVE_ENTRIES, Kind.REPLIES, Kind.PIECES, Kind.EVENTS, Kind.DELIVERIES}
 )
 """The flow-controlled streams. On all others the sender limits its data in flight."""
 

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from kvorum.node.links.events import Change, encode_event_field
 from kvorum.node.links.watches import encode_events
 from kvorum.node.watch.large import is_large
 from kvorum.node.watch.ranges import RangeIndex
 from kvorum.node.watch.watcher import FrontWatches, Group, Phase, Watcher
-
-PREV_BIT: Final = 1 << 16  # above any front's number
 
 
 class Groups:
@@ -100,13 +96,13 @@ class Groups:
             return []
         self.matches += len(matched)
         has_prev = change[3] is not None
-        # (front, with previous value) -> the groups that get the same bytes
+        # The groups that get the same bytes, by their front's number, which is negated if they get the previous value.
         by_reply: dict[int, tuple[FrontWatches, list[Group]]] = {}
         for in_range in matched:
             for group in in_range.values():
                 if group.skips[is_delete]:
                     continue
-                key = group.front.number | PREV_BIT if has_prev and group.wants_prev else group.front.number
+                key = -group.front.number if has_prev and group.wants_prev else group.front.number
                 entry = by_reply.get(key)
                 if entry is None:
                     by_reply[key] = (group.front, [group])
@@ -118,7 +114,7 @@ class Groups:
             if not front.outbox.has_capacity():
                 blocked_fronts.append(front)
                 continue
-            if key & PREV_BIT:
+            if key < 0:
                 events = with_prev = with_prev or encode_event_field(change, True)
             else:
                 events = without_prev = without_prev or encode_event_field(change, False)

@@ -1,58 +1,73 @@
-"""One registry per watched named keyspace, multiplexed on the links to apply and the fronts.
+"""One registry per watched keyspace, multiplexed on the links to apply and the fronts.
 
 A front serves a keyspace in *scopes* (`node/front/keyspaces/scope.py`). To its registry, each scope is a front.
+
+The keyspaces share the links, so a receiver returns their credit at once. It bounds a keyspace's unprocessed events by
+pausing that keyspace alone, which the sender treats like a lack of credit (invariant 8).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from kvorum.node.links.frames import PAUSE, PAUSE_BYTES, RESUME, SECTION, Frame, Kind, Process, iter_sections
+from kvorum.node.links.frames import PAUSE, PAUSE_BYTES, RESUME, SECTION, Frame, Kind, Process, split_sections
 from kvorum.node.links.link import Streams
+from kvorum.node.links.requests import DEFAULT_KEYSPACE_ID
 from kvorum.node.watch.outbox import FRAME_BYTES
 from kvorum.node.watch.registry import Registry
 from kvorum.node.watch.ring import RING_BYTES
 
 RINGS_BYTES: Final = 2 * RING_BYTES
-"""All ring buffers together."""
+"""The named keyspaces' ring buffers together. The default keyspace's does not shrink for them."""
 
 SWEEP_INTERVAL_S: Final = 5.0
-"""Idle registries run this often, to unsubscribe from events."""
+"""Idle registries run this often, to unsubscribe from events. Unused ones are then dropped."""
 
 
 class _FrontLink:
     """Collects all keyspaces' deliveries for one front into frames."""
 
     def __init__(self, front: int, links: Streams) -> None:
-        self.outlet = links.outlet(front, Kind.KEYSPACE_DELIVERIES)
-        self.scopes: dict[int, int] = {}  # to keyspace IDs
-        self.paused_scopes: set[int] = set()
+        self.outlet = links.outlet(front, Kind.DELIVERIES)
+        self.scopes: dict[int, _Scope] = {}
         self.blocked: dict[int, None] = {}
-        self._send = partial(links.send, front, Kind.KEYSPACE_DELIVERIES)
-        self._parts: list[bytes] = []
-        self._size_bytes = 0
-
-    def has_credit(self, keyspace_id: int, scope: int) -> bool:
-        if scope in self.paused_scopes:
-            return False  # its registry runs again at the front's RESUME
-        if self.outlet.has_credit():
-            return True
-        self.blocked[keyspace_id] = None
-        return False
-
-    def add(self, scope: int, payload: bytes) -> None:
-        self._parts += (SECTION.pack(scope, len(payload)), payload)
-        self._size_bytes += len(payload)
-        if self._size_bytes >= FRAME_BYTES:
-            self.flush()
+        """The keyspaces that wait for credit."""
+        self.parts: list[bytes] = []
+        self.size_bytes = 0
+        self._send = partial(links.send, front, Kind.DELIVERIES)
 
     def flush(self) -> None:
-        if self._parts:
-            self._send(b"".join(self._parts))
-            self._parts.clear()
-            self._size_bytes = 0
+        self._send(b"".join(self.parts))
+        self.parts.clear()
+        self.size_bytes = 0
+
+
+@dataclass(slots=True)
+class _Scope:
+    """One scope's share of its front's link."""
+
+    link: _FrontLink
+    number: int
+    keyspace_id: int
+    is_paused: bool = False
+
+    def has_credit(self) -> bool:
+        if self.is_paused:
+            return False  # its registry runs again at the front's RESUME
+        if self.link.outlet.has_credit():
+            return True
+        self.link.blocked[self.keyspace_id] = None
+        return False
+
+    def send(self, payload: bytes) -> None:
+        link = self.link
+        link.parts += (SECTION.pack(self.number, len(payload)), payload)
+        link.size_bytes += len(payload)
+        if link.size_bytes >= FRAME_BYTES:
+            link.flush()
 
 
 class KeyspaceRegistries:
@@ -69,67 +84,70 @@ class KeyspaceRegistries:
         self._sweep_at = 0.0
 
     def on_events(self, frame: Frame) -> None:
-        self._links.consume(Process.APPLY, Kind.KEYSPACE_EVENTS, frame.end - frame.start)
-        for keyspace_id, payload in iter_sections(frame.data):
+        self._links.consume(frame.sender, frame.kind, frame.end - frame.start)
+        for keyspace_id, payload in split_sections(frame.data):
             if payload:
-                self.registries[keyspace_id].on_events(payload, 0)
+                registry = self.registries[keyspace_id]
+                registry.on_events(payload, 0)
                 self._due[keyspace_id] = None
-                before = self._backlogs.get(keyspace_id, 0)
-                self._backlogs[keyspace_id] = before + len(payload)
-                if before < PAUSE_BYTES <= before + len(payload):
-                    self._send_request(keyspace_id, PAUSE)
+                if registry.has_backlog:
+                    before = self._backlogs.get(keyspace_id, 0)
+                    self._backlogs[keyspace_id] = before + len(payload)
+                    if before < PAUSE_BYTES <= before + len(payload):
+                        self._send_request(keyspace_id, PAUSE)
             elif keyspace_id in self.registries:  # deleted: apply has notified the fronts
                 self._drop(keyspace_id)
 
     def on_watches(self, frame: Frame) -> None:
         link = self._fronts[frame.sender]
-        for scope, payload in iter_sections(frame.data):
-            number = scope << 8 | frame.sender
-            if len(payload) > len(PAUSE) and scope not in link.scopes:
-                keyspace_id = link.scopes[scope] = int.from_bytes(payload[:8])
-                self._registry(keyspace_id).add_front(
-                    number, partial(link.has_credit, keyspace_id, scope), partial(link.add, scope)
-                )
-            elif scope not in link.scopes:
-                continue
-            registry = self.registries[link.scopes[scope]]
-            self._due[link.scopes[scope]] = None
+        for number, payload in split_sections(frame.data):
+            front = number << 8 | frame.sender
+            if (scope := link.scopes.get(number)) is None:
+                if len(payload) <= len(PAUSE):
+                    continue
+                scope = link.scopes[number] = _Scope(link, number, int.from_bytes(payload[:8]))
+                self._registry(scope.keyspace_id).add_front(front, scope.has_credit, scope.send)
+            self._due[scope.keyspace_id] = None
             if payload in (PAUSE, RESUME):
-                (link.paused_scopes.add if payload == PAUSE else link.paused_scopes.discard)(scope)
+                scope.is_paused = payload == PAUSE
             elif payload:
-                registry.on_watches(number, payload, 8)
+                self.registries[scope.keyspace_id].on_watches(front, payload, 8)
             else:
-                link.paused_scopes.discard(scope)
-                registry.remove_front(number)
-                del link.scopes[scope]
+                self.registries[scope.keyspace_id].remove_front(front)
+                del link.scopes[number]
 
     def run_once(self, now_s: float) -> bool:
+        """Runs a slice of each registry that is due, and sends the output. Returns whether more work is pending."""
         due, self._due = self._due, {}
-        for link in self._fronts.values():
+        links = self._fronts.values()
+        for link in links:
             if link.blocked and link.outlet.has_credit():
                 due |= link.blocked
                 link.blocked.clear()
-        if now_s >= self._sweep_at:
+        if is_sweep := now_s >= self._sweep_at:
             self._sweep_at = now_s + SWEEP_INTERVAL_S
             due |= dict.fromkeys(self.registries)
+        backlogs = self._backlogs
         for keyspace_id in due:
             if (registry := self.registries.get(keyspace_id)) is not None:
                 if registry.run_once(now_s):
                     self._due[keyspace_id] = None
-                if not registry.has_backlog and self._backlogs.pop(keyspace_id, 0) >= PAUSE_BYTES:
+                if keyspace_id in backlogs and not registry.has_backlog and backlogs.pop(keyspace_id) >= PAUSE_BYTES:
                     self._send_request(keyspace_id, RESUME)
-                if registry.is_unused:
+                if is_sweep and registry.is_unused:
                     self._drop(keyspace_id)
-        for link in self._fronts.values():
-            link.flush()
+        for link in links:
+            if link.parts:
+                link.flush()
         if self._requests:
-            self._links.send_control(Process.APPLY, Kind.KEYSPACE_WATCH_REQUEST, b"".join(self._requests))
+            self._links.send_control(Process.APPLY, Kind.WATCH_REQUEST, b"".join(self._requests))
             self._requests.clear()
         return bool(self._due)
 
     def _registry(self, keyspace_id: int) -> Registry:
         if keyspace_id not in self.registries:
-            self.registries[keyspace_id] = Registry(partial(self._send_request, keyspace_id), self._ring_bytes)
+            ring_bytes = RING_BYTES if keyspace_id == DEFAULT_KEYSPACE_ID else self._ring_bytes
+            self.registries[keyspace_id] = Registry(partial(self._send_request, keyspace_id), ring_bytes)
             self._resize_rings()
         return self.registries[keyspace_id]
 
@@ -140,15 +158,14 @@ class KeyspaceRegistries:
         registry = self.registries.pop(keyspace_id)
         if not registry.is_unused:
             for link in self._fronts.values():
-                link.scopes = {scope: other for scope, other in link.scopes.items() if other != keyspace_id}
-                link.paused_scopes &= link.scopes.keys()
+                link.scopes = {number: one for number, one in link.scopes.items() if one.keyspace_id != keyspace_id}
         registry.close()
         self._backlogs.pop(keyspace_id, None)
         self._resize_rings()
 
     def _resize_rings(self) -> None:
-        ring_bytes = RINGS_BYTES >> len(self.registries).bit_length()
+        ring_bytes = RINGS_BYTES >> (len(self.registries) - (DEFAULT_KEYSPACE_ID in self.registries)).bit_length()
         if ring_bytes != self._ring_bytes:
             self._ring_bytes = ring_bytes
-            for registry in self.registries.values():
-                registry.resize(ring_bytes)
+            for keyspace_id in self.registries.keys() - {DEFAULT_KEYSPACE_ID}:
+                self.registries[keyspace_id].resize(ring_bytes)

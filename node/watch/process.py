@@ -9,40 +9,35 @@ from __future__ import annotations
 import gc
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any, Final
 
 from kvorum.base.runtime import malloc
-from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process
+from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.link import Streams
 from kvorum.node.links.link_zmq import Arrivals, BlockingReader, Links
+from kvorum.node.links.requests import DEFAULT_KEYSPACE_ID
 from kvorum.node.links.state import state_response
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.watch.keyspaces import KeyspaceRegistries
-from kvorum.node.watch.registry import Registry
 
 MAX_POLL_TIMEOUT_S: Final = 0.5
 """The maximum poll timeout; the supervisor expects a heartbeat every second."""
 
+_EVENTS: Final = int(Kind.EVENTS)
+
 
 class Watch:
-    """The event loop body that drives the registry. `now` is monotonic seconds."""
+    """The event loop body that drives the registries. `now` is monotonic seconds."""
 
     def __init__(self, fronts: Sequence[int], links: Streams, now: Callable[[], float]) -> None:
         self._links = links
         self._now = now
-        self._registry = Registry(partial(links.send_control, Process.APPLY, Kind.WATCH_REQUEST))
-        self._named = KeyspaceRegistries(fronts, links)
+        self._keyspaces = KeyspaceRegistries(fronts, links)
         self._busy = False
-        self._unconsumed_bytes = 0
-        for front in fronts:
-            outlet = links.outlet(front, Kind.DELIVERIES)
-            self._registry.add_front(front, outlet.has_credit, partial(links.send, front, Kind.DELIVERIES))
 
     def start(self) -> None:
         """Opens the event stream. Call `run_once` afterwards."""
         self._links.open_inlet(Process.APPLY, Kind.EVENTS)
-        self._links.open_inlet(Process.APPLY, Kind.KEYSPACE_EVENTS)
 
     def poll_timeout_s(self) -> float:
         return 0 if self._busy else MAX_POLL_TIMEOUT_S
@@ -53,33 +48,20 @@ class Watch:
             assert frame.kind == Kind.STATE_REQUEST, f"watch got a control frame of kind {frame.kind}"
             links.send_control(frame.sender, Kind.STATE, state_response(frame, self._state_report()))
         for frame in arrivals.data:
-            self._on_frame(frame)
-        self._busy = self._registry.run_once(self._now())
-        if self._named.registries and self._named.run_once(self._now()):
-            self._busy = True
-        if self._unconsumed_bytes and not self._registry.has_backlog:  # credit bounds the backlog
-            links.consume(Process.APPLY, Kind.EVENTS, self._unconsumed_bytes)
-            self._unconsumed_bytes = 0
-
-    def _on_frame(self, frame: Frame) -> None:
-        if frame.kind == Kind.EVENTS:
-            self._registry.on_events(frame.data, HEADER_BYTES)
-            self._unconsumed_bytes += frame.end - frame.start
-        elif frame.kind == Kind.KEYSPACE_EVENTS:
-            self._named.on_events(frame)
-        elif frame.kind == Kind.KEYSPACE_WATCHES:
-            self._named.on_watches(frame)
-        else:
-            assert frame.kind == Kind.WATCHES, f"watch got a frame of kind {frame.kind}"
-            self._registry.on_watches(frame.sender, frame.data, HEADER_BYTES)
+            if frame.kind == _EVENTS:
+                self._keyspaces.on_events(frame)
+            else:
+                assert frame.kind == Kind.WATCHES, f"watch got a frame of kind {frame.kind}"
+                self._keyspaces.on_watches(frame)
+        self._busy = self._keyspaces.run_once(self._now())
 
     def _state_report(self) -> dict[str, Any]:
-        registry = self._registry
-        registries = [registry, *self._named.registries.values()]
+        registries = self._keyspaces.registries.values()
+        default = self._keyspaces.registries.get(DEFAULT_KEYSPACE_ID)
         return {
-            "revision": registry.revision,
-            "registrations": registry.watchers,
-            "pending_bytes": registry.pending_bytes,
+            "revision": 0 if default is None else default.revision,
+            "registrations": sum(item.watchers for item in registries),
+            "pending_bytes": sum(item.pending_bytes for item in registries),
             "metrics": {
                 "etcd_debugging_mvcc_slow_watcher_total": sum(item.unsynced_count for item in registries),
                 "etcd_debugging_mvcc_pending_events_total": sum(item.pending_events for item in registries),

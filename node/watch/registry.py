@@ -65,7 +65,7 @@ LINGER_S: Final = 10.0
 
 
 class Registry:
-    """The state and logic of the watch process. `send_request(payload)` sends a WATCH_REQUEST to apply."""
+    """The watches of one keyspace. `send_request(payload)` sends a WATCH_REQUEST to apply."""
 
     def __init__(self, send_request: Callable[[bytes], None], ring_bytes: int = RING_BYTES) -> None:
         self._send_request = send_request
@@ -102,7 +102,7 @@ class Registry:
         self.events = 0
 
     def add_front(self, number: int, has_credit: Callable[[], bool], send: Callable[[bytes], None]) -> None:
-        """Registers a front by process number. `has_credit` and `send` use its DELIVERIES stream."""
+        """Registers a front under a positive number. `has_credit` and `send` use its DELIVERIES stream."""
         self._fronts[number] = FrontWatches(number, Outbox(has_credit, send))
 
     def remove_front(self, number: int) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from random import Random
 from typing import Any
 
@@ -17,13 +16,13 @@ from kvorum.node.apply.v2 import machine as v2_machine
 from kvorum.node.apply.v2 import tree, window
 from kvorum.node.apply.writes import flusher
 from kvorum.node.front.dispatch import proposals as front_proposals
+from kvorum.node.front.keyspaces import scopes
 from kvorum.node.front.services import lease
 from kvorum.node.front.watch import deliveries as watch_deliveries
 from kvorum.node.front.watch import service as front_watch
 from kvorum.node.links import inbox
 from kvorum.node.raft import delivery, proposals, proposer, start, writer
-from kvorum.node.watch import catchup, registry
-from kvorum.node.watch import process as watch_process
+from kvorum.node.watch import catchup, keyspaces, registry
 from tests.sim.host import ObservedNamedStore
 
 _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
@@ -39,6 +38,9 @@ _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
     (registry, "SLICE_BYTES", (200, 1 << 20)),
     (registry, "MAX_REVISIONS", (3, 1000)),
     (catchup, "MAX_HITS", (4, 8192)),
+    (keyspaces, "RING_BYTES", (1_000, 20_000, 16 << 20)),
+    (keyspaces, "PAUSE_BYTES", (200, 16 << 20)),
+    (scopes, "PAUSE_BYTES", (200, 16 << 20)),
     (registry, "LINGER_S", (0.5, 10.0)),
     (front_proposals, "MAX_PROPOSALS", (3, 20_000)),
     (proposer, "MAX_BACKLOG_BYTES", (2_000, 64 << 20)),
@@ -74,17 +76,12 @@ def small_limits(random: Random, *, fast_syncs: bool = False, v2: bool = False) 
     """Sets random limits for the duration of the block. With `fast_syncs` the paths for fast disks stay enabled."""
     choices = (*_CHOICES, *(_V2_CHOICES if v2 else ()))
     originals = [(module, name, getattr(module, name)) for module, name, _ in (*choices, *_FIXED)]
-    watch_module: Any = watch_process
-    watch_registry = watch_module.Registry
     try:
         for module, name, values in choices:
             setattr(module, name, random.choice(values[1:] if fast_syncs and name == "FAST_SYNC_S" else values))
         for module, name, value in _FIXED:
             setattr(module, name, value)
-        ring_bytes = random.choice((1_000, 20_000, 16 << 20))
-        watch_module.Registry = partial(watch_registry, ring_bytes=ring_bytes)
         yield
     finally:
         for module, name, value in originals:
             setattr(module, name, value)
-        watch_module.Registry = watch_registry

@@ -1,1 +1,1 @@
-"""The apply process's work for named keyspaces outside the state machine: events, timers and clean-up."""
+"""The apply process's work for keyspaces outside the state machine: events, timers and clean-up."""

@@ -43,11 +43,10 @@ class KeyspaceTracker:
             if not keyspace.is_deleted:
                 touched[keyspace] = None
         for keyspace in touched:  # inline instead of a hook of each job: every write passes here
-            store = keyspace.store
-            self.feeds.on_events(keyspace, store.take_events())
+            self.feeds.on_executed(keyspace)
             if keyspace.lessor.due_s != inf:
                 self.lease_expiry.update_deadline(keyspace, now)
-            if not store.compaction.is_idle and self.compactions.start(keyspace):
+            if not keyspace.store.compaction.is_idle and self.compactions.start(keyspace):
                 has_work = True
             if 0 < keyspace.quota_bytes <= keyspace.used_bytes:
                 self.quotas.on_quota_reached(keyspace, now)

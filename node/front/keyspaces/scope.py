@@ -77,7 +77,7 @@ class Scope:
         member.tokens = _OperatorTokens() if self.is_operator else self.tokens
         self.deliveries = Deliveries(
             member,
-            send=lambda _to, _kind, payload: send(payload),
+            send=send,
             call_soon=runtime.call_soon,
             call_later=runtime.call_later,
             now=runtime.loop_time,

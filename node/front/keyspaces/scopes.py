@@ -20,8 +20,8 @@ from kvorum.node.front.keyspaces.scope import Scope, SharedServices
 from kvorum.node.front.member import Member
 from kvorum.node.front.services.table import build_handler
 from kvorum.node.front.watch.deliveries import MAX_RETAINED_BYTES
-from kvorum.node.links.frames import PAUSE, PAUSE_BYTES, RESUME, SECTION, Kind, Process, iter_sections
-from kvorum.node.links.requests import ACCESS, DELETED, LINEARIZABLE, REJECTIONS, Op
+from kvorum.node.links.frames import PAUSE, PAUSE_BYTES, RESUME, SECTION, Kind, Process, split_sections
+from kvorum.node.links.requests import ACCESS, DEFAULT_KEYSPACE_ID, DELETED, LINEARIZABLE, REJECTIONS, Op
 
 IDLE_TIMEOUT_S: Final = 30.0
 
@@ -45,7 +45,7 @@ class Scopes:
         self._send = send
         self._on_default_state = on_default_state
         self._call_soon, self._call_later = shared.runtime.call_soon, shared.runtime.call_later
-        self.default = Scope(shared, member, 0, partial(send, Process.WATCH, Kind.WATCHES))
+        self.default = Scope(shared, member, 0, partial(self._send_to_watch, 0, DEFAULT_KEYSPACE_ID.to_bytes(8)))
         self.by_number = {self.default.number: self.default}
         self.wrappers: list[Callable[[Scope, str, Callable[..., Any]], Callable[..., Any]]] = []
         """Each takes a named keyspace's scope, a method and its handler, and returns a handler that logs the call."""
@@ -162,15 +162,16 @@ class Scopes:
             scope.sync_cluster_state(self.default.member)
 
     def on_deliveries(self, data: bytes, *, is_only_frame: bool) -> None:
-        parts = list(iter_sections(data))
+        """The frame's credit returns at once, so a scope with too many waiting deliveries pauses (invariant 8)."""
+        parts = split_sections(data)
         for number, payload in parts:
-            if (scope := self.by_number.get(number)) is not None:
+            scope = self.by_number.get(number)
+            if scope is not None and not scope.deliveries.try_deliver(payload, is_only_frame and len(parts) == 1):
                 scope.undelivered_bytes += len(payload)
                 if scope.undelivered_bytes >= PAUSE_BYTES and not scope.is_paused:
                     scope.is_paused = True
                     self._send_to_watch(number, b"", PAUSE)
-                on_done = partial(self._on_delivered, scope, len(payload))
-                scope.deliveries.on_shared_deliveries(payload, 0, is_only_frame and len(parts) == 1, on_done)
+                scope.deliveries.deliver_in_steps(payload, partial(self._on_delivered, scope, len(payload)))
 
     def _on_delivered(self, scope: Scope, size_bytes: int) -> None:
         scope.undelivered_bytes -= size_bytes
@@ -185,7 +186,7 @@ class Scopes:
 
     def _flush(self) -> None:
         payload, self._sections = b"".join(self._sections), []
-        self._send(Process.WATCH, Kind.KEYSPACE_WATCHES, payload)
+        self._send(Process.WATCH, Kind.WATCHES, payload)
 
 
 def _closing_error(epoch: int, state: int) -> Status | None:

@@ -17,7 +17,6 @@ from kvorum.errors import Code
 from kvorum.node.front.member import Member
 from kvorum.node.front.watch import pacing
 from kvorum.node.front.watch.groups import Registration, SharedWatch
-from kvorum.node.links.frames import HEADER_BYTES, Kind, Process
 from kvorum.node.links.watches import (
     FRAGMENT,
     ITEM,
@@ -60,9 +59,9 @@ MarkerCallback = Callable[[Any, int], None]
 
 
 class Deliveries:
-    """A front's registrations by handle, and its groups.
+    """A scope's registrations by handle, and its groups.
 
-    `send(process, kind, payload)` writes a frame to a link. `call_soon` schedules `flush`, and `call_later` the
+    `send(payload)` takes requests for the watch process. `call_soon` schedules `flush`, and `call_later` the
     progress timer. `random()` is in [0, 1).
     """
 
@@ -70,7 +69,7 @@ class Deliveries:
         self,
         member: Member,
         *,
-        send: Callable[[int, int, bytes], None],
+        send: Callable[[bytes], None],
         call_soon: Callable[[Callable[[], None]], object],
         call_later: Callable[[float, Callable[[], None]], Timer],
         now: Callable[[], float],
@@ -168,7 +167,7 @@ class Deliveries:
         if self._items:
             payload = b"".join(self._items)
             self._items.clear()
-            self._send(Process.WATCH, Kind.WATCHES, payload)
+            self._send(payload)
 
     def close(self) -> None:
         """Drops the pending requests and timers, after all streams were closed."""
@@ -183,32 +182,38 @@ class Deliveries:
 
     # deliveries from the watch process
 
-    def on_deliveries(self, data: bytes, *, is_only_frame: bool, offset: int = HEADER_BYTES) -> None:
-        """Handles a DELIVERIES frame; the caller then flushes once. `is_only_frame`: no other frame arrived with it."""
-        streams = self._streams_of_item(data, offset) if len(self.streams) >= pacing.MIN_STREAMS else 0
+    def on_deliveries(self, data: bytes, *, is_only_frame: bool) -> None:
+        """Handles DELIVERIES items; the caller then flushes once. `is_only_frame`: nothing else arrived with them."""
+        streams = self._streams_of_item(data, 0) if len(self.streams) >= pacing.MIN_STREAMS else 0
         if streams >= pacing.MIN_STREAMS or self._pacer.held:
-            self._pacer.hold(data[offset:], streams)
+            self._pacer.hold(data, streams)
         else:
-            self._on_items(data, offset, is_only_frame)
+            self._on_items(data, is_only_frame)
 
-    def on_shared_deliveries(self, data: bytes, offset: int, is_only_frame: bool, on_done: Callable[[], None]) -> None:
-        """`on_deliveries` within the keyspace's share of time, if it has one. Then calls `on_done`."""
+    def try_deliver(self, data: bytes, is_only_frame: bool) -> bool:
+        """`on_deliveries`, unless the keyspace's share of time requires `deliver_in_steps`."""
         share = self.member.time_share
-        if share is not None and (share.must_wait or len(data) > STEP_BYTES):
-            share.run(self._delivery_steps(data, offset, on_done))
-            return
-        started = self.member.calls.now()
-        self.on_deliveries(data, is_only_frame=is_only_frame, offset=offset)
-        if share is not None:
+        if share is None:
+            self.on_deliveries(data, is_only_frame=is_only_frame)
+        elif share.must_wait or len(data) > STEP_BYTES:
+            return False
+        else:
+            started = self.member.calls.now()
+            self.on_deliveries(data, is_only_frame=is_only_frame)
             share.charge(started)
-        on_done()
+        return True
 
-    def _delivery_steps(self, data: bytes, offset: int, on_done: Callable[[], None]) -> Steps:
+    def deliver_in_steps(self, data: bytes, on_done: Callable[[], None]) -> None:
+        assert self.member.time_share is not None
+        self.member.time_share.run(self._delivery_steps(data, on_done))
+
+    def _delivery_steps(self, data: bytes, on_done: Callable[[], None]) -> Steps:
+        offset = 0
         while offset < len(data) and not self._is_closed:
             end = offset
             while end < min(len(data), offset + STEP_BYTES):
                 end += ITEM_BYTES + ITEM.unpack_from(data, end)[3]
-            self.on_deliveries(data[offset:end], is_only_frame=False, offset=0)
+            self.on_deliveries(data[offset:end], is_only_frame=False)
             offset = end
             yield
         on_done()
@@ -218,9 +223,9 @@ class Deliveries:
         numbers = struct.unpack_from(f"<{count}Q", data, offset + ITEM_BYTES) if item == _EVENTS else ()
         return sum(len(self._groups[number].by_stream) for number in numbers if number in self._groups)
 
-    def _on_items(self, data: bytes, offset: int = 0, is_only_frame: bool = True) -> None:
-        total = len(data)
-        single_item_bytes = total - offset - ITEM_BYTES if is_only_frame else -1
+    def _on_items(self, data: bytes, is_only_frame: bool = True) -> None:
+        offset, total = 0, len(data)
+        single_item_bytes = total - ITEM_BYTES if is_only_frame else -1
         unpack = ITEM.unpack_from
         while offset < total:
             item, count, events, size, revision = unpack(data, offset)

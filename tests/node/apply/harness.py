@@ -8,7 +8,8 @@ from kvorum.node.apply.builder import ApplyComponents
 from kvorum.node.apply.host.host import ProcessHost
 from kvorum.node.apply.loop import Apply
 from kvorum.node.apply.status import build_state_report
-from kvorum.node.links.frames import HEADER_BYTES, LEADERSHIP, Frame, Kind, Process, pack_frame, unpack_frame
+from kvorum.node.links.events import MarkerRequest, encode_request
+from kvorum.node.links.frames import HEADER_BYTES, LEADERSHIP, SECTION, Frame, Kind, Process, pack_frame, unpack_frame
 from kvorum.node.links.link_zmq import Arrivals
 from kvorum.node.links.requests import RECORD, iter_batches
 from kvorum.node.processes.child import Role
@@ -46,6 +47,12 @@ class ApplyUnderTest:
         leadership = LEADERSHIP.pack(term, MEMBER, 0, True)
         self.send_control(Kind.LEADERSHIP, leadership, self.entries(bootstrap_entry(), normal_entry(term=term)))
         assert self.links.take(FRONT, Kind.SERVING)
+
+    def subscribe(self) -> None:
+        """Requests the default keyspace's events, as the watch process does."""
+        request = encode_request(MarkerRequest(1, True, False))
+        self.send_control(Kind.WATCH_REQUEST, SECTION.pack(0, len(request)) + request)
+        assert self.links.take(Process.WATCH, Kind.EVENTS)
 
     def entries(self, *entries: Entry) -> Frame:
         first = self.sent_entries + 1

@@ -39,7 +39,7 @@ def test_read_sees_write_before_store_commit(apply: ApplyUnderTest) -> None:
 
 
 def test_watch_events_are_sent_before_store_commit(apply: ApplyUnderTest) -> None:
-    apply.apply._feed.wants_events = True
+    apply.subscribe()
     put(apply, 1)
     assert (uncommitted_entries(apply), len(apply.links.take(Process.WATCH, Kind.EVENTS))) == (1, 1)
 

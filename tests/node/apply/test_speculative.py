@@ -110,7 +110,7 @@ def test_late_sync_notification_causes_no_duplicate_reply(apply: ApplyUnderTest)
 
 
 def test_watch_events_are_sent_at_once_when_apply_replies_directly(apply: ApplyUnderTest) -> None:
-    apply.apply._feed.wants_events = True
+    apply.subscribe()
     entry = speculative_put(apply, b"a")
     apply.child.indexes.synced = entry_index_of(entry)
     apply.run_once(entry)
@@ -157,7 +157,7 @@ def test_reads_during_speculation_wait_and_trigger_sync_query(apply: ApplyUnderT
 
 
 def test_apply_needs_notice_of_the_wal_sync_if_watchers_exist(apply: ApplyUnderTest) -> None:
-    apply.apply._feed.wants_events = True
+    apply.subscribe()
     apply.run_once(speculative_put(apply, b"a"))
     ((_, is_awaited, _),) = deferred_replies(apply)
     assert is_awaited

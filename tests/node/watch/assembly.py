@@ -13,7 +13,7 @@ from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService, WatchStream
 from kvorum.node.links.events import RevisionChanges
-from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame
+from kvorum.node.links.frames import Process
 from kvorum.node.links.link import Inlet, Outlet
 from kvorum.node.watch.registry import Registry
 from kvorum.pb.rpc_pb2 import (
@@ -167,7 +167,7 @@ class FrontSide:
         self.member = Member(MEMBER_ID, CLUSTER_ID, limits, KeyspaceCalls(calls), term=TERM, leader=MEMBER_ID)
         self.deliveries = Deliveries(
             self.member,
-            send=self._send,
+            send=self.watches_sent.append,
             call_soon=self.soon.append,
             call_later=world.clock.call_later,
             now=world.clock.time,
@@ -175,10 +175,6 @@ class FrontSide:
             progress_interval_s=100.0,
         )
         self.service = WatchService(self.deliveries)
-
-    def _send(self, process: int, kind: int, payload: bytes) -> None:
-        assert (process, kind) == (Process.WATCH, Kind.WATCHES)
-        self.watches_sent.append(payload)
 
     def open(self, mark_bytes: int = 1 << 20, metadata: dict[str, tuple[str | bytes, ...]] | None = None) -> Client:
         """A new Watch stream."""
@@ -260,10 +256,7 @@ class World:
         front = self.fronts[number]
         link = front.deliveries_link
         while link.frames and frames:
-            payload = link.receive()
-            data = pack_frame(Process.WATCH, Kind.DELIVERIES, 0, payload)
-            assert len(data) == HEADER_BYTES + len(payload)
-            front.deliveries.on_deliveries(data, is_only_frame=True)
+            front.deliveries.on_deliveries(link.receive(), is_only_frame=True)
             frames -= 1
         front.flush()
 

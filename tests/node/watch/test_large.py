@@ -1,16 +1,11 @@
 """A revision with very many events is delivered over many short iterations."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.node.apply import event_feed
 from kvorum.node.links.events import decode_request, encode_marker, encode_revision
-from kvorum.node.links.frames import HEADER_BYTES, PAUSE, RESUME, SECTION, Kind, Process, iter_sections
-from kvorum.node.links.link import UNBOUNDED, Outlet
 from kvorum.node.links.watches import Create, encode_create
-from kvorum.node.watch import keyspaces
 from kvorum.node.watch.large import SLICE_EVENTS
 from kvorum.node.watch.registry import Registry
 from tests.node.watch.assembly import World, revisions
@@ -90,36 +85,10 @@ def test_front_delivers_tenants_burst_over_several_iterations():
     expected = [world.put() for _ in range(500)]
     world.step_apply()
     world.step_watch()
-    front.deliveries.on_shared_deliveries(front.deliveries_link.receive(), 0, True, lambda: done.append(True))
+    payload = front.deliveries_link.receive()
+    assert not front.deliveries.try_deliver(payload, True)
+    front.deliveries.deliver_in_steps(payload, lambda: done.append(True))
     assert len(client.buffer) < 250 and not done
     while soon:
         soon.pop()()
     assert (revisions(client.take()), done) == (expected, [True])
-
-
-def test_keyspace_that_its_front_has_paused_pauses_its_feed_but_takes_no_credit(monkeypatch):
-    monkeypatch.setattr(keyspaces, "PAUSE_BYTES", 1000)
-    requests, delivered, consumed = [], [], []
-    links = SimpleNamespace(
-        outlet=lambda *_: Outlet(UNBOUNDED),
-        send=lambda _to, _kind, payload: delivered.append(payload),
-        send_control=lambda _to, _kind, payload: requests.extend(item for _, item in iter_sections(payload, 0)),
-        consume=lambda _sender, _kind, size_bytes: consumed.append(size_bytes),
-    )
-    named = keyspaces.KeyspaceRegistries([Process.FRONT], links)
-
-    def receive(kind, payload):
-        data = bytes(HEADER_BYTES) + SECTION.pack(7, len(payload)) + payload
-        frame = SimpleNamespace(sender=Process.FRONT, data=data, start=0, end=len(data))
-        (named.on_events if kind == Kind.KEYSPACE_EVENTS else named.on_watches)(frame)
-        while named.run_once(0):
-            pass
-
-    receive(Kind.KEYSPACE_WATCHES, (7).to_bytes(8) + encode_create(Create(1, b"\0", b"\0", 0, 0)))
-    receive(Kind.KEYSPACE_EVENTS, encode_marker(decode_request(requests.pop()).request_id, 1, -1))
-    receive(Kind.KEYSPACE_WATCHES, PAUSE)
-    changes = [(True, b"%06d" % number, b"<gone>", None) for number in range(SLICE_EVENTS + 1)]
-    receive(Kind.KEYSPACE_EVENTS, encode_revision(2, changes, False))
-    assert (requests, len(consumed), b"".join(delivered).count(b"<gone>")) == ([PAUSE], 2, 0)
-    receive(Kind.KEYSPACE_WATCHES, RESUME)
-    assert (requests, b"".join(delivered).count(b"<gone>")) == ([PAUSE, RESUME], len(changes))

@@ -15,7 +15,7 @@ import pytest
 from kvorum.base.runtime.lifeline import ControlMessage, Lifeline, encode
 from kvorum.base.telemetry.log_output import dropped_lines
 from kvorum.node.links.events import MarkerRequest, decode_request, encode_marker, encode_revision
-from kvorum.node.links.frames import HEADER_BYTES, STATE_REQUEST, Frame, Kind, Process
+from kvorum.node.links.frames import HEADER_BYTES, SECTION, STATE_REQUEST, Frame, Kind, Process
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.links.watches import Create, WatchDelivery, encode_create
 from kvorum.node.processes.child import ChildContext
@@ -79,23 +79,27 @@ def member(monkeypatch: pytest.MonkeyPatch) -> Iterator[Member]:
             started.close()
 
 
+def section(payload: bytes) -> bytes:
+    return SECTION.pack(0, len(payload)) + payload
+
+
 def items(frames: list[Frame]) -> list[int]:
-    return [frame.data[HEADER_BYTES] for frame in frames]
+    return [frame.data[HEADER_BYTES + SECTION.size] for frame in frames]
 
 
 def test_event_from_apply_reaches_front_through_watch_process(member: Member) -> None:
     supervisor: Any = member.supervisor
     assert supervisor.recv(64)[:1] in (b"r", b".")
-    member.front.send(Process.WATCH, Kind.WATCHES, encode_create(Create(1, b"k", b"", 0, 0)))
+    member.front.send(Process.WATCH, Kind.WATCHES, section(bytes(8) + encode_create(Create(1, b"k", b"", 0, 0))))
     (frame,) = wait(member.apply.receive_control)
     assert frame.kind == Kind.WATCH_REQUEST
-    request = decode_request(frame.data, HEADER_BYTES)
+    request = decode_request(frame.data, HEADER_BYTES + SECTION.size)
     assert isinstance(request, MarkerRequest)
     assert member.apply.outlet(Process.WATCH, Kind.EVENTS).has_credit(), "watch gives credit before its first request"
-    member.apply.send(Process.WATCH, Kind.EVENTS, encode_marker(request.request_id, 5, -1))
+    member.apply.send(Process.WATCH, Kind.EVENTS, section(encode_marker(request.request_id, 5, -1)))
     assert items(wait(member.front.receive)) == [WatchDelivery.COMPLETED]
     change = (False, b"k", b"\x0a\x01k", None)
-    member.apply.send(Process.WATCH, Kind.EVENTS, encode_revision(6, [change], False))
+    member.apply.send(Process.WATCH, Kind.EVENTS, section(encode_revision(6, [change], False)))
     frames = wait(member.front.receive)
     assert items(frames) == [WatchDelivery.EVENTS]
     assert b"\x5a\x05\x12\x03\x0a\x01k" in frames[0].data
@@ -120,10 +124,8 @@ def test_watch_process_exits_on_stop_message(member: Member) -> None:
 
 
 def test_revision_gap_in_event_feed_is_fatal(member: Member) -> None:
-    wait_open = time.monotonic() + DEADLINE_S
-    while not member.apply.outlet(Process.WATCH, Kind.EVENTS).has_credit():
-        member.apply.receive_control()
-        assert time.monotonic() < wait_open
-    member.apply.send(Process.WATCH, Kind.EVENTS, encode_revision(9, [(False, b"k", b"", None)], False))
+    member.front.send(Process.WATCH, Kind.WATCHES, section(bytes(8) + encode_create(Create(1, b"k", b"", 0, 0))))
+    wait(member.apply.receive_control)
+    member.apply.send(Process.WATCH, Kind.EVENTS, section(encode_revision(9, [(False, b"k", b"", None)], False)))
     member.thread.join(DEADLINE_S)
     assert [str(error) for error in member.errors] == ["the events of revision 1 did not come"]

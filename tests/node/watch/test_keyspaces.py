@@ -1,0 +1,93 @@
+"""The watch process serves the default keyspace and named ones on the same links."""
+
+import pytest
+
+from kvorum.node.links.events import decode_request, encode_marker, encode_revision
+from kvorum.node.links.frames import PAUSE, RESUME, SECTION, Kind, Process, pack_frame, split_sections, unpack_frame
+from kvorum.node.links.link_zmq import Arrivals
+from kvorum.node.links.watches import PREV, Create, encode_create
+from kvorum.node.watch import keyspaces
+from kvorum.node.watch.large import SLICE_EVENTS
+from kvorum.node.watch.process import Watch
+from kvorum.node.watch.ring import RING_BYTES
+from tests.node.apply.fakes import FRONT, FakeLinks
+
+
+class WatchUnderTest:
+    def __init__(self, **options):
+        self.links = FakeLinks(Process.WATCH, **options)
+        self.watch = Watch([FRONT], self.links, lambda: 0.0)
+        self.events_bytes = 0
+
+    def run(self, *frames):
+        self.watch.run_once(Arrivals([], list(frames)))
+        while not self.watch.poll_timeout_s():
+            self.watch.run_once(Arrivals([], []))
+
+    def receive(self, kind, number, payload):
+        section = SECTION.pack(number, len(payload)) + payload
+        self.events_bytes += len(section) * (kind == Kind.EVENTS)
+        self.run(unpack_frame(pack_frame(Process.APPLY if kind == Kind.EVENTS else FRONT, kind, 0, section)))
+
+    def sent(self, to, kind):
+        return [payload for data in self.links.take(to, kind) for _, payload in split_sections(data)]
+
+    def requests(self):
+        return self.sent(Process.APPLY, Kind.WATCH_REQUEST)
+
+    def delivered(self):
+        return b"".join(self.sent(FRONT, Kind.DELIVERIES))
+
+    def create(self, number, handle=1, flags=0):
+        """Watches all keys of the keyspace with this ID, in a scope of the same number."""
+        self.receive(Kind.WATCHES, number, number.to_bytes(8) + encode_create(Create(handle, b"\0", b"\0", 0, flags)))
+        self.receive(Kind.EVENTS, number, encode_marker(decode_request(*self.requests()).request_id, 1, -1))
+
+    def put(self, number):
+        self.receive(Kind.EVENTS, number, encode_revision(2, [(False, b"k", b"<new>", b"<old>")], True))
+
+
+@pytest.mark.parametrize(("paused", "other"), [(0, 7), (7, 0)])
+def test_keyspace_that_its_front_has_paused_pauses_its_feed_but_takes_no_credit(monkeypatch, paused, other):
+    monkeypatch.setattr(keyspaces, "PAUSE_BYTES", 1000)
+    watch = WatchUnderTest()
+    watch.create(paused)
+    watch.create(other)
+    watch.receive(Kind.WATCHES, paused, PAUSE)
+    changes = [(True, b"%06d" % number, b"<gone>", None) for number in range(SLICE_EVENTS + 1)]
+    watch.receive(Kind.EVENTS, paused, encode_revision(2, changes, False))
+    assert (watch.requests(), watch.delivered().count(b"<gone>")) == ([PAUSE], 0)
+    assert watch.links.consumed == {(Process.APPLY, Kind.EVENTS): watch.events_bytes}
+    watch.put(other)
+    assert b"<new>" in watch.delivered()
+    watch.receive(Kind.WATCHES, paused, RESUME)
+    assert (watch.requests(), watch.delivered().count(b"<gone>")) == ([RESUME], len(changes))
+
+
+@pytest.mark.parametrize("number", [0, 7])
+def test_event_that_found_no_credit_is_delivered_once_when_credit_returns(number):
+    watch = WatchUnderTest(credit_bytes=1)
+    watch.create(number)
+    watch.put(number)
+    assert b"<new>" not in watch.delivered()
+    watch.links.grant(FRONT, Kind.DELIVERIES, 1 << 20)
+    watch.run()
+    assert watch.delivered().count(b"<new>") == 1
+
+
+def test_named_keyspaces_share_a_budget_for_their_rings_and_the_default_one_keeps_its_own():
+    watch = WatchUnderTest()
+    for number in (1, 2, 0, 3, 4):
+        watch.create(number)
+    sizes = {number: registry._ring.limit_bytes for number, registry in watch.watch._keyspaces.registries.items()}
+    assert sizes == {0: RING_BYTES, **dict.fromkeys((1, 2, 3, 4), RING_BYTES // 4)}
+
+
+@pytest.mark.parametrize("number", [0, 255, 256])
+def test_only_watchers_with_prev_kv_get_the_previous_value_whatever_the_scope_number(number):
+    watch = WatchUnderTest()
+    watch.create(number)
+    watch.create(number, handle=2, flags=PREV)
+    watch.put(number)
+    delivered = watch.delivered()
+    assert (delivered.count(b"<new>"), delivered.count(b"<old>")) == (2, 1)
