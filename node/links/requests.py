@@ -48,7 +48,6 @@ READ: Final = struct.Struct("<IBBHQ")
 """As RECORD, with the request's own sequence."""
 
 OP_OFFSET: Final = 4
-FLAGS_OFFSET: Final = 5
 
 LINEARIZABLE: Final = 1
 """READ flag: the response must reflect every write acknowledged before the request arrived."""

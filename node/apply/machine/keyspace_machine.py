@@ -156,7 +156,8 @@ class KeyspaceMachine(Account):
 
     def check_read(self, op: int, caller: bytes, body: bytes) -> None:
         """Authorizes a read-only request for `caller` (`pack_user`). Raises ApiError."""
-        self.replica.require_active(op)
+        if self.replica.rejection is not None:
+            self.replica.require_active(op)
         if self.users.enabled:
             self.authorizer.check(op, caller, body)
 

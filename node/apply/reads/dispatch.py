@@ -1,8 +1,8 @@
 """Dispatches the apply process's requests that bypass the Raft log: ranges, lease queries, hashes, member lists.
 
-Every read of every keyspace takes one path, `_serve_read`: it waits for its turn, is authorized, and goes to its row in
-`_handler_table`. Short reads are served immediately and long ones in slices (`sliced.py`). `_serve_gets` is a shortcut
-for single-key gets that succeed, and leaves everything else to that path.
+Every read of every keyspace takes one path, `_serve_read`: it is authorized, and goes to its row in `_handler_table`.
+Short reads are served immediately and long ones in slices (`sliced.py`). `_serve_gets` is a shortcut for single-key
+gets that succeed, and leaves everything else to that path.
 """
 
 from __future__ import annotations
@@ -52,11 +52,9 @@ from kvorum.node.links.requests import (
     ADDRESS,
     DEFERRABLE,
     DEFERRED,
-    FLAGS_OFFSET,
     IN_KEYSPACE,
     INTERNAL_USER,
     NOT_LEADER,
-    OP_OFFSET,
     READ,
     REPLY,
     Op,
@@ -299,16 +297,26 @@ class ReadDispatcher(SlicedReads):
         batch = ReplyBatch()
         started = now = self._now()
         while offset < len(data) and now < deadline and self._reply_bytes < REPLY_BUDGET_BYTES:
-            keyspace: KeyspaceMachine | None = keyspaces.default
-            if data[offset + FLAGS_OFFSET] & IN_KEYSPACE:
-                keyspace = keyspaces.with_id_of(data[offset + _READ_BYTES : offset + _READ_BYTES + ADDRESS.size])
-            record_at = offset
-            if data[offset + OP_OFFSET] == RANGE and keyspace and not (may_wait and self._is_busy(keyspace)):
-                offset = self._serve_gets(keyspace, data, offset, batch)
-            if offset == record_at:
-                offset = self._serve_read(front, queued, offset, keyspace if may_wait else None, batch)
+            length, op, flags, user_bytes, sequence = _unpack_read(data, offset)
+            user_at = offset + _READ_BYTES
+            end = user_at + length
+            user, body = data[user_at : user_at + user_bytes], data[user_at + user_bytes : end]
+            keyspace = keyspaces.with_id_of(user) if flags & IN_KEYSPACE else keyspaces.default
+            if keyspace is None:  # the read fails
+                self._serve_read(front, queued, sequence, op, flags, user, body, batch)
+                offset, now = end, self._now()
+                continue
+            is_busy = may_wait and (keyspace.queue is not None or shares.is_spent(keyspace))
+            if is_busy and self._must_wait(keyspace, op, flags, user, body):
+                record = (data[offset:end], 0, *queued[2:])
+                self._wait(keyspace, front, sequence, partial(self._serve_in_turn, front, record))
+            elif not is_busy and decode_single_key(body) and (after := self._serve_gets(keyspace, data, offset, batch)):
+                end = after
+            else:
+                self._serve_read(front, queued, sequence, op, flags, user, body, batch)
+            offset = end
             before, now = now, self._now()
-            if may_wait and keyspace:
+            if may_wait:
                 shares.charge(keyspace, now - before)
         if batch.reads and self._timer.observe_read_batch(arrived_at, started, batch.reads, batch.txns, batch.failed):
             self._timer.log_slow(arrived_at, islice(batch.completed_reads(data, queued[1]), MAX_LINES_PER_S))
@@ -318,10 +326,10 @@ class ReadDispatcher(SlicedReads):
     def _serve_gets(self, keyspace: KeyspaceMachine, data: bytes, offset: int, batch: ReplyBatch) -> int:
         """The fast path: serves the keyspace's consecutive single-key gets, and returns the offset after them.
 
-        It stops before any read that might be denied, fails, or has a reply that is large enough to share.
+        It stops before any read that might be denied, fails or has a shared reply. Returns 0 if that is the first.
         """
         if keyspace.replica.rejection is not None:
-            return offset
+            return 0
         store, users, address, parts = keyspace.store, keyspace.users, keyspace.address, batch.parts
         lists = self.lists.by_key
         keyspace_flag = IN_KEYSPACE if address else 0
@@ -341,39 +349,42 @@ class ReadDispatcher(SlicedReads):
                         last_user, read_parity = user, users.permissions_for(user[len(address) :]).read_parity
                     if not read_parity(key) & 1:
                         break
-                if (lists and (store, body) in lists) or (size_bytes := len(reply := store.get(key))) >= MIN_BYTES:
+                if (lists and (store, body) in lists) or (
+                    size_bytes := len(reply := store.get(key))
+                ) > LARGE_REPLY_BYTES:
                     break
                 parts += (_pack_reply(sequence, size_bytes, 0), reply)
                 self._reply_bytes += size_bytes
                 offset = user_at + length
                 count += 1
+                if size_bytes >= MIN_BYTES:
+                    self.lists.add(keyspace, body, [reply], store.revision, self._now())
+                    break
         except (ApiError, ReadFailed):
             pass  # the general path repeats this read, and reports its error
         batch.reads += count
         keyspace.reads += count
         self._metrics.ranges += count
-        return offset
+        return offset if count else 0
 
     def _serve_read(
-        self, front: Requester, queued: QueuedFrame, offset: int, waits_in: KeyspaceMachine | None, batch: ReplyBatch
-    ) -> int:
-        """The general path: serves or queues the read at `offset`, and returns the offset of the next.
-
-        `waits_in` is its keyspace, unless the read cannot have to wait.
-        """
-        data, _, is_current, arrived_at = queued
-        length, op, flags, user_bytes, sequence = _unpack_read(data, offset)
-        user_at = offset + _READ_BYTES
-        end: int = user_at + length
-        user, body = data[user_at : user_at + user_bytes], data[user_at + user_bytes : end]
-        caller = user[ADDRESS.size :] if flags & IN_KEYSPACE else user
-        if waits_in is not None and self._must_wait(waits_in, op, flags, caller, body):
-            record = (data[offset:end], 0, is_current, arrived_at)
-            self._wait(waits_in, front, sequence, partial(self._serve_in_turn, front, record))
-            return end
+        self,
+        front: Requester,
+        queued: QueuedFrame,
+        sequence: int,
+        op: int,
+        flags: int,
+        user: bytes,
+        body: bytes,
+        batch: ReplyBatch,
+    ) -> None:
+        """The general path: authorizes one read of the `queued` frame, and calls its handler."""
+        _, _, is_current, arrived_at = queued
+        keyspace, caller = self._machine.default, user
         self._metrics.ranges += op == RANGE
         try:
-            keyspace = self._addressed_keyspace(user, op) if flags & IN_KEYSPACE else self._machine.default
+            if flags & IN_KEYSPACE:
+                keyspace, caller = self._addressed_keyspace(user, op), user[ADDRESS.size :]
             if not keyspace.users.enabled:
                 caller = b""
             elif front == RAFT:
@@ -383,14 +394,13 @@ class ReadDispatcher(SlicedReads):
             reply = self._handlers[op](tuple.__new__(ReadRequest, fields))  # skips the constructor written in Python
         except (ApiError, ReadFailed, DecodeError) as error:
             batch.fail(sequence, op, status_of(error))
-            return end
+            return
         if reply is not None:
             self._reply_bytes += len(reply)
             if len(reply) > LARGE_REPLY_BYTES and flags & DEFERRABLE:  # larger than its first rows suggested
                 self._outbox.fail(front, sequence, DEFERRED, "")
             else:
                 batch.add(sequence, op, reply)
-        return end
 
     def _addressed_keyspace(self, user: bytes, op: int) -> KeyspaceMachine:
         """Finds a named keyspace and counts its read. Raises ApiError."""
@@ -400,13 +410,11 @@ class ReadDispatcher(SlicedReads):
         keyspace.reads += op not in UNCOUNTED_OPS or ADDRESS.unpack_from(user)[1] != ANY_EPOCH
         return keyspace
 
-    def _is_busy(self, keyspace: KeyspaceMachine) -> bool:
-        return keyspace.queue is not None or self._machine.shares.is_spent(keyspace)
-
-    def _must_wait(self, keyspace: KeyspaceMachine, op: int, flags: int, caller: bytes, body: bytes) -> bool:
-        """A read that does not depend on keys is cheap, so it does not wait for the keyspace's share of time either."""
+    def _must_wait(self, keyspace: KeyspaceMachine, op: int, flags: int, user: bytes, body: bytes) -> bool:
+        """Whether a read waits in a keyspace that has parked requests or has used its share of time. A read that does
+        not depend on keys is cheap, so it does not wait for that share."""
         parts = read_waits_for(op, flags, body)
-        return self._is_busy(keyspace) if parts & ops.QUEUE else is_blocked(keyspace.queue, parts, op, caller, body)
+        return bool(parts & ops.QUEUE) or is_blocked(keyspace.queue, parts, op, user[len(keyspace.address) :], body)
 
     def _serve_in_turn(self, front: Requester, record: QueuedFrame) -> None:
         self._reply_bytes = 0

@@ -100,7 +100,7 @@ def test_loop_for_gets_gives_the_replies_and_counts_of_the_general_path(members,
     reads._serve_read = Mock(wraps=reads._serve_read)
     fast = serve_random_reads(members[0], names, has_auth, state)
     assert reads._serve_read.call_count < max(fast[0])[0], "no read took the fast path"
-    monkeypatch.setattr(ReadDispatcher, "_serve_gets", lambda _self, _keyspace, _data, offset, _batch: offset)
+    monkeypatch.setattr(ReadDispatcher, "_serve_gets", lambda *_: 0)
     monkeypatch.setattr(store, "decode_single_key", lambda _request: None)
     assert serve_random_reads(members[1], names, has_auth, state) == fast
 
