@@ -126,7 +126,7 @@ class Channel:
 
     @property
     def received_at(self) -> float:
-        return 0 if self._protocol is None else self._protocol.connection.last_received
+        return 0 if self._protocol is None else self._protocol.connection.now
 
     @property
     def message_mark(self) -> int:

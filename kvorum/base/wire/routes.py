@@ -10,7 +10,9 @@ from kvorum.base.protocol.methods import AT_MOST_ONCE, HEALTH_WATCH, KEEP_ALIVE,
 from kvorum.base.timers import CallSoon
 from kvorum.base.wire.deadlines import WRITE_GRACE_S, Deadlines
 from kvorum.base.wire.grpc.admission import WriteAdmission
+from kvorum.base.wire.grpc.codec import PREFIX_SIZE
 from kvorum.base.wire.grpc.head import Head, Rejection, parse_request
+from kvorum.base.wire.http2.frames import DEFAULT_FRAME_SIZE
 from kvorum.base.wire.http2.hpack import COMMON_NAMES, Field
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.errors import Code
@@ -159,6 +161,8 @@ class ServerShared:
         "flush_count",
         "http",
         "limits",
+        "max_single_frame_message",
+        "max_streams",
         "request_context",
         "routes",
         "sent_bytes",
@@ -175,6 +179,9 @@ class ServerShared:
         call_soon: CallSoon = lambda callback: callback(),
     ) -> None:
         self.limits = limits
+        self.max_streams = min(limits.max_concurrent_streams, limits.streams_hard_limit)
+        frame_bytes = min(DEFAULT_FRAME_SIZE, limits.stream_window_bytes)
+        self.max_single_frame_message = min(frame_bytes - PREFIX_SIZE, limits.message_bytes)
         self.call_soon = call_soon
         self.admission = WriteAdmission(call_soon) if limits.shares_write_admission else None
         self.request_context = request_context if request_context is not None else RequestContext()

@@ -167,11 +167,9 @@ class Server:
         accepting = [protocol.connection for protocol in self._grpc_protocols()]
         while accepting and self._loop.time() < deadline_at:
             await asyncio.sleep(_GOAWAY_POLL_S)
-            accepting = [
-                connection for connection in accepting if connection.goaway_sent is None and not connection.closed
-            ]
+            accepting = [connection for connection in accepting if connection.accepts_calls]
         for connection in accepting:
-            connection.finish_drain()
+            connection.finish_drain(time.monotonic())
 
     def _drain(self) -> None:
         if not self._stopping:
@@ -410,9 +408,9 @@ class GrpcProtocol(asyncio.Protocol):
         self.connection.write_direct = transport.write
         if server.limits.max_age_s is not None:
             jitter = random.uniform(1 - _AGE_JITTER, 1 + _AGE_JITTER)
-            self.connection.retire_at = accepted_at + server.limits.max_age_s * jitter
+            self.connection.keepalive.retire_at = accepted_at + server.limits.max_age_s * jitter
         if transport.get_extra_info("ssl_object") is not None:
-            self.connection.grow_windows()  # G14
+            self.connection.out.append(self.connection.windows.grow())  # G14
 
     def data_received(self, data: bytes) -> None:
         tenants = self._server.tenant_input
@@ -455,11 +453,16 @@ class GrpcProtocol(asyncio.Protocol):
         server = self._server
         connection = self.connection
         server.bytes_received += len(data)
-        last_stream_id = connection.last_peer_id
+        last_stream_id = connection.last_stream_id
         connection.receive(data, self._time())
-        if self.parked_until and connection.last_peer_id != last_stream_id:
+        if self.parked_until and connection.last_stream_id != last_stream_id:
             server.unpark(self)
-        if connection.out or connection.ready_streams or connection.closed or connection.draining:
+        if (
+            connection.out
+            or connection.ready_streams
+            or connection.closed
+            or connection.keepalive.final_stream_id is not None
+        ):
             self.write()
         else:  # most responses are sent later
             connection.dirty = False
@@ -503,7 +506,7 @@ class GrpcProtocol(asyncio.Protocol):
                 self._check_backlog()
         if connection.ready_streams and connection.has_more_output:
             asyncio.get_running_loop().call_soon(self._continue_writing)
-        elif connection.closed or (connection.draining and connection.drained):
+        elif connection.closed or (connection.keepalive.final_stream_id is not None and connection.drained):
             self._close_with_linger()
 
     def tick(self, now: float) -> None:
@@ -512,18 +515,17 @@ class GrpcProtocol(asyncio.Protocol):
                 self._transport.abort()
             return
         self.connection.tick(now)
-        if (quiet_until := self.connection.quiet_until()) > now + _TICK_S:
+        if (quiet_until := self.connection.quiet_until(now)) > now + _TICK_S:
             self._server.park(self, quiet_until)
         self.write()
 
     def drain(self) -> None:
         self._server.unpark(self)
-        self.connection.now = self._time()
-        self.connection.drain()
+        self.connection.drain(self._time())
         self.write()
 
     def retire(self) -> None:
-        self.connection.retire_at = self._time()
+        self.connection.keepalive.retire_at = self._time()
         self.drain()
 
     def abort(self) -> None:
@@ -536,7 +538,7 @@ class GrpcProtocol(asyncio.Protocol):
 
     def _check_backlog(self) -> None:
         limits = self._server.limits
-        calls = min(self.connection.last_peer_id // 2, limits.streams_hard_limit)
+        calls = min(self.connection.last_stream_id // 2, limits.streams_hard_limit)
         control_bytes = limits.control_backlog_bytes + calls * _RESPONSE_HEADER_BYTES
         if self._transport.get_write_buffer_size() > _WRITE_HIGH + limits.turn_bytes + control_bytes:
             self._server.on_violation(self.connection.peer, "too many unread control frames")

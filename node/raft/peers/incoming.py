@@ -10,8 +10,7 @@ from kvorum.base.telemetry.log import Level
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.grpc.server_connection import ServerConnection
-from kvorum.base.wire.http2.connection import ProtocolViolation
-from kvorum.base.wire.http2.frames import ErrorCode
+from kvorum.base.wire.http2.frames import ErrorCode, ProtocolViolation
 from kvorum.base.wire.limits import MIB, ServerLimits
 from kvorum.base.wire.routes import CancelReason, StreamHandler, StreamOpen, UnaryHandler
 from kvorum.errors import Code

@@ -1,65 +1,41 @@
 """The client side of one gRPC connection, without I/O: encodes calls, and passes responses to callbacks."""
 
 from collections.abc import Callable
-from functools import lru_cache
-from struct import Struct
 from typing import Any, Final
 
 from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.grpc.calls import ClientCall, ClientStream, Fields
+from kvorum.base.wire.grpc.calls import ClientCall, ClientStream
 from kvorum.base.wire.grpc.codec import DEADLINE_TEXT as DEADLINE_TEXT
 from kvorum.base.wire.grpc.reply_head import ReplyHead, code_of_http, code_of_reset, parse_reply
 from kvorum.base.wire.grpc.reply_template import ReplyTemplate, template_of
-from kvorum.base.wire.http2 import frames, hpack
-from kvorum.base.wire.http2.connection import Connection, ProtocolViolation
-from kvorum.base.wire.http2.frames import ErrorCode
+from kvorum.base.wire.grpc.request_template import RequestEncoder
+from kvorum.base.wire.http2 import frames
+from kvorum.base.wire.http2.connection import Connection
+from kvorum.base.wire.http2.frames import ErrorCode, ProtocolViolation
+from kvorum.base.wire.http2.keepalive import Pinger
 from kvorum.base.wire.limits import ClientLimits
 from kvorum.errors import Code
-
-_ALIVE_PING: Final = b"kv-alive"
-_CACHED_BLOCKS: Final = 4096
-_KEYSPACE_PATH: Final = "/ks/"
-_PER_KEYSPACE_HEADERS: Final = (b":path", b"token", b"authorization")
-"""Not indexed under that path: a proxy has more of them than the HPACK table holds, and each change of the table
-invalidates the header caches at both ends."""
-_TIMEOUTS_IN_MS: Final = (0.1, 90_000)
-"""The range of common timeouts, in seconds."""
-
-RequestTemplate = tuple[int, bytes, Callable[..., bytes]]
-"""(HEADERS length and type, header block, a function that packs them with the DATA header and message prefix)."""
-
-_BYTES_PER_S: Final = 512 << 20
-"""Windows are sized for this throughput, which is above what a client can process."""
 
 _SPARE_STREAM_IDS: Final = 2**28  # twice the ids left when a server sends GOAWAY: an hour at full load
 
 
 class ClientConnection(Connection):
     __slots__ = (
-        "_authority",
-        "_blocks",
-        "_common_fields",
         "_held_trailers",
-        "_keepalive_interval_s",
-        "_largest_request",
-        "_low_window",
         "_max_calls",
         "_max_single_frame_message",
         "_on_unprocessed",
-        "_opened_at",
-        "_pinged_at",
-        "_reply_template",
-        "_request_templates",
-        "client_limits",
+        "_pinger",
+        "_requests",
         "finished_calls",
         "goaway_text",
         "is_retired",
         "on_ready",
-        "ready",
         "too_many_pings",
     )
 
     is_client = True
+    limits: ClientLimits
 
     def __init__(
         self,
@@ -77,11 +53,8 @@ class ClientConnection(Connection):
         """`on_ready` is called when more calls can start. `on_unprocessed` receives a call that the server certainly
         did not process, and returns whether it was retried elsewhere. `keepalive_factor` grows after a server reports
         too many pings."""
-        self.client_limits = limits
         interval_s = limits.keepalive_interval_s
-        self._keepalive_interval_s = None if interval_s is None else interval_s * keepalive_factor
-        self.ready = False
-        """Whether the server's SETTINGS have arrived."""
+        self._pinger = None if interval_s is None else Pinger(interval_s * keepalive_factor, limits.keepalive_timeout_s)
         self.is_retired = False
         """Whether the server has stopped accepting calls on this connection."""
         self.goaway_text = ""
@@ -90,32 +63,15 @@ class ClientConnection(Connection):
         self._on_unprocessed: Callable[[ClientCall], bool] | None = on_unprocessed
         self.finished_calls: list[Any] | None = None
         """During `receive`: the finished calls, whose tasks resume right afterwards."""
-        self._reply_template: ReplyTemplate | None = None
         largest = min(limits.stream_window_bytes, frames.DEFAULT_FRAME_SIZE) - codec.PREFIX_SIZE
         self._max_single_frame_message = min(limits.message_bytes, largest)
         """The maximum size of a response message that arrives in one DATA frame."""
-        self._pinged_at: float | None = None
         self._held_trailers: dict[int, ReplyHead] = {}
         """Trailers of paused calls."""
-        self._blocks: dict[tuple[str, Fields], tuple[int, bytes]] = {}
-        self._request_templates: dict[tuple[str, Fields, int], RequestTemplate] = {}
-        """Keyed by path, headers and timeout in milliseconds."""
+        self._requests = RequestEncoder(authority, scheme, user_agent)
         self._max_calls = 0
         """The concurrency limit; 0 before the server's SETTINGS and after its GOAWAY."""
-        self._low_window = limits.connection_window_bytes >> 1
-        self._largest_request = 0
-        """The largest request that fits in a stream window and one frame."""
-        self._opened_at: float | None = now
-        self._common_fields: tuple[list[hpack.Field], list[hpack.Field]] = (
-            [(b":method", b"POST"), (b":scheme", scheme.encode()), (b":authority", authority.encode())],
-            [
-                (b"content-type", codec.CONTENT_TYPE),
-                (b"te", b"trailers"),
-                (b"user-agent", user_agent.encode()),
-                (b"grpc-accept-encoding", b"identity,gzip"),
-            ],
-        )
-        super().__init__(limits, wake, now)
+        super().__init__(limits, wake, now, parse_reply)
 
     # For the channel.
 
@@ -128,17 +84,17 @@ class ClientConnection(Connection):
         return (
             len(self.streams) < self._max_calls
             and self.queued_bytes <= self.limits.queued_bytes
-            and self.next_id <= frames.MAX_STREAM_ID
+            and self.last_stream_id < frames.MAX_STREAM_ID
         )
 
     @property
     def is_low_on_stream_ids(self) -> bool:
         """Whether another connection should take over, since stream ids will run out (section 5.1.1)."""
-        return self.next_id > frames.MAX_STREAM_ID - _SPARE_STREAM_IDS
+        return self.last_stream_id >= frames.MAX_STREAM_ID - _SPARE_STREAM_IDS
 
     @property
     def is_out_of_stream_ids(self) -> bool:
-        return self.next_id > frames.MAX_STREAM_ID
+        return self.last_stream_id >= frames.MAX_STREAM_ID
 
     @property
     def is_at_stream_limit(self) -> bool:
@@ -147,11 +103,11 @@ class ClientConnection(Connection):
     @property
     def message_mark(self) -> int:
         """A number that changes when message data arrives, but not with errors or control frames."""
-        return self._recv_window
+        return self.windows.connection_window
 
     def start(self, call: ClientCall, now: float) -> bool:
         """Sends a call's headers and pending messages. Returns False, with no effect, unless `can_start`."""
-        stream_id = self.next_id
+        stream_id = self.last_stream_id + 2
         streams = self.streams
         if (
             len(streams) >= self._max_calls
@@ -159,24 +115,24 @@ class ClientConnection(Connection):
             or (self.queued_bytes and self.queued_bytes > self.limits.queued_bytes)
         ):
             return False
-        self.next_id = stream_id + 2
+        self.last_stream_id = stream_id
         call.id = stream_id
         call.send_window = self.peer_initial_window
-        call.recv_window = self.stream_window
+        call.recv_window = self.windows.stream_window
         call.connection = self
         streams[stream_id] = call
         deadline_at = call.deadline_at
         timeout_ms = 0 if deadline_at is None else int((deadline_at - now) * 1000 + 0.999)
-        template = self._request_templates.get((call.path, call.fields, timeout_ms))
+        template = self._requests.templates.get((call.path, call.fields, timeout_ms))
         if template is None:
-            template = self._new_request_template(call, timeout_ms, now)
+            template = self._requests.new_template(call, timeout_ms, now)
         kind, block, pack = template
         if not self.dirty:
             self._mark_dirty()
         message = call.message
         if message is not None:
             size = len(message) + 5
-            if size <= self.credit and size <= self._largest_request:
+            if size <= self.credit and size <= call.send_window and size <= self.peer_max_frame:
                 # Fast path for nearly every unary request: both frames are packed together.
                 self.credit -= size
                 call.local_closed = True
@@ -189,31 +145,22 @@ class ClientConnection(Connection):
 
     def receive(self, data: bytes, now: float) -> None:
         if self.ready and not self._unparsed:
-            self.now = self.last_received = now
+            self.now = now
             self.dirty = True
             consumed = self._parse_unary_replies(data)
             if consumed:
                 data = data[consumed:]
-                if not data and self._recv_window > self._low_window:
+                if not data and self.windows.connection_window > self.limits.connection_window_bytes >> 1:
                     return
         super().receive(data, now)
 
     def tick(self, now: float) -> None:
         """Checks timeouts; called about once a second."""
-        if self.closed or self._keepalive_interval_s is None:
-            return
-        self.now = now
-        if self._pinged_at is not None:
-            if self.last_received > self._pinged_at:
-                self._pinged_at = None
-            elif now - self._pinged_at > self.client_limits.keepalive_timeout_s:
-                self._fail(ProtocolViolation(ErrorCode.NO_ERROR, "keepalive ping timed out"))
-        elif now - self.last_received > self._keepalive_interval_s and (
-            self.streams or self.client_limits.keepalive_without_streams
-        ):
-            self._pinged_at = now
-            self.out.append(frames.ping(_ALIVE_PING, ack=False))
-            self._mark_dirty()
+        if self._pinger is not None:
+            try:
+                self._pinger.tick(self, now, bool(self.streams) or self.limits.keepalive_without_streams)
+            except ProtocolViolation as violation:
+                self._fail(violation)
 
     def retire(self) -> None:
         self.is_retired = True
@@ -236,15 +183,12 @@ class ClientConnection(Connection):
             self._send(call, data)
 
     def half_close(self, call: ClientCall) -> None:
-        self._send_tail(call, frames.head(frames.DATA, frames.END_STREAM, call.id, 0))
-
-    def throttle(self, call: ClientCall) -> None:
-        self._throttle(call)
+        self.send_tail(call, frames.head(frames.DATA, frames.END_STREAM, call.id, 0))
 
     def resume(self, call: ClientCall) -> None:
         self._deliver_buffered(call)
         if not call.finished and call.reading:
-            self._replenish(call)
+            self.send_control(self.windows.replenish(call))
             head = self._held_trailers.pop(call.id, None)
             if head is not None:
                 self._finish(call, head)
@@ -261,21 +205,18 @@ class ClientConnection(Connection):
     def _initial_settings(self) -> dict[int, int]:
         return {frames.ENABLE_PUSH: 0, **super()._initial_settings()}
 
-    def _parse_headers(self, fields: list[hpack.Field] | None) -> ReplyHead:
-        return parse_reply(fields)
-
     def _parse_unary_replies(self, data: bytes) -> int:
         """Fast path for complete, ordinary unary responses, which are nearly all traffic; it takes a quarter of the
         steps. Returns the offset of the first frame that it cannot handle."""
-        template = self._reply_template
+        template: ReplyTemplate | None = self._heads.template
         if template is None:
-            template = self._reply_template = template_of(data, self._block_cache)
+            template = self._heads.template = template_of(data, self._heads.by_block)
             if template is None:
                 return 0
         begin, block, unpack, begin_size, end, end_block, unpack_end, end_size, head, tail = template
         offset = 0
         last = len(data) - begin_size - end_size
-        window = self._recv_window
+        window = self.windows.connection_window
         largest = self._max_single_frame_message
         streams = self.streams
         while offset <= last:
@@ -300,27 +241,23 @@ class ClientConnection(Connection):
             call.reply = data[start:stop]
             call.finish(0, tail.text, tail.metadata)
             offset = stop + end_size
-        self._recv_window = window
+        self.windows.connection_window = window
         if not offset:
-            self._reply_template = None
+            self._heads.template = None
         return offset
 
-    def _decode(self, block: bytes) -> Any:
-        self._reply_template = None  # the HPACK table may have changed
-        return super()._decode(block)
-
-    def _on_settings(self) -> None:
-        self.ready = True
-        self._request_templates.clear()
-        self._largest_request = min(self.peer_initial_window, self.peer_max_frame)
-        if not self.is_retired:
-            self._max_calls = self.peer_max_streams
+    def _on_settings(self, values: list[tuple[int, int]]) -> None:
+        if not self.ready:
+            self._max_calls = frames.UNLIMITED_STREAMS
+        super()._on_settings(values)
+        for name, value in values:
+            if name == frames.HEADER_TABLE_SIZE:
+                self._requests.set_table_size(value)
+            elif name == frames.MAX_CONCURRENT_STREAMS:
+                self._max_calls = value
+        if self.is_retired:
+            self._max_calls = 0
         self.notify_if_ready()
-
-    def _on_settings_ack(self) -> None:
-        if self._opened_at is not None:  # the first acknowledgement took one round trip
-            self.grow_windows(int((self.now - self._opened_at) * _BYTES_PER_S))
-            self._opened_at = None
 
     def _on_headers(self, stream_id: int, head: ReplyHead, end_stream: bool) -> None:
         call = self.streams.get(stream_id)
@@ -337,7 +274,7 @@ class ClientConnection(Connection):
         elif call is None:
             if self._is_idle(stream_id):
                 raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "HEADERS on an idle stream")
-            self._charge_control_frames(1)
+            self._flood.charge_control_frames(1, self)
         elif call.remote_closed:
             self._reset_for_stream_error(stream_id, ErrorCode.STREAM_CLOSED)
         elif head.too_large:
@@ -361,7 +298,7 @@ class ClientConnection(Connection):
         if head.malformed or http_status is None or (informational and end_stream):
             self._reset_for_stream_error(call.id, ErrorCode.PROTOCOL_ERROR)
         elif informational:
-            self._charge_control_frames(1)
+            self._flood.charge_control_frames(1, self)
         elif end_stream:
             call.head = head
             call.remote_closed = True
@@ -398,9 +335,6 @@ class ClientConnection(Connection):
             self._buffer_data(call, data, start, end)
         if end_stream and not call.finished:
             self._on_trailers(call, _NO_TRAILERS)
-
-    def _is_premature_reset(self, stream: ClientCall) -> bool:
-        return False  # a client trusts the server that it has chosen
 
     def _on_reset(self, stream: ClientCall, code: int) -> None:
         name = ErrorCode(code).name if code <= ErrorCode.HTTP_1_1_REQUIRED else str(code)
@@ -446,37 +380,6 @@ class ClientConnection(Connection):
 
     # Internals.
 
-    def _new_request_template(self, call: ClientCall, timeout_ms: int, now: float) -> RequestTemplate:
-        """Encodes a call's headers. Common ones are cached."""
-        key = (call.path, call.fields)
-        encoder = self.encoder
-        version, block = self._blocks.get(key, (-1, b""))
-        if version != encoder.version:
-            version = encoder.version
-            pseudo, regular = self._common_fields
-            literals = _PER_KEYSPACE_HEADERS if call.path.startswith(_KEYSPACE_PATH) else ()
-            block = encoder.encode([*pseudo, (b":path", call.path.encode()), *regular, *call.fields], literals)
-            if version == encoder.version:
-                # The block added nothing to the HPACK table, so it is reusable until the table changes.
-                if len(self._blocks) >= _CACHED_BLOCKS:
-                    self._blocks.clear()
-                self._blocks[key] = (version, block)
-            else:
-                self._request_templates.clear()
-        is_cacheable = version == encoder.version
-        if call.deadline_at is not None:
-            timeout_s = call.deadline_at - now
-            is_cacheable = is_cacheable and _TIMEOUTS_IN_MS[0] <= timeout_s < _TIMEOUTS_IN_MS[1]
-            block += timeout_field(timeout_s)
-        short = len(block) <= frames.DEFAULT_FRAME_SIZE
-        pack = Struct(f">IBI{len(block)}s{_MESSAGE_HEAD}").pack if short else _pack_long
-        template = (len(block) << 8 | frames.HEADERS, block, pack)
-        if is_cacheable and short:
-            if len(self._request_templates) >= _CACHED_BLOCKS:
-                self._request_templates.clear()
-            self._request_templates[*key, timeout_ms] = template
-        return template
-
     def notify_if_ready(self) -> None:
         if self.on_ready is not None and self.can_start:
             self.on_ready()
@@ -492,9 +395,9 @@ class ClientConnection(Connection):
         if reader is None:
             # Created lazily, which saves most calls 0.9 us.
             reader = call.reader = call.new_reader(memoryview(data)[start:end], self.limits.message_bytes)
-        self.unfinished_bytes += end - start
+        self.windows.unfinished_bytes += end - start
         reader.feed(memoryview(data)[start:end])
-        if self.unfinished_bytes > self.limits.unfinished_bytes:
+        if self.windows.unfinished_bytes > self.limits.unfinished_bytes:
             self.abort_call(call, Code.RESOURCE_EXHAUSTED, "grpc: too many unfinished messages on the connection")
         else:
             self._deliver_buffered(call)
@@ -536,33 +439,6 @@ class ClientConnection(Connection):
         elif partial and not code:
             code, text = Code.INTERNAL, "unexpected EOF"
         call.finish(code, text, head.metadata)
-
-
-_MESSAGE_HEAD: Final = "IBIBI"  # a DATA frame header and a gRPC message prefix
-_pack_message_head: Final = Struct(f">{_MESSAGE_HEAD}").pack
-
-
-def _pack_long(_kind: int, _flags: int, stream_id: int, block: bytes, *message: int) -> bytes:
-    """The pack function of a `RequestTemplate` whose block spans several frames."""
-    headers = frames.headers(stream_id, block, end_stream=False, max_frame_size=frames.DEFAULT_FRAME_SIZE)
-    return headers + _pack_message_head(*message)
-
-
-def timeout_field(timeout_s: float) -> bytes:
-    """Encodes grpc-timeout. It is never indexed, since varying values would evict stable HPACK entries.
-
-    Common timeouts are rounded up to a millisecond, so that calls share a few values, which saves a fifth of their
-    time.
-    """
-    if _TIMEOUTS_IN_MS[0] <= timeout_s < _TIMEOUTS_IN_MS[1]:
-        # Whole milliseconds stay unchanged; otherwise each proxy hop would extend the deadline.
-        return _milliseconds_field(int(timeout_s * 1000 + 0.999))
-    return hpack.encode_literal(b"grpc-timeout", codec.format_timeout(max(0.0, timeout_s)))
-
-
-@lru_cache(maxsize=1024)
-def _milliseconds_field(timeout_ms: int) -> bytes:
-    return hpack.encode_literal(b"grpc-timeout", b"%dm" % timeout_ms)
 
 
 _NO_TRAILERS: Final = parse_reply([])

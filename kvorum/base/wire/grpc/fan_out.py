@@ -35,17 +35,11 @@ def write_each(streams: Sequence[ReplyStream], framed: bytes, messages: int) -> 
             connection.dirty
             or write is None
             or connection.direct_write_flush_count == shared.flush_count
-            or size > connection.credit
-            or size > stream.send_window
-            or stream.queue is not None
             or not stream.response_started
-            or stream.local_closed
+            or not connection.try_charge(stream, size)
         ):
             skipped.append(index)
             continue
-        connection.credit -= size
-        stream.send_window -= size
-        connection.sent_writes += 1
         connection.direct_write_flush_count = shared.flush_count
         stream.route.sent += messages
         if stream.id != stream_id:  # most clients watch on their connection's first stream

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 from kvorum.base.protocol.keyspaces import split_path
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.flow import Stream
 from kvorum.base.wire.http2.receive_windows import SMALL_MESSAGE_BYTES
 from kvorum.base.wire.routes import CancelReason, Route, StreamHandler, UnaryRoute
@@ -128,7 +127,7 @@ class ServerStream(Stream):
     )
 
     def __init__(self, connection: "ServerConnection", stream_id: int, head: Head, route: Route) -> None:
-        super().__init__(stream_id, connection.peer_initial_window, connection.stream_window)
+        super().__init__(stream_id, connection.peer_initial_window, connection.windows.stream_window)
         self.connection = connection
         self.head = head
         self.route = route
@@ -166,39 +165,19 @@ class ServerStream(Stream):
 
     def send_framed(self, framed: bytes, messages: int = 1) -> None:
         """Sends concatenated length-prefixed messages; `messages` is their number, for metrics."""
-        if not self._try_send_single_frame(framed, messages):
+        if self.response_started and self.connection.try_send_frame(self, framed):
+            self.route.sent += messages
+        else:
             self._send_in_parts(framed, messages)
 
     def try_send_framed(self, framed: bytes, messages: int = 1) -> bool:
         """Like `send_framed`, but returns False without sending if the stream is not writable."""
-        if self.throttled or not self._try_send_single_frame(framed, messages):
-            if not self.writable:
-                return False
+        if self.response_started and not self.throttled and self.connection.try_send_frame(self, framed):
+            self.route.sent += messages
+        elif self.writable:
             self._send_in_parts(framed, messages)
-        return True
-
-    def _try_send_single_frame(self, framed: bytes, messages: int) -> bool:
-        """Fast path: writes a single frame if possible, and returns whether it did. Fan-out calls this once per stream,
-        so it is inlined: 0.7 us, against 2.1 us through the methods below."""
-        connection = self.connection
-        size = len(framed)
-        if (
-            self.queue is not None
-            or size > connection.credit
-            or size > self.send_window
-            or size > connection.peer_max_frame
-            or not self.response_started
-            or self.local_closed
-        ):
+        else:
             return False
-        connection.credit -= size
-        self.send_window -= size
-        connection.sent_writes += 1
-        self.route.sent += messages
-        connection.out += (frames.pack_head(size << 8, 0, self.id), framed)
-        if not connection.dirty:
-            connection.dirty = True
-            connection.wake(connection)
         return True
 
     def _send_in_parts(self, framed: bytes, messages: int) -> None:

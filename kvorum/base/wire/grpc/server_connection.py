@@ -1,6 +1,7 @@
 """The server's side of one gRPC connection, without I/O: requests to handlers, replies to octets."""
 
 from collections.abc import Callable
+from functools import lru_cache
 from struct import Struct
 from typing import Any, Final
 
@@ -12,11 +13,12 @@ from kvorum.base.wire.grpc.codec import DEADLINE_TEXT
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream, UnaryCall
 from kvorum.base.wire.http2 import frames, hpack
-from kvorum.base.wire.http2.connection import ProtocolViolation
-from kvorum.base.wire.http2.exchange import DiscardedRequest, Http2Exchange
+from kvorum.base.wire.http2.connection import Connection
+from kvorum.base.wire.http2.exchange import DiscardedRequest, Http2Exchange, RequestBodies
 from kvorum.base.wire.http2.flow import Stream
-from kvorum.base.wire.http2.frames import ErrorCode
-from kvorum.base.wire.http2.keepalive import KeepaliveConnection
+from kvorum.base.wire.http2.frames import ErrorCode, ProtocolViolation
+from kvorum.base.wire.http2.keepalive import Keepalive
+from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.routes import (
     CancelReason,
     Route,
@@ -61,22 +63,19 @@ OpenStream = UnaryCall | ServerStream | Http2Exchange | DiscardedRequest
 """The kinds of stream that a server's connection has."""
 
 
-class ServerConnection(KeepaliveConnection):
+class ServerConnection(Connection):
+    """Parses and sends. Flood budgets, window sizing, keep-alive and the header cache are objects of their own, none of
+    which refers back to the connection."""
+
     __slots__ = (
         "_admission",
+        "_bodies",
         "_congested_bytes",
-        "_discarded",
         "_fast_reply_limit",
-        "_first_block",
-        "_has_served_http",
         "_largest_reply",
-        "_max_single_frame_message",
-        "_remaining_content_lengths",
-        "_trailers",
         "context",
         "direct_write_flush_count",
-        "is_trusted",
-        "max_streams",
+        "keepalive",
         "peer",
         "peer_certificate",
         "peer_common_name",
@@ -84,6 +83,8 @@ class ServerConnection(KeepaliveConnection):
         "time_share",
         "write_direct",
     )
+
+    limits: ServerLimits
 
     def __init__(
         self,
@@ -99,34 +100,22 @@ class ServerConnection(KeepaliveConnection):
         self.peer_certificate: bytes | None = None
         self.context: Any = None
         """The handlers' per-connection state."""
-        self.is_trusted = False
-        """Whether the peer is an operator's proxy, which relays the calls of many tenants."""
         self.time_share: TimeShare | None = None
         """Its tenant's, if the server has tenants."""
         self.write_direct: Callable[[bytes], None] | None = None
         """The transport's `write`, for frames that bypass `out`; None once the connection is closed."""
         self.direct_write_flush_count = 0
         """The server's `flush_count` at the last direct write."""
-        self.max_streams = min(shared.limits.max_concurrent_streams, shared.limits.streams_hard_limit)
-        # The server's blocks never use the dynamic table. The first one sets its size to 0, which is valid under any
-        # limit that the peer sets later (RFC 7541, section 4.2), so the constant blocks stay correct.
-        self._first_block = b"\x20"
         self._fast_reply_limit = 0
         """The largest DATA for the response fast path: 0 until the first block is sent, then the peer's frame size."""
-        self._max_single_frame_message = (
-            min(frames.DEFAULT_FRAME_SIZE, shared.limits.stream_window_bytes, shared.limits.message_bytes + 5) - 5
-        )
-        self._trailers: dict[tuple[int, str, bool], bytes] = {}
         self._largest_reply: Stream | None = None
         """The unary call that had the most bytes queued when one was last written to."""
         self._congested_bytes = 0
         """Written by streams since the socket became full."""
         self._admission = shared.admission
-        self._remaining_content_lengths: dict[int, int] = {}
-        """The bytes still to come of each request with a content-length."""
-        self._discarded: dict[int, DiscardedRequest] = {}
-        self._has_served_http = False
-        super().__init__(shared.limits, wake, now)
+        self._bodies = RequestBodies()
+        self.keepalive = Keepalive(shared.limits, now)
+        super().__init__(shared.limits, wake, now, shared.parse_head)
 
     # For handlers.
 
@@ -139,8 +128,13 @@ class ServerConnection(KeepaliveConnection):
         """Itself, also when it is reached through a wrapper that forwards attributes."""
         return self
 
+    @property
+    def is_trusted(self) -> bool:
+        """Whether the peer is an operator's proxy, which relays the calls of many tenants."""
+        return self._flood.is_trusted
+
     def trust(self) -> None:
-        self.is_trusted = True
+        self._flood.is_trusted = True
 
     def may_compress(self, size_bytes: int) -> bool:
         """gRPC lets any message of a gzip call go uncompressed."""
@@ -186,7 +180,7 @@ class ServerConnection(KeepaliveConnection):
         self.send_reply_headers(call)
         self._send(call, codec.frame_gzip(message) if call.head.gzip else codec.frame(message))
         self._track_largest_reply(call)
-        self._send_tail(call, _pack_ok(_OK_HEAD, stream_id, _OK_BLOCK))
+        self.send_tail(call, _pack_ok(_OK_HEAD, stream_id, _OK_BLOCK))
         return True
 
     def begin_reply(self, stream_id: int, size: int) -> bool:
@@ -211,7 +205,7 @@ class ServerConnection(KeepaliveConnection):
             self._send(call, piece)
             self._track_largest_reply(call)
             if is_last:
-                self._send_tail(call, _pack_ok(_OK_HEAD, stream_id, _OK_BLOCK))
+                self.send_tail(call, _pack_ok(_OK_HEAD, stream_id, _OK_BLOCK))
 
     def drop_reply(self, call: Stream) -> None:
         """Discard a queued reply that the client does not read; it sees RESOURCE_EXHAUSTED."""
@@ -277,9 +271,6 @@ class ServerConnection(KeepaliveConnection):
         self.out.append(frames.headers(exchange.id, block, end_stream=False, max_frame_size=self.peer_max_frame))
         self._mark_dirty()
 
-    def send_tail(self, stream: Stream, tail: bytes) -> None:
-        self._send_tail(stream, tail)
-
     def reset_http(self, exchange: Http2Exchange, code: ErrorCode) -> None:
         self._reset(exchange, code)
 
@@ -290,12 +281,8 @@ class ServerConnection(KeepaliveConnection):
         else:
             self._reset(stream, ErrorCode.NO_ERROR)
 
-    def throttle(self, stream: Stream) -> None:
-        self._throttle(stream)
-
     def replenish(self, stream: Stream) -> None:
-        self._replenish(stream)
-        self._regulate()
+        self.send_control(self.windows.replenish(stream) + self.windows.regulate())
 
     def end_stream(self, stream: UnaryCall | ServerStream, code: int, text: str, headers_sent: bool) -> None:
         """Sends trailers, or a Trailers-Only response."""
@@ -305,10 +292,10 @@ class ServerConnection(KeepaliveConnection):
         else:
             route.ok += 1
         self._on_finished(stream)
-        block = self._trailer_block(code, text, headers_sent)
+        block = (_cached_trailer_block if len(text) <= 256 else _trailer_block)(code, text, headers_sent)
         if not headers_sent:
             block = self._take_first_block() + block
-        self._send_tail(stream, frames.headers(stream.id, block, end_stream=True, max_frame_size=self.peer_max_frame))
+        self.send_tail(stream, frames.headers(stream.id, block, end_stream=True, max_frame_size=self.peer_max_frame))
 
     def fail_overflowed_stream(self, stream: ServerStream) -> None:
         """Fails a stream whose handler keeps writing while the client does not read."""
@@ -316,7 +303,7 @@ class ServerConnection(KeepaliveConnection):
         stream.route.count_failed(Code.RESOURCE_EXHAUSTED)
         self._remove_stream(stream)
         self._remember_reset(stream.id)
-        block = self._trailer_block(Code.RESOURCE_EXHAUSTED, "grpc: stream queue is full", True)
+        block = _trailer_block(Code.RESOURCE_EXHAUSTED, "grpc: stream queue is full", True)
         self.out.append(frames.headers(stream.id, block, end_stream=True, max_frame_size=self.peer_max_frame))
         self.out.append(frames.rst_stream(stream.id, ErrorCode.NO_ERROR))
         self._mark_dirty()
@@ -325,10 +312,10 @@ class ServerConnection(KeepaliveConnection):
 
     def buffer_input(self, stream: UnaryCall | ServerStream, data: memoryview) -> bool:
         """Buffers part of a message. Over the limit, fails the stream and returns False."""
-        self.unfinished_bytes += len(data)
+        self.windows.unfinished_bytes += len(data)
         assert stream.reader is not None
         stream.reader.feed(data)
-        if self.unfinished_bytes <= self.limits.unfinished_bytes:
+        if self.windows.unfinished_bytes <= self.limits.unfinished_bytes:
             return True
         text = "grpc: too many unfinished messages on the connection"
         if isinstance(stream, ServerStream):
@@ -345,77 +332,128 @@ class ServerConnection(KeepaliveConnection):
             self.fail(call.id, *(TIMEOUT if call.route.is_write else (Code.DEADLINE_EXCEEDED, DEADLINE_TEXT)))
             call.notify_cancelled()
 
-    # Hooks of the base class.
+    # For the shell.
 
     def tick(self, now: float) -> None:
-        for stream in list(self._discarded.values()):
+        """Checks timeouts; called about once a second, but see `quiet_until`."""
+        for stream in list(self._bodies.discarded.values()):
             self.stop_request(stream)
-        super().tick(now)
-        self._close_endless_streams()
+        self._flood.tick(self.last_stream_id)
+        try:
+            self.keepalive.tick(self, now)
+        except ProtocolViolation as violation:
+            self._fail(violation)
+        self._close_endless_streams(now)
 
-    def quiet_until(self) -> float:
-        return self.now if self._has_served_http or self._discarded else super().quiet_until()
+    def quiet_until(self, now: float) -> float:
+        """After a tick: the time before which no other is needed, unless a call starts or the connection drains."""
+        has_recent_call = not self.last_stream_id or self._flood.aged_id != self.last_stream_id
+        if has_recent_call or self._bodies.has_served_http or self._bodies.discarded:
+            return now
+        return self.keepalive.next_tick_at(self, now)
 
-    def finish_drain(self) -> None:
-        super().finish_drain()
-        self._close_endless_streams()
+    def drain(self, now: float) -> None:
+        if not self.closed:
+            self.keepalive.drain(self, now, b"graceful_stop")
 
-    def _close_endless_streams(self) -> None:
+    def finish_drain(self, now: float) -> None:
+        self.keepalive.finish_drain(self)
+        self._close_endless_streams(now)
+
+    @property
+    def accepts_calls(self) -> bool:
+        return self.keepalive.final_stream_id is None and not self.closed
+
+    @property
+    def drained(self) -> bool:
+        """Whether the connection may be closed: the second GOAWAY is out and no call is open."""
+        return self.keepalive.final_stream_id is not None and not self.streams and not self.out
+
+    @property
+    def is_idle_since_goaway(self) -> bool:
+        return self.keepalive.drain_started_at is not None and self.now <= self.keepalive.drain_started_at
+
+    def _close_endless_streams(self, now: float) -> None:
         """GOAWAY moves no stream. A retired connection closes the endless ones when the other calls have finished, or
         have had their time. Those go on: a snapshot or a lock's waiter could not resume."""
-        if self.goaway_sent is None or self.now < self.retire_at:
+        if now < self.keepalive.retire_at or self.accepts_calls:
             return
         streams = self.streams.values()
         endless = [stream for stream in streams if isinstance(stream, ServerStream) and stream.route.is_endless]
-        if len(endless) == len(streams) or self.now >= self.retire_at + RETIRE_GRACE_S:
+        if len(endless) == len(streams) or now >= self.keepalive.retire_at + RETIRE_GRACE_S:
             for stream in endless:
                 stream.cancel(Code.UNAVAILABLE, CancelReason.RETIRED.value, CancelReason.RETIRED)
 
     def on_connection_lost(self, text: str) -> None:
         super().on_connection_lost(text)
         self.write_direct = None
-        self._largest_reply = None  # its `on_cancel` may refer to this connection, and servers do not collect cycles
+        self._largest_reply = None  # its `on_cancel` may refer to this connection
 
-    def _is_premature_reset(self, stream: OpenStream) -> bool:
-        """A proxy relays its clients' resets: one tenant must not be able to close its connection."""
-        return not self.is_trusted and super()._is_premature_reset(stream)
+    # Hooks of the base class.
+
+    def _charge_peer_reset(self, stream: Any) -> None:
+        """A rapid reset (CVE-2023-44487) immediately follows its request and wastes the work. A reset after a response,
+        a second, or half of the call's timeout is an ordinary cancellation."""
+        if stream.response_started:
+            return
+        min_age_s = 1.0
+        if stream.slot:
+            half_s = stream.head.timeout_s / 2
+            if stream.slot / SLOTS_PER_S - stream.route.grace_s - self.now <= half_s:
+                return
+            min_age_s = min(min_age_s, half_s)
+        self._flood.charge_cancellation(stream.id, min_age_s, self.now)
+
+    def _on_input_gap(self, gap_s: float) -> None:
+        self._flood.on_input_gap(gap_s, self.limits.streams_hard_limit)
+
+    def _on_ping(self, payload: bytes) -> None:
+        self.keepalive.on_ping(self, payload)
+
+    def _on_pong(self, payload: bytes) -> None:
+        if self.keepalive.is_drain_ack(payload):
+            self.finish_drain(self.now)
+
+    def _add_connection_window(self, increment: int) -> None:
+        self.keepalive.on_window_update(self)
+        super()._add_connection_window(increment)
+
+    def _last_served_id(self) -> int:
+        """A later GOAWAY never raises it (section 6.8), because the peer has retried the higher streams elsewhere."""
+        final_id = self.keepalive.final_stream_id
+        return self.last_stream_id if final_id is None else final_id
 
     def _initial_settings(self) -> dict[int, int]:
         settings = super()._initial_settings()
-        if self.server_limits.max_concurrent_streams < frames.UNLIMITED_STREAMS:
-            settings[frames.MAX_CONCURRENT_STREAMS] = self.server_limits.max_concurrent_streams
+        if self.limits.max_concurrent_streams < frames.UNLIMITED_STREAMS:
+            settings[frames.MAX_CONCURRENT_STREAMS] = self.limits.max_concurrent_streams
         return settings
 
-    def _on_settings(self) -> None:
-        if not self._first_block:
+    def _on_settings(self, values: list[tuple[int, int]]) -> None:
+        super()._on_settings(values)
+        if self._fast_reply_limit:
             self._fast_reply_limit = self.peer_max_frame
-
-    def _parse_headers(self, fields: list[hpack.Field] | None) -> Head:
-        return self.shared.parse_head(fields)
-
-    def _with_timeout(self, head: Head, timeout: bytes) -> Head:
-        return head.with_timeout(timeout)
 
     def _on_headers(self, stream_id: int, head: Head, end_stream: bool) -> None:
         self._on_block(stream_id, head, end_stream, b"", 0)
 
     def _on_block(self, stream_id: int, head: Head, end_stream: bool, data: bytes, end: int) -> int:
-        if stream_id <= self.last_peer_id or not stream_id & 1:
+        if stream_id <= self.last_stream_id or not stream_id & 1:
             self._on_trailers(stream_id, head, end_stream)
             return end
-        self.last_peer_id = stream_id
-        if head.content_length is not None and not self._expect_length(stream_id, head.content_length, end_stream):
-            return end
+        self.last_stream_id = stream_id
+        if head.content_length is not None:
+            self._bodies.remaining_bytes[stream_id] = head.content_length
+            if not self._matches_length(stream_id, 0, end_stream):
+                return end
         route = head.route
-        if route is None or len(self.streams) >= self.max_streams or self.goaway_sent is not None:
+        if route is None or len(self.streams) >= self.shared.max_streams or self.keepalive.final_stream_id is not None:
             self._on_unrouted_request(stream_id, head, end_stream)
-            return end
-        if self.queued_bytes and self.backlog_bytes > self.limits.queued_bytes:
+        elif self.queued_bytes and self.backlog_bytes > self.limits.queued_bytes:
             self._reject_stream(stream_id)
-            return end
-        if isinstance(route, UnaryRoute):
+        elif isinstance(route, UnaryRoute):
             route.started += 1
-            call = UnaryCall(stream_id, self.peer_initial_window, self.stream_window, head, route)
+            call = UnaryCall(stream_id, self.peer_initial_window, self.windows.stream_window, head, route)
             self.streams[stream_id] = call
             if head.timeout_s is not None:
                 call.slot = self.shared.deadlines.add(call, self, self.now, head.timeout_s + route.grace_s)
@@ -427,12 +465,12 @@ class ServerConnection(KeepaliveConnection):
                 length, flags, data_id, compressed, size = _unpack_message(data, end)
                 start = end + _MESSAGE_OFFSET
                 if (
-                    size <= self._max_single_frame_message
+                    size <= self.shared.max_single_frame_message
                     and (length, flags, data_id, compressed) == (size + 5 << 8, frames.END_STREAM, stream_id, 0)
-                    and size <= self._recv_window - 5
+                    and (window := self.windows.connection_window - size - 5) >= 0
                     and start + size <= len(data)
                 ):
-                    self._recv_window -= size + 5
+                    self.windows.connection_window = window
                     call.remote_closed = True
                     route.received += 1
                     end = start + size
@@ -440,7 +478,12 @@ class ServerConnection(KeepaliveConnection):
                     request_context.has_more = end < len(data)
                     route.handler(self, stream_id, head, data[start:end])
                     request_context.has_more = False
-            return end
+        else:
+            self._open_stream(stream_id, head, end_stream)
+        return end
+
+    def _open_stream(self, stream_id: int, head: Head, end_stream: bool) -> None:
+        route = head.route
         assert isinstance(route, StreamRoute)
         route.started += 1
         stream = ServerStream(self, stream_id, head, route)
@@ -454,24 +497,23 @@ class ServerConnection(KeepaliveConnection):
             stream.handler = handler
             if end_stream:
                 stream.on_end_without_data(self)
-        return end
 
     def _on_unrouted_request(self, stream_id: int, head: Head, end_stream: bool) -> None:
-        if self.goaway_sent is not None:
+        if self.keepalive.final_stream_id is not None:
             # Sent before the peer saw the final GOAWAY; the peer retries it elsewhere.
             self._remember_reset(stream_id)
             return
         if head.malformed or head.trailers:
             self._reset_for_stream_error(stream_id, ErrorCode.PROTOCOL_ERROR)
             return
-        if len(self.streams) >= self.max_streams:
+        if len(self.streams) >= self.shared.max_streams:
             self._reject_stream(stream_id)
             return
         if head.http is not None and self.shared.http is not None:
             if self.backlog_bytes > self.limits.queued_bytes:
                 self._reject_stream(stream_id)
                 return
-            self._has_served_http = True
+            self._bodies.has_served_http = True
             exchange = Http2Exchange(self, stream_id, head.http)
             exchange.remote_closed = end_stream
             self.streams[stream_id] = exchange
@@ -492,37 +534,24 @@ class ServerConnection(KeepaliveConnection):
         if end_stream:
             return
         if head.http is not None:
-            self._discard_request(stream_id, self.stream_window)
+            self._discard_request(stream_id, self.windows.stream_window)
         else:
             self.out.append(frames.rst_stream(stream_id, ErrorCode.NO_ERROR))
             self._remember_reset(stream_id)
 
     def _discard_request(self, stream_id: int, recv_window: int) -> None:
-        self.streams[stream_id] = self._discarded[stream_id] = DiscardedRequest(stream_id, recv_window)
-
-    def _expect_length(self, stream_id: int, length: int, end_stream: bool) -> bool:
-        """Records a new request's content-length. Returns False if the request was reset as malformed."""
-        if not end_stream:
-            self._remaining_content_lengths[stream_id] = length
-        elif length:
-            self._reset_for_stream_error(stream_id, ErrorCode.PROTOCOL_ERROR)
-        return not (end_stream and length)
+        self.streams[stream_id] = self._bodies.discarded[stream_id] = DiscardedRequest(stream_id, recv_window)
 
     def _matches_length(self, stream_id: int, size_bytes: int, end_stream: bool) -> bool:
-        """Counts request data against its content-length, and resets the stream on a mismatch (section 8.1.1)."""
-        remaining = self._remaining_content_lengths.pop(stream_id, None)
-        if remaining is None:
-            return True
-        if size_bytes > remaining or (end_stream and size_bytes < remaining):
+        """Resets a request whose data contradicts its content-length."""
+        matches = self._bodies.count(stream_id, size_bytes, end_stream)
+        if not matches:
             self._reset_for_stream_error(stream_id, ErrorCode.PROTOCOL_ERROR)
-            return False
-        if not end_stream:
-            self._remaining_content_lengths[stream_id] = remaining - size_bytes
-        return True
+        return matches
 
     def _remember_reset(self, stream_id: int) -> None:
         super()._remember_reset(stream_id)
-        self._remaining_content_lengths.pop(stream_id, None)
+        self._bodies.remaining_bytes.pop(stream_id, None)
 
     def _reject_stream(self, stream_id: int) -> None:
         """Rejects a stream at capacity; the peer retries it. No work is wasted, so it does not count against the reset
@@ -535,9 +564,9 @@ class ServerConnection(KeepaliveConnection):
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "HEADERS on an even stream")
         stream = self.streams.get(stream_id)
         if stream is None:
-            if stream_id not in self._reset_ids:
+            if stream_id not in self._flood.reset_ids:
                 raise ProtocolViolation(ErrorCode.STREAM_CLOSED, "HEADERS on a closed stream")
-            self._charge_control_frames(1)
+            self._flood.charge_control_frames(1, self)
         elif stream.remote_closed:
             self._reset_for_stream_error(stream_id, ErrorCode.STREAM_CLOSED)
         elif not head.trailers or not end_stream:
@@ -547,11 +576,11 @@ class ServerConnection(KeepaliveConnection):
             stream.on_end_without_data(self)
 
     def _on_data(self, stream: OpenStream, data: bytes, start: int, end: int, end_stream: bool) -> None:
-        if not self._remaining_content_lengths or self._matches_length(stream.id, end - start, end_stream):
+        if not self._bodies.remaining_bytes or self._matches_length(stream.id, end - start, end_stream):
             stream.on_data(self, data, start, end, end_stream)
 
     def _on_reset(self, stream: OpenStream, code: int) -> None:
-        self._remaining_content_lengths.pop(stream.id, None)
+        self._bodies.remaining_bytes.pop(stream.id, None)
         stream.on_aborted(self, CancelReason.RESET)
 
     def _on_lost(self, stream: OpenStream, text: str) -> None:
@@ -568,7 +597,7 @@ class ServerConnection(KeepaliveConnection):
         if (
             isinstance(stream, Http2Exchange)
             and not stream.remote_closed
-            and stream.recv_window >= self.stream_window >> 1
+            and stream.recv_window >= self.windows.stream_window >> 1
         ):
             self._remove_stream(stream)
             self._discard_request(stream.id, stream.recv_window)
@@ -578,8 +607,8 @@ class ServerConnection(KeepaliveConnection):
     def _remove_stream(self, stream: OpenStream) -> None:
         super()._remove_stream(stream)
         self._on_finished(stream)
-        if self._discarded:
-            self._discarded.pop(stream.id, None)
+        if self._bodies.discarded:
+            self._bodies.discarded.pop(stream.id, None)
         if stream.reader is not None:
             held_bytes = stream.reader.held_bytes
             if held_bytes:
@@ -587,8 +616,9 @@ class ServerConnection(KeepaliveConnection):
             self.on_delivered(stream, held_bytes)
 
     def _take_first_block(self) -> bytes:
-        """The HPACK table size update that precedes the connection's first header block."""
-        prefix, self._first_block = self._first_block, b""
+        """The server's blocks never use the dynamic table. The first one sets its size to 0, which is valid under any
+        limit that the peer sets later (RFC 7541, section 4.2), so the constant blocks stay correct."""
+        prefix = b"" if self._fast_reply_limit else b"\x20"
         self._fast_reply_limit = self.peer_max_frame
         return prefix
 
@@ -600,18 +630,13 @@ class ServerConnection(KeepaliveConnection):
             self.shared.deadlines.discard(call, call.slot)
             call.slot = 0
 
-    def _trailer_block(self, code: int, text: str, headers_sent: bool) -> bytes:
-        """Trailers, with the reply's own headers where none were sent. Cached: error texts are few."""
-        key = (code, text, headers_sent)
-        block = self._trailers.get(key)
-        if block is None:
-            fields = [] if headers_sent else [(b":status", b"200"), (b"content-type", codec.CONTENT_TYPE)]
-            fields.append((b"grpc-status", b"%d" % code))
-            if text:
-                fields.append((b"grpc-message", codec.encode_status_message(text)))
-            block = hpack.encode_stateless(fields)
-            if len(text) <= 256:
-                if len(self._trailers) >= 64:
-                    self._trailers.clear()
-                self._trailers[key] = block
-        return block
+
+def _trailer_block(code: int, text: str, headers_sent: bool) -> bytes:
+    """Trailers, with the reply's own headers where none were sent."""
+    fields = [(b"grpc-status", b"%d" % code)]
+    if text:
+        fields.append((b"grpc-message", codec.encode_status_message(text)))
+    return (b"" if headers_sent else _REPLY_BLOCK) + hpack.encode_stateless(fields)
+
+
+_cached_trailer_block: Final = lru_cache(256)(_trailer_block)  # short error texts are few

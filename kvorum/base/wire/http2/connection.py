@@ -6,61 +6,42 @@ is one dict lookup (0.1 us, against 6 us for decoding it).
 """
 
 from collections.abc import Callable
+from struct import iter_unpack
 from typing import Any, Final
 
-from kvorum.base.wire.http2 import frames, hpack
-from kvorum.base.wire.http2.flood_control import ProtocolViolation
-from kvorum.base.wire.http2.flow import Stream
-from kvorum.base.wire.http2.frames import ErrorCode
+from kvorum.base.wire.http2 import frames
+from kvorum.base.wire.http2.flood_control import FloodBudgets
+from kvorum.base.wire.http2.flow import Sender, Stream
+from kvorum.base.wire.http2.frames import ErrorCode, ProtocolViolation, unpack_head
+from kvorum.base.wire.http2.head_cache import HeadCache, ParseHead
 from kvorum.base.wire.http2.receive_windows import ReceiveWindows
 from kvorum.base.wire.limits import ConnectionLimits
 
-__all__ = ["Connection", "ProtocolViolation"]
-
-_MAX_TIMEOUT_BLOCKS: Final = 16
-"""Cached header blocks with a grpc-timeout: calls that start together often have the same one."""
-
 _INPUT_GAP_S: Final = 0.1
 
-_MAX_RESET_IDS: Final = 1024  # ids of locally reset streams, whose late frames are not protocol errors
 
-
-class Connection(ReceiveWindows):
+class Connection(Sender):
     """One end of an HTTP/2 connection. Subclasses are the gRPC server's and the client's side."""
 
-    __slots__ = (
-        "_block_cache",
-        "_decoder",
-        "_key_cache",
-        "_preface",
-        "_recv_window",
-        "_reset_ids",
-        "_settings_seen",
-        "_timeout_blocks",
-        "_unparsed",
-        "encoder",
-        "goaway_sent",
-        "last_received",
-        "peer_max_streams",
-        "violation",
-    )
+    __slots__ = ("_flood", "_heads", "_unparsed", "closed", "last_stream_id", "now", "ready", "violation", "windows")
 
-    def __init__(self, limits: ConnectionLimits, wake: Callable[[Any], None], now: float) -> None:
-        super().__init__(limits, wake, now)
-        self.last_received = now
+    is_client = False
+
+    def __init__(self, limits: ConnectionLimits, wake: Callable[[Any], None], now: float, parse: ParseHead) -> None:
+        super().__init__(limits, wake)
+        self.now = now
+        """The time of the latest input."""
+        self.ready = False
+        """Whether the peer's SETTINGS have arrived."""
+        self.closed = False
+        """Input is ignored; the shell writes the remaining output and closes the transport."""
         self.violation: ProtocolViolation | None = None
-        self.goaway_sent: int | None = None
-        self.peer_max_streams = frames.UNLIMITED_STREAMS
-        self.encoder = hpack.Encoder()
-        self._decoder = hpack.Decoder(limits.header_list_bytes, varying=None if self.is_client else b"grpc-timeout")
-        self._block_cache: dict[bytes, Any] = {}
-        self._timeout_blocks: list[bytes] = []
-        self._key_cache: dict[hpack.Key, Any] = {}
+        self.last_stream_id = -1 if self.is_client else 0
+        """The newest stream. Only clients open streams, with ids 1, 3 and so on."""
+        self.windows = ReceiveWindows(limits, self.streams, now, is_client=self.is_client)
+        self._flood = FloodBudgets(limits, now)
+        self._heads = HeadCache(limits, parse, is_client=self.is_client)
         self._unparsed = b""
-        self._preface = b"" if self.is_client else frames.PREFACE
-        self._settings_seen = False
-        self._recv_window = limits.connection_window_bytes
-        self._reset_ids: dict[int, None] = {}
         if self.is_client:
             self.out.append(frames.PREFACE)
         self.out.append(frames.settings(self._initial_settings()))
@@ -71,13 +52,9 @@ class Connection(ReceiveWindows):
     def _initial_settings(self) -> dict[int, int]:
         return {frames.INITIAL_WINDOW_SIZE: self.limits.stream_window_bytes}
 
-    def _parse_headers(self, fields: list[hpack.Field] | None) -> Any:
-        """Parses a header block into an immutable value that equal blocks share. `fields` is None if too large."""
-        raise NotImplementedError
-
-    def _with_timeout(self, head: Any, timeout: bytes) -> Any:
-        """A copy of `head` with this grpc-timeout."""
-        raise NotImplementedError
+    def _last_served_id(self) -> int:
+        """The stream id for a GOAWAY."""
+        return 0
 
     def _on_headers(self, stream_id: int, head: Any, end_stream: bool) -> None:
         raise NotImplementedError
@@ -91,9 +68,8 @@ class Connection(ReceiveWindows):
         """Payload of a DATA frame: `data[start:end]`. The stream's window is already charged."""
         raise NotImplementedError
 
-    def _is_premature_reset(self, stream: Any) -> bool:
-        """Whether the peer's RST_STREAM of an open stream may be an attack."""
-        raise NotImplementedError
+    def _charge_peer_reset(self, stream: Any) -> None:
+        """The peer resets an open stream, which may be an attack. A client trusts the server that it has chosen."""
 
     def _on_reset(self, stream: Any, code: int) -> None:
         """Either side reset the stream, which is already removed."""
@@ -112,11 +88,9 @@ class Connection(ReceiveWindows):
     def _on_goaway(self, last_id: int, code: int, text: bytes) -> None:
         """The peer will not serve streams above `last_id`."""
 
-    def _on_settings(self) -> None:
-        """The peer's settings changed."""
-
-    def _on_settings_ack(self) -> None:
-        """The peer has applied our settings."""
+    def _on_settings(self, values: list[tuple[int, int]]) -> None:
+        """The peer has sent these settings."""
+        self.ready = True
 
     def _on_input_gap(self, gap_s: float) -> None:
         """Input follows after this long without any."""
@@ -127,103 +101,87 @@ class Connection(ReceiveWindows):
         """Processes bytes from the peer; `now` is the loop's time in seconds."""
         if self.closed:
             return
-        if now - self.last_received > _INPUT_GAP_S:
-            self._on_input_gap(now - self.last_received)
-        self.now = self.last_received = now
+        if now - self.now > _INPUT_GAP_S:
+            self._on_input_gap(now - self.now)
+        self.now = now
         self.dirty = True
         if self._unparsed:
             data = self._unparsed + data
-            self._unparsed = b""
-        pos = 0
-        size = len(data)
-        unpack_head = frames.unpack_head
-        streams = self.streams
-        block_cache = self._block_cache
         try:
-            if self._preface:
-                if size < len(self._preface):
-                    if data != self._preface[:size]:
-                        raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "bad preface")
-                    self._unparsed = data
-                    return
-                if not data.startswith(self._preface):
-                    raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "bad preface")
-                pos = len(self._preface)
-                self._preface = b""
-            while size - pos >= 9:
-                length, flags, stream_id = unpack_head(data, pos)
-                kind = length & 0xFF
-                length >>= 8
-                start = pos + 9
-                end = start + length
-                if length > 16384:
-                    raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "frame too large")
-                if end > size:
-                    break
-                stream_id &= 0x7FFFFFFF
-                if kind == 0 and not flags & 0x8:
-                    stream = streams.get(stream_id)
-                    if (
-                        stream is not None
-                        and length <= stream.recv_window
-                        and length <= self._recv_window
-                        and not stream.remote_closed
-                        and (length or flags & 0x1)
-                    ):
-                        # Fast path: unpadded DATA within its windows, as well-behaved peers send it.
-                        self._recv_window -= length
-                        if flags & 0x1:
-                            stream.remote_closed = True
-                            self._on_data(stream, data, start, end, True)
-                        else:
-                            stream.recv_window -= length
-                            self._on_data(stream, data, start, end, False)
-                            if stream.recv_window < self.stream_window >> 1 and stream.reading:
-                                self._replenish(stream)
-                        pos = end
-                        continue
-                elif kind == 1 and flags & 0x2C == 0x4 and self._settings_seen:
-                    # A whole block without padding and priority.
-                    block = data[start:end]
-                    head = block_cache.get(block)
-                    if head is None:
-                        head = self._decode(block)
-                    pos = self._on_block(stream_id, head, bool(flags & 0x1), data, end)
-                    if self.closed:
-                        return
-                    continue
-                if not self._settings_seen and (kind != frames.SETTINGS or flags & frames.ACK):
-                    raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "first frame is not SETTINGS")
-                if kind == frames.DATA:
-                    self._on_data_frame(flags, stream_id, data, start, end)
-                elif kind == frames.HEADERS:
-                    end = self._on_headers_frame(flags, stream_id, data, start, end)
-                    if not end:
-                        break
-                else:
-                    handle = _HANDLERS.get(kind)
-                    if handle is None:
-                        self._charge_control_frames(1)
-                    else:
-                        handle(self, flags, stream_id, data, start, end)
-                pos = end
-                if self.closed:
-                    return
+            self._unparsed = self._parse_frames(data) if self.ready else self._parse_preface(data)
         except ProtocolViolation as violation:
             self._fail(violation)
             return
-        if pos < size:
-            self._unparsed = data[pos:] if pos else data
-        if self.unfinished_bytes or self._is_throttling:
-            self._regulate()  # first, so that a smaller stream window precedes more connection window
-        if self._recv_window < self.limits.connection_window_bytes >> 1:
-            self.out.append(frames.window_update(0, self.limits.connection_window_bytes - self._recv_window))
-            self._recv_window = self.limits.connection_window_bytes
+        windows = self.windows
+        if windows.unfinished_bytes or windows.is_throttling:
+            self.send_control(windows.regulate())  # first, so that a smaller stream window precedes more credit
+        if windows.connection_window < self.limits.connection_window_bytes >> 1:
+            self.send_control(windows.replenish_connection())
+
+    def _parse_preface(self, data: bytes) -> bytes:
+        """As `_parse_frames`, for the first input. It consumes nothing until SETTINGS is complete (section 3.4)."""
+        preface = b"" if self.is_client else frames.PREFACE
+        if not preface.startswith(data[: len(preface)]):
+            raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "bad preface")
+        if len(data) < len(preface) + frames.HEADER_SIZE:
+            return data
+        length, flags, _ = unpack_head(data, len(preface))
+        if length >> 8 <= frames.DEFAULT_FRAME_SIZE and (length & 0xFF != frames.SETTINGS or flags & frames.ACK):
+            raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "first frame is not SETTINGS")
+        rest = self._parse_frames(data[len(preface) :])
+        return rest if self.ready else data
+
+    def _parse_frames(self, data: bytes) -> bytes:
+        """Handles the complete frames, and returns the rest."""
+        pos = 0
+        size = len(data)
+        while size - pos >= 9 and not self.closed:
+            length, flags, stream_id = unpack_head(data, pos)
+            kind = length & 0xFF
+            length >>= 8
+            start = pos + 9
+            end = start + length
+            if length > 16384:
+                raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "frame too large")
+            if end > size:
+                break
+            stream_id &= 0x7FFFFFFF
+            if kind == 1 and flags & 0x2C == 0x4:
+                # Fast path: a whole header block without padding and priority.
+                block = data[start:end]
+                head = self._heads.by_block.get(block) or self._heads.decode(block)
+                end = self._on_block(stream_id, head, flags & 0x1 == 1, data, end)
+            elif kind == 1:
+                end = self._on_headers_frame(flags, stream_id, data, start, end)
+                if not end:
+                    break
+            elif kind:
+                _HANDLERS.get(kind, Connection._on_unknown_frame)(self, flags, stream_id, data, start, end)
+            elif (
+                flags <= 0x1
+                and (stream := self.streams.get(stream_id)) is not None
+                and (length or flags)
+                and length <= stream.recv_window
+                and length <= self.windows.connection_window
+                and not stream.remote_closed
+            ):
+                # Fast path: unpadded DATA within its windows, as well-behaved peers send it.
+                windows = self.windows
+                windows.connection_window -= length
+                stream.recv_window -= length
+                stream.remote_closed = end_stream = flags == 0x1
+                self._on_data(stream, data, start, end, end_stream)
+                if stream.recv_window < windows.stream_window >> 1 and stream.reading:
+                    self.send_control(windows.replenish(stream))
+            else:
+                self._on_data_frame(flags, stream_id, data, start, end)
+            pos = end
+        return data[pos:]
 
     @property
     def missing_frame_bytes(self) -> int:
         """The input that would complete a partly received frame."""
-        unparsed = self._unparsed
+        unparsed = self._unparsed if self.ready else b""
         return max(0, 9 + int.from_bytes(unparsed[:3], "big") - len(unparsed)) if len(unparsed) >= 9 else 0
 
     def on_connection_lost(self, text: str) -> None:
@@ -233,21 +191,26 @@ class Connection(ReceiveWindows):
             self._on_lost(stream, text)
         self.wake = _ignore_wake
 
-    # For the subclass.
+    # For the subclass and its streams.
+
+    def send_control(self, data: bytes) -> None:
+        """Sends frames that flow control does not hold back, if there are any."""
+        if data and not self.closed:
+            self.out.append(data)
+            if not self.dirty:
+                self._mark_dirty()
+
+    def on_delivered(self, stream: Stream, size_bytes: int) -> None:
+        """A stream's buffered message was delivered or discarded."""
+        if updates := self.windows.on_delivered(stream, size_bytes):
+            self.send_control(updates)
 
     def _fail(self, violation: ProtocolViolation) -> None:
         if self.closed:
             return
-        self.violation = violation
-        self._send_goaway(violation.code, violation.text.encode())
+        self.violation = ProtocolViolation(violation.code, violation.text)  # its traceback refers to this connection
+        self.out.append(frames.goaway(self._last_served_id(), violation.code, violation.text.encode()))
         self.on_connection_lost(violation.text)
-
-    def _send_goaway(self, code: ErrorCode, text: bytes) -> None:
-        """Sends GOAWAY with the last processed stream id. A later GOAWAY never raises it (section 6.8), because the
-        peer has retried the higher streams elsewhere."""
-        if self.goaway_sent is None:
-            self.goaway_sent = self.last_peer_id
-        self.out.append(frames.goaway(self.goaway_sent, code, text))
 
     def _reset(self, stream: Stream, code: int) -> None:
         """Sends RST_STREAM without calling a hook."""
@@ -258,7 +221,7 @@ class Connection(ReceiveWindows):
 
     def _reset_for_stream_error(self, stream_id: int, code: ErrorCode) -> None:
         """Handles a stream error (section 5.4.2) caused by the peer, which counts against its reset budget."""
-        self._charge_reset()
+        self._flood.charge_reset(self.now)
         self.out.append(frames.rst_stream(stream_id, code))
         self._remember_reset(stream_id)
         stream = self.streams.get(stream_id)
@@ -267,60 +230,11 @@ class Connection(ReceiveWindows):
             self._on_reset(stream, code)
 
     def _remember_reset(self, stream_id: int) -> None:
-        ids = self._reset_ids
-        ids[stream_id] = None
-        if len(ids) > _MAX_RESET_IDS:
-            del ids[next(iter(ids))]
-
-    def _decode(self, block: bytes) -> Any:
-        decoder = self._decoder
-        try:
-            key = decoder.decode(block)
-        except hpack.HpackError as error:
-            raise ProtocolViolation(ErrorCode.COMPRESSION_ERROR, str(error)) from None
-        cache = self._block_cache
-        if decoder.changed and cache:
-            cache.clear()
-        limits = self.limits
-        head = self._key_cache.get(key)
-        if head is None:
-            try:
-                fields = decoder.fields(key)
-            except hpack.HeaderListTooLarge:
-                return self._parse_headers(None)
-            head = self._parse_headers(fields)
-            size = sum([len(name) + len(value) for name, value in fields])
-            if size > limits.head_cache_item_bytes or len(block) > limits.head_cache_item_bytes:
-                return head if decoder.varying_value is None else self._with_timeout(head, decoder.varying_value)
-            if len(self._key_cache) >= limits.head_cache_entries:
-                self._key_cache.clear()
-            self._key_cache[key] = head
-        is_cacheable = not decoder.changed and len(block) <= limits.head_cache_item_bytes
-        if decoder.varying_value is not None:
-            head = self._with_timeout(head, decoder.varying_value)
-            if is_cacheable:
-                self._cache_timeout_block(block, head)
-        elif is_cacheable:
-            if len(cache) >= limits.head_cache_entries:
-                cache.clear()
-            cache[block] = head
-        return head
-
-    def _cache_timeout_block(self, block: bytes, head: object) -> None:
-        """Caches a block with a grpc-timeout, without evicting blocks that have none."""
-        timeout_blocks, cache = self._timeout_blocks, self._block_cache
-        if len(timeout_blocks) >= _MAX_TIMEOUT_BLOCKS:
-            for old_block in timeout_blocks:
-                cache.pop(old_block, None)
-            timeout_blocks.clear()
-        timeout_blocks.append(block)
-        cache[block] = head
+        self._flood.remember_reset(stream_id)
 
     def _is_idle(self, stream_id: int) -> bool:
         """Whether the stream has not been opened yet (section 5.1)."""
-        if self.is_client:
-            return not stream_id & 1 or stream_id >= self.next_id
-        return not stream_id & 1 or stream_id > self.last_peer_id
+        return not stream_id & 1 or stream_id > self.last_stream_id
 
     def _unpad(self, flags: int, data: bytes, start: int, end: int) -> tuple[int, int]:
         if not flags & frames.PADDED:
@@ -336,16 +250,16 @@ class Connection(ReceiveWindows):
 
     def _on_data_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         length = end - start
-        self._recv_window -= length
-        if self._recv_window < 0:
+        self.windows.connection_window -= length
+        if self.windows.connection_window < 0:
             raise ProtocolViolation(ErrorCode.FLOW_CONTROL_ERROR, "connection window exceeded")
         if self._is_idle(stream_id):
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "DATA on an idle stream")
         start, end = self._unpad(flags, data, start, end)
         stream = self.streams.get(stream_id)
         if stream is None:
-            self._charge_control_frames(1)
-            if stream_id not in self._reset_ids:
+            self._flood.charge_control_frames(1, self)
+            if stream_id not in self._flood.reset_ids:
                 # Not a premature reset: no work is lost, and more streams may have been reset than are remembered.
                 self.out.append(frames.rst_stream(stream_id, ErrorCode.STREAM_CLOSED))
                 self._remember_reset(stream_id)
@@ -353,17 +267,17 @@ class Connection(ReceiveWindows):
         if stream.remote_closed:
             self._reset_for_stream_error(stream_id, ErrorCode.STREAM_CLOSED)
             return
-        if self._exceeds_window(stream, length):
+        if self.windows.is_exceeded(stream, length):
             self._reset_for_stream_error(stream_id, ErrorCode.FLOW_CONTROL_ERROR)
             return
         end_stream = bool(flags & frames.END_STREAM)
         if start == end and not end_stream:
-            self._charge_control_frames(1)
+            self._flood.charge_control_frames(1, self)
         stream.recv_window -= length
         stream.remote_closed = end_stream
         self._on_data(stream, data, start, end, end_stream)
         if stream.reading and not stream.remote_closed:
-            self._replenish(stream)
+            self.send_control(self.windows.replenish(stream))
 
     def _on_headers_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> int:
         """Handles a block with padding, priority or CONTINUATION. Returns the offset after it, or 0 if incomplete.
@@ -387,7 +301,7 @@ class Connection(ReceiveWindows):
                 raise ProtocolViolation(ErrorCode.ENHANCE_YOUR_CALM, "header block too large")
             if size - end < 9:
                 return 0
-            length, more_flags, more_id = frames.unpack_head(data, end)
+            length, more_flags, more_id = unpack_head(data, end)
             if length & 0xFF != frames.CONTINUATION or more_id & 0x7FFFFFFF != stream_id:
                 raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "header block interrupted")
             length >>= 8
@@ -403,16 +317,14 @@ class Connection(ReceiveWindows):
         if total > self.limits.header_list_bytes:
             raise ProtocolViolation(ErrorCode.ENHANCE_YOUR_CALM, "header block too large")
         block = b"".join(pieces)
-        head = self._block_cache.get(block)
-        if head is None:
-            head = self._decode(block)
+        head = self._heads.by_block.get(block) or self._heads.decode(block)
         self._on_headers(stream_id, head, bool(flags & frames.END_STREAM))
         return end
 
     def _on_priority_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         if not stream_id:
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "PRIORITY on stream 0")
-        self._charge_control_frames(1)
+        self._flood.charge_control_frames(1, self)
         if end - start != 5:
             if self._is_idle(stream_id):
                 raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "PRIORITY of a wrong size")
@@ -425,37 +337,30 @@ class Connection(ReceiveWindows):
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "RST_STREAM on an idle stream")
         stream = self.streams.get(stream_id)
         if stream is None:
-            self._charge_control_frames(1)
+            self._flood.charge_control_frames(1, self)
             return
-        if self._is_premature_reset(stream):
-            self._charge_reset()
+        self._charge_peer_reset(stream)
         self._remove_stream(stream)
         self._on_reset(stream, int.from_bytes(data[start:end], "big"))
 
     def _on_settings_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         if stream_id:
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "SETTINGS on a stream")
-        self._charge_control_frames(1)
+        self._flood.charge_control_frames(1, self)
         if flags & frames.ACK:
             if start != end:
                 raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS acknowledgement with a payload")
-            self._on_settings_ack()
+            self.send_control(self.windows.on_settings_ack(self.now))
             return
         if (end - start) % 6:
             raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS of a wrong size")
-        self._settings_seen = True
-        self._charge_control_frames((end - start) // 48)
+        self._flood.charge_control_frames((end - start) // 48, self)
         window = self.peer_initial_window
-        for offset in range(start, end, 6):
-            name = int.from_bytes(data[offset : offset + 2], "big")
-            value = int.from_bytes(data[offset + 2 : offset + 6], "big")
-            if name == frames.HEADER_TABLE_SIZE:
-                self.encoder.set_table_size(value)
-            elif name == frames.ENABLE_PUSH:
+        values = list(iter_unpack(">HI", data[start:end]))
+        for name, value in values:
+            if name == frames.ENABLE_PUSH:
                 if value > 1 or (value and self.is_client):
                     raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "bad ENABLE_PUSH")
-            elif name == frames.MAX_CONCURRENT_STREAMS:
-                self.peer_max_streams = value
             elif name == frames.INITIAL_WINDOW_SIZE:
                 if value > frames.MAX_WINDOW:
                     raise ProtocolViolation(ErrorCode.FLOW_CONTROL_ERROR, "INITIAL_WINDOW_SIZE too large")
@@ -470,11 +375,11 @@ class Connection(ReceiveWindows):
         change = window - self.peer_initial_window
         self.peer_initial_window = window
         if change:
-            self._charge_control_frames(len(self.streams) // 64)
+            self._flood.charge_control_frames(len(self.streams) // 64, self)
             for stream in list(self.streams.values()):
                 if not stream.local_closed and not self._add_stream_window(stream, change):
                     raise ProtocolViolation(ErrorCode.FLOW_CONTROL_ERROR, "stream window overflows")
-        self._on_settings()
+        self._on_settings(values)
 
     def _on_push_promise_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "PUSH_PROMISE refused")
@@ -484,7 +389,7 @@ class Connection(ReceiveWindows):
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "PING on a stream")
         if end - start != 8:
             raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "PING of a wrong size")
-        self._charge_control_frames(1)
+        self._flood.charge_control_frames(1, self)
         if flags & frames.ACK:
             self._on_pong(data[start:end])
         else:
@@ -495,7 +400,7 @@ class Connection(ReceiveWindows):
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "GOAWAY on a stream")
         if end - start < 8:
             raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "GOAWAY of a wrong size")
-        self._charge_control_frames(1)
+        self._flood.charge_control_frames(1, self)
         last_id = int.from_bytes(data[start : start + 4], "big") & 0x7FFFFFFF
         code = int.from_bytes(data[start + 4 : start + 8], "big")
         self._on_goaway(last_id, code, data[start + 8 : end])
@@ -503,13 +408,12 @@ class Connection(ReceiveWindows):
     def _on_window_update_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         if end - start != 4:
             raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "WINDOW_UPDATE of a wrong size")
-        self._charge_control_frames(1)
+        self._flood.charge_control_frames(1, self)
         increment = int.from_bytes(data[start:end], "big") & 0x7FFFFFFF
         if not stream_id:
             if not increment:
                 raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE of 0")
-            if not self._add_connection_window(increment):
-                raise ProtocolViolation(ErrorCode.FLOW_CONTROL_ERROR, "connection window overflows")
+            self._add_connection_window(increment)
             return
         if self._is_idle(stream_id):
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE on an idle stream")
@@ -523,6 +427,9 @@ class Connection(ReceiveWindows):
 
     def _on_continuation_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
+
+    def _on_unknown_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
+        self._flood.charge_control_frames(1, self)
 
 
 def _ignore_wake(connection: object) -> None:

@@ -64,7 +64,7 @@ class Http2Exchange(Stream):
     whole_body = None
 
     def __init__(self, connection: "ServerConnection", stream_id: int, request: HttpRequest) -> None:
-        super().__init__(stream_id, connection.peer_initial_window, connection.stream_window)
+        super().__init__(stream_id, connection.peer_initial_window, connection.windows.stream_window)
         self._connection = connection
         self.method = request.method.decode("latin-1")
         self.target = request.target.decode("latin-1")
@@ -174,8 +174,8 @@ class Http2Exchange(Stream):
         else:
             self.reader.parts.append(data[start:end])
             self.reader.held_bytes += end - start
-            connection.unfinished_bytes += end - start
-            if connection.unfinished_bytes > connection.limits.unfinished_bytes:
+            connection.windows.unfinished_bytes += end - start
+            if connection.windows.unfinished_bytes > connection.limits.unfinished_bytes:
                 self._abort()
         if end_stream:
             self._deliver_buffered()
@@ -230,7 +230,7 @@ class DiscardedRequest(Stream):
         self.tail = b""
 
     def on_data(self, connection: "ServerConnection", data: bytes, start: int, end: int, end_stream: bool) -> None:
-        if end_stream or self.recv_window < connection.stream_window >> 1:
+        if end_stream or self.recv_window < connection.windows.stream_window >> 1:
             connection.stop_request(self)
 
     def on_end_without_data(self, connection: "ServerConnection") -> None:
@@ -238,3 +238,26 @@ class DiscardedRequest(Stream):
 
     def on_aborted(self, connection: "ServerConnection", reason: CancelReason) -> None:
         """No handler is waiting."""
+
+
+class RequestBodies:
+    """A connection's state for request bodies that gRPC's framing does not cover."""
+
+    __slots__ = ("discarded", "has_served_http", "remaining_bytes")
+
+    def __init__(self) -> None:
+        self.remaining_bytes: dict[int, int] = {}
+        """The bytes still to come of each request with a content-length."""
+        self.discarded: dict[int, DiscardedRequest] = {}
+        self.has_served_http = False
+        """If so, a request may be discarded at any time."""
+
+    def count(self, stream_id: int, size_bytes: int, end_stream: bool) -> bool:
+        """Counts request data against its content-length. False on a mismatch (section 8.1.1)."""
+        remaining = self.remaining_bytes.pop(stream_id, None)
+        if remaining is None:
+            return True
+        if end_stream or size_bytes > remaining:
+            return size_bytes == remaining
+        self.remaining_bytes[stream_id] = remaining - size_bytes
+        return True

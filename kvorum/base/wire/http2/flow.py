@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from kvorum.base.wire.http2 import frames
+from kvorum.base.wire.http2.frames import ErrorCode, ProtocolViolation
 from kvorum.base.wire.limits import ConnectionLimits
 
 _ROUND_FRAMES = 4  # frames per stream in one round-robin round
@@ -46,12 +47,43 @@ class Stream:
         """The frame that closes the local side, sent after the queue. Empty while a response is incomplete."""
 
 
+class SendWindow:
+    """The connection's window, which is issued as *credit*: the DATA that may be sent in this loop iteration.
+
+    The sender only subtracts from its credit. It passes the rest to `renew` and `extend`, which return the new credit.
+    """
+
+    __slots__ = ("_granted_bytes", "_issued_bytes", "_turn_end_bytes")
+
+    def __init__(self) -> None:
+        # All three count from the start of the connection.
+        self._granted_bytes = frames.DEFAULT_WINDOW
+        self._issued_bytes = self._turn_end_bytes = 0
+
+    def sent_bytes(self, credit: int) -> int:
+        return self._issued_bytes - credit
+
+    def renew(self, credit: int, turn_bytes: int) -> int:
+        """Starts an iteration that may send `turn_bytes`."""
+        sent_bytes = self._issued_bytes - credit
+        end_bytes = self._turn_end_bytes = sent_bytes + turn_bytes
+        self._issued_bytes = end_bytes if end_bytes < self._granted_bytes else self._granted_bytes
+        return self._issued_bytes - sent_bytes
+
+    def extend(self, credit: int, increment: int) -> int:
+        """Handles a WINDOW_UPDATE."""
+        sent_bytes = self._issued_bytes - credit
+        self._granted_bytes += increment
+        if self._granted_bytes - sent_bytes > frames.MAX_WINDOW:
+            raise ProtocolViolation(ErrorCode.FLOW_CONTROL_ERROR, "connection window overflows")
+        self._issued_bytes = min(self._turn_end_bytes, self._granted_bytes)
+        return self._issued_bytes - sent_bytes
+
+
 class Sender:
     """The output of one connection. Subclasses handle a stream's local close, and its becoming writable again."""
 
     __slots__ = (
-        "_credit_issued",
-        "_send_granted",
         "_send_window",
         "_throttled",
         "congested",
@@ -83,10 +115,9 @@ class Sender:
         self.queued_bytes = 0
         self.sent_writes = 0
         """The number of stream writes, each with one or more messages."""
-        self._send_window = frames.DEFAULT_WINDOW
-        self._send_granted = frames.DEFAULT_WINDOW
+        self._send_window = SendWindow()
         # `credit` is the DATA sendable now. It combines window, iteration limit and socket state in one check.
-        self.credit = self._credit_issued = min(frames.DEFAULT_WINDOW, limits.turn_bytes)
+        self.credit = self._send_window.renew(0, limits.turn_bytes)
         self.ready_streams: dict[int, Any] = {}
         """Streams that have something to send and a window, and wait for credit."""
         self._throttled: dict[int, Any] = {}
@@ -108,7 +139,7 @@ class Sender:
         pieces, self.out = self.out, []
         self.dirty = False
         if self.credit < self.limits.turn_bytes >> 1:  # otherwise enough remains for the next iteration
-            self._renew_credit()
+            self.credit = self._send_window.renew(self.credit, 0 if self.congested else self.limits.turn_bytes)
         return pieces
 
     def take_output(self) -> bytes:
@@ -128,13 +159,55 @@ class Sender:
 
     def set_congested(self, congested: bool) -> None:
         self.congested = congested
-        self._renew_credit()
+        self.credit = self._send_window.renew(self.credit, 0 if congested else self.limits.turn_bytes)
         if not congested:
             self.refill_output()
 
     @property
     def sent_data_bytes(self) -> int:
-        return self._send_granted - self._send_window + self._credit_issued - self.credit
+        return self._send_window.sent_bytes(self.credit)
+
+    # For streams.
+
+    def try_charge(self, stream: Stream, size: int) -> bool:
+        """Charges one write to both windows, if all of it can be sent now. The caller then writes its frames."""
+        if stream.queue is not None or size > self.credit or size > stream.send_window or stream.local_closed:
+            return False
+        self.credit -= size
+        stream.send_window -= size
+        self.sent_writes += 1
+        return True
+
+    def try_send_frame(self, stream: Stream, data: bytes) -> bool:
+        """Fast path of `_send`: writes a single frame if possible, and returns whether it did. Fan-out calls this once
+        per stream, so `try_charge` is inlined."""
+        size = len(data)
+        if stream.queue is not None or size > self.credit or size > stream.send_window or stream.local_closed:
+            return False
+        if size > self.peer_max_frame:
+            return False
+        self.credit -= size
+        stream.send_window -= size
+        self.sent_writes += 1
+        self.out += (frames.pack_head(size << 8, 0, stream.id), data)
+        if not self.dirty:
+            self.dirty = True
+            self.wake(self)
+        return True
+
+    def send_tail(self, stream: Stream, tail: bytes) -> None:
+        """Closes the local side with this frame, after the queued data."""
+        if stream.queue is None:
+            self.out.append(tail)
+            stream.local_closed = True
+            self._on_local_close(stream)
+        else:
+            stream.tail = tail
+        self._mark_dirty()
+
+    def throttle(self, stream: Stream) -> None:
+        stream.throttled = True
+        self._throttled[stream.id] = stream
 
     # For the subclass.
 
@@ -143,27 +216,11 @@ class Sender:
             self.dirty = True
             self.wake(self)
 
-    def _renew_credit(self) -> None:
-        window = self._send_window = self._send_window - self._credit_issued + self.credit
-        credit = self.limits.turn_bytes
-        if window < credit:
-            credit = window if window > 0 else 0
-        self.credit = self._credit_issued = 0 if self.congested else credit
-
-    def _add_connection_window(self, increment: int) -> bool:
-        """A WINDOW_UPDATE of the connection; False when the window overflows."""
-        spent = self._credit_issued - self.credit
-        if self._send_window - spent + increment > frames.MAX_WINDOW:
-            return False
-        self._send_window += increment
-        self._send_granted += increment
-        if not self.congested:
-            self.credit = max(0, min(self._send_window, self.limits.turn_bytes) - spent)
-            self._credit_issued = self.credit + spent
+    def _add_connection_window(self, increment: int) -> None:
+        self.credit = self._send_window.extend(self.credit, increment)
         if self.ready_streams or self._throttled:
             self._serve_ready_streams()
             self._notify_writable()
-        return True
 
     def _add_stream_window(self, stream: Stream, increment: int) -> bool:
         """A WINDOW_UPDATE of a stream, or a change of INITIAL_WINDOW_SIZE; False when the window overflows."""
@@ -178,11 +235,8 @@ class Sender:
 
     def _send(self, stream: Stream, data: bytes | memoryview) -> None:
         """Writes as much DATA as possible to the output, and queues the rest."""
-        self.sent_writes += 1
         size = len(data)
-        if stream.queue is None and size <= self.credit and size <= stream.send_window:
-            self.credit -= size
-            stream.send_window -= size
+        if self.try_charge(stream, size):
             max_frame = self.peer_max_frame
             if size <= max_frame:
                 self.out.append(frames.head(frames.DATA, 0, stream.id, size))
@@ -199,6 +253,7 @@ class Sender:
                     append(frames.head(frames.DATA, 0, stream.id, size - full_frames_bytes))
                     append(view[full_frames_bytes:])
         elif size:
+            self.sent_writes += 1
             if stream.queue is None:
                 stream.queue = deque()
             stream.queue.append(data)
@@ -206,22 +261,8 @@ class Sender:
             self.queued_bytes += size
             self._send_round(stream)
             if stream.queued_bytes > self.limits.high_water_bytes:
-                self._throttle(stream)
+                self.throttle(stream)
         self._mark_dirty()
-
-    def _send_tail(self, stream: Stream, tail: bytes) -> None:
-        """Closes the local side with this frame, after the queued data."""
-        if stream.queue is None:
-            self.out.append(tail)
-            stream.local_closed = True
-            self._on_local_close(stream)
-        else:
-            stream.tail = tail
-        self._mark_dirty()
-
-    def _throttle(self, stream: Stream) -> None:
-        stream.throttled = True
-        self._throttled[stream.id] = stream
 
     def _remove_stream(self, stream: Any) -> None:
         """Also drops its queued data."""

@@ -60,6 +60,15 @@ class ErrorCode(IntEnum):
     HTTP_1_1_REQUIRED = 0xD
 
 
+class ProtocolViolation(Exception):
+    """The peer broke the protocol or a limit: the connection ends with this code (RFC 9113, section 5.4.1)."""
+
+    def __init__(self, code: ErrorCode, text: str) -> None:
+        super().__init__(text)
+        self.code = code
+        self.text = text
+
+
 unpack_head: Final = Struct(">IBI").unpack_from
 """(length << 8 | type, flags, stream id with its reserved bit) of a frame at an offset."""
 

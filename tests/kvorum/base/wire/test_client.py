@@ -355,8 +355,8 @@ def test_goaway_moves_new_calls_to_a_new_connection() -> None:
         old = asyncio.create_task(channel.unary("/t.S/Silent", b""))
         await asyncio.to_thread(peer.serving.wait, lambda: len(peer.held_calls) == 1)
         connection, stream_id = peer.held_calls[0]
-        peer.serving.call(connection.drain)
-        await asyncio.to_thread(peer.serving.wait, lambda: connection.goaway_sent is not None)
+        peer.serving.call(lambda: connection.drain(connection.now))
+        await asyncio.to_thread(peer.serving.wait, lambda: connection.keepalive.final_stream_id is not None)
         assert await channel.unary("/t.S/Echo", b"new") == b"new"
         assert peer.serving.call(lambda: connection.reply(stream_id, b"old")) is True
         assert await old == b"old"
@@ -371,7 +371,7 @@ def test_goaway_moves_new_calls_to_a_new_connection() -> None:
 
 def use_up_stream_ids(channel: Channel, calls: int) -> None:
     """Advances the stream id so that the channel's connection has ids left for only this many calls."""
-    channel._protocol.connection.next_id = frames.MAX_STREAM_ID - 2 * (calls - 1)
+    channel._protocol.connection.last_stream_id = frames.MAX_STREAM_ID - 2 * calls
 
 
 def test_calls_move_to_a_new_connection_before_stream_ids_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -390,7 +390,7 @@ def test_calls_move_to_a_new_connection_before_stream_ids_run_out(monkeypatch: p
         while len(channel._retiring) != 1:
             await asyncio.sleep(0.001)
         assert await channel.unary("/t.S/Echo", b"new") == b"new"
-        assert channel._protocol.connection.next_id == 3
+        assert channel._protocol.connection.last_stream_id == 1
         await chat.send(b"still there")
         assert await chat.read() == b"still there"
         chat.half_close()

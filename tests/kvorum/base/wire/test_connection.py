@@ -363,16 +363,16 @@ def test_exceeding_the_stream_receive_window_resets_the_stream() -> None:
     peer.feed(peer.headers(1, request_fields("/t.S/Deaf")))
     body = message(b"x" * 16_379)
     assert peer.feed(*[data(1, body)] * 3, data(1, body[:-1])) == []
-    assert peer.core.unfinished_bytes == 65_535
+    assert peer.core.windows.unfinished_bytes == 65_535
     streams[0].resume_reading()
     output = peer.drain()
     assert output[0].kind == frames.HEADERS
     assert [frame.number for frame in output if frame.kind == frames.WINDOW_UPDATE] == [65_535]
     streams[0].pause_reading()
-    assert peer.core.unfinished_bytes == 16_383
+    assert peer.core.windows.unfinished_bytes == 16_383
     output = peer.feed(*[data(1, b"x" * 16_384)] * 4)
     assert reset(output, 1) is ErrorCode.FLOW_CONTROL_ERROR
-    assert peer.core.unfinished_bytes == 0
+    assert peer.core.windows.unfinished_bytes == 0
 
 
 def test_connection_receive_window_is_replenished_and_enforced() -> None:
@@ -420,7 +420,7 @@ def test_padding_counts_against_the_flow_control_window() -> None:
 
 def test_graceful_two_step_goaway_serves_all_in_flight_requests(peer: ServerPeer) -> None:
     peer.feed(peer.request(1, path="/t.S/Keep"))
-    peer.core.drain()
+    peer.core.drain(peer.now)
     first, ping = peer.drain()
     assert (first.kind, first.payload) == (frames.GOAWAY, b"\x7f\xff\xff\xff\0\0\0\0graceful_stop")
     assert peer.core.is_idle_since_goaway
@@ -445,7 +445,7 @@ def test_final_goaway_is_sent_after_timeout_if_drain_ping_is_not_acknowledged(
     """The wait is short if there is no call, because a client may read only while it has one."""
     if calls:
         peer.feed(peer.request(1, path="/t.S/Keep"))
-    peer.core.drain()
+    peer.core.drain(peer.now)
     peer.drain()
     peer.core.tick(peer.now + timeout_s - 0.1)
     assert peer.drain() == []
@@ -458,7 +458,7 @@ def test_final_goaway_is_sent_after_timeout_if_drain_ping_is_not_acknowledged(
 def test_error_goaway_after_final_goaway_does_not_raise_the_last_stream_id(peer: ServerPeer) -> None:
     """Streams opened between the two were ignored, and the client may have retried them elsewhere."""
     peer.feed(peer.request(1, path="/t.S/Keep"))
-    peer.core.drain()
+    peer.core.drain(peer.now)
     peer.feed(frames.ping(peer.drain()[1].payload, ack=True))
     peer.feed(peer.request(3, path="/t.S/Keep"))
     (last,) = peer.feed(frames.window_update(0, 0))
@@ -468,7 +468,7 @@ def test_error_goaway_after_final_goaway_does_not_raise_the_last_stream_id(peer:
 def test_server_sends_goaway_before_stream_ids_run_out_and_serves_the_last_id(peer: ServerPeer) -> None:
     assert peer.echo(frames.MAX_STREAM_ID - 2**28) == b"hello"
     peer.core.tick(peer.now)
-    assert not peer.core.draining
+    assert peer.core.keepalive.drain_started_at is None
     peer.feed(peer.request(frames.MAX_STREAM_ID - 2, path="/t.S/Keep"))
     peer.core.tick(peer.now)
     first, ping = peer.drain()

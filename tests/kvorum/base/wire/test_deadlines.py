@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum.base.wire.deadlines import Deadlines
-from kvorum.base.wire.grpc.client_connection import timeout_field
+from kvorum.base.wire.grpc.request_template import timeout_field
 from kvorum.base.wire.http2 import hpack
 
 

@@ -283,7 +283,7 @@ def test_graceful_shutdown_lets_open_calls_finish(channel: grpc.Channel, service
     serving.wait(lambda: bool(service.held_calls))
     done = serving.shutdown(DEADLINE_S)
     connection, stream_id = service.held_calls[0]
-    serving.wait(lambda: connection.goaway_sent is not None)
+    serving.wait(lambda: connection.keepalive.final_stream_id is not None)
     assert serving.call(lambda: connection.reply(stream_id, b"kept")) is True
     assert call.result() == b"kept"
     done.result(DEADLINE_S)

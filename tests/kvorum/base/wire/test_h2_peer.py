@@ -152,7 +152,7 @@ def test_server_loses_no_data_in_random_exchanges_with_h2_client(steps: list[tup
         assert client.trailers[stream_id] == {b"grpc-status": b"0"} if payload else True
     core = client.peer.core
     assert not core.streams
-    assert core.queued_bytes == core.unfinished_bytes == 0
+    assert core.queued_bytes == core.windows.unfinished_bytes == 0
     assert client.pongs == sum(step == ("ping",) for step in steps)
 
 
@@ -303,7 +303,7 @@ def test_client_loses_no_data_in_random_exchanges_with_h2_server(steps: list[tup
             assert collector.messages == messages
     core = server.peer.core
     assert not core.streams
-    assert core.queued_bytes == core.unfinished_bytes == 0
+    assert core.queued_bytes == core.windows.unfinished_bytes == 0
 
 
 def test_grpc_length_prefix_is_big_endian() -> None:

@@ -252,7 +252,7 @@ def test_hpack_bomb_header_blocks_are_not_cached() -> None:
     peer.feed(frames.frame(frames.HEADERS, 5, 1, peer.block(request_fields()) + block))
     for number in range(50):
         peer.feed(frames.frame(frames.HEADERS, 5, 2 * number + 3, b"\xbe" * (number % 16 + 1)))
-    assert len(peer.core._block_cache) <= 1
+    assert len(peer.core._heads.by_block) <= 1
 
 
 def test_request_header_caches_are_bounded() -> None:
@@ -260,8 +260,8 @@ def test_request_header_caches_are_bounded() -> None:
     for number in range(2_000):
         fields = request_fields(extra=[(b"token", b"%d" % number)])
         peer.feed(peer.headers(2 * number + 1, fields), body(2 * number + 1, message(b"")))
-    assert len(peer.core._key_cache) <= 256
-    assert len(peer.core._block_cache) <= 256
+    assert len(peer.core._heads._by_key) <= 256
+    assert len(peer.core._heads.by_block) <= 256
 
 
 def test_huge_hpack_string_length_gets_compression_error() -> None:
@@ -288,13 +288,13 @@ def test_buffered_partial_messages_per_connection_are_bounded() -> None:
                 for frame in peer.feed(data(stream_id, large[at : at + 10_000]))
                 if frame.kind != frames.WINDOW_UPDATE
             ]
-    assert peer.core.unfinished_bytes == 2 * 49_999
+    assert peer.core.windows.unfinished_bytes == 2 * 49_999
     peer.feed(peer.headers(5, request_fields("/t.S/Keep")))
     output = peer.feed(data(5, large[:10_000]))
     assert peer.status(output[0]) == (8, "grpc: too many unfinished messages on the connection")
     assert output[1].kind == frames.RST_STREAM
     peer.feed(frames.rst_stream(1, 8), frames.rst_stream(3, 8))
-    assert peer.core.unfinished_bytes == 0
+    assert peer.core.windows.unfinished_bytes == 0
 
 
 def test_one_byte_data_frames_are_reassembled_into_one_message() -> None:

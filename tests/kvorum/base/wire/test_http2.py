@@ -132,10 +132,10 @@ def test_request_body_chunks_are_delivered_in_order_then_the_end(sizes: list[int
 def test_request_body_is_buffered_until_the_handler_reads_it(harness: Http2Harness) -> None:
     assert harness.query(fields(b"POST"), data(1, b"a" * 16_384), data(1, b"b" * 16_384, end=True), end=False) == []
     assert harness.site.events == []
-    assert harness.peer.core.unfinished_bytes == 32_768
+    assert harness.peer.core.windows.unfinished_bytes == 32_768
     harness.site.read(harness.exchange)
     assert harness.site.events == [b"a" * 16_384, b"b" * 16_384, "end"]
-    assert harness.peer.core.unfinished_bytes == 0
+    assert harness.peer.core.windows.unfinished_bytes == 0
 
 
 def test_unread_request_body_gets_no_window_update() -> None:
@@ -145,7 +145,7 @@ def test_unread_request_body_gets_no_window_update() -> None:
     output = harness.peer.feed(data(1, b"x" * 16_000))
     assert reset(output, 1) is ErrorCode.FLOW_CONTROL_ERROR
     assert harness.site.events == ["gone"]
-    assert harness.peer.core.unfinished_bytes == 0
+    assert harness.peer.core.windows.unfinished_bytes == 0
 
 
 def test_paused_request_body_is_delivered_after_resume(harness: Http2Harness) -> None:
@@ -186,7 +186,7 @@ def test_stream_is_reset_when_buffered_request_bodies_exceed_the_limit() -> None
     output = harness.query(fields(b"POST"), data(1, b"x" * 16_000), data(1, b"x" * 16_000), end=False)
     assert reset(output, 1) is ErrorCode.ENHANCE_YOUR_CALM
     assert harness.site.events == ["gone"]
-    assert harness.peer.core.unfinished_bytes == 0
+    assert harness.peer.core.windows.unfinished_bytes == 0
 
 
 def test_response_before_end_of_request_body_resets_stream_with_no_error(harness: Http2Harness) -> None:
@@ -285,7 +285,7 @@ def test_http_requests_are_refused_while_too_many_bytes_are_queued() -> None:
 
 def test_graceful_drain_waits_for_the_open_http_response(harness: Http2Harness) -> None:
     harness.query(fields())
-    harness.peer.core.drain()
+    harness.peer.core.drain(harness.peer.now)
     harness.peer.drain()
     harness.peer.feed(frames.ping(b"kv-drain", ack=True))
     assert not harness.peer.core.drained

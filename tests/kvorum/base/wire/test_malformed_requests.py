@@ -48,7 +48,7 @@ def test_wrong_content_length_or_bad_trailers_reset_the_stream_undelivered(serve
     peer, fields, delivered = server
     output = peer.feed(peer.headers(1, [*fields, (b"content-length", length)]), rest(peer))
     assert reset([frame for frame in output if frame.kind == frames.RST_STREAM], 1) is ErrorCode.PROTOCOL_ERROR
-    assert not delivered and not peer.core.streams and not peer.core._remaining_content_lengths
+    assert not delivered and not peer.core.streams and not peer.core._bodies.remaining_bytes
 
 
 def test_content_length_without_a_body_is_reset(server):
@@ -60,7 +60,7 @@ def test_content_length_without_a_body_is_reset(server):
 def test_matching_content_length_is_accepted(server):
     peer, fields, _ = server
     output = peer.feed(peer.headers(1, [*fields, (b"content-length", b"10")]), data(1, BODY, end=True))
-    assert frames.RST_STREAM not in [frame.kind for frame in output] and not peer.core._remaining_content_lengths
+    assert frames.RST_STREAM not in [frame.kind for frame in output] and not peer.core._bodies.remaining_bytes
 
 
 def test_large_request_body_after_an_early_response_is_stopped_by_reset():

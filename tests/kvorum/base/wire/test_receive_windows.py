@@ -93,7 +93,7 @@ def test_interleaved_burst_succeeds_within_the_memory_limits(calls, size_bytes, 
     finish(member, [client], calls, respond_every)
     assert set(client.statuses.values()) == {0}
     assert member.peak_bytes <= 2 * MIB
-    assert client.core.unfinished_bytes == 0 and client.core.stream_window >= 65_535
+    assert client.core.windows.unfinished_bytes == 0 and client.core.windows.stream_window >= 65_535
 
 
 def test_bursts_of_several_connections_share_the_limit_on_executing_writes():
@@ -123,7 +123,7 @@ def throttled_client(member):
     ids = [client.start(500 * KIB) for _ in range(20)]
     for _ in range(15):
         client.round_trip()
-    assert client.unsent and client.core.stream_window == KIB
+    assert client.unsent and client.core.windows.stream_window == KIB
     return client, ids
 
 
@@ -143,7 +143,7 @@ def test_cancelled_throttled_writes_release_their_memory_and_queue_position():
         client.h2.reset_stream(stream_id)
         client.unsent.pop(stream_id, None)
     finish(member, [client], 1)
-    assert (client.statuses, client.core.unfinished_bytes) == ({ids[-1]: 0}, 0)
+    assert (client.statuses, client.core.windows.unfinished_bytes) == ({ids[-1]: 0}, 0)
 
 
 def test_blocked_lock_calls_do_not_throttle_writes():
@@ -161,7 +161,7 @@ def test_complete_message_without_end_stream_counts_against_the_buffer_limit():
     for stream_id in (1, 3, 5):
         output = peer.feed(peer.headers(stream_id, request_fields()), data(stream_id, message(bytes(10_000))))
     assert peer.status(output[0]) == (8, "grpc: too many unfinished messages on the connection")
-    assert peer.core.unfinished_bytes == 20_010
+    assert peer.core.windows.unfinished_bytes == 20_010
 
 
 def client_after(round_trip_s, **limits):
@@ -172,7 +172,7 @@ def client_after(round_trip_s, **limits):
 
 @pytest.mark.parametrize(("round_trip_s", "window"), [(0.0004, 256 * KIB), (1 / 64, 8 * MIB), (0.08, 16 * MIB)])
 def test_client_window_follows_the_round_trip_time(round_trip_s, window):
-    assert client_after(round_trip_s).core.stream_window == window
+    assert client_after(round_trip_s).core.windows.stream_window == window
 
 
 def respond(peer, stream_id, size_bytes, sent_bytes):
@@ -192,7 +192,7 @@ def test_client_opens_the_window_for_a_whole_announced_response():
 def test_client_shrinks_stream_windows_while_buffered_bytes_exceed_the_limit():
     peer = client_after(0.08, throttle_bytes=MIB)
     respond(peer, 1, 5 * MIB, 2 * MIB)
-    assert peer.core.stream_window == 256 * KIB
+    assert peer.core.windows.stream_window == 256 * KIB
     assert peer.core.streams[1].recv_window == 3 * MIB + 5
     peer.feed(frames.rst_stream(1, 8))
-    assert peer.core.stream_window == 16 * MIB
+    assert peer.core.windows.stream_window == 16 * MIB

@@ -27,7 +27,7 @@ def test_refused_stream_is_retried_until_the_server_has_capacity(monkeypatch: py
 
     def refuse_four(connection: ServerConnection, stream_id: int) -> None:
         refuse(connection, stream_id)
-        connection.max_streams = int(stream_id >= 7)
+        connection.shared.max_streams = int(stream_id >= 7)
 
     monkeypatch.setattr(ServerConnection, "_reject_stream", refuse_four)
     assert call(20) == b"hello"

@@ -115,7 +115,7 @@ def test_unary_body_that_is_not_exactly_one_valid_message_is_rejected(
     response = peer.feed(peer.headers(1, request_fields()), *body_frames)
     assert peer.status(response[0]) == (code, text)
     assert peer.shared.routes["/t.S/Echo"].failed == {code: 1}
-    assert peer.core.unfinished_bytes == 0
+    assert peer.core.windows.unfinished_bytes == 0
     assert peer.echo(3) == b"hello"
 
 

@@ -32,7 +32,7 @@ def tick(peer: ServerPeer, after_s: float = 1.0) -> list[Frame]:
 
 def retire(peer: ServerPeer) -> list[Frame]:
     """Returns the frames that follow the final GOAWAY."""
-    peer.core.retire_at = peer.now + 1
+    peer.core.keepalive.retire_at = peer.now + 1
     first, ping = tick(peer)
     final, *others = peer.feed(frames.ping(ping.payload, ack=True))
     assert first.kind == final.kind == frames.GOAWAY
@@ -98,11 +98,11 @@ def test_connection_without_new_calls_is_quiet_until_its_next_timeout(
     limits: ServerLimits, age_s: float, quiet_s: float
 ) -> None:
     peer = watching(limits)
-    peer.core.retire_at = peer.now + age_s
+    peer.core.keepalive.retire_at = peer.now + age_s
     tick(peer)
-    assert peer.core.quiet_until() == peer.now
+    assert peer.core.quiet_until(peer.now) == peer.now
     tick(peer)
-    assert peer.core.quiet_until() == peer.now + quiet_s
+    assert peer.core.quiet_until(peer.now) == peer.now + quiet_s
     peer.feed(peer.request(3))
     tick(peer)
-    assert peer.core.quiet_until() == peer.now
+    assert peer.core.quiet_until(peer.now) == peer.now

@@ -226,11 +226,11 @@ def test_paused_stream_buffers_messages_and_sends_no_window_update() -> None:
     chunk = message(b"x" * 15_995)
     assert streaming.peer.feed(*[data(1, chunk)] * 4) == []
     assert streaming.events == []
-    assert streaming.peer.core.unfinished_bytes == 64_000
+    assert streaming.peer.core.windows.unfinished_bytes == 64_000
     streaming.peer.feed(data(1, b"", end=True))
     streaming.stream.resume_reading()
     assert streaming.events == [b"x" * 15_995] * 4 + ["half-close"]
-    assert streaming.peer.core.unfinished_bytes == 0
+    assert streaming.peer.core.windows.unfinished_bytes == 0
 
 
 def test_handler_can_pause_between_two_messages_of_one_frame() -> None:

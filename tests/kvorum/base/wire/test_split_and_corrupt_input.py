@@ -261,7 +261,7 @@ def check_byte_counters(peer: Peer) -> None:
     streams = peer.core.streams.values()
     assert peer.core.queued_bytes == sum(stream.queued_bytes for stream in streams)
     held = [stream.reader.held_bytes for stream in streams if stream.reader is not None]
-    assert peer.core.unfinished_bytes == sum(held)
+    assert peer.core.windows.unfinished_bytes == sum(held)
 
 
 @pytest.mark.parametrize("gzip", [False, True])

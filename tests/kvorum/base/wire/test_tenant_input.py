@@ -130,7 +130,7 @@ def test_trusted_connection_survives_relayed_resets():
     def check(server, _state):
         for is_trusted in (False, True):
             peer = Peer(server, None)
-            peer.protocol.connection.is_trusted = is_trusted
+            peer.protocol.connection._flood.is_trusted = is_trusted
             calls = peer.send(*[b"x"] * 3000)
             peer.protocol.data_received(b"".join(frames.rst_stream(call.id, frames.ErrorCode.CANCEL) for call in calls))
             assert peer.protocol.connection.closed != is_trusted

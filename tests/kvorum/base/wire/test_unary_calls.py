@@ -103,7 +103,7 @@ def test_varying_grpc_timeouts_do_not_evict_other_cached_header_blocks() -> None
         )
         if 0 < number < 20:  # the first one filled the table
             plain.append(block)
-    cache = peer.core._block_cache
+    cache = peer.core._heads.by_block
     assert cache.keys() >= set(plain)
     assert len(cache) <= 20 + 16
 
