@@ -7,7 +7,9 @@ from collections.abc import Iterator
 from typing import Final
 
 import orjson
+import uvloop
 
+from kvorum.base.runtime.collector import COLLECTED, collector_metrics
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.prometheus import TolerantProcessCollector, render_series
 from kvorum.base.telemetry.series import MetricValues, counter, gauge, sum_metrics
@@ -25,6 +27,7 @@ _ENDPOINT: Final = "kvorum_gateway_endpoint_"
 SERIES: Final = {
     series.name: series
     for series in (
+        COLLECTED,
         gauge("kvorum_gateway_connections", "Client connections, including those that wait for an endpoint."),
         gauge("kvorum_gateway_connections_max", "The connections that the file descriptor limit allows."),
         counter("kvorum_gateway_rejected_connections_total", "Client connections that reached no endpoint."),
@@ -47,7 +50,8 @@ class MetricsServer:
         self._pool = pool
         self._process = TolerantProcessCollector(registry=None)
         self._snapshot: tuple[MetricValues, bool] = {}, False
-        threading.Thread(target=asyncio.run, args=(self._serve(listener, log),), daemon=True).start()
+        # Each of asyncio's own transports is a reference cycle.
+        threading.Thread(target=uvloop.run, args=(self._serve(listener, log),), daemon=True).start()
 
     def publish(self, connections: int, connections_max: int, rejected: int) -> None:
         values = sum_metrics(self._endpoint_metrics())  # an endpoint may be listed twice
@@ -65,7 +69,7 @@ class MetricsServer:
             request.respond(405, ((b"Allow", b"GET"),), b"Method Not Allowed\n")
         elif request.path == "/metrics":
             content_type = (b"Content-Type", b"text/plain; version=0.0.4")
-            request.respond(200, (content_type,), render_series(SERIES, values, self._process))
+            request.respond(200, (content_type,), render_series(SERIES, values | collector_metrics(), self._process))
         else:
             body = {
                 "health": "true" if is_healthy else "false",

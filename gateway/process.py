@@ -3,7 +3,6 @@
 It uses epoll directly instead of asyncio, so an event costs one dict lookup and two system calls.
 """
 
-import gc
 import math
 import os
 import random
@@ -19,6 +18,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.base.net.listeners import BACKLOG, bind_tcp, format_tcp_address, listen_error
+from kvorum.base.runtime.collector import Collector
 from kvorum.base.runtime.fd_limits import FdMonitor, raise_fd_limit
 from kvorum.base.runtime.systemd import notify_ready, notify_stopping
 from kvorum.base.telemetry.log import Logger
@@ -96,6 +96,7 @@ class Gateway:
         now: Callable[[], float] = time.monotonic,
         prober: "Prober | None" = None,
         metrics: "MetricsServer | None" = None,
+        on_tick: Callable[[float], None] = lambda _now_s: None,
     ) -> None:
         """With a `prober`, clients wait for a ready member of the active cluster."""
         self._listener = listener
@@ -109,6 +110,7 @@ class Gateway:
         self._log = log
         self._on_ready = on_ready
         self._on_stopping = on_stopping
+        self._on_tick = on_tick
         self._now = now
         self._dialing: set[socket.socket] = set()
         self._tick_at_s = -math.inf
@@ -179,6 +181,7 @@ class Gateway:
 
     def _tick(self) -> None:
         self._tick_at_s = self._now() + TICK_S
+        self._on_tick(self._now())
         self._pool.tick()
         if self._prober is not None:
             self._prober.use_addresses(self._pool.best_addresses())
@@ -423,8 +426,6 @@ def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
         on_stopping,
         prober=prober,
         metrics=metrics_server,
+        on_tick=Collector().tick,
     )
-    gc.freeze()
-    if prober is None and metrics_server is None:
-        gc.disable()  # only the HTTP code of those two makes cycles
     return gateway.run()

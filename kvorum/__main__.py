@@ -3,7 +3,6 @@
 Only the selected command is imported: they share little code, and imports dominate the start-up time.
 """
 
-import gc
 import importlib
 import sys
 from typing import Final, NoReturn
@@ -40,7 +39,9 @@ def _run_command() -> NoReturn:
     if module is not None:
         importlib.import_module(module).main(sys.argv[2:])
     else:
-        gc.disable()  # as kvorum.node.__main__ does where it is the program
+        from kvorum.base.runtime.collector import suspend_collections
+
+        suspend_collections()  # as kvorum.node.__main__ does where it is the program
         importlib.import_module("kvorum.node.__main__").main()
     raise AssertionError("a command ends the process")
 

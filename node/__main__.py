@@ -1,6 +1,5 @@
 """The `kvorum` command: parses the settings, locks the data directory, binds the ports and runs the supervisor."""
 
-import gc
 import os
 import signal
 import sys
@@ -10,6 +9,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NoReturn
 
+from kvorum.base.runtime.collector import suspend_collections
 from kvorum.base.runtime.importer import install_importer
 from kvorum.base.runtime.lazy_imports import defer_dataclass_methods, defer_unused_imports
 from kvorum.base.runtime.platforms import exit_unless_linux
@@ -19,7 +19,7 @@ if __name__ == "__main__":
     install_importer()
     defer_unused_imports()
     defer_dataclass_methods()
-    gc.disable()  # collections during the imports take 20 ms and free nothing; the supervisor enables it again
+    suspend_collections()  # the supervisor resumes them
 
 from dataclasses import replace
 

@@ -75,7 +75,8 @@ def _forwarding_handler(call: Call, callers: Callers, path: str) -> UnaryHandler
         except ApiError as error:
             connection.fail(stream_id, *error.status)
         except AdmissionPending as pending:
-            pending.enqueue(retry_callback(handle, connection, stream_id, head, message), len(message))
+            again = _forwarding_handler(call, callers, path)  # naming `handle` here would be a cycle
+            pending.enqueue(retry_callback(again, connection, stream_id, head, message), len(message))
         else:
             done = partial(respond, connection, stream_id)
             if response_filter is not None:
@@ -181,7 +182,7 @@ class Relay:
         if self._cancelled:
             return False
         if self._caller.tenant is not None and (error := self._caller.tenant.read_rate_error(self.path)):
-            self.end(error.status)
+            self.end(error)
         else:
             self._charge_budget()
             self._open_upstream()

@@ -211,7 +211,7 @@ class BudgetedCall:
             self._respond(Code.CANCELLED, CANCELLED_TEXT, b"")
             return False
         if self._caller.tenant is not None and (error := self._caller.tenant.read_rate_error(self.path)):
-            self._respond(*error.status, b"")
+            self._respond(*error, b"")
             return False
         self._has_slot = True
         self.send()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import random
 import ssl
 import time
@@ -16,6 +15,7 @@ import uvloop
 
 from kvorum.base.protocol.methods import RANGE
 from kvorum.base.runtime import malloc
+from kvorum.base.runtime.collector import YOUNG_INTERVAL_S, Collector, collector_metrics
 from kvorum.base.runtime.side_thread import SideThread
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.log_output import dropped_lines
@@ -238,6 +238,7 @@ class Proxy:
             "kvorum_grpc_proxy_endpoint_changes_total": self.upstream.endpoint_changes,
             "kvorum_grpc_proxy_endpoint_serving": int(self.upstream.serving and self._prober.is_ready),
             "kvorum_log_dropped_lines_total": dropped_lines(),
+            **collector_metrics(),
             "kvorum_grpc_proxy_client_connections": self.server.connections_open,
             "kvorum_grpc_proxy_client_received_bytes_total": self.server.bytes_received,
             "kvorum_grpc_proxy_client_sent_bytes_total": self.server.bytes_sent,
@@ -305,6 +306,11 @@ def run(worker: WorkerContext, logger: Logger, control: Control) -> None:
         runner.run(_run(worker, logger, control))
 
 
+def _tick_collector(collector: Collector) -> None:
+    collector.tick(time.monotonic())
+    asyncio.get_running_loop().call_later(2 * YOUNG_INTERVAL_S, _tick_collector, collector)
+
+
 async def _run(worker: WorkerContext, logger: Logger, control: Control) -> None:
     loop = asyncio.get_running_loop()
     stopped, drained = asyncio.Event(), asyncio.Event()
@@ -321,9 +327,7 @@ async def _run(worker: WorkerContext, logger: Logger, control: Control) -> None:
     control.attach(lambda: (drained if stopped.is_set() else stopped).set(), proxy.reload)
     await proxy.listen()
     control.ready()
-    # The cores make no cycles, so a collection would only cost time.
-    gc.freeze()
-    gc.disable()
+    _tick_collector(Collector())
     await stopped.wait()
     if worker.config.drain_period_s and not drained.is_set():
         draining = proxy.spawn(proxy.drain())

@@ -114,7 +114,7 @@ class WindowCall:
             self._sent.abandon()
 
     def finish(self, code: int, text: str, reply: bytes) -> None:
-        done, self._done = self._done, ignore  # it may refer to this call, and workers do not collect cycles
+        done, self._done = self._done, ignore  # it may refer to this call, which would be a cycle
         done(code, text, reply)
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import gc
 import sys
+import time
 from functools import partial
 
 from kvorum.base.runtime import malloc
+from kvorum.base.runtime.collector import Collector
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.apply.builder import ApplyComponents
 from kvorum.node.apply.host.host import ProcessHost, Stopped
@@ -46,12 +47,12 @@ def _run(child: ChildContext) -> None:
     except Stopped:
         links.close()
         return
-    gc.freeze()
-    gc.disable()
+    collector = Collector()
     child.lifeline.report_ready()
     apply.start()
     reader = BlockingReader(links, child.lifeline)
     while (arrivals := reader.wait(apply.poll_timeout_s())) is not None:
         apply.run_once(arrivals)
+        collector.tick(time.monotonic())
     links.close()
     apply.close()

@@ -1,6 +1,5 @@
 """The context and entry point of the supervisor's child processes."""
 
-import gc
 import os
 import sys
 import traceback
@@ -11,6 +10,7 @@ from types import ModuleType
 from typing import Final
 
 from kvorum.base.net.urls import Url
+from kvorum.base.runtime.collector import resume_collections, suspend_collections
 from kvorum.base.runtime.lifeline import InheritedFd, Lifeline, tie_to_parent
 from kvorum.base.runtime.socket_dir import SocketDir
 from kvorum.base.telemetry.log import Logger
@@ -102,16 +102,12 @@ class ChildContext:
 
 
 def load_code(name: str) -> ModuleType:
-    """Imports a module, and excludes all objects so far from garbage collection.
-
-    A collection would free nothing, and write to pages that a fork shares.
-    """
-    gc.disable()
+    """Imports a module, and excludes all objects so far from garbage collection."""
+    suspend_collections()
     try:
         return import_module(name)
     finally:
-        gc.freeze()
-        gc.enable()
+        resume_collections()
 
 
 def run_child(child: ChildContext, entry: str) -> None:

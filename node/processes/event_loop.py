@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import time
 from collections.abc import Callable
 from typing import Final, Protocol
 
 import uvloop
 
+from kvorum.base.runtime.collector import Collector
 from kvorum.base.runtime.fd_limits import FdMonitor
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.links.link_zmq import Links, LoopReader
@@ -71,11 +71,13 @@ async def _run(child: ChildContext, build: Callable[[Fail], Shell]) -> None:
     tick = fatal_on_error(shell.tick)
 
     fd_monitor = FdMonitor(Logger.open(child.config.log))
+    collector = Collector()
 
     def on_tick() -> None:
         now_s = time.monotonic()
         child.lifeline.heartbeat(now_s)
         fd_monitor.check(now_s)
+        collector.tick(now_s)
         tick()
         loop.call_later(TICK_S, on_tick)
 
@@ -92,9 +94,6 @@ async def _run(child: ChildContext, build: Callable[[Fail], Shell]) -> None:
     LoopReader(shell.links.data_fds, fatal_on_error(shell.on_data), loop.add_reader, loop.call_soon)
     loop.add_reader(child.lifeline.fileno(), on_lifeline)
     on_tick()
-    # The cores create no cycles, so collection only costs time. Exclude startup objects permanently.
-    gc.freeze()
-    gc.disable()
     await stopped.wait()
     if failures:
         raise failures[0]

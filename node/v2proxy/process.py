@@ -1,7 +1,6 @@
 """Starts, runs and stops the proxy."""
 
 import asyncio
-import gc
 import os
 import random
 import signal
@@ -15,6 +14,7 @@ import uvloop
 
 from kvorum import __version__
 from kvorum.base.net.urls import Url
+from kvorum.base.runtime.collector import resume_collections
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.runtime.fd_limits import FdMonitor, raise_fd_limit
 from kvorum.base.runtime.spawn import STOP_SIGNALS
@@ -49,7 +49,7 @@ def run(config: Config, environ: Mapping[str, str], log: Logger) -> int:
 
     Raises StartFailed, DataDirError, ListenFailed, OSError and Interrupted.
     """
-    gc.enable()
+    resume_collections()
     datadir.prepare_proxy(config.data_dir, log)
     tls.prepare(config, log)
     addresses = [address for address in listeners.configured_listeners(config) if address[1] is not ListenerKind.PEERS]

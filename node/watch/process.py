@@ -6,12 +6,12 @@ catch-up slice, and sends each front one frame.
 
 from __future__ import annotations
 
-import gc
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from kvorum.base.runtime import malloc
+from kvorum.base.runtime.collector import Collector
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.link import Streams
 from kvorum.node.links.link_zmq import Arrivals, BlockingReader, Links
@@ -77,12 +77,12 @@ def main(child: ChildContext) -> None:
         watch = Watch(fronts, links, time.monotonic)
         watch.start()
         child.lifeline.report_ready()
-        gc.collect()
-        gc.freeze()
-        gc.disable()
+        collector = Collector()
         reader = BlockingReader(links, child.lifeline)
         while (arrivals := reader.wait(watch.poll_timeout_s())) is not None:
-            child.lifeline.heartbeat(time.monotonic())
+            now_s = time.monotonic()
+            child.lifeline.heartbeat(now_s)
             watch.run_once(arrivals)
+            collector.tick(now_s)
     finally:
         links.close()

@@ -214,7 +214,7 @@ class _RangeCall(BudgetedCall):
         budget, client, tenant = self._reads.budget, self._client, self._caller.tenant
         is_metered = tenant is not None and self._response_filter is not None
         if tenant is not None and is_metered and (error := tenant.read_rate_error(RANGE)):
-            self.fail(*error.status)
+            self.fail(*error)
             return True
         if not budget.can_share(client, self._connection, self._stream_id, body):
             return False

@@ -29,6 +29,7 @@ async def fetch(endpoint: Endpoint, path: str, tls: ssl.SSLContext | None) -> by
     except TimeoutError:
         raise FetchFailed(f"{endpoint.address}{path}: timed out") from None
     except (OSError, h11.RemoteProtocolError) as error:
+        error.__traceback__ = None  # h11 and asyncio's streams raise it from a frame that refers to it
         raise FetchFailed(f"{endpoint.address}{path}: {error}") from None
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 from collections import Counter
 from collections.abc import Callable, Collection, Coroutine
 from dataclasses import dataclass, replace
@@ -53,7 +52,7 @@ CONFIRM_S: Final = 0.5
 """A call for a missing keyspace waits this long, and for new polls: the keyspace may just have been created."""
 
 SWEEP_BACKENDS: Final = 256
-"""Workers run without the garbage collector, and a backend has reference cycles. So many are freed together."""
+"""Unused cache files are removed after this many backends have been dropped."""
 
 ROUTE_CHANGED: Final = Status(Code.UNAVAILABLE, "kvorum: the route to the keyspace has changed")
 
@@ -448,11 +447,10 @@ class KeyspaceService:
             self._retain_counters(backend.watches.metrics())
             self._dropped_backends += 1
             if self._dropped_backends == SWEEP_BACKENDS:
-                self._loop.call_soon(self._collect_garbage)
+                self._loop.call_soon(self._remove_cache_files)
 
-    def _collect_garbage(self) -> None:
+    def _remove_cache_files(self) -> None:
         self._dropped_backends = 0
-        gc.collect()
         if self._worker.run_dir is not None:
             try:
                 remove_unmapped(Path(self._worker.run_dir).glob("seen-*"))

@@ -207,7 +207,7 @@ class _Call:
             self._retry(None)
 
     def _finish(self, code: int, text: str, reply: bytes) -> None:
-        done, self._done = self._done, ignore  # it may refer to this call, and workers do not collect cycles
+        done, self._done = self._done, ignore  # it may refer to this call, which would be a cycle
         done(code, text, reply)
 
     def _hold(self, text: str) -> None:

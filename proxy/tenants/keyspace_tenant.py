@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from kvorum.base.protocol import keyspaces
 from kvorum.base.protocol import methods as paths
+from kvorum.errors import ApiError
 from kvorum.pb.election_pb2 import CampaignRequest, ProclaimRequest
 from kvorum.pb.lock_pb2 import LockRequest
 from kvorum.pb.rpc_pb2 import (
@@ -93,7 +94,7 @@ class KeyspaceTenant(Tenant):
             return message, ReadMeter(self.read_rate)
         may_return_keys = metering[1](request)
         if may_return_keys and (error := self.read_rate_error(path)):
-            raise error
+            raise ApiError(error)
         if path in _WRITES:
             size_bytes = written_bytes(request, _unknown_value_bytes if write_rate.limit else None)
             if size_bytes and write_rate.is_exceeded:

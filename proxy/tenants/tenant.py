@@ -141,10 +141,10 @@ class Tenant(ABC):
             code = Code.UNAVAILABLE if path == paths.AUTHENTICATE else Code.RESOURCE_EXHAUSTED
             raise self._limit_error("requests_per_second", f"{self.limits.requests_per_second:g}", code)
 
-    def read_rate_error(self, path: str) -> ApiError | None:
+    def read_rate_error(self, path: str) -> Status | None:
         """Rejects a call that returns keys while the tenant is over its rate. A queued call is checked again."""
         if path in READS and self.read_rate.is_exceeded:
-            return self._limit_error("read_bytes_per_second", self.read_rate.limit)
+            return self._limit_error("read_bytes_per_second", self.read_rate.limit).status
         return None
 
     def _limit_error(self, limit: str, maximum: object, code: Code = Code.RESOURCE_EXHAUSTED) -> ApiError:

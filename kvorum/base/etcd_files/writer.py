@@ -121,11 +121,13 @@ def _write_tree(pages: _PageWriter, rows: Iterable[Row]) -> int | None:
     levels: list[_Level] = []
 
     def add(height: int, key: bytes, page: int) -> None:
-        if height == len(levels):
-            levels.append(_Level())
-        full = levels[height].add(key, page)
-        if full is not None:
-            add(height + 1, full[0][0], pages.write_branch(full))
+        while True:
+            if height == len(levels):
+                levels.append(_Level())
+            full = levels[height].add(key, page)
+            if full is None:
+                return
+            height, key, page = height + 1, full[0][0], pages.write_branch(full)
 
     last = b""
     for data in _leaves(rows):

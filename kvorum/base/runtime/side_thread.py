@@ -41,7 +41,7 @@ class SideThread:
             sys.setswitchinterval(SWITCH_INTERVAL_S)
             self._executor = ThreadPoolExecutor(1, "side")
         # Not loop.run_in_executor: its two futures form a reference cycle that holds the result (200 KiB for a metrics
-        # scrape), and fronts run without the cyclic garbage collector.
+        # scrape), and servers must create none.
         self._executor.submit(self._run, work, on_done)
 
     def close(self) -> None:

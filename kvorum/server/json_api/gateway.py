@@ -269,7 +269,7 @@ class JsonCall:
 
     def _mark_responded(self) -> None:
         self._responded = True
-        self._on_cancel = None  # break the reference cycle, which would never be collected
+        self._on_cancel = None  # break the reference cycle
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -324,7 +324,7 @@ class BodyStream:
 
     def _close(self) -> None:
         self._closed = True
-        self._handler = None  # break the reference cycle, which would never be collected
+        self._handler = None  # break the reference cycle
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -146,7 +146,7 @@ class PrefixTenant(Tenant):
         upstream_request, strip = rewrite(namespace, message, requests.append)
         if strip is not None:
             if error := self.read_rate_error(path):
-                raise error
+                raise ApiError(error)
             strip = partial(_strip_and_charge, self.read_rate, strip)
         lease_limit = self.limits.leases if path in _LEASE_OF_REPLY and not requests[0].lease else None
         if lease_limit is not None and not self.leases.admits(lease_limit):

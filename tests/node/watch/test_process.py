@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import ANY, Mock
 
 import orjson
 import pytest
@@ -70,7 +70,7 @@ def wait(poll: Callable[[], list[Frame]]) -> list[Frame]:
 @pytest.fixture
 def member(monkeypatch: pytest.MonkeyPatch) -> Iterator[Member]:
     # Undoing a freeze would also undo that of tests/conftest.py, and slow down all later garbage collections.
-    monkeypatch.setattr(process, "gc", Mock())
+    monkeypatch.setattr(process, "Collector", Mock())
     with tempfile.TemporaryDirectory(prefix="kv") as run_dir:
         started = Member(run_dir)
         try:
@@ -114,6 +114,7 @@ def test_event_from_apply_reaches_front_through_watch_process(member: Member) ->
         "etcd_debugging_mvcc_slow_watcher_total": 0,
         "etcd_debugging_mvcc_pending_events_total": 0,
         "kvorum_log_dropped_lines_total": dropped_lines(),  # of this process, so other tests count too
+        "kvorum_gc_collected_objects_total": ANY,
     }
 
 

@@ -18,33 +18,43 @@ def write_each(streams: Sequence[ReplyStream], framed: bytes, messages: int) -> 
     connection already has output in this iteration and should need at most one more write.
     """
     size = len(framed)
-    total = size + frames.HEADER_SIZE
     if size > frames.DEFAULT_FRAME_SIZE:  # the frame size that every peer accepts
         return list(range(len(streams)))
     skipped: list[int] = []
     stream_id = 0
     frame = b""
+    first: ServerStream | None = None  # of a run of streams with one route and server, whose writes count together
+    route = None
+    writes = flush_count = 0
     for index, stream in enumerate(streams):
         if type(stream) is not ServerStream:
             skipped.append(index)
             continue
         connection = stream.connection
-        shared = connection.shared
+        if stream.route is not route:
+            _count(first, writes, size, messages)
+            first, route, writes, flush_count = stream, stream.route, 0, connection.shared.flush_count
         write = connection.write_direct
         if (
             connection.dirty
             or write is None
-            or connection.direct_write_flush_count == shared.flush_count
+            or connection.direct_write_flush_count == flush_count
             or not stream.response_started
             or not connection.try_charge(stream, size)
         ):
             skipped.append(index)
             continue
-        connection.direct_write_flush_count = shared.flush_count
-        stream.route.sent += messages
+        connection.direct_write_flush_count = flush_count
         if stream.id != stream_id:  # most clients watch on their connection's first stream
             stream_id = stream.id
             frame = frames.pack_head(size << 8, 0, stream_id) + framed
-        shared.sent_bytes += total
+        writes += 1
         write(frame)
+    _count(first, writes, size, messages)
     return skipped
+
+
+def _count(stream: ServerStream | None, writes: int, size: int, messages: int) -> None:
+    if stream is not None:
+        stream.route.sent += writes * messages
+        stream.connection.shared.sent_bytes += writes * (size + frames.HEADER_SIZE)

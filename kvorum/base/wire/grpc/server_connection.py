@@ -336,8 +336,10 @@ class ServerConnection(Connection):
 
     def tick(self, now: float) -> None:
         """Checks timeouts; called about once a second, but see `quiet_until`."""
-        for stream in list(self._bodies.discarded.values()):
-            self.stop_request(stream)
+        if self._bodies.has_discarded:
+            self._bodies.has_discarded = False
+            for stream in [stream for stream in self.streams.values() if isinstance(stream, DiscardedRequest)]:
+                self.stop_request(stream)
         self._flood.tick(self.last_stream_id)
         try:
             self.keepalive.tick(self, now)
@@ -348,7 +350,7 @@ class ServerConnection(Connection):
     def quiet_until(self, now: float) -> float:
         """After a tick: the time before which no other is needed, unless a call starts or the connection drains."""
         has_recent_call = not self.last_stream_id or self._flood.aged_id != self.last_stream_id
-        if has_recent_call or self._bodies.has_served_http or self._bodies.discarded:
+        if has_recent_call or self._bodies.has_served_http:
             return now
         return self.keepalive.next_tick_at(self, now)
 
@@ -540,7 +542,8 @@ class ServerConnection(Connection):
             self._remember_reset(stream_id)
 
     def _discard_request(self, stream_id: int, recv_window: int) -> None:
-        self.streams[stream_id] = self._bodies.discarded[stream_id] = DiscardedRequest(stream_id, recv_window)
+        self._bodies.has_discarded = True
+        self.streams[stream_id] = DiscardedRequest(stream_id, recv_window)
 
     def _matches_length(self, stream_id: int, size_bytes: int, end_stream: bool) -> bool:
         """Resets a request whose data contradicts its content-length."""
@@ -607,8 +610,6 @@ class ServerConnection(Connection):
     def _remove_stream(self, stream: OpenStream) -> None:
         super()._remove_stream(stream)
         self._on_finished(stream)
-        if self._bodies.discarded:
-            self._bodies.discarded.pop(stream.id, None)
         if stream.reader is not None:
             held_bytes = stream.reader.held_bytes
             if held_bytes:

@@ -98,7 +98,8 @@ class Http1Connection(asyncio.Protocol):
         self._is_h11_idle = False
         if self._waits_for_body():
             self._waiting_since = self._time()
-        self._receive(data)
+        self._h11.receive_data(data)
+        self._pump()
 
     def eof_received(self) -> bool:
         if self._upgraded_protocol is not None:
@@ -285,14 +286,6 @@ class Http1Connection(asyncio.Protocol):
         exchange = self._exchange
         return exchange is not None and exchange.reads_body and not self._paused["body"] and self._is_body_incomplete()
 
-    def _receive(self, data: bytes) -> None:
-        try:
-            self._h11.receive_data(data)
-        except h11.RemoteProtocolError as error:
-            self._reject(error.error_status_hint, str(error))
-            return
-        self._pump()
-
     def _pump(self) -> None:
         """Processes h11 events for as long as the exchange accepts them."""
         if self._pumping:
@@ -307,6 +300,7 @@ class Http1Connection(asyncio.Protocol):
             ):
                 pass
         except h11.RemoteProtocolError as error:
+            error.__traceback__ = None  # h11 raises it from a frame that refers to it, which is a cycle
             self._reject(error.error_status_hint, str(error))
         finally:
             self._pumping = False

@@ -108,31 +108,32 @@ class Connection(Sender):
         if self._unparsed:
             data = self._unparsed + data
         try:
-            self._unparsed = self._parse_frames(data) if self.ready else self._parse_preface(data)
+            pos = self._parse_frames(data) if self.ready else self._parse_preface(data)
         except ProtocolViolation as violation:
             self._fail(violation)
             return
+        self._unparsed = data[pos:] if pos < len(data) else b""
         windows = self.windows
         if windows.unfinished_bytes or windows.is_throttling:
             self.send_control(windows.regulate())  # first, so that a smaller stream window precedes more credit
         if windows.connection_window < self.limits.connection_window_bytes >> 1:
             self.send_control(windows.replenish_connection())
 
-    def _parse_preface(self, data: bytes) -> bytes:
+    def _parse_preface(self, data: bytes) -> int:
         """As `_parse_frames`, for the first input. It consumes nothing until SETTINGS is complete (section 3.4)."""
         preface = b"" if self.is_client else frames.PREFACE
         if not preface.startswith(data[: len(preface)]):
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "bad preface")
         if len(data) < len(preface) + frames.HEADER_SIZE:
-            return data
+            return 0
         length, flags, _ = unpack_head(data, len(preface))
         if length >> 8 <= frames.DEFAULT_FRAME_SIZE and (length & 0xFF != frames.SETTINGS or flags & frames.ACK):
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "first frame is not SETTINGS")
-        rest = self._parse_frames(data[len(preface) :])
-        return rest if self.ready else data
+        pos = len(preface) + self._parse_frames(data[len(preface) :])
+        return pos if self.ready else 0
 
-    def _parse_frames(self, data: bytes) -> bytes:
-        """Handles the complete frames, and returns the rest."""
+    def _parse_frames(self, data: bytes) -> int:
+        """Handles the complete frames, and returns the offset after them."""
         pos = 0
         size = len(data)
         while size - pos >= 9 and not self.closed:
@@ -176,7 +177,7 @@ class Connection(Sender):
             else:
                 self._on_data_frame(flags, stream_id, data, start, end)
             pos = end
-        return data[pos:]
+        return pos
 
     @property
     def missing_frame_bytes(self) -> int:

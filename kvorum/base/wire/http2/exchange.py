@@ -243,12 +243,13 @@ class DiscardedRequest(Stream):
 class RequestBodies:
     """A connection's state for request bodies that gRPC's framing does not cover."""
 
-    __slots__ = ("discarded", "has_served_http", "remaining_bytes")
+    __slots__ = ("has_discarded", "has_served_http", "remaining_bytes")
 
     def __init__(self) -> None:
         self.remaining_bytes: dict[int, int] = {}
         """The bytes still to come of each request with a content-length."""
-        self.discarded: dict[int, DiscardedRequest] = {}
+        self.has_discarded = False
+        """Whether a `DiscardedRequest` was opened since the last tick."""
         self.has_served_http = False
         """If so, a request may be discarded at any time."""
 

@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
+from kvorum.base.wire.exchange import EncodedFields
 from kvorum.base.wire.http1.connection import Http1Connection, Http1Exchange
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.transport.linger import STALL_S
@@ -133,3 +134,12 @@ def test_retired_connection_waits_longer_for_a_client_with_an_unread_response(bu
         assert transport.is_aborted
 
     asyncio.run(test())
+
+
+def test_response_with_encoded_fields_equals_the_general_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    def writes(fields):
+        request = b"GET / HTTP/1.1\r\nhost: a\r\n\r\n"
+        return asyncio.run(serve_requests(lambda exchange: exchange.respond(200, fields, b"body"), request)).writes
+
+    monkeypatch.setattr("time.time", lambda: 1e9)
+    assert writes(EncodedFields(b"A: b\r\n")) == writes([(b"A", b"b")]) != []
