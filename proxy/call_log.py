@@ -28,14 +28,14 @@ class CallLog:
 
     def _wrap_unary(self, path: str, handler: UnaryHandler) -> UnaryHandler:
         def handle(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-            on_end = partial(self._log_call, "unary", path, connection.peer, self._now())
+            on_end = partial(self._log_call, "unary", path, connection.peer.address, self._now())
             handler(ObservedSink(connection, on_end), stream_id, head, message)  # type: ignore[arg-type]  # duck-typed wrapper
 
         return handle
 
     def _wrap_stream(self, path: str, opener: StreamOpen) -> StreamOpen:
         def open_(stream: ServerStream, head: Head) -> StreamHandler | None:
-            on_end = partial(self._log_call, "streaming", path, stream.connection.peer, self._now())
+            on_end = partial(self._log_call, "streaming", path, stream.connection.peer.address, self._now())
             observed = ObservedStream(stream, on_end)
             handler = opener(observed, head)  # type: ignore[arg-type]  # duck-typed wrapper
             return None if handler is None else ObservedHandler(handler, observed)

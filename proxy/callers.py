@@ -13,12 +13,11 @@ from kvorum.base.upstream.upstream import encode_metadata
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.reply_budget import connection_of
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.errors import ApiError, Status
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, rewrite_request
-from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, Peer, Tenant
+from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, Credentials, Tenant
 from kvorum.proxy.tenants.tenants import REASSIGNED, Tenants
 from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens, jwt_username, strip_bearer
 
@@ -34,7 +33,7 @@ MAX_CALLERS: Final = 4096
 class Caller:
     """A client identity. Calls with equal identities may share upstream calls."""
 
-    __slots__ = ("hasleader", "is_unscoped", "keyspace", "metadata", "namespace", "peer", "tenant", "token")
+    __slots__ = ("credentials", "hasleader", "is_unscoped", "keyspace", "metadata", "namespace", "tenant", "token")
 
     def __init__(
         self,
@@ -43,7 +42,7 @@ class Caller:
         metadata: Fields,
         namespace: Namespace | None,
         tenant: Tenant | None,
-        peer: Peer | None = None,
+        credentials: Credentials | None = None,
     ) -> None:
         self.token = token
         self.hasleader = hasleader
@@ -51,7 +50,7 @@ class Caller:
         """For the upstream: token, hasleader, version."""
         self.namespace = namespace
         self.tenant = tenant
-        self.peer = peer
+        self.credentials = credentials
         """Only with a tenant."""
         self.keyspace = "" if tenant is None else tenant.keyspace
         self.is_unscoped = namespace is None and tenant is None
@@ -63,7 +62,7 @@ class Caller:
 
     def budget_client(self, connection: ServerConnection) -> Hashable:
         """Whose share of the reply budget a call on this connection uses."""
-        return self.tenant or connection_of(connection) or connection
+        return self.tenant or connection.grpc_connection or connection
 
     def admit(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
         """Admits a call. Returns the upstream request and an optional response filter.
@@ -124,15 +123,14 @@ class Callers:
 
     def tenant_of(self, connection: ServerConnection) -> Hashable:
         """The tenant of a connection's last call, or else of its certificate; otherwise its common name."""
-        tenants, name = self._tenants, connection.peer_common_name
+        tenants, name = self._tenants, connection.peer.common_name
         if connection.context is not None and (tenant := connection.context.caller.tenant) is not None:
             return cast(Tenant, tenant)
         if tenants is not None and name is not None:
             with suppress(ApiError):  # its calls will fail with that
-                peer = Peer(
-                    name, connection.peer_certificate, ""
-                )  # a revoked one must not use the tenant's connections
-                owner = tenants.find_keyspace_tenant(peer) or tenants.find(None, name, "")
+                # A revoked certificate must not use the tenant's connections.
+                credentials = Credentials(name, connection.peer.certificate, "")
+                owner = tenants.find_keyspace_tenant(credentials) or tenants.find(None, name, "")
                 if owner is not None and owner is not tenants.find(None, None, ""):
                     return owner
         return name or ""
@@ -156,22 +154,23 @@ class Callers:
         token = next((forwarded[name][0] for name in FORWARDED_METADATA[:2] if name in forwarded), "")
         hasleader = "true" in forwarded.get("hasleader", ())
         if self._tenants is not None:
-            peer = Peer(connection.peer_common_name, connection.peer_certificate, head.authority)
-            owner = self._tenants.find_keyspace_tenant(peer)
+            credentials = Credentials(connection.peer.common_name, connection.peer.certificate, head.authority)
+            owner = self._tenants.find_keyspace_tenant(credentials)
             if owner is not None:  # its users and tokens mean nothing in the default keyspace
-                return Caller(token, hasleader, fields, None, owner, peer)
+                return Caller(token, hasleader, fields, None, owner, credentials)
             if head.path in PUBLIC_METHODS and (head.path != AUTHENTICATE or self._tenants.serves_default_keyspace):
                 return Caller(token, hasleader, fields, None, None)
-        key = (fields, head.authority, connection.peer_common_name)
+        key = (fields, head.authority, connection.peer.common_name)
         caller = self._callers.get(key)
         if caller is None:
-            namespace, tenant, shared_peer = self._namespace, None, None
+            namespace, tenant, shared_credentials = self._namespace, None, None
             if self._tenants is not None:
                 tenant = self._find_tenant(connection, head, token, fields)
-                namespace, shared_peer = tenant.namespace, Peer(connection.peer_common_name, None, head.authority)
+                namespace = tenant.namespace
+                shared_credentials = Credentials(connection.peer.common_name, None, head.authority)
             if len(self._callers) >= MAX_CALLERS:
                 self._callers.clear()
-            caller = self._callers[key] = Caller(token, hasleader, fields, namespace, tenant, shared_peer)
+            caller = self._callers[key] = Caller(token, hasleader, fields, namespace, tenant, shared_credentials)
         return caller
 
     def _find_tenant(self, connection: ServerConnection, head: Head, token: str, fields: Fields) -> Tenant:
@@ -187,7 +186,7 @@ class Callers:
                 if claimed_user is None:
                     raise AdmissionPending(partial(tokens.probe_users, bare_token, tenants.users, fields))
                 raise AdmissionPending(partial(tokens.verify_user, bare_token, claimed_user, fields))
-        tenant = tenants.find(user, connection.peer_common_name, head.authority)
+        tenant = tenants.find(user, connection.peer.common_name, head.authority)
         if tenant is None:
             raise ApiError(tenants.unknown_caller_error)
         return tenant

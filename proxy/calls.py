@@ -53,12 +53,6 @@ def respond_filtered(
     respond(connection, stream_id, *response_filter.filter_unary(code, text, message))
 
 
-def abandon(sent: object) -> None:
-    """Cancels a read at the member. `sent` is the result of the transport's `call`; key leasing returns none."""
-    if hasattr(sent, "abandon"):
-        sent.abandon()
-
-
 def pass_through(call: Call, callers: Callers, paths: Iterable[str]) -> dict[str, UnaryHandler]:
     """Unary handlers that forward through `call`. Messages are parsed only if the namespace requires it."""
     return {path: _forwarding_handler(call, callers, path) for path in paths}
@@ -82,8 +76,8 @@ def _forwarding_handler(call: Call, callers: Callers, path: str) -> UnaryHandler
             if response_filter is not None:
                 done = partial(respond_filtered, response_filter, connection, stream_id)
             sent = call(path, request, done, caller.metadata, head.timeout_s)
-            if is_long_read:
-                connection.on_abandon(stream_id, partial(abandon, sent))
+            if is_long_read and sent is not None:
+                connection.on_abandon(stream_id, sent.abandon)
 
     return handle
 
@@ -169,7 +163,7 @@ class Relay:
             pending.enqueue(partial(self._retry_admission, message), len(message))
         else:
             if self._caller.tenant is not None:
-                self._caller.tenant.streams[self] = self.end, self._caller.peer
+                self._caller.tenant.streams[self] = self.end, self._caller.credentials
             connection = self.stream.connection
             if self._budget is None:
                 self._open_upstream()

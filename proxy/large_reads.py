@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.protocol.methods import DELETE_RANGE, TXN
-from kvorum.base.upstream.interfaces import Call, Transport
+from kvorum.base.upstream.interfaces import Call, SentCall, Transport
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT, PIECEWISE_BYTES
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.reply_budget import LARGE_REPLY_BYTES, ReplyBudget, is_call_closed
@@ -128,15 +128,15 @@ class BudgetedCall:
         self._response_filter = response_filter
         self._has_slot = False
         self._held_since = 0.0  # of its first rejection
-        self._sent: object = None
+        self._sent: SentCall | None = None
 
     def cancel_if_abandoned(self) -> None:
         """For a call that may be a long read."""
         self._connection.on_abandon(self._stream_id, self._on_abandoned)
 
     def _on_abandoned(self) -> None:
-        if self._is_idempotent():
-            calls.abandon(self._sent)
+        if self._sent is not None and self._is_idempotent():
+            self._sent.abandon()
 
     def send(self) -> None:
         """Forwards the request, now or in the client's turn."""

@@ -9,13 +9,22 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from kvorum import errors
 from kvorum.base.tenancy.call_window import CallWindow, QueueMemory
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S, PendingCall, Upstream
-from kvorum.base.wire.grpc.calls import CANCELLED_TEXT, ClientStream, Fields, UnaryDone, ignore
+from kvorum.base.wire.grpc.calls import (
+    CANCELLED_TEXT,
+    ClientStream,
+    Fields,
+    PieceConsumer,
+    PieceReceiver,
+    UnaryDone,
+    ignore,
+    piece_consumer,
+)
 from kvorum.errors import Code, Status
 
 WINDOW_CALLS: Final = 384
@@ -87,7 +96,7 @@ class UpstreamShare:
             share.defer(stream.resume_reading)
 
 
-class WindowCall:
+class WindowCall(PieceReceiver):
     """A unary call; the upstream calls it with the outcome."""
 
     __slots__ = ("_done", "_sent", "_share", "_size_bytes", "is_abandoned")
@@ -99,10 +108,8 @@ class WindowCall:
         self._sent: PendingCall | None = None
         self.is_abandoned = False
 
-    @property
-    def receive_pieces(self) -> Any:
-        """See PIECEWISE_BYTES."""
-        return getattr(self._done, "receive_pieces", None)
+    def receive_pieces(self, size_bytes: int) -> PieceConsumer | None:
+        return piece_consumer(self._done, size_bytes)
 
     def send(self, path: str, message: bytes, metadata: Fields, timeout_s: float | None) -> None:
         self._share.window.enter(self._size_bytes)

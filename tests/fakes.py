@@ -7,7 +7,9 @@ import io
 import sys
 from collections.abc import Callable, Mapping
 
+from kvorum.base.wire import routes
 from kvorum.base.wire.grpc.codec import Metadata
+from kvorum.base.wire.peer import NO_PEER
 
 
 class Head:
@@ -17,7 +19,7 @@ class Head:
         self.metadata = metadata or {}
 
 
-class Sink:
+class Sink(routes.Sink):
     """Records unary responses: (token, message), ("part", token, message) or (token, code, text)."""
 
     def __init__(self) -> None:
@@ -40,6 +42,8 @@ class Sink:
 
 class Stream:
     """The server side of a stream. It is writable for `capacity` messages; sending after the end fails."""
+
+    peer = NO_PEER
 
     def __init__(self, capacity: int = sys.maxsize) -> None:
         self.capacity = capacity

@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 
 from kvorum.base.wire.exchange import Fields
 from kvorum.base.wire.grpc.server_connection import CancelReason
+from kvorum.base.wire.peer import Peer
 
 T = TypeVar("T")
 
@@ -24,9 +25,7 @@ class FakeExchange:
     def __init__(self, method: str, target: str, headers: dict[str, str] | None = None) -> None:
         self.method = method
         self.target = target
-        self.peer = "192.0.2.1:4711"
-        self.peer_common_name: str | None = None
-        self.peer_certificate: bytes | None = None
+        self.peer = Peer("192.0.2.1:4711")
         self.headers = [(name.lower().encode(), value.encode()) for name, value in (headers or {}).items()]
         self.writable = True
         self.on_disconnect: Callable[[], None] | None = None

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kvorum.base.protocol import keyspaces
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.routes import Sink
 from kvorum.node.front.keyspaces.operators import OperatorAuth, credential_of
 from kvorum.node.front.keyspaces.router import STREAMS
 from kvorum.node.front.member import ANONYMOUS, Member, resolve_user, with_credentials
@@ -64,10 +65,10 @@ class MemberAuditor(Auditor):
         return handle
 
 
-def _find_user(member: Member, call: Call, sink: object, head: Head) -> None:
+def _find_user(member: Member, call: Call, sink: Sink, head: Head) -> None:
     """A token that is not cached is looked up once, for this and for the handler, and this gets the result first."""
     if member.calls.auth_enabled:
-        cached = member.metadata_cache.get((id(head.metadata), getattr(sink, "peer_common_name", None)))
+        cached = member.metadata_cache.get((id(head.metadata), sink.peer.auth_name))
         if cached is not None and cached.epoch == member.tokens.epoch:
             call.user = cached.caller.user[_NAME_AT:].decode()
         else:

@@ -11,7 +11,6 @@ from typing import Any, Final, NamedTuple, Protocol
 from kvorum import errors
 from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.base.wire.routes import CancelReason, ReplyStream, Sink
-from kvorum.node.front.dispatch.calls import ClientSink
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.links.requests import MAX_NAME_BYTES, AuthMethod, Op, pack_rejected_user, pack_user
 
@@ -89,9 +88,9 @@ Handler = Callable[[Sink, int, Caller, bytes], None]
 RejectionCallback = Callable[[int, str], object]
 """Receives the gRPC code and text of a rejection."""
 
-ClientHandler = Callable[[ClientSink, int, Caller, bytes], None]
+ClientHandler = Callable[[Sink, int, Caller, bytes], None]
 
-UnaryHandler = Callable[[ClientSink, int, CallHeaders, bytes], None]
+UnaryHandler = Callable[[Sink, int, CallHeaders, bytes], None]
 """The handler that gRPC and the JSON gateway call; `with_admission` derives a Caller from the headers."""
 
 
@@ -206,13 +205,14 @@ def with_admission(
     member: Member, handler: ClientHandler, learner_serves: Callable[[bytes], bool] = lambda _message: False
 ) -> UnaryHandler:
     """Wraps a unary handler in the admission checks. `learner_serves` selects what a learner serves (M25)."""
+    new_handler = partial(with_admission, member, handler, learner_serves)  # `handle` naming itself would be a cycle
 
-    def handle(sink: ClientSink, token: int, head: CallHeaders, message: bytes) -> None:
+    def handle(sink: Sink, token: int, head: CallHeaders, message: bytes) -> None:
         if member.is_learner and not learner_serves(message):
             sink.fail(token, *errors.NOT_SUPPORTED_FOR_LEARNER)
             return
         if member.calls.auth_enabled:
-            cached = member.metadata_cache.get((id(head.metadata), getattr(sink, "peer_common_name", None)))
+            cached = member.metadata_cache.get((id(head.metadata), sink.peer.auth_name))
             if (
                 cached is not None
                 and cached.epoch == member.tokens.epoch
@@ -236,12 +236,8 @@ def with_admission(
                 handler(sink, token, authenticated, message)
         else:
             metadata = head.metadata
-            if (
-                (member.client_cert_auth and getattr(sink, "peer_common_name", None))
-                or "token" in metadata
-                or "authorization" in metadata
-            ):
-                sink = AuthRetrySink(member, sink, handle, head, message)
+            if (member.client_cert_auth and sink.peer.auth_name) or "token" in metadata or "authorization" in metadata:
+                sink = AuthRetrySink(member, sink, new_handler, head, message)
             handler(sink, token, caller, message)
 
     return handle
@@ -255,7 +251,7 @@ def _cache_caller(member: Member, head: CallHeaders, sink: Sink, caller: Caller)
             label = ("other", "unary")
         if len(member.metadata_cache) >= MAX_CACHED_METADATA:
             member.metadata_cache.clear()
-        key = (id(head.metadata), getattr(sink, "peer_common_name", None))
+        key = (id(head.metadata), sink.peer.auth_name)
         member.metadata_cache[key] = CachedMetadata(head.metadata, member.tokens.epoch, caller, label)
 
 
@@ -286,13 +282,13 @@ def register_stream(member: Member, handler: StreamHandler, stream: ReplyStream,
 BEARER: Final = "Bearer "
 
 
-def with_credentials(caller: Caller, head: CallHeaders, sink: object) -> Caller:
+def with_credentials(caller: Caller, head: CallHeaders, sink: Sink | ReplyStream) -> Caller:
     """Adds the caller's credentials (A15)."""
     values = head.metadata.get("token") or head.metadata.get("authorization")
     if values:
         text = values[0] if isinstance(values[0], str) else values[0].decode("latin-1")
         return Caller(caller.needs_leader, b"", text.removeprefix(BEARER))
-    name = getattr(sink, "peer_common_name", None)  # absent for the JSON gateway, which uses only tokens (A55)
+    name = sink.peer.auth_name
     return Caller(caller.needs_leader, b"", None, name) if name else caller
 
 
@@ -329,19 +325,19 @@ class AuthRetrySink:
     __slots__ = ("_call", "_sink", "reply")
 
     def __init__(
-        self, member: Member, sink: ClientSink, handle: UnaryHandler, head: CallHeaders, message: bytes
+        self, member: Member, sink: Sink, new_handler: Callable[[], UnaryHandler], head: CallHeaders, message: bytes
     ) -> None:
         self._sink = sink
-        self._call = (member, handle, head, message)
+        self._call = (member, new_handler, head, message)
         self.reply = sink.reply  # every mTLS call passes here while authentication is disabled
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sink, name)
 
     def fail(self, token: int, code: int, text: str) -> None:
-        member, handle, head, message = self._call
+        member, new_handler, head, message = self._call
         if (code, text) == errors.USER_EMPTY and member.calls.auth_enabled:
-            handle(self._sink, token, head, message)
+            new_handler()(self._sink, token, head, message)
         else:
             self._sink.fail(token, code, text)
 
@@ -350,7 +346,7 @@ class TokenLookupCall:
     """A unary call that resumes once its token is resolved, unless the client has disconnected."""
 
     def __init__(
-        self, member: Member, handler: ClientHandler, sink: ClientSink, token: int, caller: Caller, message: bytes
+        self, member: Member, handler: ClientHandler, sink: Sink, token: int, caller: Caller, message: bytes
     ) -> None:
         self._handler: ClientHandler | None = handler
         self._sink = sink
@@ -368,7 +364,7 @@ class TokenLookupCall:
             self._handler(self._sink, self._token, Caller(self._caller.needs_leader, user), self._message)
 
 
-class _PermissionSink:
+class _PermissionSink(Sink):
     def __init__(self, on_allowed: Callable[[], None], on_rejected: RejectionCallback) -> None:
         self._on_allowed = on_allowed
         self._on_rejected = on_rejected

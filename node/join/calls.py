@@ -69,7 +69,7 @@ class Handlers:
 
         async def respond(connection: ServerConnection, stream_id: int, message: bytes) -> None:
             try:
-                response = await serve(request_type.FromString(message), connection.peer_common_name)
+                response = await serve(request_type.FromString(message), connection.peer.common_name)
             except DecodeError:
                 connection.fail(stream_id, Code.INVALID_ARGUMENT, "kvorum: the request is malformed")
             except ApiError as error:

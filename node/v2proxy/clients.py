@@ -10,7 +10,7 @@ from typing import cast
 from kvorum.base.wire.exchange import Exchange
 from kvorum.base.wire.http1.connection import Http1Connection
 from kvorum.base.wire.limits import ServerLimits
-from kvorum.base.wire.server import peer_name
+from kvorum.base.wire.server import peer_of
 from kvorum.base.wire.transport.sockets import set_tcp_options
 
 Serve = Callable[[Exchange], None]
@@ -38,8 +38,7 @@ class ClientConnections:
             handler,
             self._limits,
             accepted_at=asyncio.get_running_loop().time(),
-            peer=peer_name(transport),
-            peer_common_name=None,
+            peer=peer_of(transport),
             on_lost=self._remove,
         )
         self._open.add(connection)

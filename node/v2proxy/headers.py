@@ -26,7 +26,7 @@ def upstream_request(request: Request, body_bytes: int, default_host: bytes, via
     host = next((value for name, value in exchange.headers if name == b"host"), default_host)
     fields = [(b"Host", host), *_strip_headers(exchange.headers, _DROPPED_REQUEST_HEADERS), (b"Via", via)]
     chain = [value for name, value in exchange.headers if name == b"x-forwarded-for"]
-    if address := split_host_port(exchange.peer):
+    if address := split_host_port(exchange.peer.address):
         chain.append(address[0].encode())
     if chain:
         fields.append((b"X-Forwarded-For", b", ".join(chain)))

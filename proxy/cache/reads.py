@@ -7,11 +7,19 @@ from functools import partial
 from typing import Final
 
 from kvorum.base.protocol.methods import CAMPAIGN, LOCK, RANGE, RANGE_STREAM, WATCH
-from kvorum.base.upstream.interfaces import Transport
+from kvorum.base.upstream.interfaces import SentCall, Transport
 from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.grpc.calls import CANCELLED_TEXT, CallHandler, ClientStream, Fields, UnaryDone
+from kvorum.base.wire.grpc.calls import (
+    CANCELLED_TEXT,
+    CallHandler,
+    ClientStream,
+    Fields,
+    PieceConsumer,
+    PieceReceiver,
+    UnaryDone,
+)
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.reply_budget import LARGE_REPLY_BYTES, connection_of, is_call_closed
+from kvorum.base.wire.grpc.reply_budget import LARGE_REPLY_BYTES, is_call_closed
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.routes import StreamOpen, UnaryHandler
 from kvorum.errors import ApiError, Code
@@ -41,7 +49,7 @@ class InvalidatingUpstream:
         done: UnaryDone,
         metadata: Fields | None = None,
         timeout_s: float | None = None,
-    ) -> object:
+    ) -> SentCall | None:
         if path in ON_SUCCESS:
             done = partial(self._on_response, path, message, done)
         return self._upstream.call(path, message, done, metadata, timeout_s)
@@ -174,12 +182,12 @@ class CachedReads:
         if is_shareable(request):
             call.cancel_if_abandoned()
             # Clients of a Unix socket have the same address.
-            self._lists.add(call, request, hash((connection.peer, id(connection_of(connection)))))
+            self._lists.add(call, request, hash((connection.peer.address, id(connection.grpc_connection))))
         else:
             call.send()
 
 
-class _RangeCall(BudgetedCall):
+class _RangeCall(BudgetedCall, PieceReceiver):
     __slots__ = ("invalidator", "message", "min_revision", "pieces", "shared")
 
     path = RANGE
@@ -240,8 +248,7 @@ class _RangeCall(BudgetedCall):
         if not self._has_slot:  # the others must not wait for this client's share of the budget
             self._share([])
 
-    def receive_pieces(self, size_bytes: int) -> Callable[[bytes | memoryview], None]:
-        """See PIECEWISE_BYTES."""
+    def receive_pieces(self, size_bytes: int) -> PieceConsumer:
         self._record_size(size_bytes)
         self._has_slot = self._has_slot or self._reads.budget.acquire(self._client, self._connection)
         self.pieces = RangeChunks(self._response_filter)
@@ -309,7 +316,7 @@ class _RangeCall(BudgetedCall):
         if self._response_filter is not None:
             self._response_filter.end(0)
         size_bytes = sum(map(len, pieces))
-        if connection_of(connection) is not None and connection.begin_reply(stream_id, size_bytes):
+        if connection.grpc_connection is not None and connection.begin_reply(stream_id, size_bytes):
             for number, piece in enumerate(pieces, 1):
                 connection.reply_piece(stream_id, memoryview(piece), number == len(pieces))
         else:

@@ -16,7 +16,7 @@ from kvorum.base.net.http_paths import redirect
 from kvorum.base.protocol.methods import RANGE
 from kvorum.base.telemetry.series import MetricValues
 from kvorum.base.wire.exchange import JSON, Exchange, Request
-from kvorum.base.wire.routes import UnaryHandler
+from kvorum.base.wire.routes import Sink, UnaryHandler
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.proxy.callers import Callers
@@ -93,12 +93,12 @@ class UsageEndpoint:
             respond_with_error(request, Code.INVALID_ARGUMENT, f"invalid binary header {error}")
             return
         head: Any = JsonHead(RANGE, metadata, None, request.header(b"host") or "")
-        connection: Any = JsonConnection(request.exchange, self._now(), _KeyCountSink(self, request, head))
+        connection: Any = JsonConnection(request.exchange.peer, self._now(), _KeyCountSink(self, request, head))
         self._range(connection, STREAM_ID, head, COUNT_ALL)
 
     def on_counted(self, request: Request, head: Any, keys: int | None) -> None:
         """Continue with the key count, which is None if the user may not read all keys."""
-        connection: Any = JsonConnection(request.exchange, self._now())
+        connection: Any = JsonConnection(request.exchange.peer, self._now())
         try:
             caller = self._callers.resolve(connection, head)
         except ApiError as error:
@@ -115,7 +115,7 @@ class UsageEndpoint:
 
 
 @dataclass
-class _KeyCountSink:
+class _KeyCountSink(Sink):
     usage: UsageEndpoint
     request: Request
     head: Any

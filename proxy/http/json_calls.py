@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
-from kvorum.base.wire.exchange import Exchange
+from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import Sink, StreamHandler, StreamOpen, UnaryHandler
 from kvorum.server.json_api.call import JsonHead
 from kvorum.server.json_api.gateway import JsonCall
@@ -19,21 +19,19 @@ STREAM_ID: Final = 0
 """The stream id of a connection's only call."""
 
 
-class JsonConnection:
+class JsonConnection(Sink):
     """A stand-in connection for one JSON call. `sink` receives a unary response."""
 
-    __slots__ = ("_sink", "context", "now", "peer", "peer_certificate", "peer_common_name")
+    __slots__ = ("_sink", "context", "now", "peer")
 
     streams: Collection[int] = (STREAM_ID,)
     """A briefly queued call is executed even if its client has disconnected."""
 
-    def __init__(self, exchange: Exchange, now: float, sink: Sink | None = None) -> None:
+    def __init__(self, peer: Peer, now: float, sink: Sink | None = None) -> None:
         self._sink = sink
         self.context: Any = None
         self.now = now
-        self.peer = exchange.peer
-        self.peer_common_name = exchange.peer_common_name
-        self.peer_certificate = exchange.peer_certificate
+        self.peer = peer
 
     def reply(self, stream_id: int, message: bytes) -> None:
         assert self._sink is not None
@@ -44,14 +42,14 @@ class JsonConnection:
         self._sink.fail(stream_id, code, text)
 
     def on_abandon(self, stream_id: int, on_cancel: Callable[[], None]) -> None:
-        if isinstance(self._sink, JsonCall):  # otherwise the proxy itself is the client
-            self._sink.on_abandon(stream_id, on_cancel)
+        assert self._sink is not None
+        self._sink.on_abandon(stream_id, on_cancel)
 
 
 class JsonStream:
     def __init__(self, stream: BodyStream, now: float) -> None:
         self._stream = stream
-        self.connection = JsonConnection(stream.connection, now)
+        self.connection = JsonConnection(stream.peer, now)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
@@ -74,7 +72,7 @@ def streams_for_json(openers: Mapping[str, StreamOpen], now: Callable[[], float]
 
 def _unary(handler: UnaryHandler, now: Callable[[], float]) -> UnaryHandler:
     def handle(sink: JsonCall, _token: int, head: JsonHead, message: bytes) -> None:
-        connection = JsonConnection(sink.connection, now(), sink)
+        connection = JsonConnection(sink.peer, now(), sink)
         handler(connection, STREAM_ID, head, message)  # type: ignore[arg-type]  # duck-typed stand-in
 
     return handle  # type: ignore[return-value]  # the gateway passes its own sink and head

@@ -52,7 +52,7 @@ class CatalogTenants:
             timer.cancel()
 
     def is_tenant(self, exchange: Exchange) -> bool:
-        return self._tenants.is_tenant_certificate(exchange.peer_common_name or "")
+        return self._tenants.is_tenant_certificate(exchange.peer.common_name or "")
 
     def metrics(self) -> MetricValues:
         conflicts = self._directory.conflicts if self._reports else {}

@@ -354,7 +354,7 @@ class KeyspaceService:
                 return False
             # Any client may log in to the default keyspace, but a failure there is final.
             user = AuthenticateRequest.FromString(message).name
-            return self._tenants.find(user, connection.peer_common_name, head.authority) is None
+            return self._tenants.find(user, connection.peer.common_name, head.authority) is None
         except ApiError as error:
             return error.status in (NOT_LOADED, REASSIGNED)
         except AdmissionPending:

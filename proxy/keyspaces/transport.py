@@ -9,14 +9,23 @@ import asyncio
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from kvorum import errors
 from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.upstream.standby import DEADLINE_MARGIN_S
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
 from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields, UnaryDone, ignore
+from kvorum.base.wire.grpc.calls import (
+    CallHandler,
+    ClientStream,
+    Fields,
+    PieceConsumer,
+    PieceReceiver,
+    UnaryDone,
+    ignore,
+    piece_consumer,
+)
 from kvorum.errors import NOT_ACTIVE_MESSAGES, Code, Status
 from kvorum.proxy.keyspaces.cluster import Cluster
 from kvorum.proxy.keyspaces.held_calls import HeldCalls
@@ -71,6 +80,7 @@ class KeyspaceTransport:
     def disconnect(self) -> None:
         """Holds further calls. Streams end as rejected: at a frozen copy, a Lock would wait for ever."""
         self.cluster = None
+        del self.share  # it refers to this transport
         for stream in list(self.streams.values()):
             if stream.connection is not None:
                 stream.connection.abort_call(stream, *errors.NO_KEYSPACE)
@@ -146,7 +156,7 @@ class NonHoldingTransport:
         return text in REJECTIONS
 
 
-class _Call:
+class _Call(PieceReceiver):
     """A unary call; the upstream calls it with the outcome."""
 
     __slots__ = (
@@ -183,10 +193,8 @@ class _Call:
         if self._sent is not None:
             self._sent.abandon()
 
-    @property
-    def receive_pieces(self) -> Any:
-        """See PIECEWISE_BYTES."""
-        return getattr(self._done, "receive_pieces", None)
+    def receive_pieces(self, size_bytes: int) -> PieceConsumer | None:
+        return piece_consumer(self._done, size_bytes)
 
     def send(self, timeout_s: float | None) -> None:
         cluster = self._transport.cluster

@@ -62,7 +62,7 @@ def written_bytes(request: Any, stored_bytes: Callable[[bytes], int] | None) -> 
     return size_bytes
 
 
-class Peer(NamedTuple):
+class Credentials(NamedTuple):
     """The credentials that map a client to a keyspace tenant."""
 
     common_name: str | None
@@ -103,7 +103,7 @@ class Tenant(ABC):
         """New watches have an allowance of their own: after a reconnect, they would use up that of all calls."""
         self.watches = 0
         """Open now, in this worker."""
-        self.streams: dict[object, tuple[Callable[[Status], None], Peer | None]] = {}
+        self.streams: dict[object, tuple[Callable[[Status], None], Credentials | None]] = {}
         """Open streams, with callbacks that close them if the tenant is removed or changed, and their clients."""
         self.requests = 0
         self.rejections = dict.fromkeys(LIMIT_NAMES, 0)

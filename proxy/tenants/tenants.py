@@ -15,7 +15,7 @@ from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.tenants.shared_usage import SharedUsage, UsageRow
 from kvorum.proxy.tenants.shares import SharedRate, SharePool
-from kvorum.proxy.tenants.tenant import RATE_KINDS, Peer, Tenant
+from kvorum.proxy.tenants.tenant import RATE_KINDS, Credentials, Tenant
 
 NO_TENANT: Final = Status(Code.PERMISSION_DENIED, "no namespace is served to this caller")
 REASSIGNED: Final = Status(Code.UNAVAILABLE, "the tenant of this caller has changed")
@@ -156,13 +156,13 @@ class Tenants:
     def is_tenant_certificate(self, common_name: str) -> bool:
         return common_name in self._by_common_name or bool(self.directory.owners(Identity(COMMON_NAME, common_name)))
 
-    def find_keyspace_tenant(self, peer: Peer) -> Tenant | None:
+    def find_keyspace_tenant(self, credentials: Credentials) -> Tenant | None:
         """The client's tenant, if that has a keyspace. Raises ApiError if the client must not be served at all."""
-        tenant = self.find(None, peer.common_name, peer.authority)
+        tenant = self.find(None, credentials.common_name, credentials.authority)
         if tenant is None or not tenant.keyspace:
             return None
         listing = self.directory.listings.get(tenant.keyspace)
-        if listing is not None and peer.certificate in listing.revoked:
+        if listing is not None and credentials.certificate in listing.revoked:
             raise ApiError(REVOKED)
         return tenant
 
@@ -205,18 +205,18 @@ class Tenants:
 
     def _check_streams(self, tenant: Tenant, unknown: Status | None = None) -> None:
         """`unknown` is the error for a client that no longer has the tenant's keyspace."""
-        errors: dict[Peer, Status | None] = {}
-        for end, peer in list(tenant.streams.values()):
-            if peer is None:
+        errors: dict[Credentials, Status | None] = {}
+        for end, credentials in list(tenant.streams.values()):
+            if credentials is None:
                 continue
-            if peer not in errors:
-                errors[peer] = self._stream_error(tenant, peer, unknown)
-            if (status := errors[peer]) is not None:
+            if credentials not in errors:
+                errors[credentials] = self._stream_error(tenant, credentials, unknown)
+            if (status := errors[credentials]) is not None:
                 end(status)
 
-    def _stream_error(self, tenant: Tenant, peer: Peer, unknown: Status | None) -> Status | None:
+    def _stream_error(self, tenant: Tenant, credentials: Credentials, unknown: Status | None) -> Status | None:
         try:
-            owner = self.find_keyspace_tenant(peer)
+            owner = self.find_keyspace_tenant(credentials)
         except ApiError as error:
             return error.status
         if owner is None:

@@ -11,7 +11,7 @@ from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.interceptors import split_watch_stream
 from kvorum.base.wire.routes import StreamHandler, StreamOpen, UnaryHandler
 from kvorum.errors import ApiError, Status
-from kvorum.proxy.tenants.tenant import Peer, Tenant
+from kvorum.proxy.tenants.tenant import Credentials, Tenant
 from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.watch.stream import WatchStream
 
@@ -27,7 +27,7 @@ class WatchCaller(Protocol):
     def tenant(self) -> Tenant | None: ...
 
     @property
-    def peer(self) -> Peer | None: ...
+    def credentials(self) -> Credentials | None: ...
 
 
 class WatchService:
@@ -48,9 +48,9 @@ class WatchService:
             wire.end(*error.status)
             return None
         tenant = caller.tenant
-        peer = None if tenant is None else caller.peer
+        credentials = None if tenant is None else caller.credentials
         wire, on_watch = split_watch_stream(wire)
-        stream = WatchStream(self.hub, wire, caller.metadata, self.hub.namespace(caller.prefix), tenant, peer)
+        stream = WatchStream(self.hub, wire, caller.metadata, self.hub.namespace(caller.prefix), tenant, credentials)
         stream.on_watch = on_watch
         if next(iter(head.metadata.get("hasleader", ())), "") == "true":  # only the first value counts (WP13)
             self.hub.require_leader(stream)

@@ -29,7 +29,7 @@ from kvorum.errors import ApiError, Status
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from kvorum.proxy.checks import credentials_of
 from kvorum.proxy.namespaces.namespace import Namespace
-from kvorum.proxy.tenants.tenant import Peer, Tenant
+from kvorum.proxy.tenants.tenant import Credentials, Tenant
 from kvorum.proxy.watch.batch import Batch, header_field
 from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Ids, Wire, fields_of
 from kvorum.proxy.watch.fairness import IDLE_S, SHARE_BYTES, YIELD_BYTES, ResumeQueue
@@ -80,7 +80,7 @@ class WatchStream:
         metadata: Fields,
         namespace: Namespace | None,
         tenant: Tenant | None,
-        peer: Peer | None = None,
+        credentials: Credentials | None = None,
     ) -> None:
         self._hub = hub
         hub.subscribers[self] = None
@@ -88,7 +88,7 @@ class WatchStream:
         self.credentials = credentials_of(metadata)
         self._tenant = tenant
         if tenant is not None:
-            tenant.streams[self] = self._end_for_tenant, peer
+            tenant.streams[self] = self._end_for_tenant, credentials
         self._sessions: dict[WatchSession, tuple[int, bytes] | None] = {}
         """Where it waits for progress, with the revision and header of each one's latest response."""
         self._min_progress = 0

@@ -157,11 +157,11 @@ class MtlsServer:
         )
         return result.stdout.strip() or result.stderr
 
-    def post(self, files: Files) -> str:
+    def post(self, files: Files, *options: str, prefix: str = "") -> str:
         """Reads the key through the JSON gateway and returns status and body."""
         tls_flags = ["--cert", str(files.certificate), "--key", str(files.key), "--cacert", str(self.ca.file)]
-        url = f"https://{self.server.address}/v3/kv/range"
-        command = ["curl", "-s", "-w", "%{http_code}", *tls_flags, "-d", '{"key": "YQ=="}', url]
+        url = f"https://{self.server.address}{prefix}/v3/kv/range"
+        command = ["curl", "-s", "-w", "%{http_code}", *tls_flags, *options, "-d", '{"key": "YQ=="}', url]
         result = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
         return result.stdout[-3:] + " " + result.stdout[:-3]
 
@@ -208,3 +208,6 @@ def test_A54_A55_A56_certificate_common_name_is_the_user_except_at_json_gateway(
     assert secure.post(alice) == f"400 {ignored}"
     assert secure.post(nameless).startswith("400 ")
     assert errors.USER_EMPTY.message in secure.post(nameless)
+    if secure.server.kind is Kind.KVORUM:  # its console admits such a certificate, but not as a user
+        for version in ("--http1.1", "--http2"):
+            assert errors.USER_EMPTY.message in secure.post(alice, version, prefix="/console/api")

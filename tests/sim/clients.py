@@ -9,6 +9,8 @@ from typing import Any, Final, Protocol
 from google.protobuf.message import Message
 
 from kvorum import errors
+from kvorum.base.wire.peer import Peer
+from kvorum.base.wire.routes import Sink
 from kvorum.errors import Code, Status
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import (
@@ -70,10 +72,10 @@ class ClusterView(Protocol):
         """Members that a client may know of."""
 
 
-class Call:
+class Call(Sink):
     """One unary call in flight; it completes exactly once."""
 
-    peer_common_name = "root"
+    peer = Peer("", "root", is_grpc=True)
     """Of the client's certificate: with authentication enabled, a caller without a token is that user."""
 
     def __init__(
@@ -120,7 +122,7 @@ class Call:
         self._scheduler.call_after(client_latency_s(self._scheduler), lambda: self._finish(Status(code, text)))
 
     def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
-        """See ClientSink."""
+        """See Sink."""
         self._on_client_gone = on_cancel
 
     def trust(self) -> None:

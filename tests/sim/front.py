@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.telemetry.log import Logger
+from kvorum.base.wire.peer import Peer
 from kvorum.node.front.core import Front
 from kvorum.node.front.features import Features
 from kvorum.node.front.runtime import FrontRuntime
@@ -46,7 +47,7 @@ class StreamClient(Protocol):
 class SimulatedStream:
     """The server's side of a stream: sent messages are buffered until the client has read them."""
 
-    peer_common_name = "root"
+    peer = Peer("", "root", is_grpc=True)
 
     def __init__(self, client: StreamClient, scheduler: Scheduler, worker: Worker) -> None:
         self.handler: Any = None

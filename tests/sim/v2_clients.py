@@ -8,6 +8,7 @@ from functools import partial
 from urllib.parse import urlencode
 
 from kvorum.base.wire.exchange import Request
+from kvorum.base.wire.peer import NO_PEER
 from kvorum.node.apply.v2 import rows, window
 from tests.linearizability import v2
 from tests.sim.backups import SnapshotContents
@@ -23,7 +24,8 @@ SETTLE_TIMEOUT_S = 20.0
 class SimulatedExchange:
     """One HTTP request. `on_json(index, json)` gets each line of the response, and `on_end` is called once."""
 
-    peer_common_name = whole_body = None
+    peer = NO_PEER
+    whole_body = None
 
     def __init__(self, client, call, timeout_s, on_json, on_end, read_s=0.0):
         self.method = call.method

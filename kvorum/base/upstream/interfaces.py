@@ -7,7 +7,13 @@ from typing import Protocol
 
 from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields, UnaryDone
 
-Call = Callable[[str, bytes, UnaryDone, Fields, float | None], object]
+
+class SentCall(Protocol):
+    def abandon(self) -> None:
+        """Cancels the call at the member."""
+
+
+Call = Callable[[str, bytes, UnaryDone, Fields, float | None], SentCall | None]
 """(path, message, done, metadata, timeout_s): see `UnaryTransport.call`."""
 
 
@@ -22,8 +28,8 @@ class UnaryTransport(Protocol):
         metadata: Fields | None = None,
         timeout_s: float | None = None,
         /,
-    ) -> object:
-        """A unary call; `done` gets (code, text, message), never within this call."""
+    ) -> SentCall | None:
+        """A unary call; `done` gets (code, text, message), never within this call. None: it cannot be cancelled."""
 
 
 class Stream(Protocol):

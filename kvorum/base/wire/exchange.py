@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, Protocol
 from urllib.parse import parse_qs, unquote, urlsplit
 
+from kvorum.base.wire.peer import Peer
+
 Fields = Sequence[tuple[bytes, bytes]]
 
 
@@ -54,16 +56,8 @@ class Exchange(Protocol):
         """The request's body, if it arrived with the headers. It need not be streamed then."""
 
     @property
-    def peer(self) -> str:
-        """The client's address, `host:port`, or the path of the unix socket; empty once the reply has ended."""
-
-    @property
-    def peer_common_name(self) -> str | None:
-        """The common name of the client certificate, if one was required."""
-
-    @property
-    def peer_certificate(self) -> bytes | None:
-        """The digest of that certificate."""
+    def peer(self) -> Peer:
+        """The client. It never has an `auth_name`."""
 
     @property
     def ended(self) -> bool:

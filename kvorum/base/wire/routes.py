@@ -1,9 +1,9 @@
 """The gRPC server's routing table, handler interfaces and per-method counters."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from enum import Enum
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvorum.base.protocol.keyspaces import ROUTES, route_of
 from kvorum.base.protocol.methods import AT_MOST_ONCE, HEALTH_WATCH, KEEP_ALIVE, OBSERVE, OPERATOR_WATCH, WATCH
@@ -15,6 +15,7 @@ from kvorum.base.wire.grpc.head import Head, Rejection, parse_request
 from kvorum.base.wire.http2.frames import DEFAULT_FRAME_SIZE
 from kvorum.base.wire.http2.hpack import COMMON_NAMES, Field
 from kvorum.base.wire.limits import ServerLimits
+from kvorum.base.wire.peer import NO_PEER, Peer
 from kvorum.errors import Code
 
 if TYPE_CHECKING:
@@ -55,15 +56,38 @@ class StreamHandler(Protocol):
 
 
 class Sink(Protocol):
-    """The receiver of a call's response. `token` identifies the call within the sink, such as a stream ID."""
+    """The receiver of a call's response. `token` identifies the call within the sink, such as a stream ID.
+
+    A subclass inherits the defaults of a server's own request, which has no client and is never cancelled.
+    """
+
+    __slots__ = ()
+
+    peer: Peer = NO_PEER
+
+    @property
+    def grpc_connection(self) -> "ServerConnection | None":
+        """The connection behind this sink and its wrappers; None for a JSON call."""
+        return None
 
     def reply(self, token: int, message: bytes, /) -> object: ...
 
     def fail(self, token: int, code: int, text: str, /) -> object: ...
 
+    def on_abandon(self, token: int, on_cancel: Callable[[], None], /) -> None:
+        """Calls `on_cancel()` if the open call is cancelled, times out or is disconnected before its response."""
+        return
+
+    def audit_steps(self, handlers: Mapping[str, Callable[..., Any]]) -> Mapping[str, Callable[..., Any]]:
+        """The handlers for the steps of a Lock or Election call, which an audited call wraps."""
+        return handlers
+
 
 class ReplyStream(Protocol):
     """The response side of a streaming call: a ServerStream, or an adapter."""
+
+    @property
+    def peer(self) -> Peer: ...
 
     @property
     def writable(self) -> bool:

@@ -25,6 +25,7 @@ from kvorum.base.wire.http1.connection import Http1Connection, Http1Handler
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.exchange import Http2Handler
 from kvorum.base.wire.limits import ServerLimits
+from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import RequestContext, Route, ServerShared, StreamOpen, UnaryHandler
 from kvorum.base.wire.tls import guard
 from kvorum.base.wire.transport.linger import Linger
@@ -324,11 +325,9 @@ class AcceptedProtocol(asyncio.Protocol):
                 server.http1,
                 server.limits,
                 accepted_at=self._accepted_at,
-                peer=peer_name(transport),
-                peer_common_name=common_name(transport),
+                peer=peer_of(transport),
                 on_lost=server.remove,
             )
-            protocol.peer_certificate = certificate_digest(transport)
         else:
             transport.abort()
             return
@@ -402,9 +401,8 @@ class GrpcProtocol(asyncio.Protocol):
         """The second of the next tick, or 0 if it is ticked each second."""
         transport.set_write_buffer_limits(high=_WRITE_HIGH, low=_WRITE_LOW)
         self.connection = ServerConnection(
-            server.shared, partial(server.wake, self), accepted_at, peer_name(transport), common_name(transport)
+            server.shared, partial(server.wake, self), accepted_at, peer_of(transport, is_grpc=True)
         )
-        self.connection.peer_certificate = certificate_digest(transport)
         self.connection.write_direct = transport.write
         if server.limits.max_age_s is not None:
             jitter = random.uniform(1 - _AGE_JITTER, 1 + _AGE_JITTER)
@@ -541,7 +539,7 @@ class GrpcProtocol(asyncio.Protocol):
         calls = min(self.connection.last_stream_id // 2, limits.streams_hard_limit)
         control_bytes = limits.control_backlog_bytes + calls * _RESPONSE_HEADER_BYTES
         if self._transport.get_write_buffer_size() > _WRITE_HIGH + limits.turn_bytes + control_bytes:
-            self._server.on_violation(self.connection.peer, "too many unread control frames")
+            self._server.on_violation(self.connection.peer.address, "too many unread control frames")
             self._transport.abort()
         elif not self._paused_reading and self.connection.backlog_bytes > limits.queued_bytes // 2:
             self._paused_reading = True
@@ -555,7 +553,7 @@ class GrpcProtocol(asyncio.Protocol):
             self._server.unpark(self)
             violation = self.connection.violation
             if violation is not None and violation.code != frames.ErrorCode.NO_ERROR:
-                self._server.on_violation(self.connection.peer, violation.text)
+                self._server.on_violation(self.connection.peer.address, violation.text)
             self.connection.on_connection_lost("connection closed")
             if self._transport.can_write_eof() and not self.connection.is_idle_since_goaway:
                 self._transport.write_eof()
@@ -576,18 +574,9 @@ def _has_request(first_bytes: bytes) -> bool:
     return False
 
 
-def peer_name(transport: asyncio.BaseTransport) -> str:
-    return format_socket_address(transport.get_extra_info("peername"))
-
-
-def common_name(transport: asyncio.BaseTransport) -> str | None:
-    """CN of the verified certificate of the other end; None without one."""
+def peer_of(transport: asyncio.BaseTransport, *, is_grpc: bool = False) -> Peer:
+    address = format_socket_address(transport.get_extra_info("peername"))
     session: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
-    return guard.common_name(session.getpeercert() or {}) if session is not None else None
-
-
-def certificate_digest(transport: asyncio.BaseTransport) -> bytes | None:
-    """Identifies the certificate of the other end; None without one."""
-    session: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
-    der = session.getpeercert(binary_form=True) if session is not None else None
-    return guard.certificate_digest(der) if der else None
+    if session is None or not (der := session.getpeercert(binary_form=True)):
+        return Peer(address)
+    return Peer(address, guard.common_name(session.getpeercert() or {}), guard.certificate_digest(der), is_grpc=is_grpc)

@@ -8,6 +8,7 @@ from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
+from kvorum.base.upstream.interfaces import SentCall
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields, UnaryDone
 from kvorum.client import api, forks
@@ -116,7 +117,7 @@ class _AuthenticatedUpstream:
         metadata: Fields | None = None,
         timeout_s: float | None = None,
         /,
-    ) -> object:
+    ) -> SentCall | None:
         return self._upstream.call(path, message, done, self._core.fields, timeout_s)
 
     def open(

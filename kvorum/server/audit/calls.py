@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from kvorum.base.protocol import methods
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.interceptors import ObservedHandler, ObservedSink, ObservedStream
+from kvorum.base.wire.grpc.interceptors import ObservedHandler, ObservedSink, ObservedStream, OnWatch
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.routes import ReplyStream, Sink
@@ -67,8 +67,7 @@ class Auditor:
         logs_reads, identify, finish = self.log.logs_reads, self.identify, self.finish
 
         def handle(sink: ServerConnection, token: int, head: Head, message: bytes) -> None:
-            connection = getattr(sink, "connection", sink)  # a member's JSON call hides its certificate (A55)
-            call = Call(path, message, connection.peer, connection.peer_common_name, logs_reads)
+            call = Call(path, message, sink.peer.address, sink.peer.common_name, logs_reads)
             identify(call, sink, head)
             handler(AuditedSink(sink, call, finish), token, head, message)
 
@@ -77,7 +76,7 @@ class Auditor:
     def _stream(self, path: str, opener: Handler) -> Handler:
         def open_(stream: ServerStream, head: Head) -> Any:
             connection = stream.connection
-            call = Call(path, b"", connection.peer, connection.peer_common_name, self.log.logs_reads)
+            call = Call(path, b"", connection.peer.address, connection.peer.common_name, self.log.logs_reads)
             self.identify(call, connection, head)
             audited = AuditedStream(stream, call, self.finish)
             handler = opener(audited, head)
@@ -117,13 +116,13 @@ def _add_reply(call: Call, piece: bytes | memoryview) -> None:
 class AuditedSink(ObservedSink):
     """Records the response or error of one unary call, and then forwards it to the real sink."""
 
-    __slots__ = ("_finish", "audited_call", "peer_common_name")
+    __slots__ = ("_finish", "audited_call")
 
     def __init__(self, sink: Sink, call: Call, finish: Finish) -> None:
         self._sink = sink
         self._finish = finish
         self.audited_call = call
-        self.peer_common_name = getattr(sink, "peer_common_name", None)  # every call reads it
+        self.peer = sink.peer
 
     def reply(self, token: int, message: bytes) -> object:
         call = self.audited_call
@@ -177,9 +176,8 @@ class AuditedStream(ObservedStream):
         self.audited_call = call
         self._finish = finish
 
-    @property
-    def unobserved(self) -> ReplyStream:
-        return self._stream
+    def split_for_watches(self) -> tuple[ReplyStream, OnWatch]:
+        return self._stream, self.on_watch
 
     def on_watch(self, key: bytes, range_end: bytes, code: int, text: str) -> None:
         """Logs that a watch on this range of the cluster's keys was created or rejected, as a call of its own."""

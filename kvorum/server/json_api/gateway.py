@@ -14,10 +14,10 @@ from kvorum.base.protocol import methods
 from kvorum.base.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.timers import CallLater, Timer
-from kvorum.base.wire.exchange import Exchange, Request
+from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.routes import Route as CountedRoute
-from kvorum.base.wire.routes import StreamOpen, StreamRoute, UnaryHandler, UnaryRoute
+from kvorum.base.wire.routes import Sink, StreamOpen, StreamRoute, UnaryHandler, UnaryRoute
 from kvorum.errors import Code
 from kvorum.server.bodies import TimedBodyTransfers
 from kvorum.server.json_api import messages as json_messages
@@ -74,7 +74,7 @@ class JsonGateway:
 
     def handle(self, request: Request) -> None:
         """Serves a request whose path begins with /v3/ or /v3beta/ (J16-J18)."""
-        if request.exchange.peer_common_name and self._uses_cert_auth():
+        if request.exchange.peer.common_name and self._uses_cert_auth():
             request.text(400, COMMON_NAME_IGNORED)
         else:
             self.dispatch(request)
@@ -152,7 +152,7 @@ def _is_websocket_upgrade(request: Request) -> bool:
     return is_websocket_upgrade(request.exchange.headers)
 
 
-class JsonCall:
+class JsonCall(Sink):
     """One unary JSON call. It reads the body, invokes the handler and acts as its response sink."""
 
     __slots__ = (
@@ -214,10 +214,6 @@ class JsonCall:
             self._settings.traffic.received_bytes += len(message)
             # Handlers need only a response sink, not a real connection.
             self._grpc_route.handler(self, 0, self._head, message)  # type: ignore[arg-type]
-
-    @property
-    def connection(self) -> Exchange:
-        return self._request.exchange
 
     def reply(self, _token: int, message: bytes) -> None:
         if self._responded:

@@ -99,8 +99,6 @@ class JsonSocket(asyncio.Protocol):
         the client cannot half-close. `limit_bytes` is the maximum message size."""
         self.target = handshake.target
         self.peer = handshake.peer
-        self.peer_common_name = handshake.peer_common_name
-        self.peer_certificate = handshake.peer_certificate
         self.headers = call_headers(handshake.headers)
         self.on_disconnect: Callable[[], None] | None = None
         self.on_writable: Callable[[], None] | None = None

@@ -43,6 +43,7 @@ class BodyStream:
         self, settings: CallSettings, request: Request, route: JsonRoute, head: JsonHead, grpc_route: StreamRoute
     ) -> None:
         self.head = head
+        self.peer = request.exchange.peer
         self._settings = settings
         self._request = request
         self._exchange = request.exchange

@@ -93,7 +93,7 @@ class ProfileRoutes:
         elif not request.exchange.ended:
             stop = self._stop = threading.Event()
             request.exchange.on_disconnect = stop.set
-            work = partial(self._profile, seconds, stop, request.exchange.peer)
+            work = partial(self._profile, seconds, stop, request.exchange.peer.address)
             self._thread.run(work, partial(self._respond, request))
 
     def _respond(self, request: Request, result: bytes | Rejection) -> None:

@@ -12,6 +12,7 @@ from typing import Any, Final, Protocol
 
 from kvorum import errors
 from kvorum.base.timers import CallLater
+from kvorum.base.wire.routes import Sink
 from kvorum.errors import Status
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.links.requests import PROBE, Op
@@ -139,7 +140,7 @@ class SimpleTokenProvider:
             self._call_later(self._period_s, self._rotate_cache)
 
 
-class CallbackSink:
+class CallbackSink(Sink):
     __slots__ = ("_on_done",)
 
     def __init__(self, on_done: Callable[[Any], None]) -> None:

@@ -33,7 +33,7 @@ class Console:
 
     def serve(self, request: Request) -> None:
         # Without a certificate, this API admits nothing that /v3/ does not, so only --cors applies.
-        has_certificate = request.exchange.peer_certificate is not None
+        has_certificate = request.exchange.peer.certificate is not None
         if has_certificate and request.path.startswith(f"{API}/") and request.is_cross_origin:
             request.text(403, CROSS_ORIGIN)
         elif request.path.startswith(keyspace_api.PATH):

@@ -17,6 +17,7 @@ from kvorum.base.protocol.keyspaces import ANY_EPOCH
 from kvorum.base.tenancy.call_window import CallWindow, QueueMemory
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
 from kvorum.base.wire.grpc.reply_budget import is_call_closed
+from kvorum.base.wire.routes import Sink
 from kvorum.errors import Code, Status
 from kvorum.node.links import ops
 from kvorum.node.links.requests import ADDRESS, DESCRIBE_IMMEDIATELY, INTERNAL_USER, Op, read_waits_for
@@ -71,7 +72,7 @@ class _Tenant:
         self.was_used = True
 
 
-class Admission:
+class Admission(Sink):
     """It is enabled once a named keyspace exists. As a Sink it receives a keyspace's Description, by ID."""
 
     def __init__(self, calls: PendingCalls, is_cpu_short: Callable[[], bool]) -> None:

@@ -11,12 +11,11 @@ from collections.abc import Callable
 from functools import partial
 from itertools import chain
 from math import inf
-from typing import Protocol
 
 from kvorum import errors
 from kvorum.base.timers import CallLater, CallSoon
 from kvorum.base.wire.grpc.reply_budget import LARGE_REPLY_BYTES, ReplyBudget, is_call_closed
-from kvorum.base.wire.routes import RequestContext, Sink
+from kvorum.base.wire.routes import RequestContext
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.admission import Admission
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_READS, Batcher
@@ -41,13 +40,6 @@ from kvorum.node.links.requests import (
     pack_batch,
 )
 from kvorum.node.links.shared_indexes import SharedIndexes
-
-
-class ClientSink(Sink, Protocol):
-    """The Sink of a client's unary call."""
-
-    def on_abandon(self, token: int, callback: Callable[[], None], /) -> None:
-        """Calls `callback()` if the call is cancelled, times out or is disconnected before its response."""
 
 
 class PendingCalls:
@@ -175,7 +167,7 @@ class PendingCalls:
     def _on_accepted(self, sequence: int, call: Call) -> None:
         """Lifts a call's timeout (C7). Only now a read is worth cancelling, so other calls do not pay for that."""
         call.is_accepted = True
-        if sequence >= FIRST_READ_SEQUENCE and hasattr(call.sink, "on_abandon"):
+        if sequence >= FIRST_READ_SEQUENCE:
             cancel = partial(self.reads.credit_stream, sequence, keep_going=False)
             if is_call_closed(call.sink, call.token):
                 cancel()

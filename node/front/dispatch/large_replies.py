@@ -13,7 +13,6 @@ from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
 from kvorum.base.wire.grpc.reply_budget import (
     LARGE_REPLY_BYTES,
     ReplyBudget,
-    connection_of,
     is_call_closed,
     reply_shared,
 )
@@ -41,7 +40,7 @@ class LargeReplies:
         if _flags_of(call) & IN_KEYSPACE:
             keyspace_id: int = ADDRESS.unpack_from(call.record, READ.size)[0]
             return keyspace_id
-        return 0 if self._has_tenants() else connection_of(call.sink) or call.sink
+        return 0 if self._has_tenants() else call.sink.grpc_connection or call.sink
 
     def on_reply(self, sequence: int, call: Call, reply: bytes) -> None:
         """Sends a successful reply of any size, or defers the read if the reply exceeds the budget."""
@@ -109,7 +108,7 @@ class LargeReplies:
     ) -> None:
         """The piece that begins at `offset` of a reply of this size; pieces come in order."""
         is_first, is_last = not offset, offset + len(piece) == size_bytes
-        if is_first and not (connection_of(sink) is not None and sink.begin_reply(token, size_bytes)):
+        if is_first and not (sink.grpc_connection is not None and sink.begin_reply(token, size_bytes)):
             self._buffered[sequence] = []
         buffered = self._buffered.get(sequence)
         if buffered is None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum import errors
 from kvorum.base.timers import CallSoon
+from kvorum.base.wire.routes import Sink
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.table import Call, Send
 from kvorum.node.links.frames import Kind, Process
@@ -46,7 +47,7 @@ class _PendingQuery:
 
 
 @dataclass(eq=False)
-class LeaseForwarder:
+class LeaseForwarder(Sink):
     """A front's pending lease queries, and the Sink for their responses, with the request number as token.
 
     `header` is the front's FORWARD header.

@@ -7,6 +7,8 @@ from datetime import UTC, datetime
 from math import inf
 from typing import NamedTuple
 
+from kvorum.base.wire.peer import NO_PEER
+from kvorum.base.wire.routes import Sink
 from kvorum.node.front.dispatch.table import Call
 from kvorum.node.links.ops import UNARY_RPCS
 from kvorum.node.links.request_text import format_request, format_serialized_request, range_count, second_field
@@ -48,11 +50,11 @@ class SlowCallLog:
             self.on_call_finished(call.sink, UNARY_RPCS[call.op], now - call.arrived_at, stats)
 
     def on_call_finished(
-        self, sink: object, method: str, took_s: float, stats: Callable[[], CallStats] = CallStats
+        self, sink: Sink, method: str, took_s: float, stats: Callable[[], CallStats] = CallStats
     ) -> None:
-        """Records a finished call. A sink without `peer` is a stream or an internal request, and is not logged."""
-        peer = getattr(sink, "peer", None)
-        if took_s > self.limit_s and peer is not None:
+        """Records a finished call. A sink without a peer is a stream or an internal request, and is not logged."""
+        if took_s > self.limit_s and sink.peer is not NO_PEER:
+            peer = sink.peer.address
             started = self._slow_log.unix_s() - took_s
             self._slow_log.write("request stats", lambda: _log_fields(peer, method, started, took_s, stats()))
 

@@ -79,7 +79,7 @@ class HttpRoutes:
         handler = (self._health_routes if metrics_listener else self._routes).get(request.path)
         if handler is None:
             request.not_found()
-        elif metrics_listener and request.path == "/metrics" and request.exchange.peer_certificate is None:
+        elif metrics_listener and request.path == "/metrics" and request.exchange.peer.certificate is None:
             self._scrapes.add(request)  # only the network protects such a listener
         else:
             handler(request)

@@ -22,7 +22,7 @@ RECHECK_INTERVAL_S: Final = 1.0
 Credential = tuple[tuple[str | bytes, ...] | None, str | None]
 """The values of the token's metadata field, and the certificate's common name."""
 
-GrpcPeer = ServerConnection | ServerStream
+CallSource = ServerConnection | ServerStream
 """The source of a unary or streaming call."""
 
 CheckCallback = Callable[[Status | None], None]
@@ -96,7 +96,7 @@ class OperatorAuth:
             self._call_later(RECHECK_INTERVAL_S, self._rotate_cache)
 
 
-def credential_of(sink: GrpcPeer, head: Head, is_operator: bool) -> Credential:
+def credential_of(sink: CallSource, head: Head, is_operator: bool) -> Credential:
     """A tenant's call has the operator's token in a field of its own."""
     metadata = head.metadata
     token = (
@@ -104,7 +104,7 @@ def credential_of(sink: GrpcPeer, head: Head, is_operator: bool) -> Credential:
         if is_operator
         else metadata.get(keyspaces.OPERATOR_TOKEN)
     )
-    return token, getattr(sink, "peer_common_name", None)  # the JSON gateway uses only tokens (A55)
+    return token, sink.peer.auth_name
 
 
 def may_list_keyspaces(member: Member, request: Request, on_done: Callable[[bool], None]) -> None:
@@ -112,14 +112,14 @@ def may_list_keyspaces(member: Member, request: Request, on_done: Callable[[bool
     if member.calls.auth_enabled:
         check_root(member, request, lambda status: on_done(status is None))
     else:
-        on_done(request.exchange.peer_certificate is None)  # nothing distinguishes a tenant's certificate
+        on_done(request.exchange.peer.certificate is None)  # nothing distinguishes a tenant's certificate
 
 
 def check_root(member: Member, request: Request, on_done: CheckCallback) -> None:
     """Checks an HTTP client for the root role. It is local, because diagnostics matter most without a quorum."""
     token = request.header(b"authorization")
     caller = (
-        Caller(token=token.removeprefix(BEARER)) if token else Caller(common_name=request.exchange.peer_common_name)
+        Caller(token=token.removeprefix(BEARER)) if token else Caller(common_name=request.exchange.peer.common_name)
     )
     sink = CallbackSink(lambda reply: on_done(reply if isinstance(reply, Status) else None))
     resolve_user(member, caller, lambda user: member.calls.read(sink, 0, Op.IS_ROOT, b"", 0, user))

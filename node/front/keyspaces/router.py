@@ -13,7 +13,7 @@ from kvorum.base.wire.grpc.held_stream import HeldStream
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.errors import Code, Status
-from kvorum.node.front.keyspaces.operators import GrpcPeer, OperatorAuth, credential_of
+from kvorum.node.front.keyspaces.operators import CallSource, OperatorAuth, credential_of
 from kvorum.node.front.keyspaces.scope import OPERATOR_STREAMS, OPERATOR_UNARY, Scope
 from kvorum.node.front.keyspaces.scopes import Scopes
 from kvorum.node.front.member import Member
@@ -66,7 +66,7 @@ class KeyspaceRouter:
         self._resolve(stream, head, 0, held.release)
         return held
 
-    def _cached_handler(self, sink: GrpcPeer, head: Head) -> Callable[..., Any] | None:
+    def _cached_handler(self, sink: CallSource, head: Head) -> Callable[..., Any] | None:
         cached = self._scopes.handlers.get(head.path)
         if cached is None:
             return None
@@ -78,7 +78,7 @@ class KeyspaceRouter:
         scope.was_used = True
         return handler
 
-    def _resolve(self, sink: GrpcPeer, head: Head, size_bytes: int, on_done: HandlerCallback) -> None:
+    def _resolve(self, sink: CallSource, head: Head, size_bytes: int, on_done: HandlerCallback) -> None:
         keyspace_id, epoch, method = keyspaces.split_path(head.path) or (0, 0, "")
         is_operator = epoch == keyspaces.ANY_EPOCH
         size_bytes += CALL_OVERHEAD_BYTES

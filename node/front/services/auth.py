@@ -17,7 +17,6 @@ from kvorum.base.wire.routes import Sink
 from kvorum.errors import Status, unmarshal_error
 from kvorum.node.front.auth.passwords import PasswordQueue, cost_of
 from kvorum.node.front.auth.tokens import Tokens, read_with_retry
-from kvorum.node.front.dispatch.calls import ClientSink
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import (
     Caller,
@@ -146,7 +145,7 @@ class Authenticator:
         self.tokens = tokens
         self.passwords = passwords
 
-    def authenticate(self, sink: ClientSink, token: int, _caller: Caller, message: bytes) -> None:
+    def authenticate(self, sink: Sink, token: int, _caller: Caller, message: bytes) -> None:
         try:
             request = AuthenticateRequest.FromString(message)
         except DecodeError as error:

@@ -46,7 +46,7 @@ INVALID_GROUPING: Final = Status(
 )
 
 
-class RangeStreamCall:
+class RangeStreamCall(Sink):
     """One RangeStream call: a single request, then chunks from apply as fast as the client reads them."""
 
     def __init__(self, member: Member, stream: ReplyStream) -> None:

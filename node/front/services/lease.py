@@ -146,7 +146,7 @@ class RenewalBatch:
             renew()
 
 
-class KeepAliveStream:
+class KeepAliveStream(Sink):
     """One LeaseKeepAlive stream: one response per request, in request order (L7).
 
     Apply may delay a response while a revocation is in flight, so later ones are buffered here.

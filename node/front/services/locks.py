@@ -6,7 +6,7 @@ an internal watch stream, so a blocked call costs as much as a client's watch an
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol
 
 from google.protobuf.message import DecodeError, Message
@@ -15,11 +15,11 @@ from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.wire.grpc import codec
+from kvorum.base.wire.peer import NO_PEER
 from kvorum.base.wire.routes import ReplyStream, Sink
 from kvorum.client.recipes import protocol
 from kvorum.client.recipes.protocol import NextEvent, Notify, Recipe
 from kvorum.errors import ApiError, Code, Status, unmarshal_error
-from kvorum.node.front.dispatch.calls import ClientSink
 from kvorum.node.front.member import (
     Caller,
     CallHeaders,
@@ -93,7 +93,7 @@ class RecipeListener(Protocol):
     def on_finished(self, status: Status | None, /) -> None: ...
 
 
-class RecipeRun:
+class RecipeRun(Sink):
     """A running recipe, with one operation in flight at a time. It is the Sink of the recipe's requests."""
 
     def __init__(self, locks: LockService, caller: Caller, recipe: Recipe, listener: RecipeListener) -> None:
@@ -167,7 +167,7 @@ class RecipeRun:
         else:
             self._execute(operation, is_cleanup)
         finally:
-            del error  # its traceback refers to this frame, and cycles are not collected here
+            del error  # its traceback refers to this frame, which would be a cycle
 
     def _execute(self, operation: Any, is_cleanup: bool) -> None:
         if not isinstance(operation, NextEvent):
@@ -190,6 +190,7 @@ class RecipeRun:
 class EventWait:
     """An internal ReplyStream for a recipe's watches that waits for one event."""
 
+    peer = NO_PEER
     writable = True
 
     def __init__(self, run: RecipeRun) -> None:
@@ -318,21 +319,20 @@ class LockService:
     def __init__(self, member: Member, watches: WatchService, random_lease_id: Callable[[], int]) -> None:
         self.member = member
         self.watches = watches
-        self.handlers: dict[str, Handler] = {**kv.handlers(member), **lease.handlers(member, random_lease_id)}
+        self.handlers: Mapping[str, Handler] = {**kv.handlers(member), **lease.handlers(member, random_lease_id)}
 
     def unary_handlers(self) -> dict[str, UnaryHandler]:
         return {path: with_admission(self.member, self._recipe_handler(*recipe)) for path, recipe in RECIPES.items()}
 
     def _recipe_handler(self, request_type: Any, recipe: Callable[[Any], Recipe]) -> ClientHandler:
-        def handle(sink: ClientSink, token: int, caller: Caller, message: bytes) -> None:
+        def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
             try:
                 request = request_type.FromString(message)
             except DecodeError as error:
                 sink.fail(token, *unmarshal_error(error))
                 return
             run = RecipeRun(self, caller, recipe(request), UnaryResponder(sink, token))
-            if hasattr(sink, "audit_steps"):
-                run.handlers = sink.audit_steps(self.handlers)
+            run.handlers = sink.audit_steps(self.handlers)
             sink.on_abandon(token, run.abort)
             run.start()
 

@@ -86,7 +86,7 @@ def share_rates(calls: KeyspaceCalls, sink: Sink, token: int, message: bytes, us
     )
 
 
-class _ForwardingSink:
+class _ForwardingSink(Sink):
     def __init__(self, sink: Sink, forward: Callable[[], None]) -> None:
         self._sink = sink
         self._forward = forward

@@ -29,10 +29,10 @@ from kvorum.base.net.urls import split_host_port
 from kvorum.base.protocol import methods
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire.grpc.interceptors import ObservedHandler, ObservedSink, ObservedStream
-from kvorum.base.wire.routes import ReplyStream, StreamHandler
+from kvorum.base.wire.peer import Peer
+from kvorum.base.wire.routes import ReplyStream, Sink, StreamHandler
 from kvorum.errors import Code
 from kvorum.node.config import Tracing
-from kvorum.node.front.dispatch.calls import ClientSink
 from kvorum.node.front.member import CallHeaders, UnaryHandler
 from kvorum.node.front.tracing.details import DETAILS, Attributes
 from kvorum.node.front.tracing.watches import WatchSpans
@@ -119,8 +119,8 @@ class Traces:
     def _trace_unary(self, path: str, handler: UnaryHandler) -> UnaryHandler:
         detail = DETAILS.get(path)
 
-        def handle(sink: ClientSink, token: int, head: CallHeaders, message: bytes) -> None:
-            call = self._start_call_span(path, head, sink)
+        def handle(sink: Sink, token: int, head: CallHeaders, message: bytes) -> None:
+            call = self._start_call_span(path, head, sink.peer)
             if call is None:
                 handler(sink, token, head, message)
                 return
@@ -140,7 +140,7 @@ class Traces:
 
     def _trace_stream(self, path: str, opener: StreamOpener) -> StreamOpener:
         def open_(stream: ReplyStream, head: CallHeaders) -> StreamHandler | None:
-            call = self._start_call_span(path, head, getattr(stream, "connection", None))
+            call = self._start_call_span(path, head, stream.peer)
             if call is None:
                 return opener(stream, head)  # type: ignore[no-any-return]
             if path != methods.WATCH:
@@ -159,7 +159,7 @@ class Traces:
 
         return open_
 
-    def _start_call_span(self, path: str, head: CallHeaders, source: object) -> Span | None:
+    def _start_call_span(self, path: str, head: CallHeaders, client: Peer) -> Span | None:
         metadata = head.metadata
         parent: Context | None = None
         if "traceparent" in metadata:
@@ -172,7 +172,7 @@ class Traces:
         span = self._tracer.start_span(path[1:], parent or Context(), SpanKind.SERVER, attributes)
         if not span.is_recording():
             return None
-        peer = split_host_port(getattr(source, "peer", None) or "")
+        peer = split_host_port(client.address)
         if peer is not None:
             span.set_attributes({"network.peer.address": peer[0], "network.peer.port": int(peer[1])})
         return span

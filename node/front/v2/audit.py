@@ -97,7 +97,7 @@ class _AuditedExchange:
         self._log, self._calls, self._exchange = log, calls, exchange
         self._credentials = calls.credentials(exchange)
         self._record = _Record(
-            http.method, http.raw_path, http.raw_query, exchange.peer, exchange.peer_common_name, length
+            http.method, http.raw_path, http.raw_query, exchange.peer.address, exchange.peer.common_name, length
         )
 
     def __getattr__(self, name: str) -> Any:

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from kvorum import errors
 from kvorum.base.wire.exchange import Exchange
-from kvorum.base.wire.routes import RequestContext
+from kvorum.base.wire.routes import RequestContext, Sink
 from kvorum.errors import Code, Status
 from kvorum.node.front.auth.passwords import PasswordQueue
 from kvorum.node.front.auth.tokens import read_with_retry
@@ -70,7 +70,7 @@ class V2Calls:
                 key = blake2b(value, key=self._secret, digest_size=16).digest()
                 user, password = _parse_basic_auth(value)
                 return Credentials(v2.PASSWORD + self._verified.get(key, v2.NO_PROOF) + user, key, password, user)
-        if self.member.client_cert_auth and (common_name := exchange.peer_common_name):
+        if self.member.client_cert_auth and (common_name := exchange.peer.common_name):
             return _certificate_credentials(common_name)
         return GUEST
 
@@ -104,7 +104,7 @@ class V2Calls:
         return credentials._replace(caller=v2.PASSWORD + proof + credentials.caller[1 + len(proof) :])
 
 
-class _Call:
+class _Call(Sink):
     __slots__ = ("_calls", "_credentials", "_is_overwrite", "_on_done", "_quorum", "_request")
 
     def __init__(

@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 from kvorum import errors
 from kvorum.base.net.urls import parse_url
 from kvorum.base.wire.exchange import TEXT, Request
+from kvorum.base.wire.routes import Sink
 from kvorum.node.front.member import Member, UnaryHandler
 from kvorum.node.front.v2.auth import AuthRoutes
 from kvorum.node.front.v2.responder import Responder
@@ -33,8 +34,8 @@ _ANONYMOUS: Final = _Head({})
 """A v2 caller is no v3 user, so the Cluster service rejects its changes while v3 authentication is enabled."""
 
 
-class _Sink:
-    """Has no `peer_common_name`, which would name a v3 user."""
+class _Sink(Sink):
+    """Has no peer, whose certificate would name a v3 user. The change proceeds even if the client disconnects."""
 
     def __init__(self, on_reply: Callable[[bytes], None], on_error: Callable[[errors.Status], None]) -> None:
         self._on_reply = on_reply
@@ -45,9 +46,6 @@ class _Sink:
 
     def fail(self, _token: int, code: int, text: str) -> None:
         self._on_error(errors.Status(errors.Code(code), text))
-
-    def on_abandon(self, _token: int, _callback: Callable[[], None]) -> None:
-        """The change proceeds even if the client disconnects."""
 
 
 class MemberRoutes:

@@ -159,7 +159,7 @@ class IncomingStreams:
                 if sender not in unknown_peers and len(unknown_peers) >= MAX_UNKNOWN_PEERS:
                     raise StreamRejected(Code.RESOURCE_EXHAUSTED, "too many unknown members")
         except StreamRejected as rejection:
-            peer = stream.connection.peer
+            peer = stream.connection.peer.address
             context.log_limited(Level.WARN, 0, "rejected a peer stream", address=peer, error=rejection.text)
             stream.end(rejection.code, rejection.text)
             return None
@@ -207,7 +207,7 @@ class Receiver:
     def _malformed_error(self, text: str) -> ProtocolViolation:
         self._counts.failures += 1
         context = self._incoming.context
-        peer = self.stream.connection.peer
+        peer = self.stream.connection.peer.address
         context.log_limited(
             Level.WARN, self.sender, "received a malformed message from a peer", address=peer, error=text
         )

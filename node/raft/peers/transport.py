@@ -20,7 +20,7 @@ from kvorum.base.net.listeners import BACKLOG, listen_error, strip_ipv4_mapping
 from kvorum.base.telemetry.log import Level, Logger
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.routes import StreamOpen, UnaryHandler
-from kvorum.base.wire.server import CLOSED_FOR_VIOLATION, AcceptedProtocol, Server, peer_name
+from kvorum.base.wire.server import CLOSED_FOR_VIOLATION, AcceptedProtocol, Server, peer_of
 from kvorum.base.wire.tls.guard import Certificate
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls
 from kvorum.errors import Code
@@ -410,7 +410,7 @@ class PeerConnectionProtocol(AcceptedProtocol):
         if transport is None or transport.is_closing():
             return
         if rejection is not None:
-            self._peers.rejection_log.report(peer_name(transport), rejection)
+            self._peers.rejection_log.report(peer_of(transport).address, rejection)
             self.abort()
         else:
             transport.resume_reading()

@@ -7,6 +7,7 @@ import pytest
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
+from kvorum.base.wire.routes import Sink
 from kvorum.node.front.keyspaces.audit import OperatorLog
 from kvorum.node.front.keyspaces.operators import OperatorAuth
 from kvorum.node.links.requests import USER, Op
@@ -16,7 +17,7 @@ HEAD = SimpleNamespace(metadata={"token": ("token",)})
 DELETE = ChangeRequest(action="DELETE").SerializeToString()
 
 
-class Front:
+class Front(Sink):
     """Its cache of checked logins is empty, as after a request has waited for a leader."""
 
     auth_enabled = True

@@ -2,13 +2,13 @@
 
 from typing import Any
 
+from kvorum.base.wire.peer import Peer
 from kvorum.node.front.grpc_latency import GrpcLatency
 from tests.fakes import Head, Sink
 
 
 class Client(Sink):
-    peer = "192.0.2.1:4711"
-    peer_common_name = "alice"
+    peer = Peer("192.0.2.1:4711", "alice", is_grpc=True)
 
 
 def test_timed_call_records_latency_and_preserves_peer_certificate_name() -> None:
@@ -17,7 +17,7 @@ def test_timed_call_records_latency_and_preserves_peer_certificate_name() -> Non
     seen: list[Any] = []
 
     def handler(sink: Any, token: int, _head: object, message: bytes) -> None:
-        seen.append((sink.peer, sink.peer_common_name))
+        seen.append((sink.peer.address, sink.peer.auth_name))
         now[0] += 0.5
         sink.reply(token, message)
 

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from kvorum.base.wire.peer import Peer
+
 pytest.importorskip("opentelemetry.sdk", reason="kvorum[tracing] is not installed")
 
 from opentelemetry.sdk.trace import ReadableSpan
@@ -44,7 +46,7 @@ NOT_RECORDED = Head({"traceparent": (f"00-{TRACE}-{PARENT}-00",)})
 
 
 class Client(Sink):
-    peer = "[2001:db8::1]:4711"
+    peer = Peer("[2001:db8::1]:4711")
 
 
 class Harness:

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from kvorum.base.wire.peer import NO_PEER
 from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Limits, Member
@@ -62,6 +63,8 @@ class Link:
 
 class Client:
     """One Watch stream from both sides: what the service writes to, and what its client does."""
+
+    peer = NO_PEER
 
     def __init__(self, mark_bytes: int) -> None:
         self.handler: WatchStream | None = None

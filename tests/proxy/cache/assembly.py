@@ -10,6 +10,8 @@ from kvorum import errors
 from kvorum.base.protocol.methods import RANGE, STATUS, TXN
 from kvorum.base.upstream.upstream import encode_metadata
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
+from kvorum.base.wire.peer import Peer
+from kvorum.base.wire.routes import Sink
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse, StatusResponse, TxnRequest, TxnResponse
@@ -104,13 +106,13 @@ class ReadingUpstream(FakeUpstream):
         return response
 
 
-class ListClient:
+class ListClient(Sink):
     """A connection with one Range call."""
 
     now = 0.0
 
     def __init__(self, peer: str, on_done: Callable[[ListClient], None]) -> None:
-        self.peer = peer
+        self.peer = Peer(peer)
         self.outcome: RangeResponse | Status | None = None
         self._on_done = on_done
 

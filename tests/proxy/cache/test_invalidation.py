@@ -27,6 +27,7 @@ from kvorum.base.wire.grpc.calls import CallHandler
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.peer import Peer
 from kvorum.errors import ApiError, Code
 from kvorum.pb.election_pb2 import CampaignResponse, LeaderKey, ProclaimRequest, ProclaimResponse, ResignRequest
 from kvorum.pb.lock_pb2 import LockResponse, UnlockRequest, UnlockResponse
@@ -126,7 +127,7 @@ class Connection(Sink):
     """A client's connection; `now` is the start of its loop iteration."""
 
     now = 0.0
-    peer = "client"
+    peer = Peer("client")
 
     def on_abandon(self, _stream_id: int, _on_cancel: object) -> None:
         """This client never leaves."""

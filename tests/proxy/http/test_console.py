@@ -8,6 +8,7 @@ import orjson
 import pytest
 
 from kvorum.base.protocol.methods import LEASE_LEASES, OBSERVE, PUT, RANGE
+from kvorum.base.wire.peer import Peer
 from kvorum.errors import Code
 from kvorum.pb.election_pb2 import LeaderRequest, LeaderResponse
 from kvorum.pb.rpc_pb2 import PutResponse, RangeRequest, RangeResponse
@@ -94,7 +95,7 @@ class HttpHarness:
     def request(self, target, body=b"", method="POST", host="proxy.test:23790", name=None, **headers):
         extra_headers = {header.replace("_", "-"): value for header, value in headers.items()}
         exchange = FakeExchange(method, target, {"host": host, **extra_headers})
-        exchange.peer_common_name = name
+        exchange.peer = Peer(exchange.peer.address, name)
         self.http.handle(exchange)
         exchange.body(body)
         return exchange

@@ -9,6 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
+from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.tls.guard import certificate_digest
 from kvorum.errors import ApiError
 from kvorum.pb.operator_pb2 import CatalogEntry, Settings
@@ -17,7 +18,7 @@ from kvorum.proxy.keyspaces.catalog import CatalogTenants
 from kvorum.proxy.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.routing import Copy, Route
 from kvorum.proxy.tenants.shares import SharePool
-from kvorum.proxy.tenants.tenant import Peer
+from kvorum.proxy.tenants.tenant import Credentials
 from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, OTHER_KEYSPACE, REASSIGNED, REVOKED, Tenants
 from kvorum.proxy.tenants.tokens import Tokens
 from tests.node.raft.peers.certificates import Authority
@@ -45,7 +46,7 @@ class Proxy:
 
     def find(self, common_name=None, authority="proxy:1", certificate=b"new"):
         try:
-            tenant = self.tenants.find_keyspace_tenant(Peer(common_name, certificate, authority))
+            tenant = self.tenants.find_keyspace_tenant(Credentials(common_name, certificate, authority))
         except ApiError as error:
             return error.status.message
         return tenant and tenant.keyspace
@@ -55,7 +56,7 @@ class Proxy:
         head = SimpleNamespace(path="", metadata={}, authority=authority)
         caller, closed = self.callers().resolve(connection(common_name, certificate), head), []
         streams, key = caller.tenant.streams, object()
-        streams[key] = lambda status: (closed.append(status), streams.pop(key)), caller.peer
+        streams[key] = lambda status: (closed.append(status), streams.pop(key)), caller.credentials
         return closed
 
     def callers(self):
@@ -70,7 +71,7 @@ class Proxy:
 
 
 def connection(common_name, certificate):
-    return SimpleNamespace(context=None, peer_common_name=common_name, peer_certificate=certificate)
+    return SimpleNamespace(context=None, peer=Peer("", common_name, certificate))
 
 
 def cluster(**fields):

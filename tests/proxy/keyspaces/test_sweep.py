@@ -1,4 +1,4 @@
-"""A worker has no garbage collector, and must still free what a keyspace leaves behind."""
+"""A worker frees what a keyspace leaves behind, without the garbage collector."""
 
 import asyncio
 import gc
@@ -43,7 +43,7 @@ def test_recreating_a_keyspace_many_times_leaks_bounded_objects_and_files(tmp_pa
     before = sum(isinstance(obj, WatchService) for obj in gc.get_objects())
     gc.disable()
     try:
-        assert 1 <= asyncio.run(recreate()) <= 10
+        assert asyncio.run(recreate()) == 1
     finally:
         gc.enable()
     assert 1 <= len(list(tmp_path.iterdir())) <= 10

@@ -242,7 +242,7 @@ class Caller:
         self.metadata = metadata
         self.prefix = prefix
         self.tenant = tenant
-        self.peer = None
+        self.credentials = None
 
 
 class ProxyWorld:

@@ -63,8 +63,22 @@ UnaryDone = Callable[[int, str, bytes], None]
 """(code, text, message) of a unary call; the message is empty unless the code is OK."""
 
 PIECEWISE_BYTES: Final = 2 << 20
-"""A `UnaryDone` may have a method `receive_pieces(size_bytes)`, which is called when a larger reply begins. It returns
-the consumer for a `grpc.ChunkReader`."""
+
+PieceConsumer = Callable[[bytes | memoryview], None]
+
+
+class PieceReceiver:
+    """A `UnaryDone` that can take a reply above `PIECEWISE_BYTES` as it arrives."""
+
+    __slots__ = ()
+
+    def receive_pieces(self, size_bytes: int) -> PieceConsumer | None:
+        """Called when such a reply begins. Returns the consumer for a `ChunkReader`, or None to get it whole."""
+        raise NotImplementedError
+
+
+def piece_consumer(done: UnaryDone | None, size_bytes: int) -> PieceConsumer | None:
+    return done.receive_pieces(size_bytes) if isinstance(done, PieceReceiver) else None
 
 
 def ignore(*_: object) -> None:
@@ -140,11 +154,12 @@ class UnaryClientCall(ClientCall):
         connection.half_close(self)
 
     def new_reader(self, start: memoryview, limit_bytes: int) -> codec.MessageReader:
-        receive_pieces = getattr(self.done, "receive_pieces", None)
-        if receive_pieces is not None and len(start) >= codec.PREFIX_SIZE:
+        if len(start) >= codec.PREFIX_SIZE:
             compressed, size_bytes = codec.unpack_prefix(start)
             if not compressed and PIECEWISE_BYTES < size_bytes <= limit_bytes:
-                return codec.ChunkReader(size_bytes, receive_pieces(size_bytes))
+                consume = piece_consumer(self.done, size_bytes)
+                if consume is not None:
+                    return codec.ChunkReader(size_bytes, consume)
         return super().new_reader(start, limit_bytes)
 
     def reset_for_retry(self) -> None:

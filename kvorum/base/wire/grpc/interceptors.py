@@ -24,10 +24,11 @@ _CODES: Final = {CancelReason.DEADLINE: Code.DEADLINE_EXCEEDED, CancelReason.RET
 
 
 class ObservedSink:
-    __slots__ = ("_on_end", "_sink")
+    __slots__ = ("_on_end", "_sink", "peer")
 
     def __init__(self, sink: Sink, on_end: OnEnd) -> None:
         self._sink: Any = sink  # the wrapper forwards whatever else this kind of sink has
+        self.peer = sink.peer
         self._on_end = on_end
 
     def __getattr__(self, name: str) -> Any:
@@ -87,11 +88,15 @@ class ObservedStream:
         if on_end is not None:
             on_end(code, text)
 
+    def split_for_watches(self) -> tuple[Any, OnWatch | None]:
+        """See `split_watch_stream`."""
+        stream, on_watch = split_watch_stream(self._stream)
+        return (self if on_watch is None else stream), on_watch
+
 
 def split_watch_stream(stream: S) -> tuple[S, OnWatch | None]:
     """An observer that only needs to know of new watches steps aside, because fan-out is faster on a bare stream."""
-    on_watch = getattr(stream, "on_watch", None)
-    return (stream if on_watch is None else stream.unobserved), on_watch  # type: ignore[attr-defined]  # it has both
+    return stream.split_for_watches() if isinstance(stream, ObservedStream) else (stream, None)
 
 
 class ObservedHandler:

@@ -15,6 +15,7 @@ from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.http2.flow import Stream
 from kvorum.base.wire.http2.frames import DEFAULT_FRAME_SIZE
 from kvorum.base.wire.limits import KIB, MIB
+from kvorum.base.wire.routes import Sink
 
 LARGE_REPLY_BYTES: Final = 256 * KIB
 """Smaller replies never wait."""
@@ -56,14 +57,9 @@ Start = Callable[[], bool]
 closed."""
 
 
-def connection_of(sink: object) -> ServerConnection | None:
-    """The gRPC connection behind a sink and its wrappers; None for a call of the JSON gateway."""
-    return getattr(sink, "grpc_connection", None)
-
-
-def is_call_closed(sink: object, stream_id: int) -> bool:
+def is_call_closed(sink: Sink, stream_id: int) -> bool:
     """Whether a call is known to be cancelled, expired or disconnected."""
-    connection = connection_of(sink)
+    connection = sink.grpc_connection
     return connection is not None and stream_id not in connection.streams
 
 
@@ -71,7 +67,7 @@ def reply_shared(sink: Any, token: int, prefix: bytes, body: bytes) -> None:
     """Replies with the message `prefix + body`. A gRPC connection sends views of `body`, so that slow readers share one
     copy. The JSON gateway and gzip clients get the joined message."""
     size_bytes = len(prefix) + len(body)
-    if size_bytes > DEFAULT_FRAME_SIZE and connection_of(sink) is not None and sink.begin_reply(token, size_bytes):
+    if size_bytes > DEFAULT_FRAME_SIZE and sink.grpc_connection is not None and sink.begin_reply(token, size_bytes):
         sink.reply_piece(token, memoryview(prefix), False)
         sink.reply_piece(token, memoryview(body), True)
     else:
@@ -149,27 +145,27 @@ class ReplyBudget:
         self._total_load = self._recent_load = self._ceiling_load = _Load(Counter())
         self._is_polling = False
 
-    def has_capacity(self, client: Hashable, sink: object, size_bytes: int) -> bool:
+    def has_capacity(self, client: Hashable, sink: Sink, size_bytes: int) -> bool:
         """Whether a reply that is already built may be sent."""
         self._admit()
-        connection = connection_of(sink)
+        connection = sink.grpc_connection
         is_exempt = size_bytes <= EXEMPT_REPLY_BYTES and (client, connection) not in self._unsent
         return is_exempt or self._fits(client, connection)
 
-    def can_share(self, client: Hashable, sink: object, stream_id: int, body: bytes) -> bool:
+    def can_share(self, client: Hashable, sink: Sink, stream_id: int, body: bytes) -> bool:
         """`has_capacity` for a shared body. One that other calls are still sending takes no more memory, unless this
         call needs its own copy."""
         if len(body) <= LARGE_REPLY_BYTES:
             return True
-        connection = connection_of(sink)
+        connection = sink.grpc_connection
         call = None if connection is None else connection.streams.get(stream_id)
         takes_views = call is not None and not call.head.gzip
         return (takes_views and self._is_held(id(body))) or self.has_capacity(client, sink, len(body))
 
-    def send_shared(self, client: Hashable, sink: object, stream_id: int, prefix: bytes, body: bytes) -> None:
+    def send_shared(self, client: Hashable, sink: Sink, stream_id: int, prefix: bytes, body: bytes) -> None:
         """`reply_shared` and `track_reply` in one. The body counts once, until its last call has sent it."""
         reply_shared(sink, stream_id, prefix, body)
-        connection = connection_of(sink)
+        connection = sink.grpc_connection
         if len(body) <= LARGE_REPLY_BYTES or connection is None or (call := connection.streams.get(stream_id)) is None:
             return
         reader = _Reader(client, connection, call, self._now(), call.queued_bytes)
@@ -181,27 +177,27 @@ class ReplyBudget:
             self._readers[id(body)] = _Readers(reader)
             self._charge(reader)
 
-    def acquire(self, client: Hashable, sink: object) -> bool:
+    def acquire(self, client: Hashable, sink: Sink) -> bool:
         """Takes a slot if one is free now."""
         self._admit()
-        if not self._fits(client, connection_of(sink)) or client in self._building or len(self._building) >= SLOTS:
+        if not self._fits(client, sink.grpc_connection) or client in self._building or len(self._building) >= SLOTS:
             return False
         self._building.add(client)
         return True
 
-    def add_waiter(self, client: Hashable, sink: object, start: Start) -> bool:
+    def add_waiter(self, client: Hashable, sink: Sink, start: Start) -> bool:
         """Calls `start` when a slot is free, possibly now. False: too many reads of this client wait."""
         waiting = self._waiting.setdefault(client, {})
         if sum(map(len, waiting.values())) >= MAX_WAITING:
             return False
-        waiting.setdefault(connection_of(sink), deque()).append(start)
+        waiting.setdefault(sink.grpc_connection, deque()).append(start)
         self._admit()
         return True
 
-    def track_reply(self, client: Hashable, sink: object, stream_id: int, reserved_bytes: int = 0) -> None:
+    def track_reply(self, client: Hashable, sink: Sink, stream_id: int, reserved_bytes: int = 0) -> None:
         """A reply has been written to the sink: it counts until it has left. A stream counts from its start, with
         `reserved_bytes` on top, and reports each message."""
-        connection = connection_of(sink)
+        connection = sink.grpc_connection
         if connection is not None and (call := connection.streams.get(stream_id)) is not None:
             self._charge(_Reader(client, connection, call, self._now(), call.queued_bytes), reserved_bytes)
 

@@ -9,6 +9,7 @@ from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.http2.flow import Stream
 from kvorum.base.wire.http2.receive_windows import SMALL_MESSAGE_BYTES
+from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import CancelReason, Route, StreamHandler, UnaryRoute
 from kvorum.errors import Code
 
@@ -23,9 +24,6 @@ class UnaryCall(Stream):
     """A unary call between its headers and its reply."""
 
     __slots__ = ("head", "on_cancel", "reader", "route", "slot")
-
-    on_cancel: Callable[[], None]
-    """Set only for calls that may wait long, so that other calls avoid the cost."""
 
     def __init__(self, stream_id: int, send_window: int, recv_window: int, head: Head, route: UnaryRoute) -> None:
         # The base class's fields are set here: a second call of __init__ costs 0.15 us for each request.
@@ -43,6 +41,7 @@ class UnaryCall(Stream):
         self.head = head
         self.route = route
         self.slot = 0
+        self.on_cancel: Callable[[], None] | None = None
         self.reader: codec.MessageReader | None = None
         """A large write keeps it after delivery, which marks the call for release from the write admission."""
 
@@ -110,7 +109,7 @@ class UnaryCall(Stream):
         self.notify_cancelled()
 
     def notify_cancelled(self) -> None:
-        if hasattr(self, "on_cancel"):
+        if self.on_cancel is not None:
             self.on_cancel()
 
 
@@ -141,8 +140,8 @@ class ServerStream(Stream):
     # For the handler.
 
     @property
-    def peer_common_name(self) -> str | None:
-        return self.connection.peer_common_name
+    def peer(self) -> Peer:
+        return self.connection.peer
 
     @property
     def buffered_bytes(self) -> int:

@@ -19,10 +19,12 @@ from kvorum.base.wire.http2.flow import Stream
 from kvorum.base.wire.http2.frames import ErrorCode, ProtocolViolation
 from kvorum.base.wire.http2.keepalive import Keepalive
 from kvorum.base.wire.limits import ServerLimits
+from kvorum.base.wire.peer import NO_PEER, Peer
 from kvorum.base.wire.routes import (
     CancelReason,
     Route,
     ServerShared,
+    Sink,
     StreamHandler,
     StreamOpen,
     StreamRoute,
@@ -63,7 +65,7 @@ OpenStream = UnaryCall | ServerStream | Http2Exchange | DiscardedRequest
 """The kinds of stream that a server's connection has."""
 
 
-class ServerConnection(Connection):
+class ServerConnection(Connection, Sink):
     """Parses and sends. Flood budgets, window sizing, keep-alive and the header cache are objects of their own, none of
     which refers back to the connection."""
 
@@ -77,8 +79,6 @@ class ServerConnection(Connection):
         "direct_write_flush_count",
         "keepalive",
         "peer",
-        "peer_certificate",
-        "peer_common_name",
         "shared",
         "time_share",
         "write_direct",
@@ -86,18 +86,9 @@ class ServerConnection(Connection):
 
     limits: ServerLimits
 
-    def __init__(
-        self,
-        shared: ServerShared,
-        wake: Callable[[Any], None],
-        now: float,
-        peer: str = "",
-        peer_common_name: str | None = None,
-    ) -> None:
+    def __init__(self, shared: ServerShared, wake: Callable[[Any], None], now: float, peer: Peer = NO_PEER) -> None:
         self.shared = shared
         self.peer = peer
-        self.peer_common_name = peer_common_name
-        self.peer_certificate: bytes | None = None
         self.context: Any = None
         """The handlers' per-connection state."""
         self.time_share: TimeShare | None = None
@@ -125,7 +116,6 @@ class ServerConnection(Connection):
 
     @property
     def grpc_connection(self) -> "ServerConnection":
-        """Itself, also when it is reached through a wrapper that forwards attributes."""
         return self
 
     @property
@@ -225,8 +215,6 @@ class ServerConnection(Connection):
         return True
 
     def on_abandon(self, stream_id: int, on_cancel: Callable[[], None]) -> None:
-        """Calls `on_cancel()` if this open unary call is cancelled, expires or is lost before its
-        response."""
         self.streams[stream_id].on_cancel = on_cancel
 
     @property

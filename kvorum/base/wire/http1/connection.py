@@ -17,6 +17,7 @@ from kvorum.base.wire.http1 import simple
 from kvorum.base.wire.http1.exchange import Http1Exchange as Http1Exchange
 from kvorum.base.wire.http1.simple import REASONS, Headers
 from kvorum.base.wire.limits import ServerLimits
+from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.transport.linger import Linger
 from kvorum.base.wire.transport.socket_transport import SocketTransport
 
@@ -42,8 +43,7 @@ class Http1Connection(asyncio.Protocol):
         limits: ServerLimits,
         *,
         accepted_at: float,
-        peer: str,
-        peer_common_name: str | None,
+        peer: Peer,
         on_lost: Callable[["Http1Connection"], None],
     ) -> None:
         self._transport = transport
@@ -74,8 +74,6 @@ class Http1Connection(asyncio.Protocol):
         self._upgraded_protocol: asyncio.Protocol | None = None
         self.congested = False
         self.peer = peer
-        self.peer_common_name = peer_common_name
-        self.peer_certificate: bytes | None = None
         transport.set_write_buffer_limits(high=_WRITE_HIGH, low=_WRITE_LOW)
 
     # From the transport.

@@ -28,6 +28,7 @@ class Http1Exchange:
         "method",
         "on_disconnect",
         "on_writable",
+        "peer",
         "started",
         "target",
         "whole_body",
@@ -42,6 +43,7 @@ class Http1Exchange:
         whole_body: bytes | None = None,
     ) -> None:
         self._connection: Http1Connection | None = connection
+        self.peer = connection.peer
         self.method = method.decode("ascii")
         self.target = target.decode("latin-1")
         self.headers: list[tuple[bytes, bytes]] = list(headers)
@@ -57,18 +59,6 @@ class Http1Exchange:
     @property
     def has_body(self) -> bool:
         return self.header(b"transfer-encoding") is not None or self.header(b"content-length") not in (None, b"0")
-
-    @property
-    def peer(self) -> str:
-        return self._connection.peer if self._connection is not None else ""
-
-    @property
-    def peer_common_name(self) -> str | None:
-        return self._connection.peer_common_name if self._connection is not None else None
-
-    @property
-    def peer_certificate(self) -> bytes | None:
-        return self._connection.peer_certificate if self._connection is not None else None
 
     @property
     def writable(self) -> bool:

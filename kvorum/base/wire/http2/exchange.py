@@ -55,6 +55,7 @@ class Http2Exchange(Stream):
         "method",
         "on_disconnect",
         "on_writable",
+        "peer",
         "reader",
         "slot",
         "started",
@@ -66,6 +67,7 @@ class Http2Exchange(Stream):
     def __init__(self, connection: "ServerConnection", stream_id: int, request: HttpRequest) -> None:
         super().__init__(stream_id, connection.peer_initial_window, connection.windows.stream_window)
         self._connection = connection
+        self.peer = connection.peer.for_http()
         self.method = request.method.decode("latin-1")
         self.target = request.target.decode("latin-1")
         self.headers: list[tuple[bytes, bytes]] = list(request.fields)
@@ -86,18 +88,6 @@ class Http2Exchange(Stream):
     @property
     def ended(self) -> bool:
         return self.local_closed or self.tail is not None
-
-    @property
-    def peer(self) -> str:
-        return self._connection.peer
-
-    @property
-    def peer_common_name(self) -> str | None:
-        return self._connection.peer_common_name
-
-    @property
-    def peer_certificate(self) -> bytes | None:
-        return self._connection.peer_certificate
 
     @property
     def writable(self) -> bool:

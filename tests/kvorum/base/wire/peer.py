@@ -10,6 +10,7 @@ import h2.events
 from hpack import Decoder, Encoder
 
 from kvorum.base.protocol.methods import PUT
+from kvorum.base.wire import peer
 from kvorum.base.wire.grpc.calls import ClientCall
 from kvorum.base.wire.grpc.client_connection import ClientConnection
 from kvorum.base.wire.grpc.server_connection import ServerConnection
@@ -117,6 +118,7 @@ def message(payload: bytes) -> bytes:
     return struct.pack(">BI", 0, len(payload)) + payload
 
 
+CLIENT = peer.Peer("peer", "alice", b"digest", is_grpc=True)
 SETTINGS = frames.settings({})
 
 
@@ -137,7 +139,7 @@ class ServerPeer(Peer):
         self.shared = ServerShared(
             dict(unary if unary is not None else default), dict(streams or {}), limits or ServerLimits()
         )
-        self.core = ServerConnection(self.shared, self.wake, self.now, "peer")
+        self.core = ServerConnection(self.shared, self.wake, self.now, CLIENT)
 
     def started(self, settings: dict[int, int] | None = None) -> "ServerPeer":
         self.feed(frames.PREFACE, frames.settings(settings or {}), frames.SETTINGS_ACK)

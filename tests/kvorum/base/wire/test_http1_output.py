@@ -8,6 +8,7 @@ import pytest
 from kvorum.base.wire.exchange import EncodedFields
 from kvorum.base.wire.http1.connection import Http1Connection, Http1Exchange
 from kvorum.base.wire.limits import ServerLimits
+from kvorum.base.wire.peer import NO_PEER
 from kvorum.base.wire.transport.linger import STALL_S
 
 TEXT = [(b"content-type", b"text/plain")]
@@ -63,8 +64,7 @@ async def serve_requests(serve: Callable[[Http1Exchange], None], *requests: byte
         Site(serve),
         ServerLimits(),
         accepted_at=0.0,
-        peer="",
-        peer_common_name=None,
+        peer=NO_PEER,
         on_lost=lambda _: None,
     )
     connection.data_received(b"".join(requests))
@@ -120,9 +120,7 @@ def test_retired_connection_waits_longer_for_a_client_with_an_unread_response(bu
         transport, exchanges = Recorder(), []
         transport.buffered_bytes = buffered_bytes
         site, limits = Site(exchanges.append), ServerLimits()
-        connection = Http1Connection(
-            transport, site, limits, accepted_at=0.0, peer="", peer_common_name=None, on_lost=lambda _: None
-        )
+        connection = Http1Connection(transport, site, limits, accepted_at=0.0, peer=NO_PEER, on_lost=lambda _: None)
         connection.data_received(GET)
         connection.retire()
         started_at = asyncio.get_running_loop().time()

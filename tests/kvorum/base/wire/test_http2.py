@@ -75,7 +75,7 @@ def harness() -> Http2Harness:
 def test_plain_http2_request_reaches_the_handler_and_gets_its_response(harness: Http2Harness) -> None:
     assert harness.query(fields(extra=[(b"accept", b"*/*")])) == []
     exchange = harness.exchange
-    assert (exchange.method, exchange.target, exchange.peer) == ("GET", "/x?y", "peer")
+    assert (exchange.method, exchange.target, exchange.peer.address) == ("GET", "/x?y", "peer")
     assert exchange.headers == [(b"accept", b"*/*"), (b"host", b"a:1")]
     exchange.respond(200, [(b"Content-Type", b"text/plain"), (b"Connection", b"close")], b"hello")
     head, content = harness.reply()

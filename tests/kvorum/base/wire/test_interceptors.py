@@ -3,12 +3,12 @@
 from typing import Any
 
 from kvorum.base.wire.grpc.interceptors import ObservedHandler, ObservedSink, ObservedStream
-from kvorum.base.wire.routes import CancelReason
+from kvorum.base.wire.routes import CancelReason, Sink
 from kvorum.errors import Code
 from tests.fakes import Stream
 
 
-class Connection:
+class Connection(Sink):
     """A fake connection whose client may have disconnected."""
 
     context = "before"

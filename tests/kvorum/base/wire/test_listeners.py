@@ -12,13 +12,18 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 
 import grpc
 import pytest
 
 from kvorum.base.net.tcp_keepalive import DEAD_PEER_TIMEOUT_S, PROBE_INTERVAL_S
+from kvorum.base.protocol import methods
 from kvorum.base.wire.client import Channel, RpcError
+from kvorum.base.wire.exchange import Request
+from kvorum.base.wire.grpc.calls import ignore
 from kvorum.base.wire.grpc.head import Head
+from kvorum.base.wire.grpc.interceptors import ObservedSink, ObservedStream
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import ServerLimits
@@ -26,6 +31,7 @@ from kvorum.base.wire.tls import client_context, server_context
 from kvorum.base.wire.transport.sockets import TCP_NOTSENT_LOWAT
 from kvorum.embed.ports import Port
 from kvorum.pb import rpc_pb2
+from kvorum.server.json_api.gateway import JsonGateway
 from ops.certificates import CertificateSpec, Validity, ensure_certificates
 from tests.kvorum.base.wire.http1_site import Site, read_all, read_until_closed
 from tests.kvorum.base.wire.peer import ServerPeer, request_fields
@@ -60,7 +66,7 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Files:
 
 
 def echo_common_name(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-    connection.reply(stream_id, (connection.peer_common_name or "nobody").encode())
+    connection.reply(stream_id, (connection.peer.auth_name or "nobody").encode())
 
 
 UNARY = {"/t.S/Echo": echo, "/t.S/Who": echo_common_name}
@@ -97,6 +103,31 @@ def test_mtls_client_is_served_and_handler_sees_its_common_name(files: Files, lo
             await channel.close()
 
         run(test, loop)
+
+
+@pytest.mark.parametrize("version", ["1.1", "2"])
+def test_A55_json_call_shows_its_certificate_but_has_no_name_for_authentication(files: Files, version: str) -> None:
+    peers = []
+
+    def handle(sink, token, _head, _message):
+        peers.append(ObservedSink(sink, ignore).peer)
+        sink.reply(token, b"")
+
+    def open_stream(stream, _head):
+        peers.append(ObservedStream(stream, ignore).peer)
+        stream.end(0, "")
+
+    handlers = {"unary": {methods.RANGE: handle}, "streams": {methods.WATCH: open_stream}}
+    gateway = JsonGateway(**handlers, call_later=ignore, run_in_thread=ignore, message_bytes=100)
+    site = SimpleNamespace(handle=lambda exchange: gateway.dispatch(Request(exchange)))
+    context = server_context(files.server, files.server_key, client_ca=files.ca)
+    with Serving(http1=site, http2=site, ssl=context) as serving:
+        tls = ["--cacert", files.ca, "--cert", files.client, "--key", files.client_key]
+        for path in ("kv/range", "watch"):
+            url = f"https://localhost:{serving.port}/v3/{path}"
+            command = ["curl", f"--http{version}", "-w", "%{http_version}", *tls, "-d", "{}", url]
+            assert subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S).stdout.endswith(version)
+    assert [(peer.common_name, peer.auth_name) for peer in peers] == [("root", None)] * 2
 
 
 def test_client_without_required_certificate_gets_unavailable(files: Files) -> None:

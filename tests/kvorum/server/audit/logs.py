@@ -4,15 +4,17 @@ import json
 from types import SimpleNamespace
 
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
+from kvorum.base.wire.peer import Peer
+from kvorum.base.wire.routes import Sink
 from kvorum.server.audit.calls import Auditor
 from kvorum.server.audit.log import AuditLog
 from kvorum.server.audit.settings import AuditSettings
 
 
-class Client:
+class Client(Sink):
     """A connection whose client has left: it accepts no response."""
 
-    peer, peer_common_name = "10.0.0.1:5000", "app"
+    peer = Peer("10.0.0.1:5000", "app", is_grpc=True)
 
     def reply(self, _token, _message):
         return False

@@ -9,6 +9,7 @@ from kvorum import errors
 from kvorum.base.protocol.methods import JSON_PATHS
 from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.wire.exchange import Fields
+from kvorum.base.wire.peer import Peer
 from kvorum.errors import Code
 from kvorum.node.front.http.access import HttpAccess
 from kvorum.pb import rpc_pb2
@@ -89,7 +90,7 @@ def test_a56_client_certificate_common_name_is_rejected_when_it_would_name_a_use
     ):
         harness.names_are_users = names_are_users
         exchange = FakeExchange("POST", "/v3/kv/put")
-        exchange.peer_common_name = name
+        exchange.peer = Peer(exchange.peer.address, name)
         request = HttpAccess().admit(exchange)
         assert request is not None
         harness.gateway.handle(request)

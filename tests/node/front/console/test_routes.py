@@ -3,6 +3,7 @@
 import pytest
 
 from kvorum.base.wire.exchange import Request
+from kvorum.base.wire.peer import Peer
 from kvorum.errors import Code
 from kvorum.node.front.console.routes import Console
 from tests.http_fake import FakeExchange
@@ -58,7 +59,7 @@ def test_cluster_endpoint_rejects_invalid_token():
 )
 def test_api_rejects_another_origin_only_over_a_client_certificate(path, origin, certificate, is_served):
     exchange, served = FakeExchange("POST", path, {"Host": "member:2379", "Origin": origin}), []
-    exchange.peer_certificate = certificate
+    exchange.peer = Peer(exchange.peer.address, None, certificate)
     console = Console(Cluster(), admit, Request.not_found)
     console.json_api = console.keyspace_api = served.append
     console.serve(Request(exchange))

@@ -7,6 +7,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.base.tenancy import call_window
+from kvorum.base.wire.routes import Sink
 from kvorum.errors import Code
 from kvorum.node.front.dispatch import admission, lease_forwarding
 from kvorum.node.front.dispatch.admission import WINDOW_BYTES
@@ -34,8 +35,10 @@ NOISY, QUIET = ADDRESS.pack(1, 1), ADDRESS.pack(2, 1)
 WINDOW = 4
 
 
-class Front:
+class Front(Sink):
     """It is the sink of all calls. `sent` has the sequences by request body, and `results` the outcomes by token."""
+
+    grpc_connection = None
 
     def __init__(self, has_tenants=True):
         self.sent, self.ops, self.results, self.soon, self.time = {}, {}, {}, [], 0.0

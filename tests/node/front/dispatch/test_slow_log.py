@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from google.protobuf.message import Message
 
+from kvorum.base.wire.peer import Peer
 from kvorum.node.front.dispatch.slow_log import CallStats, SlowCallLog, call_stats
 from kvorum.node.links.frames import Kind, Process, pack_frame
 from kvorum.node.links.ops import UNARY_RPCS
@@ -52,7 +53,7 @@ HEADER = ResponseHeader(cluster_id=1 << 63, member_id=7, revision=300, raft_term
 class Client(Sink):
     """The sink of a client's calls."""
 
-    peer = "192.0.2.1:4711"
+    peer = Peer("192.0.2.1:4711")
 
 
 class Harness:

@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 
 from kvorum import errors
 from kvorum.base.protocol import methods
+from kvorum.base.wire.peer import Peer
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.notices import Access
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
@@ -61,9 +62,9 @@ class Passwords:
 class ClientSink(Sink):
     """A connection with a client's certificate."""
 
-    def __init__(self, peer_common_name: str | None = None) -> None:
+    def __init__(self, common_name: str | None = None) -> None:
         super().__init__()
-        self.peer_common_name = peer_common_name
+        self.peer = Peer("", common_name, is_grpc=True)
         self.on_closed: Callable[[], None] | None = None
 
     def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
@@ -299,7 +300,7 @@ def test_caller_metadata_cache_is_bounded(front: Front) -> None:
 def test_a15_call_is_retried_with_user_if_front_learns_late_that_auth_is_enabled(name: str | None) -> None:
     """This member lagged behind: the others enabled auth long ago, and issued the token."""
     front = Front()
-    front.sink.peer_common_name = name
+    front.sink.peer = Peer("", name, is_grpc=True)
     front.member.client_cert_auth = name is not None
     metadata = {} if name else {"token": "hers"}
     for path, request, op in ((methods.PUT, PUT, Op.PUT), (methods.RANGE, rpc.RangeRequest(key=b"a"), Op.RANGE)):

@@ -34,7 +34,7 @@ from tests.node.watch.assembly import World
 OWN, OLDER = b"n/1f", b"n/a"
 
 
-class Caller:
+class Caller(Sink):
     """A unary call and its responses."""
 
     def __init__(self) -> None:
