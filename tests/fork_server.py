@@ -170,11 +170,12 @@ def _preload(module):
         package = import_module(name.removesuffix(".*"))
         for child in pkgutil.walk_packages(package.__path__, name[:-1]) if name.endswith(".*") else ():
             import_module(child.name)
-    if module not in SCRIPTS.values():
+    if "kvorum.node.__main__" in PRELOADED[module]:
+        import_module("kvorum.node.flags").parse(["kvorum"], {}, Path.read_bytes)  # compiles its regular expressions
+    if module in ("kvorum.node", "kvorum.proxy", "kvorum.gateway"):
         pinned_code.pin_code()
-        util = sys.modules.get("multiprocess.util")
-        if util is not None:
-            util.spawnv_passfds = partial(_fork_or_spawn_helper, util.spawnv_passfds)
+    if util := sys.modules.get("multiprocess.util"):
+        util.spawnv_passfds = partial(_fork_or_spawn_helper, util.spawnv_passfds)
     for name in (f"{module}.__main__", *SCRIPTS.values()):  # runpy executes these again
         sys.modules.pop(name, None)
     gc.freeze()

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from kvorum.base.runtime.malloc import tune_malloc
 from kvorum.embed import process_group
 from tests.tiers import is_long, may_start_processes
 
@@ -23,9 +24,14 @@ def batches_of(items: list[pytest.Item]) -> list[list[pytest.Item]]:
     batches = defaultdict(list)
     for item in items:
         batches["long" if is_long(item.path) else item.path].append(item)
-    return sorted(
-        batches.values(), key=lambda batch: (not is_long(batch[0].path), not any(map(may_start_processes, batch)))
-    )
+    return sorted(batches.values(), key=_rank)
+
+
+def _rank(batch: list[pytest.Item]) -> tuple[int, int]:
+    if is_long(batch[0].path):
+        return 0, 0
+    # Live files stay in order, because those of a folder share their servers.
+    return (1, 0) if any(map(may_start_processes, batch)) else (2, -len(batch))
 
 
 class SharedCpu:
@@ -33,7 +39,8 @@ class SharedCpu:
 
     def pytest_configure(self) -> None:
         # A poll often sends a request to each member. While one test waits, the others have a use for that CPU time.
-        process_group.POLL_S, process_group.POLL_SHARE, process_group.MAX_POLL_S = 0.01, 0.08, 0.15
+        process_group.POLL_S, process_group.POLL_SHARE, process_group.MAX_POLL_S = 0.015, 0.12, 0.25
+        tune_malloc()  # Otherwise the kernel maps and zeroes each large buffer again.
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_pyfunc_call(self, pyfuncitem: pytest.Function) -> object:

@@ -90,7 +90,7 @@ class Installed(Server):
 
 def test_member_runs_from_installed_wheel_without_the_checkout(wheel, tmp_path, monkeypatch):
     installed = tmp_path / "installed"
-    pip(["install", "--no-deps", "--no-index", "--target", str(installed), str(wheel)])
+    pip(["install", "--no-deps", "--no-index", "--no-compile", "--target", str(installed), str(wheel)])
     monkeypatch.setenv("PYTHONPATH", str(installed))
     print_location = [sys.executable, "-P", "-c", "import kvorum; print(kvorum.__file__)"]
     assert subprocess.check_output(print_location, text=True).startswith(os.fspath(installed))

@@ -10,7 +10,8 @@ import pytest
 import yaml
 
 FOLDER = Path(__file__).parents[2] / "ops" / "monitoring"
-RULES = {rule["alert"]: rule for rule in yaml.safe_load((FOLDER / "alerts.yml").read_text())["groups"][0]["rules"]}
+(GROUP,) = yaml.safe_load((FOLDER / "alerts.yml").read_text())["groups"]
+RULES = {rule["alert"]: rule for rule in GROUP["rules"]}
 PROMTOOL = shutil.which("promtool")
 
 pytestmark = [
@@ -477,9 +478,11 @@ def rule_test(case: Case) -> dict[str, Any]:
 
 def test_each_alert_fires_at_expected_minute_and_not_earlier(tmp_path: Path) -> None:
     """promtool evaluates each case on its own series, and names those that fail."""
-    path = tmp_path / "test.yml"
-    tests = [rule_test(case) for case in CASES]
-    path.write_text(
-        json.dumps({"rule_files": [str(FOLDER / "alerts.yml")], "evaluation_interval": "1m", "tests": tests})
-    )
-    assert promtool("test", "rules", str(path)) == ""
+    """Each alert has its own files, because promtool evaluates all the rules that it has at every minute of a case."""
+    for alert, rule in RULES.items():
+        rules = tmp_path / f"{alert}.rules"
+        rules.write_text(json.dumps({"groups": [GROUP | {"rules": [rule]}]}))
+        tests = [rule_test(case) for case in CASES if case.alert == alert]
+        suite = {"rule_files": [str(rules)], "evaluation_interval": "1m", "tests": tests}
+        rules.with_suffix(".test").write_text(json.dumps(suite))
+    assert promtool("test", "rules", *(f"{tmp_path}/{alert}.test" for alert in RULES)) == ""

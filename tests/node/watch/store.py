@@ -24,7 +24,8 @@ class Store:
     def txn(self, operations: Iterable[tuple[bytes, bytes | None]]) -> RevisionChanges:
         """Puts (key, value) and deletes (key, None), one revision. Deleting an absent key is not allowed here."""
         revision = self.revision + 1
-        before = {key: kv.SerializeToString() for key, kv in self.current.items()}
+        operations = list(operations)
+        before = {key: self.current[key].SerializeToString() for key, _ in operations if key in self.current}
         changes: list[Change] = []
         for key, value in operations:
             if value is None:

@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import selectors
 import zlib
 from contextlib import suppress
 
@@ -17,26 +16,14 @@ from kvorum.tools.replication.cutover import Cutover, CutoverOptions
 from kvorum.tools.replication.follow import Follower
 from kvorum.tools.source.interfaces import Host, ReplicationError, TransientError
 from kvorum.tools.source.operator_client import OperatorClient
+from tests.kvorum.tools.replication.simulated_loop import SimulatedLoop
 
 MAX_REQUEST_BYTES = 400
 """Small, so that some revisions need chunks."""
 
 
-class _Clock(selectors.SelectSelector):
-    now = 0.0
-
-    def select(self, timeout=None):
-        assert timeout is not None, "deadlock"
-        self.now += timeout
-        return []
-
-
 def simulated_runner():
-    """Returns a runner whose event loop skips ahead instead of sleeping."""
-    clock = _Clock()
-    loop = asyncio.SelectorEventLoop(clock)
-    loop.time = lambda: clock.now
-    return asyncio.Runner(loop_factory=lambda: loop)
+    return asyncio.Runner(loop_factory=SimulatedLoop)
 
 
 def simulate(scenario):
