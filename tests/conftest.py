@@ -15,8 +15,10 @@ from loadtest.harness.launcher import BUILD_CACHE_DIR
 from tests import fork_server
 from tests.pauses import PAUSE_S, Pauses
 from tests.seeds import FRESH, seed
-from tests.servers import STABLE_LEADER, attach_logs
+from tests.servers import STABLE_LEADER, attach_logs, in_process_member
 from tests.tiers import Tiers, is_long
+
+__all__ = ["in_process_member"]
 
 pytest_plugins = ["tests.costs", "tests.extra_stage", "tests.workers"]
 
@@ -77,6 +79,14 @@ def pytest_collection_finish() -> None:
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
     gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def frozen_heap() -> Generator[None]:
+    """Collects each file's garbage, and spares later collections the objects that it leaves."""
+    yield
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

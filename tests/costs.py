@@ -1,6 +1,6 @@
 """`--costs=N`: lists the N test files that use the most CPU time, with the processes that they start.
 
-A shared server counts for the file that runs at the time. Unlike durations, these figures hold on a busy machine.
+A shared server counts for the file that runs at the time.
 """
 
 import os

@@ -15,6 +15,7 @@ import pytest
 from loadtest.harness.cluster import Cluster, running_cluster
 from loadtest.harness.launcher import Kind, Server, running
 from loadtest.harness.proxies import running_gateway, running_proxy
+from tests.memory_files import memory_directory
 
 SUBJECT = Kind(os.environ.get("KVORUM_SUBJECT", "kvorum"))
 
@@ -56,6 +57,19 @@ def start_etcd(flags: Mapping[str, str] | None = None, directory: Path | None = 
 def start(kind: Kind, flags: Mapping[str, str] | None = None) -> AbstractContextManager[Server]:
     """The server of that kind, ready to serve, on empty data."""
     return start_kvorum(flags) if kind is Kind.KVORUM else start_etcd(flags)
+
+
+@contextlib.contextmanager
+def start_in_process(flags: Mapping[str, str] | None = None, kind: Kind = Kind.KVORUM) -> Iterator[Server]:
+    """Like `start`, but kvorum runs in this process (tests/in_process_member.py), which costs far less."""
+    from tests.in_process_member import InProcessMember  # imports the whole server
+
+    if Kind.ETCD in (kind, SUBJECT):
+        with start_etcd(flags) as server:
+            yield server
+    else:
+        with memory_directory() as directory, InProcessMember(directory, {**COMMON_FLAGS, **(flags or {})}) as server:
+            yield server
 
 
 def start_kvorum_cluster(
@@ -101,6 +115,13 @@ def start_proxy_and_gateway(server: Server) -> Iterator[Server]:
     """Yields a proxy that reaches the server through a gateway."""
     with start_gateway([server.address]) as gateway, start_proxy([gateway.address]) as proxy:
         yield proxy
+
+
+@pytest.fixture
+def in_process_member() -> Iterator[Server]:
+    """An empty kvorum for one test of API or command logic."""
+    with start_in_process() as server:
+        yield server
 
 
 @pytest.fixture(scope="package")

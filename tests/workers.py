@@ -1,7 +1,7 @@
 """`--workers=N`: collects the tests once, and then forks the processes that run them.
 
 With pytest-xdist, each worker imports and collects the whole suite, which costs as much as a thousand tests. Importing
-a test file must therefore open nothing that a fork would share or lose, such as a socket or a thread.
+a test file must not open a connection or start a thread, which a fork would share or lose.
 """
 
 import multiprocessing

@@ -12,7 +12,7 @@ from tests.differential import routes
 from tests.differential.realm import Realm
 from tests.differential.routes import KEYSPACE, PROXIED, TENANT, ExternalProxy
 from tests.differential.side import Side
-from tests.servers import SUBJECT, etcd_server, kvorum_server, start, start_proxy_and_gateway
+from tests.servers import SUBJECT, etcd_server, kvorum_server, start, start_in_process, start_proxy_and_gateway
 
 __all__ = ["etcd_server", "kvorum_server"]
 
@@ -64,7 +64,7 @@ def keyspace_server() -> Iterator[Server | ExternalProxy]:
     if routes.EXTERNAL_PROXY is not None:
         yield routes.EXTERNAL_PROXY
         return
-    with start(Kind.KVORUM) as member, routes.start_keyspace_proxy(member) as proxy:
+    with start_in_process() as member, routes.start_keyspace_proxy(member) as proxy:
         yield proxy
 
 
@@ -73,7 +73,7 @@ def tenant_server() -> Iterator[ExternalProxy]:
     if routes.EXTERNAL_PROXY is not None:
         yield routes.EXTERNAL_PROXY
         return
-    with start(Kind.KVORUM) as member, routes.start_tenant_proxy(member, namespace="tenant/") as proxy:
+    with start_in_process() as member, routes.start_tenant_proxy(member, namespace="tenant/") as proxy:
         yield ExternalProxy(proxy.address, member.address)
 
 
@@ -96,6 +96,13 @@ def api(kind: Kind, server: Server, route: str) -> Iterator[Side]:
 @pytest.fixture
 def fresh(kind: Kind) -> Iterator[Side]:
     """A newly started server with an empty store."""
+    with start_in_process(kind=kind) as server, Side(kind, server) as side:
+        yield side
+
+
+@pytest.fixture
+def restartable(kind: Kind) -> Iterator[Side]:
+    """Like `fresh`, with real processes."""
     with start(kind) as server, Side(kind, server) as side:
         yield side
 
@@ -109,7 +116,7 @@ def auth_address() -> Iterator[Callable[[Kind, str], str]]:
         def address(kind: Kind, route: str) -> str:
             if routes.SECOND_KEYSPACE:
                 return routes.SECOND_KEYSPACE
-            server = stack.enter_context(start(kind))
+            server = stack.enter_context(start_in_process(kind=kind))
             start_in_front = {PROXIED: start_proxy_and_gateway, KEYSPACE: routes.start_keyspace_proxy}.get(route)
             return (stack.enter_context(start_in_front(server)) if start_in_front else server).address
 

@@ -95,13 +95,13 @@ def test_C9_compaction_spares_synced_watcher_and_cancels_watch_from_older_revisi
         assert wait_events(stream, 1, 7)[0].kv.value == b"after"
 
 
-def test_C8_compacted_revision_survives_restart(fresh: Side) -> None:
+def test_C8_compacted_revision_survives_restart(restartable: Side) -> None:
     for _ in range(5):
-        at = fresh.put("a").header.revision
-    fresh(CompactionRequest(revision=at - 1))
-    fresh.server.restart()
-    with Side(fresh.kind, fresh.server) as restarted:
-        restarted.prefix = fresh.prefix
+        at = restartable.put("a").header.revision
+    restartable(CompactionRequest(revision=at - 1))
+    restartable.server.restart()
+    with Side(restartable.kind, restartable.server) as restarted:
+        restarted.prefix = restartable.prefix
         assert restarted.status(RangeRequest(key=restarted.key("a"), revision=at - 2)) == errors.COMPACTED
         assert restarted.get("a", revision=at - 1).kvs[0].version == 4
         assert restarted(HashKVRequest()).compact_revision == at - 1

@@ -14,7 +14,7 @@ from kvorum.pb.rpc_pb2 import LeaseRevokeRequest, StatusRequest
 from loadtest.harness.launcher import Kind
 from tests.differential.http_requests import http_request
 from tests.differential.side import Side, differs
-from tests.servers import start
+from tests.servers import start_in_process
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
@@ -212,7 +212,7 @@ def test_J19_hashkv_is_served_over_json(api: Side) -> None:
 
 
 def test_J20_disabled_gateway_returns_404_while_health_and_grpc_work(kind: Kind) -> None:
-    with start(kind, {"enable-grpc-gateway": "false"}) as server, Side(kind, server) as api:
+    with start_in_process({"enable-grpc-gateway": "false"}, kind) as server, Side(kind, server) as api:
         assert http_request(api, "/v3/kv/range", {"key": "YQ=="}).status == 404
         assert http_request(api, "/health", method="GET").status == 200
         api(StatusRequest())
@@ -375,14 +375,17 @@ def test_J28_options_on_any_path_returns_200_with_cors_headers(api: Side) -> Non
 
 
 def test_J29_cors_flag_allows_only_listed_origins(kind: Kind) -> None:
-    with start(kind, {"cors": "http://one.example:80,http://two.example:80"}) as server, Side(kind, server) as api:
+    with (
+        start_in_process({"cors": "http://one.example:80,http://two.example:80"}, kind) as server,
+        Side(kind, server) as api,
+    ):
         for origin, allowed in (("http://two.example:80", "http://two.example:80"), ("http://three.example:80", None)):
             response = http_request(api, "/health", method="GET", headers={"Origin": origin})
             assert (response.status, response.headers["Access-Control-Allow-Origin"]) == (200, allowed)
 
 
 def test_J30_host_whitelist_rejects_other_hosts_with_421(kind: Kind) -> None:
-    with start(kind, {"host-whitelist": "good.example"}) as server, Side(kind, server) as api:
+    with start_in_process({"host-whitelist": "good.example"}, kind) as server, Side(kind, server) as api:
         assert http_request(api, "/health", method="GET", headers={"Host": "good.example:1234"}).status == 200
         rejected = http_request(api, "/health", method="GET", headers={"Host": "bad.example"})
         assert (rejected.status, b"CVE-2018-5702" in rejected.body) == (421, True)

@@ -149,14 +149,14 @@ def test_L22_WE12_leases_never_expire_early_and_each_gets_its_own_revision(api: 
     assert [api(LeaseTimeToLiveRequest(ID=lease)).TTL for lease in (one, two)] == [-1, -1]
 
 
-def test_L26_restart_resets_lease_to_its_full_ttl(fresh: Side) -> None:
-    lease = fresh.grant(100)
-    fresh.put("a", lease=lease)
-    fresh.server.restart()
-    with Side(fresh.kind, fresh.server) as restarted:
+def test_L26_restart_resets_lease_to_its_full_ttl(restartable: Side) -> None:
+    lease = restartable.grant(100)
+    restartable.put("a", lease=lease)
+    restartable.server.restart()
+    with Side(restartable.kind, restartable.server) as restarted:
         reply = restarted(LeaseTimeToLiveRequest(ID=lease, keys=True))
     assert reply.TTL >= 95 and reply.grantedTTL == 100
-    assert list(reply.keys) == [fresh.key("a")]
+    assert list(reply.keys) == [restartable.key("a")]
 
 
 def test_L29_txn_putting_one_key_with_and_without_lease_is_a_duplicate(api: Side) -> None:

@@ -79,21 +79,21 @@ def test_MA3_status_lists_active_alarms_as_errors(fresh: Side) -> None:
     assert text.split() == ["memberID:11417610130673999598", "alarm:CORRUPT"]
 
 
-def test_MA7_MA8_MA9_MA14_alarms_are_activated_listed_deactivated_and_survive_restart(fresh: Side) -> None:
-    assert alarms(fresh) == []
-    assert alarms(fresh, ACTIVATE, NONE, 5) == []
-    assert alarms(fresh, ACTIVATE, NOSPACE, 5) == [(5, NOSPACE)]
-    assert alarms(fresh, ACTIVATE, NOSPACE, 5) == [(5, NOSPACE)]
-    assert alarms(fresh, ACTIVATE, NOSPACE, 0) == [(0, NOSPACE)]
-    assert alarms(fresh, ACTIVATE, CORRUPT, 5) == [(5, CORRUPT)]
-    assert sorted(alarms(fresh)) == [(0, NOSPACE), (5, NOSPACE), (5, CORRUPT)]
-    assert sorted(alarms(fresh, GET, NOSPACE, 99)) == [(0, NOSPACE), (5, NOSPACE)]
-    assert alarms(fresh, DEACTIVATE, NOSPACE, 6) == []
-    assert alarms(fresh, DEACTIVATE, NOSPACE, 5) == [(5, NOSPACE)]
-    assert alarms(fresh, DEACTIVATE, NOSPACE, 5) == []
-    assert sorted(alarms(fresh)) == [(0, NOSPACE), (5, CORRUPT)]
-    fresh.server.restart()
-    with Side(fresh.kind, fresh.server) as restarted:
+def test_MA7_MA8_MA9_MA14_alarms_are_activated_listed_deactivated_and_survive_restart(restartable: Side) -> None:
+    assert alarms(restartable) == []
+    assert alarms(restartable, ACTIVATE, NONE, 5) == []
+    assert alarms(restartable, ACTIVATE, NOSPACE, 5) == [(5, NOSPACE)]
+    assert alarms(restartable, ACTIVATE, NOSPACE, 5) == [(5, NOSPACE)]
+    assert alarms(restartable, ACTIVATE, NOSPACE, 0) == [(0, NOSPACE)]
+    assert alarms(restartable, ACTIVATE, CORRUPT, 5) == [(5, CORRUPT)]
+    assert sorted(alarms(restartable)) == [(0, NOSPACE), (5, NOSPACE), (5, CORRUPT)]
+    assert sorted(alarms(restartable, GET, NOSPACE, 99)) == [(0, NOSPACE), (5, NOSPACE)]
+    assert alarms(restartable, DEACTIVATE, NOSPACE, 6) == []
+    assert alarms(restartable, DEACTIVATE, NOSPACE, 5) == [(5, NOSPACE)]
+    assert alarms(restartable, DEACTIVATE, NOSPACE, 5) == []
+    assert sorted(alarms(restartable)) == [(0, NOSPACE), (5, CORRUPT)]
+    restartable.server.restart()
+    with Side(restartable.kind, restartable.server) as restarted:
         assert sorted(alarms(restarted)) == [(0, NOSPACE), (5, CORRUPT)]
 
 

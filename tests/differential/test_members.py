@@ -23,7 +23,7 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness.launcher import Kind, wait_until
 from tests.differential.member_changes import request_member_change
 from tests.differential.side import Side, differs
-from tests.servers import start
+from tests.servers import start_in_process
 
 pytestmark = pytest.mark.live
 
@@ -107,7 +107,7 @@ def test_M11_second_learner_is_rejected_by_default(fresh: Side) -> None:
 
 @differs("X35")
 def test_M11_max_learners_flag_sets_the_learner_limit(kind: Kind) -> None:
-    with start(kind, {"max-learners": "2"}) as server, Side(kind, server) as api:
+    with start_in_process({"max-learners": "2"}, kind) as server, Side(kind, server) as api:
         add_learner(api, "http://127.0.0.1:1")
         add_learner(api, "http://127.0.0.1:2")
         third = MemberAddRequest(peerURLs=["http://127.0.0.1:3"], isLearner=True)
@@ -139,7 +139,7 @@ def test_M15_only_voter_cannot_be_removed(fresh: Side) -> None:
 
 @differs("M15")
 def test_M15_only_voter_cannot_be_removed_even_without_strict_reconfig_check(kind: Kind) -> None:
-    with start(kind, {"strict-reconfig-check": "false"}) as server, Side(kind, server) as api:
+    with start_in_process({"strict-reconfig-check": "false"}, kind) as server, Side(kind, server) as api:
         (first_member,) = members(api)
         assert request_change(api, MemberRemoveRequest(ID=first_member.ID)) == errors.MEMBER_NOT_ENOUGH_STARTED
         assert members(api) == [first_member]

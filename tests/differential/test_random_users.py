@@ -47,7 +47,7 @@ from tests.differential.realm import ROOT
 from tests.differential.side import delete_op, put_op, range_op
 from tests.differential.steps import example_settings
 from tests.seeds import rounds
-from tests.servers import start_etcd, start_kvorum, start_proxy_and_gateway
+from tests.servers import start_etcd, start_in_process, start_proxy_and_gateway
 
 pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
@@ -257,13 +257,13 @@ class AuthPair:
 
 @contextlib.contextmanager
 def single_kvorum() -> Iterator[Sequence[str]]:
-    with start_kvorum() as server:
+    with start_in_process() as server:
         yield [server.address]
 
 
 @contextlib.contextmanager
 def proxied_kvorum() -> Iterator[Sequence[str]]:
-    with start_kvorum() as server, start_proxy_and_gateway(server) as proxy:
+    with start_in_process() as server, start_proxy_and_gateway(server) as proxy:
         yield [proxy.address]
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from loadtest.harness.launcher import wait_until
 from tests.seeds import rounds, seed
-from tests.servers import start_etcd, start_kvorum
+from tests.servers import start_etcd, start_in_process
 from tests.v2 import FLAGS, V2
 
 pytestmark = [pytest.mark.live, pytest.mark.rounds]
@@ -28,7 +28,7 @@ PRESENT = ("X-Etcd-Cluster-Id", "X-Raft-Index", "X-Raft-Term")
 
 @pytest.fixture
 def pair():
-    with start_kvorum(FLAGS) as ours, start_etcd(FLAGS) as theirs, V2(ours.address) as a, V2(theirs.address) as b:
+    with start_in_process(FLAGS) as ours, start_etcd(FLAGS) as theirs, V2(ours.address) as a, V2(theirs.address) as b:
         wait_until(lambda: b.get("").index == 3, "etcd to store its cluster version, which takes an index")
         yield a, b
 

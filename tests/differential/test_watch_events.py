@@ -19,7 +19,7 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness.launcher import Kind
 from tests.calls import WatchStream
 from tests.differential.side import Side, delete_op, differs, event_batches, put_op, wait_events
-from tests.servers import start
+from tests.servers import start_in_process
 
 pytestmark = pytest.mark.live
 
@@ -248,7 +248,7 @@ def test_WP5_WP8_events_after_progress_response_have_higher_revisions(api: Side)
 @pytest.fixture
 def fast_progress(kind: Kind) -> Iterator[Side]:
     """A server that sends progress ten times a second."""
-    with start(kind, {"watch-progress-notify-interval": "100ms"}) as server, Side(kind, server) as side:
+    with start_in_process({"watch-progress-notify-interval": "100ms"}, kind) as server, Side(kind, server) as side:
         yield side
 
 

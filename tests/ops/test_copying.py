@@ -15,6 +15,7 @@ from loadtest.harness.replicas import tool_path
 from tests.commands import kvorumctl_command, run
 from tests.kvorum.utl import commands as utl
 from tests.ops.restoring import restored
+from tests.servers import start_in_process
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
 
@@ -169,7 +170,7 @@ def test_forced_promotion_reports_the_data_it_loses(source, tmp_path):
 
 def test_keyspace_import_and_restore_copy_one_keyspace_and_report_the_rest(source):
     file = source[1]
-    with running(Kind.KVORUM) as server:
+    with start_in_process() as server:
         for line in (f"import plain {file}", f"restore plain {file} --yes --from-keyspace=-"):
             output = ctl(server, f"keyspace {line}")
             assert "named keyspaces (alpha)" in output and "v2 keys" in output
@@ -179,7 +180,7 @@ def test_keyspace_import_and_restore_copy_one_keyspace_and_report_the_rest(sourc
 
 
 def test_make_mirror_copies_keys_and_reports_uncopied_data(source):
-    with running(Kind.KVORUM, FLAGS) as target:
+    with start_in_process(FLAGS) as target:
         output = ctl(source[0], f"make-mirror --once {target.address}")
         assert "history, users, roles, settings, other keyspaces and v2 keys" in output and "no lease" in output
         assert server_data_kinds(target) == {"keys"}
@@ -206,7 +207,7 @@ def test_migrations_from_etcd_copy_v3_data_and_warn_about_v2_data(tmp_path):
 
 
 def test_named_keyspace_cutover_copies_its_data_and_reports_changed_settings(source, tmp_path):
-    with restored(source[1], tmp_path) as (old, _), running(Kind.KVORUM, FLAGS) as new:
+    with restored(source[1], tmp_path) as (old, _), start_in_process(FLAGS) as new:
         activate(old)
         flags = f"--keyspace=alpha --source={old.address} --source-keyspace=alpha"
         follow = [tool_path("kvorumctl"), f"--endpoints={new.address}", "replica", "follow", *flags.split()]

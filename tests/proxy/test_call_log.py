@@ -7,13 +7,16 @@ from kvorum.errors import EMPTY_KEY, Code
 from kvorum.pb.rpc_pb2 import LeaseTimeToLiveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest
 from loadtest.harness.launcher import wait_until
 from tests.calls import Api
-from tests.servers import start_kvorum, start_proxy
+from tests.servers import start_in_process, start_proxy
 
 pytestmark = pytest.mark.live
 
 
 def test_unary_and_streaming_calls_are_logged_on_completion() -> None:
-    with start_kvorum() as member, start_proxy([member.address], {"experimental-enable-grpc-logging": "true"}) as proxy:
+    with (
+        start_in_process() as member,
+        start_proxy([member.address], {"experimental-enable-grpc-logging": "true"}) as proxy,
+    ):
 
         def lines() -> list[tuple[str, str]]:
             logged = [orjson.loads(line) for line in proxy.log_path.read_bytes().splitlines() if line.startswith(b"{")]

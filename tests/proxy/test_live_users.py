@@ -23,7 +23,7 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import OK, Api
 from tests.differential.realm import Realm, read, read_write
-from tests.servers import start_kvorum, start_proxy
+from tests.servers import start_in_process, start_proxy
 
 pytestmark = pytest.mark.live
 
@@ -32,7 +32,7 @@ Proxy = Callable[..., Server]
 
 @pytest.fixture
 def realm() -> Iterator[Realm]:
-    with start_kvorum() as server:
+    with start_in_process() as server:
         realm = Realm(Kind.KVORUM, server.address)
         realm.enable_auth()
         yield realm

@@ -11,7 +11,7 @@ from kvorum.client.blocking.download import download
 from kvorum.client.calls.snapshot import save_blocking
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import SnapshotRequest
-from tests.servers import start_kvorum
+from tests.servers import start_in_process, start_kvorum
 
 pytestmark = pytest.mark.live
 
@@ -41,7 +41,7 @@ def test_interrupted_download_fails_and_leaves_no_file(fault, timeout_s, code, t
 
 
 def test_download_logs_in_again_after_a_rejected_token(tmp_path):
-    with start_kvorum() as server, Client(server.address) as guest:
+    with start_in_process() as server, Client(server.address) as guest:
         guest.add_user("root", "secret")
         guest.grant_role("root", "root")
         guest.enable_auth()

@@ -13,7 +13,7 @@ from kvorum.etcd3.events import DeleteEvent, PutEvent
 from loadtest.harness.launcher import Kind
 from tests.kvorum.client.secure import secure_server
 from tests.node.raft.peers.certificates import Authority
-from tests.servers import start_kvorum
+from tests.servers import start_in_process
 from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
@@ -186,7 +186,7 @@ def test_etcd3_clients_connect_with_tls_credentials_and_name_override(tmp_path):
 
 
 def test_etcd3_wrong_password_fails_the_constructor():
-    with start_kvorum() as server, etcd3.client(*server.address.split(":"), timeout=DEADLINE_S) as client:
+    with start_in_process() as server, etcd3.client(*server.address.split(":"), timeout=DEADLINE_S) as client:
         client.db.add_user("root", "right")
         client.db.grant_role("root", "root")
         client.db.enable_auth()

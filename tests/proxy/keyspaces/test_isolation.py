@@ -17,7 +17,7 @@ from kvorum.pb.operator_pb2 import CreateRequest, ListRequest
 from kvorum.pb.usage_pb2 import UsageRequest
 from kvorum.server.json_api.routes import METHODS
 from tests.calls import Api, status_of
-from tests.servers import start_kvorum, start_proxy
+from tests.servers import start_in_process, start_proxy
 from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
@@ -132,7 +132,7 @@ def two_tenant_setup(tmp_path, tokens, workers=1):
     (tmp_path / "secret").write_text("s" * 64)
     (tmp_path / "file").write_text(FILE)
     flags = {"auth-token": f"jwt,sign-method=HS256,priv-key={tmp_path}/secret"} if tokens == "jwt" else {}
-    with start_kvorum(flags) as member, Api(member.address) as cluster:
+    with start_in_process(flags) as member, Api(member.address) as cluster:
         for nonce, name in enumerate(("own", "other"), 1):
             cluster(CreateRequest(name=name, nonce=nonce, lineage=nonce))
         fill(cluster, "SECRET")

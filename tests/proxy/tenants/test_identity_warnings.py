@@ -11,7 +11,7 @@ from kvorum.base.cli.daemon import run
 from kvorum.proxy.command import ROOT
 from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import Proxy
-from tests.servers import start_kvorum
+from tests.servers import start_in_process
 from tests.waiting import wait_for
 
 MISTAKES = [
@@ -36,7 +36,7 @@ def test_validation_quotes_each_mistake_and_nothing_else(tmp_path, capfd):
 @pytest.mark.live
 def test_proxy_warns_at_its_start_and_at_a_reload(tmp_path):
     flags = {"namespaces-file": str(write_file(tmp_path, authorities=["*.first"]))}
-    with start_kvorum() as member, closing(Proxy(Kind.KVORUM, tmp_path, [member.address], flags)) as proxy:
+    with start_in_process() as member, closing(Proxy(Kind.KVORUM, tmp_path, [member.address], flags)) as proxy:
         proxy.start()
         assert '"*.first"' in proxy.log_path.read_text()
         write_file(tmp_path, authorities=["*.second"])

@@ -36,14 +36,6 @@ def strides(default):
     return pytest.mark.parametrize("stride", [pytest.param(1, marks=pytest.mark.full) if FULL else default])
 
 
-@pytest.fixture(autouse=True, scope="module")
-def frozen_heap():
-    """Each collection would otherwise traverse all objects of the test session."""
-    gc.freeze()
-    yield
-    gc.unfreeze()
-
-
 class Point:
     def __init__(self, number):
         self.number = self._left = number

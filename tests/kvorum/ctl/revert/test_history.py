@@ -17,7 +17,7 @@ from tests.auth import enable_auth
 from tests.keyspaces import create_keyspace
 from tests.kvorum.ctl.in_process import ctl
 from tests.seeds import rounds
-from tests.servers import start, start_proxy
+from tests.servers import start, start_in_process, start_proxy
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
@@ -250,7 +250,10 @@ def test_namespace_of_a_proxy_bounds_the_revert(server, db):
 @pytest.mark.full
 @pytest.mark.parametrize("kind", Kind)
 def test_transaction_above_the_grpc_message_limit_is_split(kind):
-    with start(kind, {"max-request-bytes": str(MAX_BYTES)}) as server, server.client(timeout=DEADLINE_S) as db:
+    with (
+        start_in_process({"max-request-bytes": str(MAX_BYTES)}, kind) as server,
+        server.client(timeout=DEADLINE_S) as db,
+    ):
         revision = fill(db, 100, "v" * 8000)
         with start_proxy([server.address]) as proxy:
             for endpoint in (server, proxy):

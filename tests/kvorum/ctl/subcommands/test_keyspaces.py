@@ -21,7 +21,7 @@ from tests.auth import enable_auth
 from tests.commands import kvorumctl_command, output
 from tests.keyspaces import create_keyspace
 from tests.kvorum.utl.commands import save, tool
-from tests.servers import start_etcd, start_kvorum
+from tests.servers import start_etcd, start_in_process, start_kvorum
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
@@ -60,7 +60,7 @@ def test_oversized_role_name_is_rejected_so_cluster_snapshot_still_works(cluster
         db.add_role("r" * 4096)
         with pytest.raises(EtcdError, match="limited to 4096 bytes"):
             db.add_role("r" * 40_000)
-    with start_kvorum() as other:
+    with start_in_process() as other:
         other.client().add_role("r" * 32_768)
         path = save(other.address, tmp_path / "other.db")
         for line in (f"keyspace import long {path}", f"--keyspace=long replica follow --source={other.address}"):
@@ -338,7 +338,7 @@ def test_snapshot_status_and_hashkv_report_each_keyspace_of_a_cluster_snapshot(c
 
 def test_externally_signed_jwt_with_the_documented_claims_is_valid_only_in_its_keyspace(tmp_path):
     (tmp_path / "secret").write_bytes(secret := bytes(range(64)))
-    with start_kvorum({"auth-token": f"jwt,sign-method=HS256,priv-key={tmp_path}/secret"}) as server:
+    with start_in_process({"auth-token": f"jwt,sign-method=HS256,priv-key={tmp_path}/secret"}) as server:
         entry = create_keyspace(server, "a")
         with server.client(keyspace="a") as db:
             enable_auth(db, "tenant")

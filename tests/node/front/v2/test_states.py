@@ -11,7 +11,7 @@ from loadtest.harness.replicas import tool_path
 from tests.calls import Api
 from tests.keyspaces import change
 from tests.kvorum.utl.commands import save
-from tests.servers import start_kvorum
+from tests.servers import start_in_process
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.live
 
 @pytest.fixture(scope="module")
 def server():
-    with start_kvorum(FLAGS) as server:
+    with start_in_process(FLAGS) as server:
         with Api(server.address) as api:
             change(api, "LINK", new_id=1, lineage=1)
         yield server
@@ -50,7 +50,7 @@ def test_frozen_or_retired_cluster_rejects_v2_requests_except_migration(server, 
         assert (summary.nodes, summary.more, summary.all_members_stop) == (1, False, True)
         status = [tool_path("kvorumutl"), "snapshot", "status", save(server.address, tmp_path / "retired.db")]
         assert subprocess.check_output(status, text=True, timeout=DEADLINE_S).endswith("\nv2 nodes: 1\n")
-        with start_kvorum(FLAGS) as target, V2(target.address) as copy, Api(target.address) as target_api:
+        with start_in_process(FLAGS) as target, V2(target.address) as copy, Api(target.address) as target_api:
             change(target_api, "RETIRE")
             line = f"migrate --into=v2 --source={server.address} --endpoints={target.address}"
             subprocess.run([tool_path("kvorumctl"), *line.split()], check=True, timeout=DEADLINE_S)
