@@ -189,17 +189,21 @@ def is_valid_user(data: bytes) -> bool:
 
 INTERNAL_USER: Final = pack_user("", 0, AuthMethod.MEMBER)
 
+_pack_record_head: Final = RECORD.pack
+_pack_read_head: Final = READ.pack
+
 
 def pack_record(op: int, body: bytes, user: bytes = b"", address: bytes = b"") -> bytes:
-    flags = (AUTHENTICATED if user else 0) | (IN_KEYSPACE if address else 0)
-    user = address + user
-    return RECORD.pack(len(user) + len(body), op, flags, len(user)) + user + body
+    flags = AUTHENTICATED if user else 0
+    if address:
+        flags, user = flags | IN_KEYSPACE, address + user
+    return _pack_record_head(len(user) + len(body), op, flags, len(user)) + user + body
 
 
 def pack_read(op: int, sequence: int, body: bytes, flags: int = 0, user: bytes = b"", address: bytes = b"") -> bytes:
     if address:
         flags, user = flags | IN_KEYSPACE, address + user
-    return READ.pack(len(user) + len(body), op, flags, len(user), sequence) + user + body
+    return _pack_read_head(len(user) + len(body), op, flags, len(user), sequence) + user + body
 
 
 def is_valid_replies(data: bytes, offset: int) -> bool:

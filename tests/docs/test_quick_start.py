@@ -7,10 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from loadtest.harness.launcher import Port, wait_until
+from loadtest.harness.launcher import wait_until
 from loadtest.harness.replicas import tool_path
 from tests.docs.citations import ROOT
 from tests.kvorum.ctl.sessions import Shell, parse_steps, sessions
+from tests.node.join.machines import reserve_address
 from tests.servers import STABLE_LEADER
 
 pytestmark = pytest.mark.live
@@ -32,6 +33,7 @@ def check_step(shell, step):
         wait_until(lambda: health_lines(shell.attempt(step.command).stdout) == expected, step.command, DEADLINE_S)
         return
     output = shell.run(f"KVORUMCTL_COMMAND_TIMEOUT={DEADLINE_S}s {step.command}", timeout_s=DEADLINE_S)
+    output = re.sub(r"(?m)^Retrying: .*\n", "", output)  # `cluster init` waits for the members to start.
     pattern = re.escape(step.output).replace(re.escape("…\n"), r"(?:.*\n)*")
     assert re.fullmatch(pattern, output), (step.command, output)
 
@@ -56,7 +58,7 @@ def add_kvorum(shell, client_port, peer_port):
 def test_quick_start_prints_the_documented_output(tmp_path):
     text = "".join(sessions(PAGE))
     with ExitStack() as stack:
-        ports = {number: stack.enter_context(Port()) for number in {*PORT.findall(text), "2380"}}
+        ports = {number: reserve_address(stack) for number in {*PORT.findall(text), "2380"}}
         shell = Shell(SimpleNamespace(address=f"127.0.0.1:{ports['2379'].number}"), tmp_path)
         add_kvorum(shell, ports["2379"], ports["2380"])
         for step in parse_steps(PORT.sub(lambda number: str(ports[number[0]].number), text)):

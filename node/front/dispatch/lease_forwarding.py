@@ -15,7 +15,7 @@ from kvorum import errors
 from kvorum.base.timers import CallSoon
 from kvorum.base.wire.routes import Sink
 from kvorum.errors import Status
-from kvorum.node.front.dispatch.table import Call, Send
+from kvorum.node.front.dispatch.table import Send, new_call
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.ops import UNARY_RPCS
 from kvorum.node.links.requests import FIRST_FORWARD_SEQUENCE, IN_KEYSPACE, NOT_LEADER, Op, pack_read
@@ -134,7 +134,7 @@ class LeaseForwarder(Sink):
             return
         query.sent_at = now
         sequence = FIRST_FORWARD_SEQUENCE + request_id
-        self.calls.table[sequence] = Call(self, request_id, b"", now)
+        self.calls.table[sequence] = new_call(self, request_id, b"", now)
         if not self._records:
             self.call_soon(self._flush)
         self._records.append(pack_read(query.op, sequence, query.body, query.flags, query.user))

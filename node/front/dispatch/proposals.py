@@ -5,7 +5,7 @@ Invariants:
 - Sequences have no gaps, because a batch stores only its first.
 - A batch is open, sent, overtaken or finished, in that order. Raft may lose a batch, so a response to a later one
   proves nothing about it: it keeps its timeout while any of its calls is neither completed nor parked.
-- `pending_bytes` counts the open batch, the sent ones and the parked proposals.
+- `_sent_bytes` counts the sent batches and the parked proposals.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvorum.errors import Status
 from kvorum.node.front.dispatch.admission import Admission
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_PROPOSALS, Batcher
 from kvorum.node.front.dispatch.reads import MAX_READS
-from kvorum.node.front.dispatch.table import Call, CallTable, Send, Timeouts, with_timeout
+from kvorum.node.front.dispatch.table import Call, CallTable, Send, Timeouts, new_call, with_timeout
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.ops import REQUEST_TYPES, Op
 from kvorum.node.links.requests import FIRST_CHANGE_SEQUENCE, NEVER_PROPOSED, URGENT, USER, AuthMethod, pack_record
@@ -70,7 +70,7 @@ class Proposals:
     def __post_init__(self) -> None:
         self.batcher = self.new_batcher(self._send_batch, MIN_PIPELINED_PROPOSALS)
         self.next_sequence = 1
-        self.pending_bytes = 0
+        self._sent_bytes = 0
         self.failed = 0
         self.request_s = Histograms("etcd_server_request_duration_seconds")
         self._put_s = self.request_s.labels(REQUEST_TYPES[_PUT], "true")
@@ -100,7 +100,7 @@ class Proposals:
         has_tenants, batcher = self.admission.has_tenants, self.batcher
         # Where tenants exist, one's open reads must not use up the others' writes.
         is_full = len(self.table) >= (MAX_PROPOSALS + MAX_READS if has_tenants else MAX_PROPOSALS)
-        if is_full or self.pending_bytes >= MAX_PROPOSAL_BYTES or (user and user[0] == _REJECTED):
+        if is_full or self._sent_bytes + self._size_bytes >= MAX_PROPOSAL_BYTES or (user and user[0] == _REJECTED):
             self._reject(sink, token, user)
             return
         if has_tenants and not self.admission.admit(self.next_sequence, sink, token, op, body, None, user, address):
@@ -135,7 +135,7 @@ class Proposals:
         sequence, record = self._next_change, pack_record(op, body)
         self._next_change += 1
         self._changes.append(sequence)
-        self.table[sequence] = Call(sink, token, record, self.now())
+        self.table[sequence] = new_call(sink, token, record, self.now())
         self.send(Process.RAFT, Kind.CHANGES, self.pack_batch(sequence, [record], 0))
 
     def _reject(self, sink: Sink, token: int, user: bytes) -> None:
@@ -151,15 +151,15 @@ class Proposals:
         if op is not _PUT:
             self._non_put_ops.append(op)
         self._records.append(record)
-        self.table[self.next_sequence] = Call(sink, token, record, self._opened_at)
+        self.table[self.next_sequence] = new_call(sink, token, record, self._opened_at)
         self.next_sequence += 1
         self._size_bytes += size_bytes
-        self.pending_bytes += size_bytes
 
     def _send_batch(self, flags: int = 0) -> None:
         if records := self._records:
             sequences = range(self.next_sequence - len(records), self.next_sequence)
             self._sent.append(ProposalBatch(self._opened_at, sequences, self._size_bytes, self._non_put_ops))
+            self._sent_bytes += self._size_bytes
             self._records, self._size_bytes, self._non_put_ops = [], 0, []
             self.batcher.on_sent(self.now(), len(self.table))
             self.send(Process.RAFT, Kind.PROPOSALS, self.pack_batch(sequences.start, records, flags))
@@ -169,7 +169,7 @@ class Proposals:
         sent, count = self._sent, 0
         while sent and sent[0].sequences.stop <= last_sequence + 1:
             batch = sent.popleft()
-            self.pending_bytes -= batch.size_bytes
+            self._sent_bytes -= batch.size_bytes
             count += len(batch.sequences)
             if self.table and not self.table.keys().isdisjoint(batch.sequences):
                 self._keep_unfinished(batch, now)
@@ -184,7 +184,7 @@ class Proposals:
         parked = {sequence: call for sequence, call in calls.items() if call.is_accepted}
         self.parked |= parked
         for call in parked.values():
-            self.pending_bytes += len(call.record)
+            self._sent_bytes += len(call.record)
             if call.op in batch.non_put_ops:
                 batch.non_put_ops.remove(call.op)
         if len(parked) < len(calls):
@@ -195,7 +195,7 @@ class Proposals:
     def release_parked(self, finished: Iterable[int], now: float) -> None:
         for sequence in self.parked.keys() & finished:
             call = self.parked.pop(sequence)
-            self.pending_bytes -= len(call.record)
+            self._sent_bytes -= len(call.record)
             self._observe_latency(now - call.arrived_at, 1, [call.op])
 
     def _observe_latency(self, took_s: float, count: int, non_put_ops: list[int]) -> None:
@@ -216,7 +216,7 @@ class Proposals:
         for batches in (self._sent, self._overtaken):
             while batches and self._is_overdue(batches[0].opened_at, cutoff):
                 batch = batches.popleft()
-                self.pending_bytes -= batch.size_bytes if batches is self._sent else 0
+                self._sent_bytes -= batch.size_bytes if batches is self._sent else 0
                 yield with_timeout(self.table, batch.sequences), self._unknown_outcome(batch.opened_at)
         for sequence in with_timeout(self.table, self._changes):
             if (arrived_at := self.table[sequence].arrived_at) < cutoff:

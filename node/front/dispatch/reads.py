@@ -22,7 +22,7 @@ from kvorum.base.wire.routes import RequestContext, Sink
 from kvorum.node.front.dispatch.admission import Admission
 from kvorum.node.front.dispatch.apply_stall import ApplyStall
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_READS, Batcher
-from kvorum.node.front.dispatch.table import Call, CallTable, Send, Timeouts, with_timeout
+from kvorum.node.front.dispatch.table import Call, CallTable, Send, Timeouts, new_call, with_timeout
 from kvorum.node.links.frames import HELD_READS, Kind, Process
 from kvorum.node.links.linearizable import split_linearizable
 from kvorum.node.links.requests import DEFERRABLE, FIRST_READ_SEQUENCE, OP_OFFSET, READ, STREAM_CREDIT, Op, pack_read
@@ -90,7 +90,7 @@ class Reads:
         if not batcher.is_scheduled:
             self._opened_at = self.now()
         record = pack_read(op, sequence, body, flags, user, address)
-        table[sequence] = Call(sink, token, record, self._opened_at)
+        table[sequence] = new_call(sink, token, record, self._opened_at)
         self._records.append(record)
         self.next_sequence = sequence + 1
         if not batcher.is_scheduled:

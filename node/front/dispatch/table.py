@@ -11,7 +11,7 @@ from kvorum.node.links.requests import OP_OFFSET
 NO_TIMEOUT_OPS: Final = ops.having(ops.NO_TIMEOUT)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, init=False)
 class Call:
     """The response goes to `sink` under `token`. `record` is the packed request, or empty if it was forwarded."""
 
@@ -19,12 +19,23 @@ class Call:
     token: int
     record: bytes
     arrived_at: float
-    is_accepted: bool = False
+    is_accepted: bool
     """Apply has reported that the response will follow, however long that takes."""
 
     @property
     def op(self) -> int:
         return self.record[OP_OFFSET]
+
+
+def new_call(sink: object, token: int, record: bytes, arrived_at: float) -> Call:
+    """Every request makes one, and Python 3.11 calls a function at half the cost of an `__init__`."""
+    call = Call()
+    call.sink = sink
+    call.token = token
+    call.record = record
+    call.arrived_at = arrived_at
+    call.is_accepted = False
+    return call
 
 
 CallTable = dict[int, Call]

@@ -92,11 +92,9 @@ class Machines:
         return TLS(out / "ca.pem", out / f"{name}.pem", out / f"{name}.key")
 
     def new_machine(self):
-        ports = [self._stack.enter_context(Port()).number]
-        while len(ports) < 2 or ports[-1] != ports[-2] + 1:
-            ports.append(self._stack.enter_context(Port()).number)
+        port = reserve_address(self._stack).number
         metrics_port = self._stack.enter_context(Port()).number
-        machine = self._stack.enter_context(closing(Machine(self.directory / str(ports[-2]), ports[-2], metrics_port)))
+        machine = self._stack.enter_context(closing(Machine(self.directory / str(port), port, metrics_port)))
         machine.flags, machine.tls = {**self._flags, "join": self.addresses}, self.tls
         return machine
 
@@ -145,6 +143,14 @@ class Machines:
         for member in self.members:
             wait_for(lambda member=member: self.client.status(member.endpoint).revision >= revision)
         assert len({self.client.hash_keys(member.endpoint, revision=revision).hash for member in self.members}) == 1
+
+
+def reserve_address(stack):
+    """Reserves a client port and the peer port above it."""
+    ports = [stack.enter_context(Port())]
+    while len(ports) < 2 or ports[-1].number != ports[-2].number + 1:
+        ports.append(stack.enter_context(Port()))
+    return ports[-2]
 
 
 def restore(member, snapshot, *flags):

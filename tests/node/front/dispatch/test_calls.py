@@ -18,7 +18,7 @@ from kvorum.node.front.dispatch.batching import MIN_PIPELINED_READS
 from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.front.dispatch.proposals import BATCH_BYTES, MAX_CHANGES
 from kvorum.node.front.dispatch.reads import MAX_HELD_BYTES, MAX_HELD_READS
-from kvorum.node.front.dispatch.table import Call
+from kvorum.node.front.dispatch.table import new_call
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame
 from kvorum.node.links.requests import (
     ACCESS,
@@ -94,7 +94,7 @@ class Harness:
 
 
 def proposal_bytes(calls: PendingCalls) -> int:
-    return calls.proposals.pending_bytes
+    return calls.proposals._sent_bytes + calls.proposals._size_bytes
 
 
 def test_proposals_of_one_iteration_form_one_batch_with_first_sequence() -> None:
@@ -508,7 +508,7 @@ SERIALIZABLE_GET = RangeRequest(key=b"k", serializable=True).SerializeToString()
 def test_only_small_linearizable_batch_in_a_cluster_goes_to_raft(single_voter, bodies, receiver) -> None:
     h = Harness()
     h.calls.on_leadership(single_voter=single_voter)
-    h.calls.table[1] = Call(Sink(), 0, b"", 0.0)  # otherwise the first read would be sent alone
+    h.calls.table[1] = new_call(Sink(), 0, b"", 0.0)  # otherwise the first read would be sent alone
     for body in bodies:
         h.calls.reads.read(h.sink, 0, Op.RANGE, body)
     h.run_once()
@@ -590,13 +590,13 @@ def random_run(seed: int, *, has_fast_path: bool):
             h.reply(*[(n, *random.choice(results if n >= FIRST_READ_SEQUENCE else results[:-1])) for n in chosen])
             h.time += random.uniform(0, 4)
             h.calls.expire()
-            observed.append((list(h.calls.table), proposals.pending, proposals.pending_bytes, proposals.failed))
+            observed.append((list(h.calls.table), proposals.pending, proposals._sent_bytes, proposals.failed))
     h.run_once()
     h.calls.fail_all()
     h.time += 100
     h.calls.expire()
     assert sorted(token for token, *_ in h.sink.responses) == list(range(400))
-    assert (proposals.pending, proposals.pending_bytes, h.calls.admission._admitted) == (0, 0, {})
+    assert (proposals.pending, proposals._sent_bytes, h.calls.admission._admitted) == (0, 0, {})
     return observed, h.sent, h.sink.responses, proposals.request_s.snapshot()
 
 
