@@ -118,12 +118,12 @@ class EventFeed:
         """Everything up to it was sent, or announced as a gap."""
         self._encoded_revision = 0
         self.pending_bytes = 0
-        """Bytes encoded since the last `take_payload`."""
+        """Bytes encoded since the last `take_items`."""
         self.gaps = 0
         self._has_credit = False
         self._items: list[bytes] = []
         self._requests: deque[MarkerRequest | HistoryRequest] = deque()
-        self._history_read: Iterator[bytes | None] | None = None  # the HistoryRequest being served
+        self._history_read: Iterator[list[bytes] | None] | None = None  # the HistoryRequest being served
 
     def on_revisions(self, revisions: list[RevisionChanges], with_prev: bool) -> None:
         """Adds the events of executed revisions, in order. `with_prev`: all include their previous values."""
@@ -194,13 +194,13 @@ class EventFeed:
             size_bytes += len(items[-1])
 
     def on_request(self, data: bytes, offset: int) -> None:
-        """Queues the WATCH_REQUEST payload at `offset`; `take_payload` responds to it."""
+        """Queues the WATCH_REQUEST payload at `offset`; `take_items` responds to it."""
         assert len(self._requests) < MAX_REQUESTS, "watch has too many requests in flight"
         self._requests.append(decode_request(data, offset))
 
     @property
     def has_request(self) -> bool:
-        """Whether `take_payload` has more to send now, so the event loop must not sleep."""
+        """Whether `take_items` has more to send now, so the event loop must not sleep."""
         return self._has_credit and bool(self._requests or self._backlog)
 
     @property
@@ -211,8 +211,8 @@ class EventFeed:
     def is_idle(self) -> bool:
         return not self.wants_events and not self._requests
 
-    def take_payload(self, has_credit: bool, revision: int, compacted: int) -> bytes | None:
-        """Returns the payload of the next EVENTS section, or None if there is nothing to send.
+    def take_items(self, has_credit: bool, revision: int, compacted: int) -> list[bytes] | None:
+        """Returns the items of the next EVENTS section, or None if there is nothing to send.
 
         `has_credit`: the stream has credit, and the keyspace is not paused. `revision` and `compacted` are the store's,
         and `on_revisions` must have seen all its events. Reads at most one history slice per call, so that other work
@@ -243,26 +243,25 @@ class EventFeed:
                 items.append(encode_marker(request.request_id, revision, compacted, self._auth_enabled()))
             else:
                 self._history_read = self._history_read or self._read_history_slice(request, compacted)
-                item = next(self._history_read)
-                if item is None:
+                pieces = next(self._history_read)
+                if pieces is None:
                     requests.append(request)  # after any marker, so that new watches need not wait
                 else:
                     self._history_read = None
-                    items.append(item)
+                    items += pieces
                 break
         if not items:
             return None
-        payload = b"".join(items)
-        items.clear()
+        self._items = []
         self.pending_bytes = 0
-        return payload
+        return items
 
     def close(self) -> None:
         """Releases the view of the database that an unfinished slice or revision holds."""
         self._backlog.clear()
         self._history_read = None
 
-    def _read_history_slice(self, request: HistoryRequest, compacted: int) -> Iterator[bytes | None]:
+    def _read_history_slice(self, request: HistoryRequest, compacted: int) -> Iterator[list[bytes] | None]:
         ranges = None if request.ranges is None else KeyRanges(key_interval(*key_range) for key_range in request.ranges)
         try:
             revisions, last_revision = yield from self._history(
@@ -273,11 +272,11 @@ class EventFeed:
                 want_prev=request.want_prev,
             )
         except ReadFailed as error:
-            yield encode_history_error(request.request_id, request.start, compacted, error.status.message)
+            yield [encode_history_error(request.request_id, request.start, compacted, error.status.message)]
         except ApiError as error:
             if error.status is not COMPACTED:
                 raise
-            yield encode_history(request.request_id, request.start, 0, compacted, None, request.want_prev)
+            yield [encode_history(request.request_id, request.start, 0, compacted, None, request.want_prev)]
         else:
             large = {
                 revision: _split(changes)
@@ -293,6 +292,8 @@ class EventFeed:
                     part = encode_part(revision, _take_part(chunks, True), request.want_prev, is_history=True)
                     self._items.append(part)
                     yield None
-            yield encode_history(
-                request.request_id, request.start, last_revision, compacted, revisions, request.want_prev
-            )
+            yield [
+                encode_history(
+                    request.request_id, request.start, last_revision, compacted, revisions, request.want_prev
+                )
+            ]

@@ -179,11 +179,11 @@ def encode_history(
 
 def encode_history_for_clients(
     request_id: int, start: int, end: int, compacted: int, revisions: list[RevisionChanges]
-) -> bytes:
-    """A HISTORY item with `EncodedEvents`, which the watch process forwards without decoding them."""
+) -> list[bytes]:
+    """The pieces of a HISTORY item with `EncodedEvents`, which the watch process forwards without decoding them."""
     events = [encode_event_field(change, True) for _, changes in revisions for change in changes]
     head = _HISTORY.pack(request_id, start, compacted) + _EVENT_COUNT.pack(len(events))
-    return b"".join((_ITEM.pack(Item.HISTORY, _ENCODED, len(head) + sum(map(len, events)), end), head, *events))
+    return [_ITEM.pack(Item.HISTORY, _ENCODED, len(head) + sum(map(len, events)), end), head, *events]
 
 
 def encode_history_error(request_id: int, start: int, compacted: int, error: str) -> bytes:

@@ -133,10 +133,14 @@ PAUSE_BYTES: Final = 16 << 20
 """The unprocessed events of one keyspace at which a receiver pauses it."""
 
 
-def split_sections(data: bytes, offset: int = HEADER_BYTES) -> list[tuple[int, bytes]]:
+def split_sections(frame: bytes) -> list[tuple[int, bytes, int]]:
+    """Each section's number, data and offset: its payload is `data[offset:]`. The last, and usually only one, is not
+    copied."""
     sections = []
-    while offset < len(data):
-        number, length = SECTION.unpack_from(data, offset)
-        offset += SECTION.size + length
-        sections.append((number, data[offset - length : offset]))
+    end = HEADER_BYTES
+    while end < len(frame):
+        number, length = SECTION.unpack_from(frame, end)
+        start = end + SECTION.size
+        end = start + length
+        sections.append((number, frame, start) if end == len(frame) else (number, frame[start:end], 0))
     return sections

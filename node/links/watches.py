@@ -128,18 +128,11 @@ def encode_events(revision: int, groups: list[int], event_count: int, events: by
     )
 
 
-def encode_caught_up(
-    served: int, current: int, handles: list[int], event_count: int, *events: bytes | memoryview
-) -> bytes:
-    """A CAUGHT_UP item: `events` are of revisions up to `served`, `current` is the store's revision."""
+def encode_caught_up(served: int, current: int, handles: list[int], event_count: int, events_bytes: int) -> bytes:
+    """A CAUGHT_UP item up to its events, which are of revisions up to `served`. `current` is the store's revision."""
     count = len(handles)
-    return b"".join(
-        (
-            ITEM.pack(WatchDelivery.CAUGHT_UP, count, event_count, 8 + 8 * count + sum(map(len, events)), served),
-            struct.pack(f"<{count + 1}Q", current, *handles),
-            *events,
-        )
-    )
+    head = ITEM.pack(WatchDelivery.CAUGHT_UP, count, event_count, 8 + 8 * count + events_bytes, served)
+    return head + struct.pack(f"<{count + 1}Q", current, *handles)
 
 
 def encode_events_part(events: bytes) -> bytes:

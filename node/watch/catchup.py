@@ -176,7 +176,7 @@ class Lane:
         for front, watchers, count, events in replies:
             if front.outbox.has_capacity():
                 handles = [watcher.handle for watcher in watchers]
-                front.outbox.push(encode_caught_up(end, current, handles, count, *events))
+                front.outbox.extend([encode_caught_up(end, current, handles, count, sum(map(len, events))), *events])
             else:
                 blocked += watchers
         for watcher in blocked:
@@ -189,7 +189,10 @@ class Lane:
         revision = large.revision
 
         def encode(watchers: list[Watcher], count: int, events: bytes) -> bytes:
-            return encode_caught_up(revision, current, [watcher.handle for watcher in watchers], count, events)
+            return (
+                encode_caught_up(revision, current, [watcher.handle for watcher in watchers], count, len(events))
+                + events
+            )
 
         bucket = self._buckets.get(revision)
         if bucket is not None:

@@ -16,7 +16,7 @@ from typing import Final
 from kvorum.node.links.frames import PAUSE, PAUSE_BYTES, RESUME, SECTION, Frame, Kind, Process, split_sections
 from kvorum.node.links.link import Streams
 from kvorum.node.links.requests import DEFAULT_KEYSPACE_ID
-from kvorum.node.watch.outbox import FRAME_BYTES
+from kvorum.node.watch.outbox import FRAME_BYTES, Pieces
 from kvorum.node.watch.registry import Registry
 from kvorum.node.watch.ring import RING_BYTES
 
@@ -35,7 +35,7 @@ class _FrontLink:
         self.scopes: dict[int, _Scope] = {}
         self.blocked: dict[int, None] = {}
         """The keyspaces that wait for credit."""
-        self.parts: list[bytes] = []
+        self.parts: Pieces = []
         self.size_bytes = 0
         self._send = partial(links.send, front, Kind.DELIVERIES)
 
@@ -62,10 +62,10 @@ class _Scope:
         self.link.blocked[self.keyspace_id] = None
         return False
 
-    def send(self, payload: bytes) -> None:
+    def send(self, items: Pieces, size_bytes: int) -> None:
         link = self.link
-        link.parts += (SECTION.pack(self.number, len(payload)), payload)
-        link.size_bytes += len(payload)
+        link.parts += (SECTION.pack(self.number, size_bytes), *items)
+        link.size_bytes += size_bytes
         if link.size_bytes >= FRAME_BYTES:
             link.flush()
 
@@ -85,22 +85,23 @@ class KeyspaceRegistries:
 
     def on_events(self, frame: Frame) -> None:
         self._links.consume(frame.sender, frame.kind, frame.end - frame.start)
-        for keyspace_id, payload in split_sections(frame.data):
-            if payload:
+        for keyspace_id, data, offset in split_sections(frame.data):
+            if size_bytes := len(data) - offset:
                 registry = self.registries[keyspace_id]
-                registry.on_events(payload, 0)
+                registry.on_events(data, offset)
                 self._due[keyspace_id] = None
                 if registry.has_backlog:
                     before = self._backlogs.get(keyspace_id, 0)
-                    self._backlogs[keyspace_id] = before + len(payload)
-                    if before < PAUSE_BYTES <= before + len(payload):
+                    self._backlogs[keyspace_id] = before + size_bytes
+                    if before < PAUSE_BYTES <= before + size_bytes:
                         self._send_request(keyspace_id, PAUSE)
             elif keyspace_id in self.registries:  # deleted: apply has notified the fronts
                 self._drop(keyspace_id)
 
     def on_watches(self, frame: Frame) -> None:
         link = self._fronts[frame.sender]
-        for number, payload in split_sections(frame.data):
+        for number, data, offset in split_sections(frame.data):
+            payload = data[offset:]
             front = number << 8 | frame.sender
             if (scope := link.scopes.get(number)) is None:
                 if len(payload) <= len(PAUSE):

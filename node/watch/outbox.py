@@ -8,24 +8,31 @@ from typing import Final
 FRAME_BYTES: Final = 1 << 20
 """A frame is sent at this size, so that the front can start on it."""
 
+Pieces = list[bytes | memoryview]
+"""Items or their parts, which are copied only once: into the frame."""
+
 
 class Outbox:
-    """The ordered item queue of one front. `has_credit()` and `send(payload)` use the link.
+    """The ordered item queue of one front. `has_credit()` and `send(items, size_bytes)` use the link.
 
     Responses are queued even without credit, since the front limits its requests; events only while `has_capacity`.
     """
 
     __slots__ = ("_has_credit", "_items", "_send", "size_bytes")
 
-    def __init__(self, has_credit: Callable[[], bool], send: Callable[[bytes], None]) -> None:
+    def __init__(self, has_credit: Callable[[], bool], send: Callable[[Pieces, int], None]) -> None:
         self._has_credit = has_credit
         self._send = send
-        self._items: list[bytes] = []
+        self._items: Pieces = []
         self.size_bytes = 0
 
     def push(self, item: bytes) -> None:
         self._items.append(item)
         self.size_bytes += len(item)
+
+    def extend(self, pieces: Pieces) -> None:
+        self._items += pieces
+        self.size_bytes += sum(map(len, pieces))
 
     def has_capacity(self) -> bool:
         """Whether more events may be pushed. Sends a frame if one is full."""
@@ -38,7 +45,5 @@ class Outbox:
 
     def flush(self) -> None:
         if self._items and self._has_credit():
-            payload = b"".join(self._items)
-            self._items.clear()
-            self.size_bytes = 0
-            self._send(payload)
+            self._send(self._items, self.size_bytes)
+            self._items, self.size_bytes = [], 0

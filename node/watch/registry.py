@@ -50,7 +50,7 @@ from kvorum.node.links.watches import (
 from kvorum.node.watch.catchup import MAX_REVISIONS, SLICE_BYTES, Lane
 from kvorum.node.watch.groups import Groups
 from kvorum.node.watch.large import SLICE_EVENTS, LargeRevision, Steps
-from kvorum.node.watch.outbox import Outbox
+from kvorum.node.watch.outbox import Outbox, Pieces
 from kvorum.node.watch.ring import RING_BYTES, Ring
 from kvorum.node.watch.watcher import FrontWatches, Group, Phase, Watcher
 
@@ -101,7 +101,7 @@ class Registry:
         self.watchers = 0
         self.events = 0
 
-    def add_front(self, number: int, has_credit: Callable[[], bool], send: Callable[[bytes], None]) -> None:
+    def add_front(self, number: int, has_credit: Callable[[], bool], send: Callable[[Pieces, int], None]) -> None:
         """Registers a front under a positive number. `has_credit` and `send` use its DELIVERIES stream."""
         self._fronts[number] = FrontWatches(number, Outbox(has_credit, send))
 

@@ -33,8 +33,9 @@ class KeyspaceFeeds(BackgroundJob):
         """The keyspaces that have something to send, in round-robin order."""
         self.on_keyspace_changed(keyspaces.default, now())
 
-    def on_requests(self, data: bytes) -> None:
-        for keyspace_id, payload in split_sections(data):
+    def on_requests(self, frame: bytes) -> None:
+        for keyspace_id, data, offset in split_sections(frame):
+            payload = data[offset:]
             if payload in (PAUSE, RESUME):
                 if keyspace_id in self._feeds:
                     (self._paused.add if payload == PAUSE else self._paused.discard)(keyspace_id)
@@ -74,33 +75,34 @@ class KeyspaceFeeds(BackgroundJob):
         """Sends one frame. Without credit, the events so far become gaps."""
         if not self.has_credit():
             for keyspace_id in self.pending.keys() & self._feeds.keys():
-                self._feeds[keyspace_id].take_payload(False, 0, 0)
+                self._feeds[keyspace_id].take_items(False, 0, 0)
             return
         parts: list[bytes] = []
         size_bytes = 0
         deadline = self._now() + SEND_BUDGET_S
         for keyspace_id in list(self.pending):
             del self.pending[keyspace_id]
-            if (payload := self._take_payload(keyspace_id)) is not None:
-                parts += (SECTION.pack(keyspace_id, len(payload)), payload)
-                size_bytes += len(payload)
+            if (items := self._take_items(keyspace_id)) is not None:
+                length = sum(map(len, items))
+                parts += (SECTION.pack(keyspace_id, length), *items)
+                size_bytes += length
             if not self.pending or size_bytes >= FRAME_BYTES or self._now() >= deadline:
                 break
         if parts:
             self._send(b"".join(parts))
 
-    def _take_payload(self, keyspace_id: int) -> bytes | None:
+    def _take_items(self, keyspace_id: int) -> list[bytes] | None:
         feed, keyspace = self._feeds.get(keyspace_id), self._keyspaces.get(keyspace_id)
         if feed is None or keyspace is None:
-            return b""
+            return []
         mvcc = keyspace.store.mvcc
-        payload = feed.take_payload(keyspace_id not in self._paused, mvcc.revision, mvcc.compacted_revision)
+        items = feed.take_items(keyspace_id not in self._paused, mvcc.revision, mvcc.compacted_revision)
         if feed.has_request:
             self.pending[keyspace_id] = None
         elif feed.is_idle:
             del self._feeds[keyspace_id]
             self._paused.discard(keyspace_id)
-        return payload
+        return items
 
     def close(self) -> None:
         for feed in self._feeds.values():

@@ -76,6 +76,7 @@ class RangeRead(SlicedRead):
         "_has_filters",
         "_joined",
         "_keep_lease",
+        "_keys_only",
         "_limit",
         "_matched_rows",
         "_mvcc",
@@ -100,13 +101,16 @@ class RangeRead(SlicedRead):
 
     def __init__(self, mvcc: MvccState, request: RangeRequest, header: bytes, pinned: Pinned | None = None) -> None:
         """Raises FutureRev and Compacted, unless `pinned` replaces the request's revision."""
-        if pinned is None:
-            check_revision(mvcc, request.revision)
+        revision = request.revision if pinned is None else pinned.revision
+        if revision and pinned is None:
+            check_revision(mvcc, revision)
+        limit, sort_target = request.limit, request.sort_target
         self._request = request
         self._mvcc = mvcc
-        self._limit = request.limit if request.limit > 0 else ALL_ROWS
+        self._limit = limit if limit > 0 else ALL_ROWS
         self._has_filters = has_filters(request)
-        self._keep_lease = request.sort_target == _VALUE
+        self._keep_lease = sort_target == _VALUE
+        self._keys_only = request.keys_only
         # The reply is joined once, since copying 3 MiB costs a millisecond. A large reply is joined into chunks as it
         # grows, to keep the last slice short.
         self._parts = [header]
@@ -119,7 +123,7 @@ class RangeRead(SlicedRead):
         self._source: Iterator[bytes] = iter(())
         self._view: HistoryView | None = None  # set while the source may yield pointers
         # Key order, either way, needs no sort; the other targets do, ascending when no order is given (R13, R14).
-        self._sort_key = None if request.sort_target == _KEY else SORT_KEYS[request.sort_target]
+        self._sort_key = None if sort_target == _KEY else SORT_KEYS[sort_target]
         self._reverse = request.sort_order == _DESCEND
         self._sorted_chunks: list[list[tuple[Any, bytes]]] = []
         self._sorted: Iterator[tuple[Any, bytes]] | None = None
@@ -133,7 +137,6 @@ class RangeRead(SlicedRead):
                 self._read_limit = self._limit + 1
 
         start, end = key_interval(request.key, request.range_end)
-        revision = request.revision if pinned is None else pinned.revision
         if 0 < revision < mvcc.revision:
             self._open_past(mvcc, start, end, revision, pinned)
         else:
@@ -158,7 +161,7 @@ class RangeRead(SlicedRead):
         self._set_source(stored)
 
     def _set_source(self, stored: Iterator[bytes]) -> None:
-        if self._request.keys_only:
+        if self._keys_only:
             self._source = key_values(self._mvcc, self._request, stored)
         else:  # most ranges have no pointer, and to check a chunk is cheaper than to check each row
             self._source = stored
@@ -314,10 +317,10 @@ class RangeRead(SlicedRead):
         if len(kvs) > remaining:
             kvs = kvs[:remaining]
         self._output_rows += len(kvs)
-        if self._request.keys_only:
+        if self._keys_only:
             keep_lease = self._keep_lease
             kvs = [strip_value(kv, keep_lease=keep_lease) for kv in kvs]
-        if self._has_filters or self._request.keys_only:
+        if self._has_filters or self._keys_only:
             size_bytes = sum(map(len, kvs))
         self._output_bytes += size_bytes
         parts = self._parts

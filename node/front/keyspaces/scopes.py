@@ -161,17 +161,18 @@ class Scopes:
         for scope in self.by_number.values():
             scope.sync_cluster_state(self.default.member)
 
-    def on_deliveries(self, data: bytes, *, is_only_frame: bool) -> None:
+    def on_deliveries(self, frame: bytes, *, is_only_frame: bool) -> None:
         """The frame's credit returns at once, so a scope with too many waiting deliveries pauses (invariant 8)."""
-        parts = split_sections(data)
-        for number, payload in parts:
+        sections = split_sections(frame)
+        is_only = is_only_frame and len(sections) == 1
+        for number, data, offset in sections:
             scope = self.by_number.get(number)
-            if scope is not None and not scope.deliveries.try_deliver(payload, is_only_frame and len(parts) == 1):
-                scope.undelivered_bytes += len(payload)
+            if scope is not None and not scope.deliveries.try_deliver(data, offset, is_only):
+                scope.undelivered_bytes += len(data) - offset
                 if scope.undelivered_bytes >= PAUSE_BYTES and not scope.is_paused:
                     scope.is_paused = True
                     self._send_to_watch(number, b"", PAUSE)
-                scope.deliveries.deliver_in_steps(payload, partial(self._on_delivered, scope, len(payload)))
+                scope.deliveries.deliver_in_steps(data, offset, partial(self._on_delivered, scope, len(data) - offset))
 
     def _on_delivered(self, scope: Scope, size_bytes: int) -> None:
         scope.undelivered_bytes -= size_bytes

@@ -182,38 +182,37 @@ class Deliveries:
 
     # deliveries from the watch process
 
-    def on_deliveries(self, data: bytes, *, is_only_frame: bool) -> None:
+    def on_deliveries(self, data: bytes, offset: int, *, is_only_frame: bool) -> None:
         """Handles DELIVERIES items; the caller then flushes once. `is_only_frame`: nothing else arrived with them."""
-        streams = self._streams_of_item(data, 0) if len(self.streams) >= pacing.MIN_STREAMS else 0
+        streams = self._streams_of_item(data, offset) if len(self.streams) >= pacing.MIN_STREAMS else 0
         if streams >= pacing.MIN_STREAMS or self._pacer.held:
-            self._pacer.hold(data, streams)
+            self._pacer.hold(data[offset:], streams)
         else:
-            self._on_items(data, is_only_frame)
+            self._on_items(data, offset, is_only_frame)
 
-    def try_deliver(self, data: bytes, is_only_frame: bool) -> bool:
+    def try_deliver(self, data: bytes, offset: int, is_only_frame: bool) -> bool:
         """`on_deliveries`, unless the keyspace's share of time requires `deliver_in_steps`."""
         share = self.member.time_share
         if share is None:
-            self.on_deliveries(data, is_only_frame=is_only_frame)
-        elif share.must_wait or len(data) > STEP_BYTES:
+            self.on_deliveries(data, offset, is_only_frame=is_only_frame)
+        elif share.must_wait or len(data) - offset > STEP_BYTES:
             return False
         else:
             started = self.member.calls.now()
-            self.on_deliveries(data, is_only_frame=is_only_frame)
+            self.on_deliveries(data, offset, is_only_frame=is_only_frame)
             share.charge(started)
         return True
 
-    def deliver_in_steps(self, data: bytes, on_done: Callable[[], None]) -> None:
+    def deliver_in_steps(self, data: bytes, offset: int, on_done: Callable[[], None]) -> None:
         assert self.member.time_share is not None
-        self.member.time_share.run(self._delivery_steps(data, on_done))
+        self.member.time_share.run(self._delivery_steps(data, offset, on_done))
 
-    def _delivery_steps(self, data: bytes, on_done: Callable[[], None]) -> Steps:
-        offset = 0
+    def _delivery_steps(self, data: bytes, offset: int, on_done: Callable[[], None]) -> Steps:
         while offset < len(data) and not self._is_closed:
             end = offset
             while end < min(len(data), offset + STEP_BYTES):
                 end += ITEM_BYTES + ITEM.unpack_from(data, end)[3]
-            self.on_deliveries(data[offset:end], is_only_frame=False)
+            self.on_deliveries(data[offset:end], 0, is_only_frame=False)
             offset = end
             yield
         on_done()
@@ -223,9 +222,9 @@ class Deliveries:
         numbers = struct.unpack_from(f"<{count}Q", data, offset + ITEM_BYTES) if item == _EVENTS else ()
         return sum(len(self._groups[number].by_stream) for number in numbers if number in self._groups)
 
-    def _on_items(self, data: bytes, is_only_frame: bool = True) -> None:
-        offset, total = 0, len(data)
-        single_item_bytes = total - ITEM_BYTES if is_only_frame else -1
+    def _on_items(self, data: bytes, offset: int = 0, is_only_frame: bool = True) -> None:
+        total = len(data)
+        single_item_bytes = total - offset - ITEM_BYTES if is_only_frame else -1
         unpack = ITEM.unpack_from
         while offset < total:
             item, count, events, size, revision = unpack(data, offset)

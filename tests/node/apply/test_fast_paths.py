@@ -164,3 +164,13 @@ def test_fast_write_gives_the_responses_events_and_rows_of_the_general_path(memb
     fast = execute_random_writes(members[0])
     turn_off(monkeypatch)
     assert execute_random_writes(members[1]) == fast
+
+
+def test_point_lookups_give_the_response_of_a_scan(members, monkeypatch):
+    member = members[0]
+    member.fill(b"")
+    options = [{"limit": limit, "sort_order": order} for limit in (0, 1, 2) for order in ("NONE", "DESCEND")]
+    reads = [get(b"%d" % start, b"%d" % (start + 3), **fields) for start in range(7) for fields in options]
+    fast = [member.read(b"", *read) for read in reads]
+    monkeypatch.setattr("kvorum.node.apply.mvcc.ranges._MAX_POINT_LOOKUPS", 0)
+    assert [member.read(b"", *read) for read in reads] == fast

@@ -48,7 +48,8 @@ class Link:
         if self.granting and (total := self.inlet.next_grant()) is not None:
             self.outlet.grant(total)
 
-    def send(self, payload: bytes) -> None:
+    def send(self, items: list[bytes], _size_bytes: int = 0) -> None:
+        payload = b"".join(items)
         self.outlet.advance(len(payload))
         self.frames.append(payload)
         self.max_in_flight = max(self.max_in_flight, self.outlet.position - self.inlet.consumed)
@@ -240,11 +241,9 @@ class World:
             self.feed.on_request(self.feed_requests.popleft(), 0)
         revisions, self.pending = self.pending, []
         self.feed.on_revisions(revisions, with_prev)
-        payload = self.feed.take_payload(
-            self.events_link.outlet.has_credit(), self.store.revision, self.store.compacted
-        )
-        if payload is not None:
-            self.events_link.send(payload)
+        items = self.feed.take_items(self.events_link.outlet.has_credit(), self.store.revision, self.store.compacted)
+        if items is not None:
+            self.events_link.send(items)
 
     def step_watch(self, frames: int = 1000) -> None:
         while self.events_link.frames and frames:
@@ -259,7 +258,7 @@ class World:
         front = self.fronts[number]
         link = front.deliveries_link
         while link.frames and frames:
-            front.deliveries.on_deliveries(link.receive(), is_only_frame=True)
+            front.deliveries.on_deliveries(link.receive(), 0, is_only_frame=True)
             frames -= 1
         front.flush()
 

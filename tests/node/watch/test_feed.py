@@ -31,7 +31,7 @@ def feed(store: Store) -> EventFeed:
 def items(payload: bytes | None) -> list[object]:
     """The items, events reduced to (revision, previous values sent)."""
     found: list[object] = []
-    for item in decode_items(payload) if payload is not None else ():
+    for item in decode_items(b"".join(payload)) if payload is not None else ():
         if isinstance(item, Revision):
             found.append((item.revision, [change[3] is not None for change in item.changes]))
         else:
@@ -40,7 +40,7 @@ def items(payload: bytes | None) -> list[object]:
 
 
 def take(feed: EventFeed, store: Store, is_open: bool = True) -> list[object]:
-    return items(feed.take_payload(is_open, store.revision, store.compacted))
+    return items(feed.take_items(is_open, store.revision, store.compacted))
 
 
 def put(feed: EventFeed, store: Store, with_prev: bool = True) -> None:
@@ -53,7 +53,7 @@ def request_marker(feed: EventFeed, number: int, events: bool = True, prev: bool
 
 def test_feed_sends_no_events_until_requested(feed: EventFeed, store: Store) -> None:
     put(feed, store)
-    assert feed.take_payload(True, store.revision, store.compacted) is None
+    assert feed.take_items(True, store.revision, store.compacted) is None
     assert not feed.wants_events and feed.pending_bytes == 0
 
 

@@ -30,7 +30,7 @@ class WatchUnderTest:
         self.run(unpack_frame(pack_frame(Process.APPLY if kind == Kind.EVENTS else FRONT, kind, 0, section)))
 
     def sent(self, to, kind):
-        return [payload for data in self.links.take(to, kind) for _, payload in split_sections(data)]
+        return [data[offset:] for frame in self.links.take(to, kind) for _, data, offset in split_sections(frame)]
 
     def requests(self):
         return self.sent(Process.APPLY, Kind.WATCH_REQUEST)

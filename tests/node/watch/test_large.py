@@ -14,7 +14,7 @@ from tests.node.watch.assembly import World, revisions
 def test_large_revision_is_delivered_in_slices_before_later_revisions():
     requests, sent = [], []
     registry = Registry(requests.append)
-    registry.add_front(1, lambda: True, sent.append)
+    registry.add_front(1, lambda: True, lambda items, _size_bytes: sent.append(b"".join(items)))
     for number in range(21):
         registry.on_watches(1, encode_create(Create(number + 1, b"%06d" % number, b"\0", 0, 0)), 0)
     registry.run_once(0)
@@ -86,8 +86,8 @@ def test_front_delivers_tenants_burst_over_several_iterations():
     world.step_apply()
     world.step_watch()
     payload = front.deliveries_link.receive()
-    assert not front.deliveries.try_deliver(payload, True)
-    front.deliveries.deliver_in_steps(payload, lambda: done.append(True))
+    assert not front.deliveries.try_deliver(payload, 0, True)
+    front.deliveries.deliver_in_steps(payload, 0, lambda: done.append(True))
     assert len(client.buffer) < 250 and not done
     while soon:
         soon.pop()()

@@ -396,3 +396,13 @@ def test_children_cache_never_changes_listing_result(tree, monkeypatch, max_byte
             expected = listed(is_sliced=False).step(1000)
             listed(is_sliced=False, children=tree.children).step(rng.randrange(30))  # an abandoned one
             assert listed(is_sliced=rng.random() < 0.7, children=tree.children).step(1000) == expected
+
+
+def test_overwrite_gives_the_responses_and_rows_of_a_general_set(tmp_path):
+    def outcome(flags):
+        member = V2Member(tmp_path / str(flags))
+        with closing(member.shell):
+            responses = [member.call(Action.SET, b"/a/k", flags=flags, value=value) for value in (b"1", b"long", b"")]
+            return responses, member.keys(), member.rows()
+
+    assert outcome(0) == outcome(RECURSIVE)  # A set ignores this flag, but any flag rules out the shortcut.
