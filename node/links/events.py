@@ -100,12 +100,13 @@ PREV_TAG: Final = b"\x1a"  # Event.prev_kv
 
 _ITEM: Final = struct.Struct("<BBxxIQ")  # type, flags, length of the body, revision
 _CHANGE: Final = struct.Struct("<BIII")  # is_delete, lengths of key, KeyValue, previous KeyValue (or NO_VALUE)
-_SINGLE_CHANGE_ITEM: Final = struct.Struct("<BBxxIQBIII")  # an item with one change
 _MARKER: Final = struct.Struct("<Qq")  # request ID, compacted revision
 _HISTORY: Final = struct.Struct("<QQq")  # request ID, start, compacted revision
 _PAST_REVISION: Final = struct.Struct("<QI")  # revision, length of its changes
 _EVENT_COUNT: Final = struct.Struct("<I")
 _GAP: Final = struct.Struct("<Q")
+
+_REVISION: Final = int(Item.REVISION)  # an enum member lookup costs as much as a call
 
 _HAS_PREV: Final = 1
 _COMPACTED: Final = 2
@@ -116,24 +117,8 @@ _ENCODED: Final = 32
 
 
 def encode_revision(revision: int, changes: list[Change], with_prev: bool) -> bytes:
-    if len(changes) == 1:
-        # nearly every revision is one put: one struct call and one join, 0.6 us
-        is_delete, key, kv, prev = changes[0]
-        size = 13 + len(key) + len(kv)
-        if not with_prev:
-            return _SINGLE_CHANGE_ITEM.pack(1, 0, size, revision, is_delete, len(key), len(kv), NO_VALUE) + key + kv
-        if prev is None:
-            return _SINGLE_CHANGE_ITEM.pack(1, 1, size, revision, is_delete, len(key), len(kv), NO_VALUE) + key + kv
-        return b"".join(
-            (
-                _SINGLE_CHANGE_ITEM.pack(1, 1, size + len(prev), revision, is_delete, len(key), len(kv), len(prev)),
-                key,
-                kv,
-                prev,
-            )
-        )
     parts = _encode_changes(changes, with_prev)
-    return b"".join((_ITEM.pack(Item.REVISION, _HAS_PREV if with_prev else 0, sum(map(len, parts)), revision), *parts))
+    return b"".join((_ITEM.pack(_REVISION, _HAS_PREV if with_prev else 0, sum(map(len, parts)), revision), *parts))
 
 
 def encode_part(revision: int, changes: list[Change], with_prev: bool, *, is_history: bool) -> bytes:
@@ -229,8 +214,9 @@ def decode_items(data: bytes, offset: int = 0) -> Iterator[DecodedItem]:
         kind, flags, size, revision = unpack(data, offset)
         offset += 16
         end = offset + size
-        if kind == 1:
-            yield Revision(revision, flags == 1, _decode_changes(data, offset, end), size)
+        if kind == _REVISION:
+            # This skips the constructor written in Python.
+            yield tuple.__new__(Revision, (revision, flags == 1, _decode_changes(data, offset, end), size))
         elif kind == Item.PART:
             yield Part(revision, flags == _IS_HISTORY, _decode_changes(data, offset, end), size)
         elif kind == Item.MARKER:

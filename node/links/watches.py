@@ -24,6 +24,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 from enum import IntEnum
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 NOPUT: Final = 1
@@ -98,7 +99,7 @@ def decode_watches(data: bytes, offset: int = 0) -> Iterator[Create | int | None
 ITEM: Final = struct.Struct("<BxxxIIIQ")
 ITEM_BYTES: Final = ITEM.size
 PAIR: Final = struct.Struct("<QQ")
-SINGLE_GROUP_EVENTS: Final = struct.Struct("<BxxxIIIQQ")
+_EVENTS: Final = int(WatchDelivery.EVENTS)  # an enum member lookup costs as much as a call
 
 
 def encode_completed(count: int, revision: int, auth_enabled: bool) -> bytes:
@@ -113,19 +114,13 @@ def encode_live(handle: int, group: int, next_revision: int) -> bytes:
 
 def encode_events(revision: int, groups: list[int], event_count: int, events: bytes) -> bytes:
     """An EVENTS item; `events` is field `events` of a WatchResponse as it goes to clients, `event_count` how many."""
-    if len(groups) == 1:
-        return (
-            SINGLE_GROUP_EVENTS.pack(WatchDelivery.EVENTS, 1, event_count, 8 + len(events), revision, groups[0])
-            + events
-        )
     count = len(groups)
-    return b"".join(
-        (
-            ITEM.pack(WatchDelivery.EVENTS, count, event_count, 8 * count + len(events), revision),
-            struct.pack(f"<{count}Q", *groups),
-            events,
-        )
-    )
+    return _events_head(count).pack(_EVENTS, count, event_count, 8 * count + len(events), revision, *groups) + events
+
+
+@lru_cache
+def _events_head(group_count: int) -> struct.Struct:
+    return struct.Struct(f"{ITEM.format}{group_count}Q")
 
 
 def encode_caught_up(served: int, current: int, handles: list[int], event_count: int, events_bytes: int) -> bytes:

@@ -85,16 +85,7 @@ class Groups:
         if not matched:
             return []
         is_delete = change[0]
-        if len(matched) == 1 and len(matched[0]) == 1:  # one group: nothing to share
-            (group,) = matched[0].values()
-            if not group.skips[is_delete]:
-                outbox = group.front.outbox
-                if not outbox.has_capacity():
-                    return [group.front]
-                outbox.push(encode_events(revision, [group.number], 1, encode_event_field(change, group.wants_prev)))
-                group.last_served_revision = revision
-            return []
-        self.matches += len(matched)
+        self.matches += len(matched) - 1  # the event itself counts toward the slice too
         has_prev = change[3] is not None
         # The groups that get the same bytes, by their front's number, which is negated if they get the previous value.
         by_reply: dict[int, tuple[FrontWatches, list[Group]]] = {}
@@ -118,9 +109,11 @@ class Groups:
                 events = with_prev = with_prev or encode_event_field(change, True)
             else:
                 events = without_prev = without_prev or encode_event_field(change, False)
-            front.outbox.push(encode_events(revision, [group.number for group in groups], 1, events))
+            numbers = []
             for group in groups:
+                numbers.append(group.number)
                 group.last_served_revision = revision
+            front.outbox.push(encode_events(revision, numbers, 1, events))
         return blocked_fronts
 
     def _deliver_many(self, revision: int, changes: list[Change]) -> list[FrontWatches]:
