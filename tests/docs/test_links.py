@@ -50,3 +50,17 @@ def test_doc_pages_mentioned_in_code_exist() -> None:
     files = [path for path in python_files() if path.parent != Path(__file__).parent]
     dead = [(str(file), page) for file in files for page in page_path.findall(file.read_text())]
     assert [(file, page) for file, page in dead if not (ROOT / page).exists()] == []
+
+
+def test_methods_that_the_developer_pages_name_exist() -> None:
+    text = "".join(
+        (ROOT / "docs" / name).read_text() for name in ("architecture.md", "contributing.md", "internals/fast-paths.md")
+    )
+    named = set(re.findall(r"`([A-Z][a-z]\w+)\.([a-z_]\w+)`", text))
+    assert named
+    for folder in ("node", "proxy", "kvorum/base", "kvorum/server"):
+        for path in (ROOT / folder).rglob("*.py"):
+            source = path.read_text()
+            classes, methods = (set(re.findall(rf"{word} (\w+)", source)) for word in ("class", "def"))
+            named = {(owner, name) for owner, name in named if owner not in classes or name not in methods}
+    assert named == set()

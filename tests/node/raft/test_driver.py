@@ -92,6 +92,25 @@ def test_invariant_1_entries_are_delivered_to_apply_only_after_wal_sync(
     )
 
 
+def test_single_voter_fast_path_delivers_and_stores_the_same_entries(child, monkeypatch) -> None:
+    def run():
+        disk = SimulatedDisk()
+        raft = RaftUnderTest(child, disk).start()
+        for number, size_bytes in enumerate((1, 100, 5 * KIB, 1)):
+            raft.propose(proposal(size_bytes, 1 + number), proposal(1, 1 + number, sender=FRONT + 1))
+        delivered, position = raft.entries(), raft.driver.term_and_commit
+        raft.stop()
+        restarted = RaftUnderTest(child, disk).start()
+        replayed = restarted.entries()
+        restarted.stop()
+        assert len(delivered) == 6
+        return delivered, position, replayed
+
+    fast = run()
+    monkeypatch.setattr(proposer.RawNode, "prepare_single_member", lambda *_: None)
+    assert run() == fast
+
+
 def test_wal_fdatasync_failure_is_fatal(raft: RaftUnderTest, disk: SimulatedDisk) -> None:
     """Invariant 11: it is never retried, and nothing is sent that may not be on disk."""
     raft.start()
