@@ -4,8 +4,8 @@ PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-# One worker runs the simulations at a low priority: see tests/scheduling.py.
-PARALLEL = --workers=$(or $(JOBS),6)
+# Six workers begin with the live tests, and one with the others: see tests/scheduling.py.
+PARALLEL = --workers=$(or $(JOBS),7)
 
 # Status 5 means that no test ran. That is an error, unless ARGS selects tests of the other tier.
 ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
@@ -48,7 +48,7 @@ cluster: $(VENV)/installed  ## three members on 127.0.0.1:2379, 22379 and 32379,
 tenants: $(VENV)/installed  ## two clusters and a proxy with two keyspace tenants on port 23790, with temporary data
 	exec $(BIN)/python -m ops.local_tenants $(ARGS)
 
-test: lint  ## lint, types and all tests except those marked `full`; JOBS=6 files at a time
+test: lint  ## lint, types and all tests except those marked `full`; JOBS=7 files at a time
 	$(MAKE) --no-print-directory --jobs=2 types untimed-tests
 	$(TIMED_TESTS)
 

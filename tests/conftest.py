@@ -74,19 +74,23 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.skip(reason="needs root: make test-root"))
 
 
-def pytest_collection_finish() -> None:
+def _freeze_heap() -> None:
     """Every full garbage collection would otherwise spend 0.2 s on the modules and the collected tests."""
     gc.freeze()
-    gc.set_threshold(GC_THRESHOLD)
+    gc.set_threshold(GC_THRESHOLD, 10, 10)
     gc.enable()
 
 
+def pytest_collection_finish() -> None:
+    _freeze_heap()
+
+
 @pytest.fixture(scope="module", autouse=True)
-def frozen_heap() -> Generator[None]:
-    """Collects each file's garbage, and spares later collections the objects that it leaves."""
+def collected_garbage() -> Generator[None]:
+    """A file leaves neither its garbage nor a server's collector settings to the next one."""
     yield
     gc.collect()
-    gc.freeze()
+    _freeze_heap()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

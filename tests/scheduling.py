@@ -1,13 +1,14 @@
 """Keeps all cores busy in a parallel run.
 
-Live tests often wait, and have deadlines. Long tests only compute, on simulated clocks. So one worker runs all long
-tests at a low priority, in the CPU time that the live tests of the other workers leave idle.
+Live tests often wait, and have deadlines. Other tests only compute, on simulated clocks. So one worker begins with
+those, in the CPU time that the live tests of the other workers leave idle. It runs the long ones at a low priority.
 """
 
 import os
 import threading
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -19,19 +20,25 @@ NICENESS = 4
 """Four tenths of a normal share. With much less, these tests would finish last, on one core."""
 
 
-def batches_of(items: list[pytest.Item]) -> list[list[pytest.Item]]:
-    """Each file's tests, in the order in which workers take them. The last are short, so that all finish together."""
-    batches = defaultdict(list)
-    for item in items:
-        batches["long" if is_long(item.path) else item.path].append(item)
-    return sorted(batches.values(), key=_rank)
+class Schedule:
+    """The tests by file, and the order in which workers take the files."""
 
+    def __init__(self, items: list[pytest.Item]) -> None:
+        self.files: defaultdict[Path, list[pytest.Item]] = defaultdict(list)
+        for item in items:
+            self.files[item.path].append(item)
+        # Live files stay in order, because those of a folder share their servers.
+        self._live = [
+            path for path, tests in self.files.items() if not is_long(path) and any(map(may_start_processes, tests))
+        ]
+        # The last files are short, so that all workers finish together.
+        self._computing = sorted(
+            self.files.keys() - self._live, key=lambda path: (not is_long(path), -len(self.files[path]), path)
+        )
 
-def _rank(batch: list[pytest.Item]) -> tuple[int, int]:
-    if is_long(batch[0].path):
-        return 0, 0
-    # Live files stay in order, because those of a folder share their servers.
-    return (1, 0) if any(map(may_start_processes, batch)) else (2, -len(batch))
+    def take(self, *, is_first_worker: bool) -> Path | None:
+        queue = (self._computing or self._live) if is_first_worker else (self._live or self._computing)
+        return queue.pop(0) if queue else None
 
 
 class SharedCpu:

@@ -13,9 +13,7 @@ import pytest
 from _pytest.runner import runtestprotocol
 
 from tests import fork_server
-from tests.scheduling import SharedCpu, batches_of
-
-Batch = list[pytest.Item]
+from tests.scheduling import Schedule, SharedCpu
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -33,18 +31,17 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
 
 
 class Controller:
-    """Hands out batches, and logs the results. A worker sends one test's reports, or None to request a batch."""
+    """Hands out files, and logs the results. A worker sends one test's reports, or None to request a file."""
 
     def __init__(self, session: pytest.Session) -> None:
         self._session = session
-        self._batches = batches_of(session.items)
-        self._unassigned = iter(range(len(self._batches)))
+        self._schedule = Schedule(session.items)
         self._processes: dict[Connection, multiprocessing.Process] = {}
         self._pending: dict[Connection, deque[pytest.Item]] = {}
 
     def run(self, workers: int) -> None:
         try:
-            for _ in self._batches[:workers]:
+            for _ in range(min(workers, len(self._schedule.files))):
                 self._fork()
             while self._processes:
                 for channel in wait(self._processes):
@@ -66,7 +63,7 @@ class Controller:
             for channel in (ours, *self._processes):
                 channel.close()
             temporary._basetemp = directory
-            Worker(self._session, self._batches, theirs).run()
+            Worker(self._session, self._schedule, theirs).run()
 
         with theirs:
             process = multiprocessing.get_context("fork").Process(target=work)
@@ -80,9 +77,9 @@ class Controller:
             self._on_exit(channel)
             return
         if reports is None:
-            number = next(self._unassigned, None)
-            self._pending[channel] += () if number is None else self._batches[number]
-            channel.send(number)
+            path = self._schedule.take(is_first_worker=channel is next(iter(self._processes)))
+            self._pending[channel] += self._schedule.files.get(path, ())
+            channel.send(path)
             return
         config, item = self._session.config, self._pending[channel].popleft()
         config.hook.pytest_runtest_logstart(nodeid=item.nodeid, location=reports[0]["location"])
@@ -103,9 +100,9 @@ class Controller:
 class Worker:
     """The plugin of a forked process."""
 
-    def __init__(self, session: pytest.Session, batches: list[Batch], channel: Connection) -> None:
+    def __init__(self, session: pytest.Session, schedule: Schedule, channel: Connection) -> None:
         self._session = session
-        self._batches = batches
+        self._files = schedule.files
         self._channel = channel
 
     def run(self) -> None:
@@ -118,10 +115,10 @@ class Worker:
         capture.start_global_capturing()
         capture.suspend_global_capture()
         try:
-            items = self._request_batch()
+            items = self._request_file()
             while items:
                 item = items.popleft()
-                items = items or self._request_batch()  # The next test decides which fixtures stay.
+                items = items or self._request_file()  # The next test decides which fixtures stay.
                 config.hook.pytest_runtest_protocol(item=item, nextitem=items[0] if items else None)
         except (EOFError, ConnectionError, KeyboardInterrupt):
             raise SystemExit(pytest.ExitCode.INTERRUPTED) from None
@@ -130,10 +127,9 @@ class Worker:
             fork_server.stop()
         assert not self._session.testsfailed, "a failure, as of a subtest, was not sent to the controller"
 
-    def _request_batch(self) -> deque[pytest.Item]:
+    def _request_file(self) -> deque[pytest.Item]:
         self._channel.send(None)
-        number = self._channel.recv()
-        return deque(() if number is None else self._batches[number])
+        return deque(self._files.get(self._channel.recv(), ()))
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> bool:

@@ -220,8 +220,10 @@ class PeerLinks:
 
     async def _relay(self, end: _RelayEnd, target: str, port: int, target_port: int) -> None:
         assert end.transport is not None
-        source = None if self._closing or end.lost.is_set() else self._identify_dialer(end, port)
-        if source is None:  # the dialer has disconnected, or is not a member
+        # Members redial a stopped peer many times a second, and identifying a dialer takes milliseconds.
+        is_refused = self._closing or (not self._blocked and self._root_pid(target) is None)
+        source = None if is_refused or end.lost.is_set() else self._identify_dialer(end, port)
+        if source is None:  # also if the dialer has disconnected, or is not a member
             end.transport.abort()
             return
         ends = self._open.setdefault((source, target), set())

@@ -14,7 +14,7 @@ from hypothesis import given, note
 from tests.differential.pair import Pair, PairProvider
 from tests.differential.steps import Step, example_settings, sequences
 from tests.seeds import rounds
-from tests.servers import start_etcd, start_in_process, start_proxy_and_gateway
+from tests.servers import start_etcd, start_kvorum, start_proxy_and_gateway
 
 pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
@@ -24,13 +24,13 @@ PROXY_EXAMPLES = rounds(60, "KVORUM_DIFFERENTIAL_PROXY_EXAMPLES")
 
 @contextlib.contextmanager
 def single_kvorum() -> Iterator[Sequence[str]]:
-    with start_in_process() as server:
+    with start_kvorum() as server:
         yield [server.address]
 
 
 @contextlib.contextmanager
 def proxied_kvorum() -> Iterator[Sequence[str]]:
-    with start_in_process() as server, start_proxy_and_gateway(server) as proxy:
+    with start_kvorum() as server, start_proxy_and_gateway(server) as proxy:
         yield [proxy.address]
 
 

@@ -46,7 +46,7 @@ class Pair:
     def __init__(self) -> None:
         self.b = FakePeer()
         self.ports = [Port(), Port()]
-        roots = {"a": os.getpid(), "b": None}
+        roots = {"a": os.getpid(), "b": os.getpid()}
         self.links = PeerLinks(roots.get)
         self.links.add("a", self.ports[0].number, 1)
         self.links.add("b", self.ports[1].number, self.b.port)

@@ -28,7 +28,7 @@ from tests.clients.etcdctl import environment
 from tests.kvorum.ctl.side_by_side import ETCDCTL, UNUSED_ADDRESS
 from tests.kvorum.ctl.side_by_side import run as run_tool
 from tests.kvorum.ctl.v2.tools import http_response, in_process, scripted_server, secure_cluster
-from tests.servers import start_etcd, start_etcd_cluster, start_in_process
+from tests.servers import start_etcd, start_etcd_cluster, start_in_process, start_kvorum
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
 
@@ -336,7 +336,7 @@ def test_v2_listing_above_the_size_limit_is_read_per_directory():
 
 @pytest.mark.full
 def test_migrate_copies_kvorum_v2_tree_above_the_listing_limit():
-    with start_in_process(FLAGS) as server, closing(Pair(server, server)) as pair:
+    with start_kvorum(FLAGS) as server, closing(Pair(server, server)) as pair:
         for number in range(48):
             assert pair.source.set(f"/top/{number % 4}/{number}", "\0" * 1_000_000).status == 201
         assert pair.source.get("/", recursive="true").status == 500
@@ -396,7 +396,7 @@ def create_keys(address, parts, numbers):
 
 @pytest.mark.full
 def test_migrate_copies_100000_keys_into_v2_and_v3():
-    with start_etcd(FLAGS) as source, start_in_process(FLAGS) as target:
+    with start_etcd(FLAGS) as source, start_kvorum(FLAGS) as target:
         for first in range(0, 2500, 50):
             create_keys(source.address, parts=40, numbers=range(first, first + 50))
         pair = Pair(source, target)
