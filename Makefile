@@ -10,8 +10,8 @@ PARALLEL = --workers=$(or $(JOBS),7)
 # Status 5 means that no test ran. That is an error, unless ARGS selects tests of the other tier.
 ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
 
-# The timed tier of tests/tiers.py. It runs when everything else has finished.
-TIMED_TESTS = $(BIN)/python -m pytest -m timed $(ARGS) $(ALLOW_EMPTY)
+# The timed tier of tests/tiers.py runs when everything else has finished. Its tests mostly sleep, except some `full` ones.
+TIMED_TESTS = $(BIN)/python -m pytest --workers=$(if $(KVORUM_FULL)$(filter 1,$(JOBS)),1,2) -m timed $(ARGS) $(ALLOW_EMPTY)
 
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE

@@ -33,18 +33,24 @@ class Pauses:
         self._paused: list[int] = []
         self._is_live = threading.Event()
         self._finished = threading.Event()
+        self._thread: threading.Thread | None = None
 
-    @pytest.fixture(scope="session", autouse=True)
-    def pausing_thread(self) -> Generator[None]:
-        """A fixture, because each worker needs a thread and random numbers of its own."""
+    def _start(self, session: pytest.Session) -> None:
+        """Runs in each worker, which needs a thread and random numbers of its own."""
         self._random.seed()
         os.kill = self._kill_for_test
-        thread = threading.Thread(target=self._run, name="pauses", daemon=True)
-        thread.start()
-        yield
+        self._thread = threading.Thread(target=self._run, name="pauses", daemon=True)
+        self._thread.start()
+        session.addfinalizer(self._stop)
+
+    def _stop(self) -> None:
         self._finished.set()
-        thread.join()
+        self._thread.join()
         os.kill = _kill
+
+    def pytest_fixture_setup(self, request: pytest.FixtureRequest) -> None:
+        if self._thread is None:
+            self._start(request.session)
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, object]:

@@ -7,7 +7,8 @@
 | timed | `timed` | Something must happen before a real timer expires. |
 
 A pause of the machine must not fail a test of the first two tiers, which run in parallel; `make test-pauses` looks for
-live tests that break this rule. The timed tests run afterwards, one at a time.
+live tests that break this rule. The timed tests run afterwards: two at a time in `make test`, where they mostly
+sleep, and otherwise one at a time.
 """
 
 from collections.abc import Generator
