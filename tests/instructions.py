@@ -1,6 +1,6 @@
 """Counts the instructions per request of the in-process member with callgrind: `python -m tests.instructions [LOAD…]`.
 
-Time is virtual and the requests are encoded in advance, so the counts repeat to within a percent, even on a busy
+Time is virtual and the requests are encoded in advance, so the counts repeat to about 2 %, even on a busy
 machine. They cover the thread of front, raft, apply and watch, without the kernel and without TLS.
 """
 

@@ -88,8 +88,6 @@ Handler = Callable[[Sink, int, Caller, bytes], None]
 RejectionCallback = Callable[[int, str], object]
 """Receives the gRPC code and text of a rejection."""
 
-ClientHandler = Callable[[Sink, int, Caller, bytes], None]
-
 UnaryHandler = Callable[[Sink, int, CallHeaders, bytes], None]
 """The handler that gRPC and the JSON gateway call; `with_admission` derives a Caller from the headers."""
 
@@ -188,10 +186,10 @@ def check_metadata(member: Member, head: CallHeaders, kind: str) -> Caller | err
             if not member.leader and not member.is_changing_leader:
                 return errors.NO_LEADER
             caller = _WITH_LEADER
-    counts = member.requests_by_version
-    if len(counts) >= MAX_CLIENT_VERSIONS and (version, kind) not in counts:
-        version = "other"
-    counts[version, kind] = counts.get((version, kind), 0) + 1
+    counts, label = member.requests_by_version, (version, kind)
+    if len(counts) >= MAX_CLIENT_VERSIONS and label not in counts:
+        label = ("other", kind)
+    counts[label] = counts.get(label, 0) + 1
     return caller
 
 
@@ -202,7 +200,7 @@ MAX_CLIENT_VERSIONS: Final = 100
 
 
 def with_admission(
-    member: Member, handler: ClientHandler, learner_serves: Callable[[bytes], bool] = lambda _message: False
+    member: Member, handler: Handler, learner_serves: Callable[[bytes], bool] = lambda _message: False
 ) -> UnaryHandler:
     """Wraps a unary handler in the admission checks. `learner_serves` selects what a learner serves (M25)."""
     new_handler = partial(with_admission, member, handler, learner_serves)  # `handle` naming itself would be a cycle
@@ -346,9 +344,9 @@ class TokenLookupCall:
     """A unary call that resumes once its token is resolved, unless the client has disconnected."""
 
     def __init__(
-        self, member: Member, handler: ClientHandler, sink: Sink, token: int, caller: Caller, message: bytes
+        self, member: Member, handler: Handler, sink: Sink, token: int, caller: Caller, message: bytes
     ) -> None:
-        self._handler: ClientHandler | None = handler
+        self._handler: Handler | None = handler
         self._sink = sink
         self._token = token
         self._caller = caller

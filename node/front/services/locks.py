@@ -23,7 +23,6 @@ from kvorum.errors import ApiError, Code, Status, unmarshal_error
 from kvorum.node.front.member import (
     Caller,
     CallHeaders,
-    ClientHandler,
     Handler,
     Member,
     UnaryHandler,
@@ -324,7 +323,7 @@ class LockService:
     def unary_handlers(self) -> dict[str, UnaryHandler]:
         return {path: with_admission(self.member, self._recipe_handler(*recipe)) for path, recipe in RECIPES.items()}
 
-    def _recipe_handler(self, request_type: Any, recipe: Callable[[Any], Recipe]) -> ClientHandler:
+    def _recipe_handler(self, request_type: Any, recipe: Callable[[Any], Recipe]) -> Handler:
         def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
             try:
                 request = request_type.FromString(message)

@@ -225,13 +225,18 @@ class Deliveries:
     def _on_items(self, data: bytes, offset: int = 0, is_only_frame: bool = True) -> None:
         total = len(data)
         single_item_bytes = total - offset - ITEM_BYTES if is_only_frame else -1
-        unpack = ITEM.unpack_from
+        unpack, may_join = ITEM.unpack_from, len(self.streams) >= pacing.MIN_STREAMS
         while offset < total:
             item, count, events, size, revision = unpack(data, offset)
             offset += ITEM_BYTES
             end = offset + size
             if item == _EVENTS:
-                if count == 1 and end < total and (run_end := self._on_event_run(data, offset - ITEM_BYTES)):
+                if (
+                    may_join
+                    and count == 1
+                    and end < total
+                    and (run_end := self._on_event_run(data, offset - ITEM_BYTES))
+                ):
                     end = run_end
                 else:
                     self._on_events(data, offset, end, count, events, revision, size == single_item_bytes)

@@ -9,11 +9,23 @@ from kvorum import errors
 from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.node.front.core import Front
+from kvorum.node.front.keyspaces import scopes
 from kvorum.node.front.runtime import FrontRuntime
 from kvorum.node.front.services import health
-from kvorum.node.links.frames import DEFRAGMENTING, LEADERSHIP, Kind, Process, pack_frame, unpack_frame
+from kvorum.node.links.frames import (
+    DEFRAGMENTING,
+    LEADERSHIP,
+    PAUSE,
+    RESUME,
+    SECTION,
+    Kind,
+    Process,
+    pack_frame,
+    unpack_frame,
+)
 from kvorum.node.links.requests import ACCESS, ACCESS_SEQUENCE, ADDRESS, MORE, REPLY
 from kvorum.node.links.shared_indexes import SharedIndexes
+from kvorum.node.links.watches import encode_events
 from kvorum.pb.operator_pb2 import CatalogEntry
 from tests.fakes import Clock, Head, Sink, Stream
 from tests.sim.member import base_config
@@ -138,3 +150,21 @@ def test_only_named_scopes_are_dropped_when_idle(h):
     h.front.close_streams()
     h.clock.advance(100)
     assert list(h.front.scopes.by_number.values()) == [h.front.scopes.default]
+
+
+@in_each_keyspace
+def test_scope_pauses_its_events_while_too_many_wait_for_its_turn(h, keyspace_id, monkeypatch):
+    h.open(TENANT, methods.WATCH)
+    h.front.tick()
+    (scope,) = (scope for scope in h.front.scopes.by_number.values() if scope.keyspace_id == keyspace_id)
+    scope.member.time_share.defer(lambda: None)  # Deliveries queue behind this work.
+    item = encode_events(5, [1], 1, b"event")
+    monkeypatch.setattr(scopes, "PAUSE_BYTES", 2 * len(item))
+    frame = unpack_frame(pack_frame(Process.WATCH, Kind.DELIVERIES, 0, SECTION.pack(scope.number, len(item)) + item))
+    for is_paused in (False, True, True):
+        h.front.on_data([frame])
+        assert scope.is_paused == is_paused
+    h.clock.advance(0)
+    sent = b"".join(call.args[2] for call in h.front.links.send.call_args_list if call.args[1] == Kind.WATCHES)
+    assert sent == b"".join(SECTION.pack(scope.number, 1) + request for request in (PAUSE, RESUME))
+    assert scope.undelivered_bytes == 0
