@@ -7,8 +7,9 @@ may raise it.
 import socket
 import ssl
 import struct
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
+from itertools import count
 
 import pytest
 
@@ -22,13 +23,14 @@ from kvorum.node.raft.peers.peer import ENTRIES, FORWARD, MESSAGES
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.election_pb2 import CampaignRequest, ProclaimRequest, ResignRequest
 from kvorum.pb.lock_pb2 import LockRequest, UnlockRequest
+from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest
 from kvorum.server.json_api.routes import ROUTES
+from kvorum.tools.source.catalog import PROVISION
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind, Server
 from loadtest.harness.proxies import Gateway, Proxy
 from tests import cycles
-from tests.calls import Api
-from tests.keyspaces import create_keyspace
+from tests.calls import OK, Api
 from tests.kvorum.base.wire.peer import SETTINGS, data, message, request_fields
 from tests.metrics import read_metrics
 from tests.servers import COMMON_FLAGS
@@ -37,6 +39,7 @@ from tests.waiting import DEADLINE_S
 pytestmark = pytest.mark.live
 
 MAX_ROUNDS = 5
+LINEAGES = count(1)
 HTTP2 = frames.PREFACE + SETTINGS
 WEBSOCKET = "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\n"
 WEBSOCKET += f"Sec-WebSocket-Key: {'A' * 22}==\r\n"
@@ -169,6 +172,18 @@ def use_api(address):
     use_authentication(address)
 
 
+@contextmanager
+def named_keyspace(member):
+    number = next(LINEAGES)
+    request = CreateRequest(name="named", nonce=number, lineage=number)
+    with member.client() as db, Api(member.address) as api:
+        entry = db.call(PROVISION, request, timeout=DEADLINE_S).entry
+        yield keyspaces.path_prefix(entry.id, entry.epoch)
+        delete = ChangeRequest(action=ChangeRequest.DELETE, id=entry.id, version=entry.version)
+        path = keyspaces.path_prefix(entry.id, keyspaces.ANY_EPOCH) + methods.OPERATOR_CHANGE
+        assert api.raw(path, delete.SerializeToString())[0] == OK
+
+
 def start_probed(server):
     command = server.command
     server.command = lambda: [*command()[:2], cycles.__name__, *command()[2:]]
@@ -215,11 +230,10 @@ def member(tmp_path_factory, tls_flags):
 
 
 def test_front_apply_and_watch_leave_no_cycles(member):
-    entry = create_keyspace(member, "named")
-
     def run_round():
         use_api(member.address)
-        call_every_method(member.address, keyspaces.path_prefix(entry.id, entry.epoch))
+        with named_keyspace(member) as prefix:
+            call_every_method(member.address, prefix)
 
     assert_no_cycles(member, run_round, member.address)
 
@@ -260,6 +274,19 @@ def test_proxy_worker_leaves_no_cycles(member, tmp_path):
         endpoints = [member.address, f"127.0.0.1:{closed.number}"]
         with start_probed(Proxy(Kind.KVORUM, tmp_path, endpoints, flags)) as proxy:
             assert_no_cycles(proxy, partial(use_api, proxy.address), proxy.address, "/proxy/metrics")
+
+
+@pytest.mark.full
+def test_proxy_worker_leaves_no_cycles_after_failed_dials_and_handshakes(member, tmp_path):
+    def run_round():
+        send_each(proxy.address, [http("GET /metrics"), grpc_call(methods.WATCH, message(b"\n\0"))])
+        with Api(proxy.address) as api:
+            assert api.status(rpc.RangeRequest(key=b"a"), timeout_s=2).code
+
+    with Port() as closed:
+        endpoints = [f"https://{host}" for host in (member.address, member.peer_address, f"localhost:{closed.number}")]
+        with start_probed(Proxy(Kind.KVORUM, tmp_path, endpoints, {"shed-after": "0"})) as proxy:
+            assert_no_cycles(proxy, run_round, proxy.address, "/proxy/metrics")
 
 
 def test_gateway_leaves_no_cycles(member, tmp_path):

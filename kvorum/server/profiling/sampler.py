@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from opcode import opmap
 from types import FrameType
 from typing import Final
@@ -92,10 +93,15 @@ class StackSampler:
         return self._stacks.setdefault(stack, stack)
 
 
+@cache  # each library object is a reference cycle
+def _librt() -> ctypes.CDLL:
+    return ctypes.CDLL("librt.so.1", use_errno=True)
+
+
 @contextmanager
 def _cpu_timer(clock: int, thread_id: int) -> Iterator[None]:
     """Signals one thread, with timer_create(2). `signal.setitimer` would count and interrupt RocksDB's threads too."""
-    library = ctypes.CDLL("librt.so.1", use_errno=True)
+    library = _librt()
     event = struct.pack("Piii", 0, SIGNAL, _SIGEV_THREAD_ID, thread_id).ljust(_SIGEVENT_BYTES, b"\0")
     timer = ctypes.c_void_p()
     _check(library.timer_create(clock, event, ctypes.byref(timer)))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Final
+from weakref import WeakMethod
 
 from kvorum.base.timers import CallLater, Timer
 
@@ -30,7 +31,7 @@ class FanOutPacer:
     """Passes frames to `deliver(items)` in order, joining those that it has held."""
 
     def __init__(self, deliver: Callable[[bytes], None], call_later: CallLater, now: Callable[[], float]) -> None:
-        self._deliver = deliver
+        self._deliver = WeakMethod(deliver)  # a method of the pacer's owner, which a deleted keyspace must free
         self._call_later = call_later
         self._now = now
         self.held: list[bytes] = []
@@ -55,7 +56,8 @@ class FanOutPacer:
     def _release(self) -> None:
         items = b"".join(self.held)
         self.clear()
-        self._deliver(items)
+        if (deliver := self._deliver()) is not None:
+            deliver(items)
 
     def clear(self) -> None:
         self.held.clear()

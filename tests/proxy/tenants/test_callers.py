@@ -174,6 +174,7 @@ def test_reload_invalidates_cached_caller_of_connection() -> None:
     head: Any = SimpleNamespace(metadata=metadata, authority="h:1", path=RANGE)
     first = harness.callers.resolve(connection, head)  # type: ignore[arg-type]
     assert harness.callers.resolve(connection, head) is first  # type: ignore[arg-type]
+    assert harness.caller() is first  # on a connection without a cached caller
     harness.apply(FILE + DEFAULT.replace("rest/", "elsewhere/"))
     second = harness.callers.resolve(connection, head)  # type: ignore[arg-type]
     assert second.tenant is first.tenant

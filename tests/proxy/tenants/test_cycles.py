@@ -1,4 +1,4 @@
-"""Calls create no cyclic garbage: workers run without a garbage collector."""
+"""Calls create no cyclic garbage."""
 
 import gc
 
@@ -18,6 +18,8 @@ def test_admitted_rejected_and_pending_calls_create_no_cyclic_garbage() -> None:
     tenant.usage.begin_listing()
     tenant.usage.end_listing(10)
     tenant.usage.is_watched = True
+    limited = PrefixTenant(TenantEntry(name="b", namespace=b"b/", limits=Limits(read_bytes_per_second=1)), lambda: 0.0)
+    limited.read_rate.charge(1 << 30)
     put = PutRequest(key=b"k", prev_kv=True).SerializeToString()
     reply = PutResponse(header={"revision": 5}, prev_kv={"key": b"a/k"}).SerializeToString()
     foreign = RangeResponse(kvs=[{"key": b"b/k"}]).SerializeToString()
@@ -38,7 +40,11 @@ def test_admitted_rejected_and_pending_calls_create_no_cyclic_garbage() -> None:
                 rejected += error.status.code != 0
             except AdmissionPending as pending:
                 rejected += pending.enqueue is not None
-        assert rejected == 3
+        try:
+            limited.admit(KV + "Range", RangeRequest(key=b"k").SerializeToString())
+        except ApiError:
+            rejected += 1
+        assert rejected == 4
 
     calls()
     gc.collect()
