@@ -262,7 +262,6 @@ def test_tenant_watch_limit_does_not_affect_other_callers() -> None:
 
 
 def test_closed_streams_create_no_cyclic_garbage() -> None:
-    """Workers run without a garbage collector."""
     world = ProxyWorld(ring_bytes=100_000)
     past = world.put()
     world.put(b"other")

@@ -97,7 +97,7 @@ class Authorizer:
         }
 
     def close(self) -> None:
-        """Breaks the reference cycles, because the apply process disables the garbage collector."""
+        """Breaks the reference cycles, which only a full collection would free."""
         self._checks.clear()
 
     def check(self, op: int, caller: bytes, body: bytes) -> None:

@@ -100,7 +100,7 @@ class AuthStore:
         }
 
     def close(self) -> None:
-        """Breaks the reference cycles, because the apply process disables the garbage collector."""
+        """Breaks the reference cycles, which only a full collection would free."""
         del self.permissions_for, self._change_handlers
 
     # queries

@@ -106,7 +106,6 @@ def test_close_without_work_starts_no_thread(side: SideThread) -> None:
 def test_side_thread_result_is_not_leaked_by_a_reference_cycle(
     loop: asyncio.AbstractEventLoop, side: SideThread
 ) -> None:
-    """Fronts run without the garbage collector, so objects in a reference cycle are never freed."""
 
     class Page:
         pass

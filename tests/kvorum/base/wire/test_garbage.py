@@ -1,5 +1,4 @@
-"""Server processes run without the cyclic garbage collector, so calls and connections must leave no reference
-cycles."""
+"""Calls and connections leave no reference cycles."""
 
 import gc
 from collections.abc import Iterator

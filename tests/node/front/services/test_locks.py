@@ -288,7 +288,6 @@ def test_observe_stream_is_cleaned_up_on_cancel_and_on_shutdown(front: Front, wr
 
 @pytest.mark.parametrize("waits", [True, False])
 def test_finished_lock_call_leaves_no_reference_cycle(front: Front, waits: bool) -> None:
-    """The cyclic garbage collector is disabled in a member's processes."""
     gc.disable()
     try:
         caller = front.start_waiting_lock() if waits else front.lock()
