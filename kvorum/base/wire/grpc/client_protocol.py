@@ -5,7 +5,6 @@ import ssl
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from kvorum.base.wire.grpc.client_connection import ClientConnection
-from kvorum.base.wire.transport.direct_write import plain_descriptor, write_direct_or_buffer
 from kvorum.base.wire.transport.sockets import discard_output_on_close, set_tcp_options, upload_state
 
 if TYPE_CHECKING:
@@ -25,7 +24,6 @@ class ClientProtocol(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._flush_scheduled = False
         self._abort_reason: str | None = None
-        self._descriptor = -1
         self.became_ready: asyncio.Future[None] = self._loop.create_future()
         """Resolves when the server's SETTINGS arrive; fails with ConnectionError if the connection closes first."""
         self.lost: asyncio.Future[None] = self._loop.create_future()
@@ -34,7 +32,6 @@ class ClientProtocol(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         set_tcp_options(transport, self._channel.limits.unsent_bytes)
         self._transport.set_write_buffer_limits(high=_WRITE_HIGH, low=_WRITE_LOW)
-        self._descriptor = plain_descriptor(transport)
         session: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
         self.connection = self._channel.new_connection(self)
         if session is not None and session.selected_alpn_protocol() != "h2":
@@ -105,7 +102,7 @@ class ClientProtocol(asyncio.Protocol):
             return
         data = connection.take_output()
         if data:
-            write_direct_or_buffer(self._descriptor, transport, data)
+            transport.write(data)
         if connection.has_more_output:
             self._loop.call_soon(self._continue_writing)
         elif connection.closed or connection.drained:
