@@ -53,7 +53,7 @@ class BudgetHarness:
             self.started.append(client)
             return True
 
-        return self.budget.add_waiter(client, sink or client, start)
+        return self.budget.add_waiter(client, sink or (Sink() if isinstance(client, str) else client), start)
 
     def unread(self, tenant: str | None = None) -> ServerPeer:
         peer = unread_reply()
@@ -81,9 +81,9 @@ def test_waiting_large_reads_are_started_round_robin_across_clients(harness: Bud
 
 
 def test_cancelled_large_read_does_not_occupy_a_slot(harness: BudgetHarness) -> None:
-    harness.budget.add_waiter("a", None, lambda: False)
-    assert harness.budget.acquire("a", None)
-    assert not harness.budget.acquire("a", None)
+    harness.budget.add_waiter("a", Sink(), lambda: False)
+    assert harness.budget.acquire("a", Sink())
+    assert not harness.budget.acquire("a", Sink())
 
 
 def test_waiting_large_reads_per_client_are_bounded(harness: BudgetHarness) -> None:
@@ -217,9 +217,9 @@ def test_shared_body_counts_until_its_last_reader_has_finished(harness: BudgetHa
     bodies = [bytes(len(REPLY)) for _ in range(BUDGET_BYTES // CLIENT_BYTES)]
     readers = [[unread_shared(harness, body) for _ in range(3)] for body in bodies]
     for peer in readers[0]:
-        assert not harness.budget.can_share("other", None, 1, bytes(CLIENT_BYTES))
+        assert not harness.budget.can_share("other", Sink(), 1, bytes(CLIENT_BYTES))
         peer.core.on_connection_lost("closed")
-    assert harness.budget.can_share("other", None, 1, bytes(CLIENT_BYTES))
+    assert harness.budget.can_share("other", Sink(), 1, bytes(CLIENT_BYTES))
 
 
 def test_gzip_and_json_calls_need_capacity_for_their_copy_of_a_shared_body(harness: BudgetHarness) -> None:
