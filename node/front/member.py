@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from kvorum import errors
 from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.base.wire.routes import CancelReason, ReplyStream, Sink
+from kvorum.node.front.auth.tokens import CallbackSink, RejectAllTokens, TokenResolver
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.links.requests import MAX_NAME_BYTES, AuthMethod, Op, pack_rejected_user, pack_user
 
@@ -59,27 +60,6 @@ class CachedMetadata(NamedTuple):
 
 MAX_CACHED_METADATA: Final = 1000
 """Size of the metadata cache; each entry has at most 64 KiB."""
-
-
-class TokenResolver(Protocol):
-    """Resolves tokens to users: see `kvorum.node.front.auth.tokens`."""
-
-    epoch: int
-
-    def cached_user(self, token: str) -> bytes | None: ...
-
-    def resolve(self, token: str, on_done: Callable[[bytes | errors.Status], None]) -> None:
-        """Resolves a token; may call `on_done` synchronously."""
-
-
-class RejectAllTokens:
-    epoch = 0
-
-    def cached_user(self, _token: str) -> bytes | None:
-        return None
-
-    def resolve(self, _token: str, on_done: Callable[[bytes | errors.Status], None]) -> None:
-        on_done(errors.INVALID_AUTH_TOKEN)
 
 
 Handler = Callable[[Sink, int, Caller, bytes], None]
@@ -362,18 +342,6 @@ class TokenLookupCall:
             self._handler(self._sink, self._token, Caller(self._caller.needs_leader, user), self._message)
 
 
-class _PermissionSink(Sink):
-    def __init__(self, on_allowed: Callable[[], None], on_rejected: RejectionCallback) -> None:
-        self._on_allowed = on_allowed
-        self._on_rejected = on_rejected
-
-    def reply(self, _token: int, _message: bytes) -> None:
-        self._on_allowed()
-
-    def fail(self, _token: int, code: int, text: str) -> None:
-        self._on_rejected(code, text)
-
-
 def authorize(
     member: Member, user: bytes, op: Op, body: bytes, on_allowed: Callable[[], None], on_rejected: RejectionCallback
 ) -> None:
@@ -382,7 +350,8 @@ def authorize(
     IS_ROOT is checked even while authentication appears disabled, because this front's view may be stale.
     """
     if member.calls.auth_enabled or op == Op.IS_ROOT:
-        member.calls.read(_PermissionSink(on_allowed, on_rejected), 0, op, body, user=user)
+        sink = CallbackSink(lambda _reply: on_allowed(), lambda status: on_rejected(*status))
+        member.calls.read(sink, 0, op, body, user=user)
     else:
         on_allowed()
 

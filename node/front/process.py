@@ -120,11 +120,11 @@ class FrontProcess:
         await asyncio.gather(*(server.shutdown(DRAIN_S) for server in self._servers))
         closing.cancel()
         self._front.fail_calls()  # A write whose client has left may still commit, so the audit log needs its line.
-        self._side_thread.close()
-        self._password_process.close()
         for close in self._features.after_drain:
             if (pending := close()) is not None:
                 await pending
+        self._side_thread.close()
+        self._password_process.close()
 
     async def _close_streams(self) -> None:
         """Repeats until it is cancelled: a Lock call in flight may open its watch later."""

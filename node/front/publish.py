@@ -7,20 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
-from typing import Protocol
 
-from kvorum.base.wire.routes import Sink
 from kvorum.errors import Status
 from kvorum.node.capabilities import JOIN, published_version
 from kvorum.node.front.auth.tokens import CallbackSink
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Member
 from kvorum.node.links.requests import Op
 from kvorum.node.membership import Membership
 from kvorum.pb.internal_pb2 import MembershipState, Publish
-
-
-class ProposalSender(Protocol):
-    def propose(self, sink: Sink, token: int, op: int, body: bytes) -> None: ...
 
 
 @dataclass(eq=False)
@@ -28,7 +23,7 @@ class Publisher:
     """Retries until it succeeds; in other fronts `attributes` is None and it only waits. Each callback runs once."""
 
     member: Member
-    calls: ProposalSender
+    calls: KeyspaceCalls
     attributes: Publish | None
     _: KW_ONLY
     on_published: Callable[[], None]

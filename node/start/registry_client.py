@@ -72,7 +72,6 @@ class RegistryClient:
     """A `Service` that retries each call until it gets a response."""
 
     def __init__(self, discovery: Discovery, log: Logger) -> None:
-        self._discovery = discovery
         self._log = log
         endpoints = tuple(parse_endpoint(endpoint) for endpoint in discovery.endpoints)
         self._upstream = Upstream(Endpoints(endpoints, random.choice), _dial_options(discovery), log)

@@ -72,7 +72,10 @@ class KeyspaceFeeds(BackgroundJob):
             self.pending[keyspace.id] = None
 
     def send(self) -> None:
-        """Sends one frame. Without credit, the events so far become gaps."""
+        """Sends one frame. Without credit, the events so far become gaps.
+
+        The default keyspace, whose ID is 0, goes first and never ends the frame: it does not queue behind all tenants.
+        """
         if not self.has_credit():
             for keyspace_id in self.pending.keys() & self._feeds.keys():
                 self._feeds[keyspace_id].take_items(False, 0, 0)
@@ -80,13 +83,13 @@ class KeyspaceFeeds(BackgroundJob):
         parts: list[bytes] = []
         size_bytes = 0
         deadline = self._now() + SEND_BUDGET_S
-        for keyspace_id in list(self.pending):
+        for keyspace_id in sorted(self.pending, key=bool):
             del self.pending[keyspace_id]
             if (items := self._take_items(keyspace_id)) is not None:
                 length = sum(map(len, items))
                 parts += (SECTION.pack(keyspace_id, length), *items)
                 size_bytes += length
-            if not self.pending or size_bytes >= FRAME_BYTES or self._now() >= deadline:
+            if keyspace_id and self.pending and (size_bytes >= FRAME_BYTES or self._now() >= deadline):
                 break
         if parts:
             self._send(b"".join(parts))

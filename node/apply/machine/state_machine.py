@@ -388,6 +388,7 @@ class StateMachine:
         if origin == NO_CLIENT:
             return
         if op == COMPACT and not code and CompactionRequest.FromString(request.body).physical:
+            self._notify_accepted(request)
             self.compaction_replies.append((keyspace, origin, sequence, reply))
         else:
             self.context.replies.setdefault(origin, []).append(REPLY.pack(sequence, len(reply), code) + reply)

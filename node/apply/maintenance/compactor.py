@@ -53,9 +53,7 @@ class Compactor:
         return None if self.compaction.is_idle or self._damage else self._next_at
 
     def add_waiter(self, origin: int, sequence: int, reply: bytes) -> None:
-        """Sends `reply` when the current compaction finishes. Until then, an empty partial reply notifies the front
-        that the request was applied."""
-        self.outbox.partial_reply(origin, sequence, b"")
+        """Sends `reply` when the current compaction finishes."""
         self._waiters.append((self.compaction.compacted_revision, origin, sequence, reply))
 
     def run_slice(self) -> None:

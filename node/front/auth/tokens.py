@@ -30,7 +30,7 @@ MAX_WAITING: Final = 10_000
 UserCallback = Callable[[bytes | Status], None]
 
 
-class Tokens(Protocol):
+class TokenResolver(Protocol):
     epoch: int
     """Changes whenever cached `cached_user` results must be discarded, to invalidate or refresh them."""
 
@@ -40,21 +40,25 @@ class Tokens(Protocol):
     def resolve(self, token: str, on_done: UserCallback) -> None:
         """Resolves a token; may call `on_done` synchronously."""
 
+
+class Tokens(TokenResolver, Protocol):
     def issue(self, name: str, hashed: bytes, revision: int, on_done: Callable[[bytes | Status], None]) -> None:
         """Gives `on_done` the AuthenticateResponse for a user whose password has that hash at that auth revision."""
 
 
-class NoTokens:
+class RejectAllTokens:
     epoch = 0
 
-    def __init__(self, calls: KeyspaceCalls) -> None:
-        self._calls = calls
-
     def cached_user(self, _token: str) -> None:
-        """See Tokens."""
+        """See TokenResolver."""
 
     def resolve(self, _token: str, on_done: UserCallback) -> None:
         on_done(errors.INVALID_AUTH_TOKEN)
+
+
+class NoTokens(RejectAllTokens):
+    def __init__(self, calls: KeyspaceCalls) -> None:
+        self._calls = calls
 
     def issue(self, _name: str, _hashed: bytes, _revision: int, on_done: Callable[[bytes | Status], None]) -> None:
         respond_with_token("", self._calls, on_done)
@@ -141,16 +145,18 @@ class SimpleTokenProvider:
 
 
 class CallbackSink(Sink):
-    __slots__ = ("_on_done",)
+    """The Sink of a request without a client. `on_done` gets the response, and without `on_error` also a Status."""
 
-    def __init__(self, on_done: Callable[[Any], None]) -> None:
-        self._on_done = on_done
+    __slots__ = ("_on_done", "_on_error")
+
+    def __init__(self, on_done: Callable[[Any], object], on_error: Callable[[Status], object] | None = None) -> None:
+        self._on_done, self._on_error = on_done, on_error or on_done
 
     def reply(self, _token: int, message: bytes) -> None:
         self._on_done(message)
 
     def fail(self, _token: int, code: int, text: str) -> None:
-        self._on_done(Status(code, text))
+        self._on_error(Status(code, text))
 
 
 def read_with_retry(calls: KeyspaceCalls, op: Op, body: bytes, flags: int, on_done: UserCallback) -> None:

@@ -21,7 +21,6 @@ from kvorum.node.links.ops import UNARY_RPCS
 from kvorum.node.links.requests import FIRST_FORWARD_SEQUENCE, IN_KEYSPACE, NOT_LEADER, Op, pack_read
 
 if TYPE_CHECKING:
-    from kvorum.base.wire.routes import Sink
     from kvorum.node.front.dispatch.calls import PendingCalls
 
 MAX_REQUESTS: Final = 20_000

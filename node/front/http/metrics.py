@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from kvorum import __version__
 from kvorum.base.protocol.methods import HEALTH_WATCH, OPERATOR_SNAPSHOT, OPERATOR_WATCH
+from kvorum.base.wire.routes import Route
 from kvorum.errors import CODE_NAMES
 from kvorum.node.links.frames import Process
 from kvorum.node.links.stats import MetricValues
@@ -16,26 +17,7 @@ GRPC_TYPES: Final = {(False, False): "unary", (False, True): "server_stream", (T
 """The label grpc_type, by which side streams: (client, server)."""
 
 
-class RouteCounts(Protocol):
-    """The gRPC server's counters for one method (`kvorum.base.wire.grpc.server_connection.Route`)."""
-
-    @property
-    def started(self) -> int: ...
-
-    @property
-    def received(self) -> int: ...
-
-    @property
-    def sent_messages(self) -> int: ...
-
-    @property
-    def ok(self) -> int: ...
-
-    @property
-    def failed(self) -> Mapping[int, int]: ...
-
-
-def grpc_metrics(routes: Mapping[str, RouteCounts]) -> MetricValues:
+def grpc_metrics(routes: Mapping[str, Route]) -> MetricValues:
     """A front's grpc_server_* metrics. Only status codes that occurred are included: the exporter adds the thousand
     zeros, which more frequent consumers do not need."""
     started, handled, received, sent = [], [], [], []

@@ -39,7 +39,7 @@ class KeyspaceCalls:
         self._proposals.propose_urgently(sink, token, op, body, self._user or user, self._address)
 
     def propose_addressed(self, sink: Sink, token: int, op: int, message: bytes) -> None:
-        """For the operator. See `NamedKeyspaces.replace`."""
+        """For the operator. See `Keyspaces.replace`."""
         self._proposals.propose(sink, token, op, self._address + message, self._user)
 
     def read(self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:

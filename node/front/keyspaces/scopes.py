@@ -63,6 +63,7 @@ class Scopes:
 
     def open(self, address: Address, on_done: ScopeCallback) -> None:
         """Gives `on_done` the scope or an error, possibly synchronously."""
+        assert address[0] != self.default.keyspace_id, "the default keyspace has no address"
         if address in self._by_address:
             on_done(self._by_address[address])
         elif address in self._opening:

@@ -11,10 +11,10 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from kvorum import errors
 from kvorum.base.wire.routes import ReplyStream, Sink
 from kvorum.errors import Code, unmarshal_error
 from kvorum.node.front.member import CallHeaders, Member, UnaryHandler, register_stream
+from kvorum.node.front.services.streams import StreamedCall
 from kvorum.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 SERVING = HealthCheckResponse(status=HealthCheckResponse.SERVING).SerializeToString()
@@ -54,24 +54,15 @@ def unary_handlers(health: Health) -> dict[str, UnaryHandler]:
     return {CHECK: check}
 
 
-class HealthWatch:
+class HealthWatch(StreamedCall):
+    request_type = HealthCheckRequest
+
     def __init__(self, member: Member, health: Health, stream: ReplyStream) -> None:
-        self._member = member
+        super().__init__(member, stream)
         self._health = health
-        self._stream = stream
-        self._has_request = False
-        self._closed = False
         member.streams[self] = None
 
-    def on_message(self, message: bytes) -> None:
-        if self._has_request or self._closed:
-            return  # the transport rejects a second request message
-        self._has_request = True
-        try:
-            request = HealthCheckRequest.FromString(message)
-        except DecodeError as error:
-            self._close(*unmarshal_error(error))
-            return
+    def on_request(self, request: HealthCheckRequest) -> None:
         if request.service:
             self._stream.send(SERVICE_UNKNOWN)
         else:
@@ -81,23 +72,9 @@ class HealthWatch:
     def send_status(self, state: bytes) -> None:
         self._stream.send(state)
 
-    def on_half_close(self) -> None:
-        if not self._has_request:
-            self._close(Code.INTERNAL, "cardinality violation: expected one request message")
-
-    def on_cancel(self, _reason: object) -> None:
-        self._closed = True
+    def on_cancel(self, reason: object) -> None:
+        super().on_cancel(reason)
         self._health.watches.pop(self, None)
-        self._member.streams.pop(self, None)
-        self._member.leader_streams.pop(self, None)
-
-    def stop(self, status: errors.Status) -> None:
-        self._close(*status)
-
-    def _close(self, code: int, text: str) -> None:
-        if not self._closed:
-            self.on_cancel(None)
-            self._stream.end(code, text)
 
     def on_writable(self) -> None:
         pass

@@ -17,7 +17,6 @@ from kvorum.base.wire.routes import ReplyStream, Sink
 from kvorum.errors import ApiError, Status, unmarshal_error
 from kvorum.node import check
 from kvorum.node.front.member import (
-    ANONYMOUS,
     Caller,
     CallHeaders,
     Handler,
@@ -28,6 +27,7 @@ from kvorum.node.front.member import (
     resolve_user,
     with_admission,
 )
+from kvorum.node.front.services.streams import StreamedCall
 from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, Op
 from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
@@ -46,44 +46,29 @@ INVALID_GROUPING: Final = Status(
 )
 
 
-class RangeStreamCall(Sink):
+class RangeStreamCall(StreamedCall, Sink):
     """One RangeStream call: a single request, then chunks from apply as fast as the client reads them."""
 
-    def __init__(self, member: Member, stream: ReplyStream) -> None:
-        self._member = member
-        self._stream = stream
-        self._has_request = False
-        self._closed = False
-        self._sequence = 0
-        self._unacknowledged_chunks = 0
-        self.caller = ANONYMOUS
+    request_type = RangeRequest
+    _sequence = _unacknowledged_chunks = 0
 
-    def on_message(self, message: bytes) -> None:
-        if self._has_request or self._closed:
-            return  # the transport rejects a second request message
-        self._has_request = True
+    def on_request(self, request: RangeRequest) -> None:
         try:
-            request = RangeRequest.FromString(message)
             check.check_range_stream(request)
-        except DecodeError as error:
-            self.stop(unmarshal_error(error))
         except ApiError as error:
             self.stop(error.status)
         else:
             flags = 0 if request.serializable else LINEARIZABLE
-            resolve_user(self._member, self.caller, partial(self._read, message, flags | DEFERRABLE))
+            resolve_user(
+                self._member, self.caller, partial(self._read, request.SerializeToString(), flags | DEFERRABLE)
+            )
 
     def _read(self, message: bytes, flags: int, user: bytes) -> None:
         self._sequence = self._member.calls.next_read_sequence
         self._member.calls.read(self, 0, Op.RANGE_STREAM, message, flags, user)
 
-    def on_half_close(self) -> None:
-        if not self._has_request:
-            self.fail(0, errors.Code.INTERNAL, "cardinality violation: expected one request message")
-
-    def on_cancel(self, _reason: object) -> None:
-        self._closed = True
-        self._member.leader_streams.pop(self, None)
+    def on_cancel(self, reason: object) -> None:
+        super().on_cancel(reason)
         if self._sequence and not self._unacknowledged_chunks:  # it may be queued, or scanning for its first chunk
             self._member.calls.credit_stream(self._sequence, keep_going=False)
         self.on_writable()
@@ -107,12 +92,7 @@ class RangeStreamCall(Sink):
             self._stream.end(0, "")
 
     def fail(self, _token: int, code: int, text: str) -> None:
-        if not self._closed:
-            self.on_cancel(None)
-            self._stream.end(code, text)
-
-    def stop(self, status: Status) -> None:
-        self.fail(0, *status)
+        self.stop(Status(code, text))
 
 
 def handlers(member: Member) -> dict[str, Handler]:

@@ -28,7 +28,7 @@ from kvorum.node.front.member import (
     resolve_user,
     with_admission,
 )
-from kvorum.node.front.services.kv import parse_error
+from kvorum.node.front.services.kv import parsing
 from kvorum.node.links.requests import LINEARIZABLE, Op
 from kvorum.pb.relay_pb2 import RelayedRenewalRequest
 from kvorum.pb.rpc_pb2 import (
@@ -71,12 +71,7 @@ def handlers(
     calls = member.calls
     revoke = calls.propose_urgently if prioritises_revokes else calls.propose
 
-    def grant(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-        try:
-            request = LeaseGrantRequest.FromString(message)
-        except DecodeError as error:
-            sink.fail(token, *unmarshal_error(error))
-            return
+    def grant(sink: Sink, token: int, caller: Caller, _message: bytes, request: LeaseGrantRequest) -> None:
         if request.TTL > MAX_TTL_S:
             sink.fail(token, *errors.LEASE_TTL_TOO_LARGE)
             return
@@ -88,11 +83,8 @@ def handlers(
         calls.propose(sink, token, Op.LEASE_GRANT, request.SerializeToString(), caller.user)
 
     def forwarding_handler(message_type: Any, op: Op) -> Handler:
-        def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-            status = parse_error(message_type, message)
-            if status is not None:
-                sink.fail(token, *status)
-            elif op is Op.LEASE_REVOKE:
+        def handle(sink: Sink, token: int, caller: Caller, message: bytes, _request: object) -> None:
+            if op is Op.LEASE_REVOKE:
                 revoke(sink, token, op, message, caller.user)
             elif op is Op.LEASE_TIME_TO_LIVE:  # a linearizable read at the leader
                 request = strip_unknown_fields(message_type, message)
@@ -100,10 +92,10 @@ def handlers(
             else:
                 calls.read(sink, token, op, message, 0, caller.user)
 
-        return handle
+        return parsing(message_type, handle)
 
     return {
-        methods.LEASE_GRANT: grant,
+        methods.LEASE_GRANT: parsing(LeaseGrantRequest, grant),
         methods.LEASE_REVOKE: forwarding_handler(LeaseRevokeRequest, Op.LEASE_REVOKE),
         methods.TIME_TO_LIVE: forwarding_handler(LeaseTimeToLiveRequest, Op.LEASE_TIME_TO_LIVE),
         methods.LEASE_LEASES: forwarding_handler(LeaseLeasesRequest, Op.LEASE_LEASES),

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol
 
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import Message
 
 from kvorum import errors
 from kvorum.base.protocol import methods
@@ -19,7 +19,7 @@ from kvorum.base.wire.peer import NO_PEER
 from kvorum.base.wire.routes import ReplyStream, Sink
 from kvorum.client.recipes import protocol
 from kvorum.client.recipes.protocol import NextEvent, Notify, Recipe
-from kvorum.errors import ApiError, Code, Status, unmarshal_error
+from kvorum.errors import ApiError, Code, Status
 from kvorum.node.front.member import (
     Caller,
     CallHeaders,
@@ -31,6 +31,7 @@ from kvorum.node.front.member import (
     with_admission,
 )
 from kvorum.node.front.services import kv, lease
+from kvorum.node.front.services.streams import StreamedCall
 from kvorum.node.front.watch.service import WatchService, WatchStream
 from kvorum.node.links.requests import INTERNAL_USER
 from kvorum.pb.election_pb2 import CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest
@@ -114,15 +115,15 @@ class RecipeRun(Sink):
             self._is_paused = False
             self._advance(None)
 
-    def abort(self, status: Status = errors.CANCELED) -> None:
+    def abort(self) -> None:
         """Aborts the recipe and cleans up, after any request in flight completes."""
         self._is_aborted = True
         if self._wait is not None:
             self._wait.cancel()
-            self.on_watch_closed(status)
+            self.on_watch_closed(errors.CANCELED)
         elif self._is_paused:
             self._is_paused = False
-            self._advance(None, ApiError(status))
+            self._advance(None, ApiError(errors.CANCELED))
 
     # responses
 
@@ -253,45 +254,32 @@ class UnaryResponder:
             self._sink.fail(self._token, *status)
 
 
-class ObserveStream:
+class ObserveStream(StreamedCall):
+    request_type = LeaderRequest
+
     def __init__(self, locks: LockService, stream: ReplyStream, caller: Caller) -> None:
+        super().__init__(locks.member, stream, caller)
         self._locks = locks
-        self._stream = stream
-        self._caller = caller
-        self._has_request = False
         self._run: RecipeRun | None = None
-        self._closed = False
         locks.member.streams[self] = None
 
-    def on_message(self, message: bytes) -> None:
-        if self._closed or self._has_request:
-            return
-        try:
-            request = LeaderRequest.FromString(message)
-        except DecodeError as error:
-            self.on_finished(unmarshal_error(error))
-            return
-        self._has_request = True
-        resolve_user(self._locks.member, self._caller, lambda user: self._begin(user, request.name))
+    def on_request(self, request: LeaderRequest) -> None:
+        resolve_user(self._member, self.caller, lambda user: self._begin(user, request.name))
 
     def _begin(self, user: bytes, name: bytes) -> None:
         if not self._closed:
-            self._run = RecipeRun(self._locks, self._caller._replace(user=user), protocol.observe(name), self)
+            self._run = RecipeRun(self._locks, self.caller._replace(user=user), protocol.observe(name), self)
             self._run.start()
 
-    def on_half_close(self) -> None:
-        if not self._has_request:
-            self.on_finished(Status(Code.INTERNAL, "cardinality violation: expected one request message"))
-
-    def on_cancel(self, _reason: object) -> None:
-        self._release(errors.CANCELED)
+    def on_cancel(self, reason: object) -> None:
+        super().on_cancel(reason)
+        run, self._run = self._run, None
+        if run is not None:
+            run.abort()
 
     def on_writable(self) -> None:
         if self._run is not None:
             self._run.resume()
-
-    def stop(self, status: Status) -> None:
-        self.on_finished(status)
 
     def send_response(self, message: bytes) -> bool:
         self._stream.send(message)
@@ -300,16 +288,7 @@ class ObserveStream:
     def on_finished(self, status: Status | None) -> None:
         """See RecipeListener. Observe finishes only with an error."""
         assert status is not None
-        if not self._closed:
-            self._release(status)
-            self._stream.end(*status)
-
-    def _release(self, status: Status) -> None:
-        self._closed = True
-        self._locks.member.streams.pop(self, None)
-        run, self._run = self._run, None
-        if run is not None:
-            run.abort(status)
+        self.stop(status)
 
 
 class LockService:
@@ -324,18 +303,13 @@ class LockService:
         return {path: with_admission(self.member, self._recipe_handler(*recipe)) for path, recipe in RECIPES.items()}
 
     def _recipe_handler(self, request_type: Any, recipe: Callable[[Any], Recipe]) -> Handler:
-        def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-            try:
-                request = request_type.FromString(message)
-            except DecodeError as error:
-                sink.fail(token, *unmarshal_error(error))
-                return
+        def handle(sink: Sink, token: int, caller: Caller, _message: bytes, request: Message) -> None:
             run = RecipeRun(self, caller, recipe(request), UnaryResponder(sink, token))
             run.handlers = sink.audit_steps(self.handlers)
             sink.on_abandon(token, run.abort)
             run.start()
 
-        return handle
+        return kv.parsing(request_type, handle)
 
     def observe(self, stream: ReplyStream, head: CallHeaders) -> ObserveStream | None:
         caller = admit_stream(self.member, stream, head)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -76,29 +75,14 @@ def unary_handlers(member: Member) -> dict[str, UnaryHandler]:
 
 def share_rates(calls: KeyspaceCalls, sink: Sink, token: int, message: bytes, user: bytes) -> None:
     """The local apply first checks the leader's release: an earlier one drops the whole frame, with keep-alives."""
-    calls.read(
-        _ForwardingSink(sink, partial(calls.query_leader, sink, token, Op.SHARE_RATES, message, 0, user)),
-        token,
-        Op.SHARE_RATES,
-        message,
-        0,
-        user,
-    )
 
-
-class _ForwardingSink(Sink):
-    def __init__(self, sink: Sink, forward: Callable[[], None]) -> None:
-        self._sink = sink
-        self._forward = forward
-
-    def reply(self, token: int, message: bytes) -> None:
-        self._sink.reply(token, message)
-
-    def fail(self, token: int, code: int, text: str) -> None:
-        if code == NOT_LEADER:
-            self._forward()
+    def on_error(status: Status) -> None:
+        if status.code == NOT_LEADER:
+            calls.query_leader(sink, token, Op.SHARE_RATES, message, 0, user)
         else:
-            self._sink.fail(token, code, text)
+            sink.fail(token, *status)
+
+    calls.read(CallbackSink(partial(sink.reply, token), on_error), 0, Op.SHARE_RATES, message, 0, user)
 
 
 def _logged_op(op: Op, message: bytes, *, is_named: bool) -> Op:

@@ -13,13 +13,11 @@ from pathlib import Path
 from threading import Thread
 from typing import Final
 
-from google.protobuf.message import DecodeError
-
 from kvorum import API_VERSION, errors
 from kvorum.base.etcd_files.checksum import CHECKSUM_BYTES
 from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.wire.routes import ReplyStream
-from kvorum.errors import Code, Status, unmarshal_error
+from kvorum.errors import Code, Status
 from kvorum.node.front.member import (
     Caller,
     CallHeaders,
@@ -29,6 +27,7 @@ from kvorum.node.front.member import (
     resolve_user,
     with_credentials,
 )
+from kvorum.node.front.services.streams import StreamedCall
 from kvorum.node.links.frames import BACKUP, BACKUP_REQUEST
 from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
@@ -94,32 +93,22 @@ class SnapshotService:
             call.fail(text)
 
 
-class SnapshotCall:
+class SnapshotCall(StreamedCall):
     """One Snapshot stream: a single request, then the file in chunks, then its checksum in a separate message."""
 
+    request_type = SnapshotRequest
+
     def __init__(self, service: SnapshotService, stream: ReplyStream, caller: Caller, member: Member) -> None:
-        self._member = member
+        super().__init__(member, stream, caller)
         self.keyspace_id = member.calls.keyspace_id
         self._service = service
-        self._caller = caller
-        self._stream = stream
-        self._has_request = False
-        self._closed = False
         self._fd: int | None = None
         self._offset = 0
         self._size = 0
         self._reading = False
 
-    def on_message(self, message: bytes) -> None:
-        if self._has_request or self._closed:
-            return  # the transport rejects a second request message
-        try:
-            SnapshotRequest.FromString(message)
-        except DecodeError as error:
-            self._close_stream(*unmarshal_error(error))
-            return
-        self._has_request = True
-        resolve_user(self._member, self._caller, self._on_user)
+    def on_request(self, _request: SnapshotRequest) -> None:
+        resolve_user(self._member, self.caller, self._on_user)
 
     def _on_user(self, user: bytes) -> None:
         authorize(
@@ -143,18 +132,13 @@ class SnapshotCall:
         else:
             self._service.request_file(self)
 
-    def on_half_close(self) -> None:
-        if not self._has_request:
-            self._close_stream(Code.INTERNAL, "cardinality violation: expected one request message")
-
-    def on_cancel(self, _reason: object) -> None:
-        self._release()
+    def on_cancel(self, reason: object) -> None:
+        super().on_cancel(reason)
+        if not self._reading:
+            self._close_file()
 
     def on_writable(self) -> None:
         self._read_next()
-
-    def stop(self, status: Status) -> None:
-        self._close_stream(*status)
 
     def start_streaming(self, path: str) -> None:
         """Takes ownership of the file and starts streaming."""
@@ -196,16 +180,7 @@ class SnapshotCall:
                 self._read_next()
 
     def _close_stream(self, code: int, text: str) -> None:
-        if not self._closed:
-            self._release()
-            self._stream.end(code, text)
-
-    def _release(self) -> None:
-        self._closed = True
-        self._member.streams.pop(self, None)
-        self._member.leader_streams.pop(self, None)
-        if not self._reading:
-            self._close_file()
+        self.stop(Status(code, text))
 
     def _close_file(self) -> None:
         if self._fd is not None:

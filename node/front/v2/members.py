@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 from kvorum import errors
 from kvorum.base.net.urls import parse_url
 from kvorum.base.wire.exchange import TEXT, Request
-from kvorum.base.wire.routes import Sink
+from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.member import Member, UnaryHandler
 from kvorum.node.front.v2.auth import AuthRoutes
 from kvorum.node.front.v2.responder import Responder
@@ -32,20 +32,6 @@ class _Head(NamedTuple):
 
 _ANONYMOUS: Final = _Head({})
 """A v2 caller is no v3 user, so the Cluster service rejects its changes while v3 authentication is enabled."""
-
-
-class _Sink(Sink):
-    """Has no peer, whose certificate would name a v3 user. The change proceeds even if the client disconnects."""
-
-    def __init__(self, on_reply: Callable[[bytes], None], on_error: Callable[[errors.Status], None]) -> None:
-        self._on_reply = on_reply
-        self._on_error = on_error
-
-    def reply(self, _token: int, message: bytes) -> None:
-        self._on_reply(message)
-
-    def fail(self, _token: int, code: int, text: str) -> None:
-        self._on_error(errors.Status(errors.Code(code), text))
 
 
 class MemberRoutes:
@@ -87,7 +73,7 @@ class MemberRoutes:
             self._responder.send_error(request, HttpError(404, "Not found"))
 
     def _list_members(self, request: Request, on_members: Callable[[Sequence[pb.Member]], None]) -> None:
-        sink = _Sink(
+        sink = CallbackSink(
             lambda reply: on_members(pb.MemberListResponse.FromString(reply).members),
             partial(self._fail, request, 0),
         )
@@ -140,7 +126,8 @@ class MemberRoutes:
             else:
                 self._responder.send_json(request, 204, b"")
 
-        sink = _Sink(on_reply, partial(self._fail, request, member_id))
+        # This sink has no peer, whose certificate would name a v3 user. The change proceeds if the client disconnects.
+        sink = CallbackSink(on_reply, partial(self._fail, request, member_id))
         self._cluster[f"/etcdserverpb.Cluster/{method}"](sink, 0, _ANONYMOUS, message.SerializeToString())
 
     def _fail(self, request: Request, member_id: int, status: errors.Status) -> None:

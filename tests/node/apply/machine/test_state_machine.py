@@ -274,7 +274,9 @@ def test_lease_grant_and_revoke_apply_with_expected_headers_and_errors(machine: 
 
 def test_C7_physical_compaction_reply_is_deferred_only_on_proposing_member(machine: MachineUnderTest) -> None:
     machine.request(PutRequest(key=b"a"))
-    assert machine.execute(normal_entry(batch(CompactionRequest(revision=1, physical=True), first=8))) == []
+    assert machine.execute(normal_entry(batch(CompactionRequest(revision=1, physical=True), first=8))) == [
+        (8, MORE, b"")
+    ]
     assert machine.compaction_waiters() == [(FRONT, 8)]
     assert machine.request(CompactionRequest(revision=1, physical=True)) == _error_reply(errors.COMPACTED)
     foreign = normal_entry(batch(CompactionRequest(revision=2, physical=True), member=1))
@@ -324,7 +326,9 @@ def test_physical_compaction_reply_is_deferred_with_auth_enabled(machine: Machin
     enable_auth(machine)
     machine.request(PutRequest(key=b"a"), INTERNAL_USER)
     root = pack_user("root", 7, AuthMethod.LOGIN)
-    assert machine.execute(normal_entry(batch(CompactionRequest(revision=2, physical=True), user=root))) == []
+    assert machine.execute(normal_entry(batch(CompactionRequest(revision=2, physical=True), user=root))) == [
+        (1, MORE, b"")
+    ]
     assert machine.compaction_waiters() == [(FRONT, 1)]
 
 
