@@ -58,7 +58,7 @@ def test_methods_that_the_developer_pages_name_exist() -> None:
     )
     named = set(re.findall(r"`([A-Z][a-z]\w+)\.([a-z_]\w+)`", text))
     assert named
-    for folder in ("node", "proxy", "kvorum/base", "kvorum/server"):
+    for folder in ("node", "proxy", "kvorum/base", "kvorum/client", "kvorum/server"):
         for path in (ROOT / folder).rglob("*.py"):
             source = path.read_text()
             classes, methods = (set(re.findall(rf"{word} (\w+)", source)) for word in ("class", "def"))
