@@ -207,8 +207,8 @@ class Proxy:
     def _build_console(self, pages: HttpRoutes, limits: ServerLimits) -> ConsoleHttp:
         services, now = self.services, self._loop.time
         self._gateway = JsonGateway(
-            unary=unary_for_json(services.unary, now),
-            streams=streams_for_json(services.streams, now),
+            unary=unary_for_json(services.unary),
+            streams=streams_for_json(services.streams),
             call_later=self._loop.call_later,
             run_in_thread=self._side_thread.run,
             message_bytes=limits.message_bytes,

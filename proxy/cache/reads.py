@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -166,7 +167,7 @@ class CachedReads:
                 if reply is not None:
                     _send_response(connection, stream_id, response_filter, 0, "", reply)
                     return
-            cached, serializable = invalidator.lookup(caller.prefix, message, connection.now)
+            cached, serializable = invalidator.lookup(caller.prefix, message, time.monotonic())
             if cached is not None:
                 if response_filter is not None:
                     response_filter.end(0)
@@ -297,7 +298,7 @@ class _RangeCall(BudgetedCall, PieceReceiver):
                 self._request,
                 reply,
                 client_reply,
-                connection.now,
+                time.monotonic(),
                 is_shareable=can_share_cache(caller),
             )
         if self.shared is not None:
@@ -324,7 +325,13 @@ class _RangeCall(BudgetedCall, PieceReceiver):
         is_cached = can_share_cache(caller) and size_bytes <= CACHE_BYTES // MAX_SHARE
         client_reply = b"".join(pieces) if is_cached else b""
         self.invalidator.on_range(
-            caller.prefix, self.message, self._request, pieces[0], client_reply, connection.now, is_shareable=is_cached
+            caller.prefix,
+            self.message,
+            self._request,
+            pieces[0],
+            client_reply,
+            time.monotonic(),
+            is_shareable=is_cached,
         )
         self._charge_reply()
         self._share(pieces)

@@ -93,12 +93,12 @@ class UsageEndpoint:
             respond_with_error(request, Code.INVALID_ARGUMENT, f"invalid binary header {error}")
             return
         head: Any = JsonHead(RANGE, metadata, None, request.header(b"host") or "")
-        connection: Any = JsonConnection(request.exchange.peer, self._now(), _KeyCountSink(self, request, head))
+        connection: Any = JsonConnection(request.exchange.peer, _KeyCountSink(self, request, head))
         self._range(connection, STREAM_ID, head, COUNT_ALL)
 
     def on_counted(self, request: Request, head: Any, keys: int | None) -> None:
         """Continue with the key count, which is None if the user may not read all keys."""
-        connection: Any = JsonConnection(request.exchange.peer, self._now())
+        connection: Any = JsonConnection(request.exchange.peer)
         try:
             caller = self._callers.resolve(connection, head)
         except ApiError as error:

@@ -22,15 +22,14 @@ STREAM_ID: Final = 0
 class JsonConnection(Sink):
     """A stand-in connection for one JSON call. `sink` receives a unary response."""
 
-    __slots__ = ("_sink", "context", "now", "peer")
+    __slots__ = ("_sink", "context", "peer")
 
     streams: Collection[int] = (STREAM_ID,)
     """A briefly queued call is executed even if its client has disconnected."""
 
-    def __init__(self, peer: Peer, now: float, sink: Sink | None = None) -> None:
+    def __init__(self, peer: Peer, sink: Sink | None = None) -> None:
         self._sink = sink
         self.context: Any = None
-        self.now = now
         self.peer = peer
 
     def reply(self, stream_id: int, message: bytes) -> None:
@@ -47,9 +46,9 @@ class JsonConnection(Sink):
 
 
 class JsonStream:
-    def __init__(self, stream: BodyStream, now: float) -> None:
+    def __init__(self, stream: BodyStream) -> None:
         self._stream = stream
-        self.connection = JsonConnection(stream.peer, now)
+        self.connection = JsonConnection(stream.peer)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
@@ -61,25 +60,25 @@ class JsonStream:
         return True
 
 
-def unary_for_json(handlers: Mapping[str, UnaryHandler], now: Callable[[], float]) -> dict[str, UnaryHandler]:
-    """Adapts unary handlers to the JSON gateway. `now` is the loop's clock."""
-    return {path: _unary(handler, now) for path, handler in handlers.items()}
+def unary_for_json(handlers: Mapping[str, UnaryHandler]) -> dict[str, UnaryHandler]:
+    """Adapts unary handlers to the JSON gateway."""
+    return {path: _unary(handler) for path, handler in handlers.items()}
 
 
-def streams_for_json(openers: Mapping[str, StreamOpen], now: Callable[[], float]) -> dict[str, StreamOpen]:
-    return {path: _stream(opener, now) for path, opener in openers.items()}
+def streams_for_json(openers: Mapping[str, StreamOpen]) -> dict[str, StreamOpen]:
+    return {path: _stream(opener) for path, opener in openers.items()}
 
 
-def _unary(handler: UnaryHandler, now: Callable[[], float]) -> UnaryHandler:
+def _unary(handler: UnaryHandler) -> UnaryHandler:
     def handle(sink: JsonCall, _token: int, head: JsonHead, message: bytes) -> None:
-        connection = JsonConnection(sink.peer, now(), sink)
+        connection = JsonConnection(sink.peer, sink)
         handler(connection, STREAM_ID, head, message)  # type: ignore[arg-type]  # duck-typed stand-in
 
     return handle  # type: ignore[return-value]  # the gateway passes its own sink and head
 
 
-def _stream(opener: StreamOpen, now: Callable[[], float]) -> StreamOpen:
+def _stream(opener: StreamOpen) -> StreamOpen:
     def open_(stream: BodyStream, head: JsonHead) -> StreamHandler | None:
-        return opener(JsonStream(stream, now()), head)  # type: ignore[arg-type]  # duck-typed stand-in
+        return opener(JsonStream(stream), head)  # type: ignore[arg-type]  # duck-typed stand-in
 
     return open_  # type: ignore[return-value]  # as above

@@ -65,8 +65,8 @@ class HttpHarness:
         self.callers = Callers(b"", tenants, tokens)
         unary = pass_through(self.member.call, self.callers, (RANGE, PUT, LEASE_LEASES))
         gateway = JsonGateway(
-            unary=unary_for_json(unary, self.now),
-            streams=streams_for_json(Relays(self.member, self.callers).handlers_for((OBSERVE,)), self.now),
+            unary=unary_for_json(unary),
+            streams=streams_for_json(Relays(self.member, self.callers).handlers_for((OBSERVE,))),
             call_later=self.clock.call_later,
             run_in_thread=run_inline,
             message_bytes=1000,
