@@ -20,7 +20,7 @@ from typing import Final
 from kvorum.base.net.self_signed import CertificateFailed, ensure_certificate
 from kvorum.base.net.urls import parse_url
 from kvorum.base.runtime.children import Children
-from kvorum.base.runtime.collector import collect_all
+from kvorum.base.runtime.collector import collect_after_failure
 from kvorum.base.runtime.exit import StartFailed, failure_code, is_permanent
 from kvorum.base.runtime.fd_limits import FdMonitor, raise_fd_limit
 from kvorum.base.runtime.lifeline import ControlMessage, Lifeline, tie_to_parent
@@ -223,7 +223,7 @@ def _serve_single(worker: WorkerContext, logger: Logger) -> int:
         if start_failures == MAX_START_FAILURES:
             logger.fatal("the proxy cannot be started")
             return failure_code(permanent=False)
-        collect_all()
+        collect_after_failure()
         time.sleep(RESTART_WAIT_S)
 
 

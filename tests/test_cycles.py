@@ -34,7 +34,7 @@ from tests.calls import OK, Api
 from tests.kvorum.base.wire.peer import SETTINGS, data, message, request_fields
 from tests.metrics import read_metrics
 from tests.servers import COMMON_FLAGS
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
 
@@ -191,14 +191,26 @@ def start_probed(server):
     return closing(server)
 
 
+def count_collected(address, path):
+    """On a busy machine, a scrape omits the processes that respond late."""
+    metrics = {}
+
+    def is_complete():
+        metrics.update(read_metrics(address, path))
+        return all(value for name, value in metrics.items() if name.startswith("kvorum_process_up"))
+
+    wait_for(is_complete)
+    return metrics[COLLECTED.name]
+
+
 def assert_no_cycles(server, run_round, address, path="/metrics"):
     server.wait_ready()
-    collected = read_metrics(address, path)[COLLECTED.name]
+    collected = count_collected(address, path)
     starts = server.ready_count()
     for _ in range(MAX_ROUNDS):
         earlier_reports = len(server.log_records(cycles.FOUND))
         run_round()
-        before, collected = collected, read_metrics(address, path)[COLLECTED.name]
+        before, collected = collected, count_collected(address, path)
         if collected == before:
             assert server.ready_count() == starts, "the server has restarted"
             return

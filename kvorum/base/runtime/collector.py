@@ -1,4 +1,4 @@
-"""The garbage collector's policy in every server process.
+"""The garbage collector's policy in a member's front, raft, apply and watch, in proxy workers and in the gateway.
 
 Servers free their objects by reference counting, and create no cycles. The collector is only a safety net, because
 Python's own schedule would often stop a busy process to traverse all of its connections, watches or leases.
@@ -9,6 +9,7 @@ Python's own schedule would often stop a busy process to traverse all of its con
 
 import gc
 import mmap
+import sys
 from math import inf
 from pathlib import Path
 from typing import Final
@@ -22,6 +23,8 @@ YOUNG_INTERVAL_S: Final = 0.25
 SAMPLE_INTERVAL_S: Final = 5.0
 MIN_GROWTH_BYTES: Final = 32 << 20
 LASTING_S: Final = 60.0
+BLOCK_BYTES: Final = 64
+"""The typical size of a small object."""
 
 _NEVER: Final = 2**31 - 1
 
@@ -37,18 +40,13 @@ class GrowthCheck:
     Anything more that amounts to half of the former needs another full collection.
     """
 
-    def __init__(self) -> None:
-        self._explained_bytes = inf
+    def __init__(self, explained_bytes: int) -> None:
+        self._limit_bytes = explained_bytes + max(MIN_GROWTH_BYTES, explained_bytes // 2)
         self._grown_at = inf
 
     def needs_full_collection(self, size_bytes: int, now_s: float) -> bool:
-        explained_bytes = self._explained_bytes = min(self._explained_bytes, size_bytes)
-        has_grown = size_bytes - explained_bytes > max(MIN_GROWTH_BYTES, explained_bytes / 2)
-        self._grown_at = min(self._grown_at, now_s) if has_grown else inf
-        if now_s - self._grown_at < LASTING_S:
-            return False
-        self._explained_bytes, self._grown_at = size_bytes, inf  # the next samples show how much was freed
-        return True
+        self._grown_at = min(self._grown_at, now_s) if size_bytes > self._limit_bytes else inf
+        return now_s - self._grown_at >= LASTING_S
 
 
 class Collector:
@@ -57,11 +55,10 @@ class Collector:
     collected_at_start = 0
 
     def __init__(self) -> None:
-        self._growth = GrowthCheck()
+        self._checks: list[GrowthCheck] = []
         self._young_at = self._sample_at = -inf
-        gc.freeze()
         gc.set_threshold(YOUNG_OBJECTS, _NEVER, _NEVER)
-        gc.enable()
+        resume_collections()
         Collector.collected_at_start = _collected_objects()
 
     def tick(self, now_s: float) -> None:
@@ -69,13 +66,17 @@ class Collector:
             return
         self._young_at = now_s + YOUNG_INTERVAL_S
         gc.collect(0)
-        if now_s >= self._sample_at and (size_bytes := _heap_bytes()) is not None:
+        if now_s >= self._sample_at and (sizes := _heap_sizes()):
             self._sample_at = now_s + SAMPLE_INTERVAL_S
-            if self._growth.needs_full_collection(size_bytes, now_s):
-                collect_all()
+            self._checks = self._checks or [GrowthCheck(size) for size in sizes]
+            if any(check.needs_full_collection(size, now_s) for check, size in zip(self._checks, sizes, strict=True)):
+                gc.collect()
+                self._checks = []  # The next sample shows what is left, once the allocator has returned the rest.
 
 
-def collect_all() -> None:
+def collect_after_failure() -> None:
+    """Frees a server that has failed, with the objects of its start."""
+    gc.unfreeze()
     gc.collect()
 
 
@@ -98,10 +99,11 @@ def _collected_objects() -> int:
     return sum(generation["collected"] for generation in gc.get_stats())
 
 
-def _heap_bytes() -> int | None:
-    """Resident memory without files. It includes the buffers that a small cycle may hold."""
+def _heap_sizes() -> tuple[int, ...]:
+    """Resident memory includes the buffers that a small cycle may hold. It hardly falls when small objects are freed,
+    so alone it would let each leak grow larger than the last. The second size is therefore that of those objects."""
     try:
         _, resident_pages, file_pages, *_ = Path("/proc/self/statm").read_bytes().split()
     except OSError:  # no descriptor is free; the next tick retries
-        return None
-    return (int(resident_pages) - int(file_pages)) * mmap.PAGESIZE
+        return ()
+    return (int(resident_pages) - int(file_pages)) * mmap.PAGESIZE, sys.getallocatedblocks() * BLOCK_BYTES

@@ -31,7 +31,7 @@ from kvorum.node.links.frames import (
     pack_frame,
     unpack_frame,
 )
-from kvorum.node.links.requests import MORE, REPLY, Op
+from kvorum.node.links.requests import REPLY, Op
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
@@ -478,7 +478,7 @@ def test_C7_physical_compaction_replies_after_rows_are_deleted(tmp_path: Path) -
     store.commit()
     under_test.outbox.flush()
     executed = parse_replies(under_test.links.take(FRONT, Kind.REPLIES))
-    assert executed == [(1, MORE, b""), (2, MORE, b"")], "the front knows that they are not lost"
+    assert executed == [], "the state machine has already notified the front"
     answered: list[tuple[int, int]] = []
     while (due_at := compactor.due_at) is not None:
         under_test.clock.now_s = max(under_test.clock.now_s, due_at)

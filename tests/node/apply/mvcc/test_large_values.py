@@ -55,8 +55,9 @@ def reclaim(store):
         return Mock(is_alive=lambda: False)
 
     host, logger = Mock(run_in_thread=run_in_thread), Mock()
-    named, health, scrubber = Mock(reclaims=0, used_bytes=lambda: 0), Mock(corruption=""), Mock(is_done=True)
-    running = reclaimer.Reclaimer(store.store, named, health, scrubber, host, logger)
+    keyspaces = Mock(default=Mock(store=store.store), reclaims=0, used_bytes=lambda: store.store.sizes()[1])
+    health, scrubber = Mock(corruption=""), Mock(is_done=True)
+    running = reclaimer.Reclaimer(keyspaces, health, scrubber, host, logger)
     for now in range(50):
         host.now = lambda now=now: now
         running.tick(now)
