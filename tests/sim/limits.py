@@ -8,6 +8,7 @@ from random import Random
 from typing import Any
 
 from kvorum.node.apply import read_index
+from kvorum.node.apply.keyspaces import purge
 from kvorum.node.apply.machine import lessor, named, state_machine
 from kvorum.node.apply.maintenance import auto_compaction
 from kvorum.node.apply.mvcc import engine, migration
@@ -65,6 +66,7 @@ _FIXED: tuple[tuple[Any, str, Any], ...] = (
     (lease, "MIN_PERIOD_S", 0.3),
     (sliced, "LARGE_REPLY_BYTES", 200),
     (sliced, "_MIN_PIECE_BYTES", 40),
+    (purge, "RETRY_S", 0.5),
     (migration, "SLICE_BYTES", 200),
     (named, "NamedStore", ObservedNamedStore),
 )
