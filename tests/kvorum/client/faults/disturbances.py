@@ -21,7 +21,7 @@ class ClientLinks(PeerLinks):
     """Relays between all clients, treated as one node, and the members. Clients connect to `addresses`."""
 
     def __init__(self, members):
-        super().__init__(lambda _: None)
+        super().__init__(lambda name: next((m.pid for m in members if m.name == name and m.running), None))
         self._ports = [Port() for _ in members]
         self.addresses = [f"127.0.0.1:{port.number}" for port in self._ports]
         for member, port in zip(members, self._ports, strict=True):
