@@ -11,6 +11,7 @@ import pytest
 
 from kvorum.server.profiling.sampler import MAX_DEPTH, PERIOD_NS, SIGNAL, StackSampler
 from kvorum.server.profiling.threads import ThreadTimes
+from tests.waiting import DEADLINE_S
 
 
 @pytest.fixture(autouse=True)
@@ -24,6 +25,15 @@ def spin(periods):
     end_ns = time.thread_time_ns() + periods * PERIOD_NS
     while time.thread_time_ns() < end_ns:
         sum(range(1000))
+
+
+def repeat_until_sampled(work, samples, count=1):
+    """The kernel checks a CPU timer only at its ticks, which a thread on a busy machine can miss many times."""
+    deadline = time.monotonic() + DEADLINE_S
+    count += len(samples)
+    while len(samples) < count:
+        assert time.monotonic() < deadline, "the timer does not fire"
+        work()
 
 
 def by_function(samples):
@@ -52,7 +62,7 @@ def test_long_native_call_counts_in_full():
 
     with StackSampler(sys._getframe()).sampling() as samples:
         before_ns = time.thread_time_ns()
-        native()
+        repeat_until_sampled(native, samples)
         used_ns = time.thread_time_ns() - before_ns
     assert by_function(samples)["native"] > 0.9 * used_ns
 
@@ -83,14 +93,14 @@ def test_native_time_before_a_callback_goes_to_the_caller():
         list(map(callback, map(sum, [range(200_000)] * 50)))
 
     with StackSampler(sys._getframe()).sampling() as samples:
-        loop()
+        repeat_until_sampled(loop, samples, 10)
     totals = by_function(samples)
     assert totals["loop"] > 4 * totals["callback"]
 
 
 def test_deep_stack_is_truncated():
     def descend(depth):
-        return descend(depth - 1) if depth else spin(3)
+        return descend(depth - 1) if depth else repeat_until_sampled(lambda: spin(1), samples)
 
     with StackSampler(sys._getframe()).sampling() as samples:
         descend(2 * MAX_DEPTH)
