@@ -54,6 +54,7 @@ class _Lease:
         "due_at",
         "header",
         "heap_at",
+        "hedged",
         "needs_renewal",
         "renewed_at",
         "requested_at",
@@ -68,6 +69,8 @@ class _Lease:
         """Tokens by stream."""
         self.served: set[int] = set()
         """Streams that have received a response since the last renewal."""
+        self.hedged: Iterable[int] = ()
+        """Streams that another member has served while this renewal was pending."""
         self.ttl_s = 0
         """The TTL from the last renewal; 0 before the first."""
         self.header = b""
@@ -204,7 +207,7 @@ class Renewals:
         lease.header = reply.header.SerializeToString()
         lease.renewed_at = sent_at
         lease.needs_renewal = lease.requested_at > sent_at  # a member would have renewed once more
-        lease.served = set(lease.waiting)
+        lease.served, lease.hedged = {*lease.waiting, *lease.hedged}, ()
         lease.waiting.clear()
         self._schedule_check(key, lease, sent_at + min(reply.TTL / 3, MAX_INTERVAL_S))
         return requests
@@ -233,6 +236,7 @@ class Renewals:
         if self._leases.get(key) is not lease or not is_pending or lease.renewed_at > sent_at:
             return []
         requests = lease.waiting_requests()
+        lease.hedged = {*lease.waiting, *lease.hedged}
         lease.waiting.clear()
         lease.ttl_s, lease.header, lease.renewed_at = reply.TTL, reply.header.SerializeToString(), sent_at
         lease.needs_renewal, lease.requested_at = True, max(lease.requested_at, sent_at)

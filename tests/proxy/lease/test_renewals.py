@@ -400,3 +400,17 @@ def test_renewals_create_no_cyclic_garbage() -> None:
         assert gc.collect() == 0
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize("is_resent", [False, True])
+def test_stream_that_another_member_has_served_still_forces_its_next_renewal(is_resent: bool) -> None:
+    core = Renewals()
+    core.on_keep_alive(A, 0, LEASE, 0.0)
+    core.take_due(0.0, 10)
+    (renewal,) = core.overdue(1.0, 10, is_blocked=False)
+    assert core.on_hedged(renewal, reply(), 1.0) == [(A, 0)]
+    if is_resent:
+        core.on_stream_lost()
+        assert core.take_due(1.5, 10) == [LEASE]
+    assert core.on_response(reply()) == []
+    complete_renewal(core, 2.0)
