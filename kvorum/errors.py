@@ -150,6 +150,30 @@ OPERATOR_REQUIRED: Final = Status(Code.PERMISSION_DENIED, "kvorum: a keyspace re
 ENTRY_CHANGED: Final = Status(Code.ABORTED, "kvorum: the catalog entry has changed")
 OUT_OF_SEQUENCE: Final = Status(Code.ABORTED, "kvorum: the changes do not continue where the replica is")
 DIVERGED: Final = Status(Code.DATA_LOSS, "kvorum: the changes do not match the replica's keys")
+RESPONSE_NOT_READ: Final = Status(
+    Code.UNAVAILABLE,
+    "kvorum: the client stopped reading its response, which used memory (--memory-limit) or delayed a compaction; "
+    "retry, and read it without pausing",
+)
+NO_MEMORY_FOR_STREAM: Final = Status(
+    Code.UNAVAILABLE,
+    "kvorum: connections and watches fill their share of --memory-limit; use another server, or raise the limit",
+)
+UNDELIVERED: Final = "kvorum: the request was applied, but its response was not sent: "
+
+
+def response_too_large(limit_bytes: int) -> Status:
+    """For a response that cannot be sent in pieces. No client retries this code."""
+    return Status(
+        Code.OUT_OF_RANGE,
+        f"kvorum: the response needs more than {limit_bytes >> 20} MiB, its share of --memory-limit; "
+        "read fewer keys or in ascending key order, or raise the limit",
+    )
+
+
+def undelivered_response(reason: str) -> Status:
+    """For a write whose response is lost. No client retries this code."""
+    return Status(Code.OUT_OF_RANGE, UNDELIVERED + reason.removeprefix(UNDELIVERED))
 
 
 def unmarshal_error(error: Exception) -> Status:

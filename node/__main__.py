@@ -92,6 +92,7 @@ def run(argv: list[str], environ: Mapping[str, str], supervisor: Callable[..., S
     for note in parsed.log_records:
         log.log(note.level, note.msg, **note.fields)
     log.info("Running: ", args=redact_argv(argv))
+    config.memory_plan.activate(config.memory_limit_bytes, log)
     try:
         return _run_member_or_proxy(config, environ, log, supervisor)
     except Interrupted as stop:

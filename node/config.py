@@ -8,6 +8,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from kvorum.base.net.urls import Url
+from kvorum.base.runtime.memory import MemoryPlan, member_plan
 from kvorum.base.telemetry.log import LogSettings
 from kvorum.server.audit.settings import AuditSettings
 
@@ -278,6 +279,8 @@ class Config:
     audit: AuditSettings | None = None
     join: Join | None = None
     enable_auth: bool = False
+    memory_limit_bytes: int | None = None
+    """0 means no limit, and None that of the cgroup."""
     started_with_force: bool = False
     """Whether --force-new-cluster is set. The supervisor clears `force_new_cluster` once that is done."""
 
@@ -285,6 +288,10 @@ class Config:
     def request_timeout_s(self) -> float:
         """The server-side request timeout: two election timeouts plus a few seconds of work."""
         return 5 + 2 * self.election_timeout_s
+
+    @property
+    def memory_plan(self) -> MemoryPlan:
+        return member_plan(self.front_workers, has_audit=self.audit is not None)
 
     @property
     def wal_path(self) -> str:

@@ -17,7 +17,7 @@ from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientStream
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.reply_budget import STREAM_BYTES, ReplyBudget
+from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.routes import CancelReason, StreamHandler, StreamOpen, UnaryHandler
@@ -32,6 +32,9 @@ UNBOUNDED_CALLS: Final = frozenset({LOCK, CAMPAIGN, OBSERVE, HEALTH_WATCH})
 
 IDEMPOTENT_STREAMS: Final = frozenset({RANGE_STREAM, SNAPSHOT, OBSERVE, HEALTH_WATCH})
 """Streaming calls that are safe to retry."""
+
+RANGE_STREAM_BYTES: Final = 4 << 20
+"""Reserved for the messages of a RangeStream that the proxy has received, and not yet forwarded."""
 
 ACCEPTED_S: Final = 1.0
 """A call that is rejected after this long had been accepted before."""
@@ -178,15 +181,16 @@ class Relay:
         if self._caller.tenant is not None and (error := self._caller.tenant.read_rate_error(self.path)):
             self.end(error)
         else:
-            self._charge_budget()
+            self._charge_budget(RANGE_STREAM_BYTES)
             self._open_upstream()
         return False
 
-    def _charge_budget(self) -> None:
+    def _charge_budget(self, size_bytes: int) -> None:
         if self._budget is not None:
             assert self._caller is not None
             connection = self.stream.connection
-            self._budget.track_reply(self._caller.budget_client(connection), connection, self.stream.id, STREAM_BYTES)
+            client = self._caller.budget_client(connection)
+            self._budget.track_reply(client, connection, self.stream.id, size_bytes, RANGE_STREAM_BYTES)
 
     def _retry_admission(self, message: bytes, status: Status | None) -> None:
         if status is not None:
@@ -214,7 +218,7 @@ class Relay:
                 self.end(error.status)
                 return
         self.stream.send(message)
-        self._charge_budget()
+        self._charge_budget(len(message))
         if not self.stream.writable and self._call is not None:
             self._call.pause_reading()
 

@@ -14,6 +14,7 @@ from kvorum.base.cli.security_settings import EMPTY_SETTING, empty_security_flag
 from kvorum.base.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, seconds_or_infinity
 from kvorum.base.net.ciphers import openssl_ciphers
 from kvorum.base.runtime.exit import StartFailed, exit_by_signal
+from kvorum.base.runtime.memory import FLAG_HELP, proxy_plan
 from kvorum.base.runtime.pinned_code import pin_code
 from kvorum.base.telemetry.log import Level, Logger, LogSettings
 from kvorum.base.telemetry.rotation_settings import read_rotation, unknown_settings
@@ -48,6 +49,7 @@ FLAGS: Final = (
     switch("insecure-discovery", "Also accept SRV records of members without TLS."),
     text("listen-addr", "Address to listen on for clients: host:port or unix://PATH.", DEFAULT_ADDRESS),
     number("workers", "Number of worker processes that share --listen-addr.", 1),
+    text("memory-limit", FLAG_HELP),
     text("metrics-addr", "URL of an additional listener for /metrics and /health: http://host:port."),
     text("namespace", "Prefix added to every key and hidden from clients."),
     text("namespaces-file", "YAML file that maps users, certificates or :authority headers to tenants and limits."),
@@ -183,7 +185,15 @@ def read_config(flags: ParsedFlags) -> ProxyConfig:
         log_calls=flags["experimental-enable-grpc-logging"],
         debug=flags["debug"],
         audit=_audit_settings(flags),
+        memory_limit_bytes=_memory_limit(flags),
     )
+
+
+def _memory_limit(flags: ParsedFlags) -> int | None:
+    try:
+        return proxy_plan(flags["workers"], has_audit=bool(flags["audit-log-path"])).parse_limit(flags["memory-limit"])
+    except ValueError as error:
+        raise StartFailed(str(error)) from None
 
 
 def _audit_settings(flags: ParsedFlags) -> AuditSettings | None:

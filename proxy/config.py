@@ -7,6 +7,7 @@ from typing import Final
 
 from kvorum.base.net.urls import Url, parse_url, split_host_port
 from kvorum.base.runtime.exit import StartFailed
+from kvorum.base.runtime.memory import MemoryPlan, proxy_plan
 from kvorum.base.upstream.endpoints import Endpoint, parse_endpoint
 from kvorum.server.audit.settings import AuditSettings
 
@@ -91,6 +92,12 @@ class ProxyConfig:
     log_calls: bool
     debug: bool
     audit: AuditSettings | None = None
+    memory_limit_bytes: int | None = None
+    """0 means no limit, and None that of the cgroup."""
+
+    @property
+    def memory_plan(self) -> MemoryPlan:
+        return proxy_plan(self.workers, has_audit=self.audit is not None)
 
 
 def check_config(config: ProxyConfig) -> None:

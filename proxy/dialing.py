@@ -2,10 +2,12 @@
 
 from typing import Final
 
+from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.upstream.upstream import DialOptions
 from kvorum.base.wire.limits import ClientLimits
 from kvorum.proxy.config import ProxyConfig, UpstreamTls
+from kvorum.proxy.forwarding import WINDOW_BYTES
 from kvorum.proxy.tls import reloading_upstream_context
 
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -24,6 +26,7 @@ def dial_options(
 ) -> DialOptions:
     """`files` replaces the TLS flags. `is_shared`: the connection carries the calls of several keyspaces."""
     files = files or config.upstream_tls
+    max_window_bytes = min(ClientLimits.max_stream_window_bytes, shares.upstream_input // 2)
     limits = ClientLimits(
         message_bytes=config.max_recv_bytes,
         keepalive_interval_s=config.keepalive.dial_time_s,
@@ -32,8 +35,10 @@ def dial_options(
         connect_timeout_s=CONNECT_TIMEOUT_S,
         backoff_max_s=BACKOFF_MAX_S,
         waiting_calls=MAX_WAITING_CALLS,
-        max_stream_window_bytes=SHARED_WINDOW_BYTES if is_shared else ClientLimits.max_stream_window_bytes,
-        message_window_bytes=SHARED_WINDOW_BYTES if is_shared else ClientLimits.message_window_bytes,
+        max_stream_window_bytes=SHARED_WINDOW_BYTES if is_shared else max_window_bytes,
+        message_window_bytes=SHARED_WINDOW_BYTES if is_shared else WINDOW_BYTES,
+        throttle_bytes=shares.upstream_input // 2,
+        is_relay=True,
     )
     tls = reloading_upstream_context(files, logger)
     return DialOptions(limits, tls if files.is_enabled else None, tls)

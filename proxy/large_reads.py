@@ -2,8 +2,8 @@
 
 A read is forwarded immediately. If its response is large while the budget is exhausted, the proxy drops the response
 and retries the read in its client's turn. Such requests are remembered, and next time wait before they are sent. A
-tenant's Txn or DeleteRange that may return many keys always waits first: its response arrives whole, and a write cannot
-be retried.
+tenant's Txn or DeleteRange that may return many keys always waits first, because a write cannot be retried. A response
+above `PIECEWISE_BYTES` is forwarded in pieces.
 """
 
 from __future__ import annotations
@@ -16,20 +16,26 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.protocol.methods import DELETE_RANGE, TXN
+from kvorum.base.runtime.memory import shares
 from kvorum.base.upstream.interfaces import Call, SentCall, Transport
-from kvorum.base.wire.grpc.calls import CANCELLED_TEXT, PIECEWISE_BYTES
+from kvorum.base.wire.grpc.calls import CANCELLED_TEXT, PIECEWISE_BYTES, ClientCall, PieceConsumer, PieceReceiver
+from kvorum.base.wire.grpc.codec import MessageError
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.reply_budget import LARGE_REPLY_BYTES, ReplyBudget, is_call_closed
+from kvorum.base.wire.grpc.reply_budget import ReplyBudget, is_call_closed
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.routes import StreamOpen, UnaryHandler
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RequestOp, TxnRequest
 from kvorum.proxy import calls
 from kvorum.proxy.callers import Caller, Callers
+from kvorum.proxy.forwarding import WINDOW_BYTES, FilteredPieces, Forwarder
 from kvorum.proxy.namespaces.kv import is_deeply_nested
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, Retry
 
 MAX_REMEMBERED: Final = 1024
+
+STRIP_COPIES: Final = 3
+"""Removing a namespace holds a response as received, parsed and serialized."""
 
 MANY_KEYS: Final = 8
 """A call that returns fewer is sent immediately. The transaction of a lock returns two."""
@@ -91,15 +97,17 @@ class LargeReads:
                 call.send()
 
 
-class BudgetedCall:
+class BudgetedCall(PieceReceiver):
     """One unary call; the upstream calls it with the outcome."""
 
     __slots__ = (
         "_caller",
         "_connection",
+        "_forwarder",
         "_has_slot",
         "_head",
         "_held_since",
+        "_pieces",
         "_reads",
         "_request",
         "_response_filter",
@@ -129,6 +137,9 @@ class BudgetedCall:
         self._has_slot = False
         self._held_since = 0.0  # of its first rejection
         self._sent: SentCall | None = None
+        self._pieces: FilteredPieces | None = None
+        """Set while the response arrives in pieces. `_forwarder` is set only then."""
+        self._forwarder: Forwarder | None
 
     def cancel_if_abandoned(self) -> None:
         """For a call that may be a long read."""
@@ -149,14 +160,15 @@ class BudgetedCall:
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:
         self._sent = None  # it holds the response
-        if len(reply) <= LARGE_REPLY_BYTES and not self._has_slot:
+        if self._pieces is not None and self._finish_pieces(code, text):
+            return
+        if len(reply) <= self._reads.budget.max_unchecked_bytes and not self._has_slot:
             self._respond(code, text, reply)
             return
         if not code:
             self._record_size(len(reply))
         elif self._has_slot and self._try_hold(text):
-            self._has_slot = False
-            self._reads.budget.release(self._client)
+            self._release_slot()
             return
         if (
             self._has_slot
@@ -164,9 +176,51 @@ class BudgetedCall:
             or not self._is_idempotent()
         ):
             self._respond(code, text, reply)
-            self._charge_reply()
+            self._charge_reply(len(reply))
         else:
             self.defer()
+
+    # Responses in pieces.
+
+    def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
+        self._record_size(size_bytes)
+        self._has_slot = self._has_slot or self._reads.budget.acquire(self._client, self._connection)
+        self._pieces, self._forwarder = FilteredPieces(self._response_filter), None
+        return partial(self._on_piece, call, size_bytes)
+
+    def _on_piece(self, call: ClientCall, size_bytes: int, piece: bytes, is_last: bool) -> None:
+        pieces, forwarder = self._pieces, self._forwarder
+        assert pieces is not None
+        if forwarder is None:
+            if is_call_closed(self._connection, self._stream_id) or not self._may_begin(piece):
+                raise MessageError(Code.CANCELLED, CANCELLED_TEXT)
+            is_padded = self._response_filter is not None and self._response_filter.parses
+            forwarder = self._forwarder = Forwarder(
+                call, self._connection, self._stream_id, size_bytes, is_padded=is_padded
+            )
+            self._charge_reply(WINDOW_BYTES, WINDOW_BYTES)
+            self._connection.on_abandon(self._stream_id, forwarder.cancel)  # at once, if a JSON client has left
+        if not call.finished:
+            forwarder.send(pieces.filter(piece, is_last, keeps_size=True), is_last)
+
+    def _may_begin(self, first_piece: bytes) -> bool:
+        return self._has_slot or not self._is_idempotent()
+
+    def _finish_pieces(self, code: int, text: str) -> bool:
+        """Returns False if nothing was forwarded, and the outcome is to be handled like any other."""
+        forwarder, self._forwarder, self._pieces = self._forwarder, None, None
+        if forwarder is not None:
+            if self._response_filter is not None:
+                self._response_filter.end(0)  # a write was applied, even if its response is lost
+            if code:
+                self._connection.fail(self._stream_id, code, text)
+            else:
+                forwarder.finish()
+        elif text == CANCELLED_TEXT and not self._has_slot and self._is_idempotent():
+            self.defer()
+        else:
+            return False
+        return True
 
     def _try_hold(self, text: str) -> bool:
         non_holding = self._reads.non_holding
@@ -217,18 +271,31 @@ class BudgetedCall:
         self.send()
         return True
 
-    def _charge_reply(self) -> None:
-        budget = self._reads.budget
-        budget.track_reply(self._client, self._connection, self._stream_id)
+    def _charge_reply(self, size_bytes: int, reserved_bytes: int = 0) -> None:
+        self._reads.budget.track_reply(self._client, self._connection, self._stream_id, size_bytes, reserved_bytes)
+        self._release_slot()
+
+    def _release_slot(self) -> None:
         if self._has_slot:
             self._has_slot = False
-            budget.release(self._client)
+            self._reads.budget.release(self._client)
 
 
 class _Txn(BudgetedCall):
     __slots__ = ()
 
     path = TXN
+
+    def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
+        """A namespace can only be removed from a whole response, because its keys are in nested messages."""
+        if self._response_filter is None or not self._response_filter.parses:
+            return super().receive_pieces(call, size_bytes)
+        return None if size_bytes <= shares.whole_response // STRIP_COPIES else self._reject_size
+
+    def _reject_size(self, _piece: bytes, _is_last: bool) -> None:
+        status = errors.response_too_large(shares.whole_response // STRIP_COPIES)
+        code, text = status if self._is_idempotent() else errors.undelivered_response(status.message)
+        raise MessageError(Code(code), text)
 
     def may_return_many_keys(self) -> bool:
         request = TxnRequest.FromString(self._request)

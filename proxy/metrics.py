@@ -8,6 +8,7 @@ from typing import Final
 from kvorum.base.protocol.methods import HEALTH_WATCH, KEEP_ALIVE, OBSERVE, RANGE_STREAM, SNAPSHOT, WATCH
 from kvorum.base.runtime.collector import COLLECTED
 from kvorum.base.telemetry.series import MetricValues, counter, gauge
+from kvorum.base.wire.budgets.clients import MEMORY_SERIES
 from kvorum.base.wire.routes import Route
 from kvorum.errors import CODE_NAMES
 
@@ -41,6 +42,7 @@ _TABLE: Final = (
     counter("kvorum_grpc_proxy_client_received_bytes_total", "Bytes received from clients"),
     counter("kvorum_grpc_proxy_client_sent_bytes_total", "Bytes sent to clients"),
     COLLECTED,
+    *MEMORY_SERIES,
     counter("kvorum_log_dropped_lines_total", "Log lines dropped because the output was full or closed"),
     counter("kvorum_audit_log_dropped_records_total", "Audit records lost because the file was unwritable or slow"),
     counter("kvorum_audit_log_write_errors_total", "Failed attempts to write the audit log"),

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
-from typing import Final
+from collections.abc import Callable, Hashable
 from weakref import WeakValueDictionary
 
-MAX_EVENT_BYTES: Final = 64 << 20
-MAX_LIST_BYTES: Final = 64 << 20
+from kvorum.base.runtime.memory import shares
+from kvorum.base.telemetry.series import MetricValues, sum_metrics
+from kvorum.base.wire.budgets.clients import ClientBudgets, usage_metrics
+from kvorum.proxy.forwarding import WINDOW_BYTES
 
 
 class Pool:
@@ -47,10 +48,39 @@ class Share:
         self._pool.count(size_bytes)
 
 
-class Pools:
+class RelaySlots:
+    """Limits the relays of oversized watch responses, each of which buffers a window."""
+
     def __init__(self) -> None:
-        self.events = Pool(MAX_EVENT_BYTES)
-        self.lists = Pool(MAX_LIST_BYTES)
+        self._free = max(2, shares.events // (2 * WINDOW_BYTES))
+        self.waiting: dict[Callable[[], None], None] = {}
+
+    def acquire(self, start: Callable[[], None]) -> None:
+        """Calls `start` once it has a slot, possibly now."""
+        if self._free:
+            self._free -= 1
+            start()
+        else:
+            self.waiting[start] = None
+
+    def release(self, start: Callable[[], None]) -> None:
+        """Frees its slot, or ends its wait."""
+        if start in self.waiting:
+            del self.waiting[start]
+        elif self.waiting:
+            following = next(iter(self.waiting))
+            del self.waiting[following]
+            following()
+        else:
+            self._free += 1
+
+
+class Pools:
+    def __init__(self, budgets: ClientBudgets) -> None:
+        self.budgets = budgets
+        self.relays = RelaySlots()
+        self.events = Pool(shares.events)
+        self.lists = Pool(shares.lists)
         self.upstream_events = 0
         self.upstream_lists = 0
         self.shared_lists = 0
@@ -59,8 +89,10 @@ class Pools:
         self.renewal_batches = 0
         self.hedged_renewals = 0
 
-    def metrics(self) -> dict[str, int]:
+    def metrics(self) -> MetricValues:
+        usage = usage_metrics({"events": self.events.size_bytes, "lists": self.lists.size_bytes}, set())
         return {
+            **sum_metrics([self.budgets.metrics(), usage]),
             "kvorum_grpc_proxy_event_buffer_bytes": self.events.size_bytes,
             "kvorum_grpc_proxy_shared_list_bytes": self.lists.size_bytes,
             "kvorum_grpc_proxy_upstream_events_total": self.upstream_events,

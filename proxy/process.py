@@ -16,6 +16,7 @@ import uvloop
 from kvorum.base.protocol.methods import RANGE
 from kvorum.base.runtime import malloc
 from kvorum.base.runtime.collector import YOUNG_INTERVAL_S, Collector, collector_metrics
+from kvorum.base.runtime.memory import shares
 from kvorum.base.runtime.side_thread import SideThread
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.log_output import dropped_lines
@@ -25,6 +26,7 @@ from kvorum.base.upstream.endpoint_sync import EndpointSync
 from kvorum.base.upstream.endpoints import Endpoint, Endpoints
 from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.upstream import Upstream
+from kvorum.base.wire.budgets.clients import ClientBudgets
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.base.wire.server import CLOSED_FOR_VIOLATION, Server
@@ -114,6 +116,7 @@ class Proxy:
             http2=http if self._listen_tls is not None else None,
             on_violation=RejectionLog(logger, CLOSED_FOR_VIOLATION, time.monotonic).report,
             is_ready=self._can_serve,
+            budgets=self.services.budgets,
         )
         if worker.namespaces is not None:
             slices = TimeSlices(self._loop.call_soon, time.monotonic)
@@ -212,6 +215,7 @@ class Proxy:
             call_later=self._loop.call_later,
             run_in_thread=self._side_thread.run,
             message_bytes=limits.message_bytes,
+            budgets=services.budgets,
         )
         usage = UsageEndpoint(services.callers, services.unary[RANGE], self._worker_metrics.metrics, self.spawn, now)
         return ConsoleHttp(pages, self._gateway, usage, has_tenants=self._worker.namespaces is not None)
@@ -228,6 +232,7 @@ class Proxy:
             is_for_monitoring=not is_client_port,
             has_siblings=is_client_port and self._config.workers > 1,
             has_tenants=lambda: self.services.keyspaces is not None and self.services.keyspaces.is_used,
+            budgets=self.services.budgets,
         )
         self._listeners[server] = acceptor
 
@@ -301,14 +306,17 @@ class Control(Protocol):
 
 def run(worker: WorkerContext, logger: Logger, control: Control) -> None:
     """Run one worker until it is stopped. Fatal errors propagate."""
+    limit_bytes = worker.config.memory_limit_bytes or 0
+    shares.use(worker.config.memory_plan.sizes(limit_bytes), limit_bytes)  # a worker is spawned, and inherits nothing
     malloc.tune_malloc()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_run(worker, logger, control))
 
 
-def _tick_collector(collector: Collector) -> None:
+def _tick(collector: Collector, budgets: ClientBudgets) -> None:
     collector.tick(time.monotonic())
-    asyncio.get_running_loop().call_later(2 * YOUNG_INTERVAL_S, _tick_collector, collector)
+    budgets.tick()
+    asyncio.get_running_loop().call_later(2 * YOUNG_INTERVAL_S, _tick, collector, budgets)
 
 
 async def _run(worker: WorkerContext, logger: Logger, control: Control) -> None:
@@ -327,7 +335,7 @@ async def _run(worker: WorkerContext, logger: Logger, control: Control) -> None:
     control.attach(lambda: (drained if stopped.is_set() else stopped).set(), proxy.reload)
     await proxy.listen()
     control.ready()
-    _tick_collector(Collector())
+    _tick(Collector(), proxy.services.budgets)
     await stopped.wait()
     if worker.config.drain_period_s and not drained.is_set():
         draining = proxy.spawn(proxy.drain())

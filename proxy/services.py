@@ -19,6 +19,7 @@ from kvorum.base.protocol.methods import LEASE_REVOKE
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.upstream.upstream import Upstream
+from kvorum.base.wire.budgets.clients import ClientBudgets
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.client.leasing.guards import LeasingKeys
 from kvorum.client.leasing.transport import LeasingTransport
@@ -79,12 +80,13 @@ class Services:
                 logger=LeasingLog(logger),
             )
         callers = self.callers if tenants is None else self.callers.for_keyspace("")
-        pools = Pools()
+        self.budgets = ClientBudgets(loop.call_later, loop.time)
+        pools = Pools(self.budgets)
         backend = Backend(
             self.leasing or upstream,
             callers,
             cache,
-            ReplyBudget(loop.call_later, loop.time),
+            ReplyBudget(loop.call_later, self.budgets.output),
             pools,
             ordered=config.serializable_ordering,
             open_elsewhere=upstream.open_elsewhere,

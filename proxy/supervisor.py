@@ -88,6 +88,7 @@ def _serve(config: ProxyConfig, namespaces: NamespacesFile | None, logger: Logge
     if config.serve_keyspaces and not requires_client_cert(config):
         logger.warn("common names and revoked certificates have no effect: client certificates are not required")
     raise_fd_limit()
+    config = replace(config, memory_limit_bytes=config.memory_plan.activate(config.memory_limit_bytes, logger))
     sockets = listeners.bind_clients(config.listen_addr, config.workers)
     metrics = listeners.bind_url(config.metrics_addr) if config.metrics_addr is not None else None
     logger.info("listening for gRPC proxy client requests", address=config.listen_addr)

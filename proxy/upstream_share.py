@@ -17,6 +17,7 @@ from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S, PendingCall, Upstream
 from kvorum.base.wire.grpc.calls import (
     CANCELLED_TEXT,
+    ClientCall,
     ClientStream,
     Fields,
     PieceConsumer,
@@ -108,8 +109,8 @@ class WindowCall(PieceReceiver):
         self._sent: PendingCall | None = None
         self.is_abandoned = False
 
-    def receive_pieces(self, size_bytes: int) -> PieceConsumer | None:
-        return piece_consumer(self._done, size_bytes)
+    def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
+        return piece_consumer(self._done, call, size_bytes)
 
     def send(self, path: str, message: bytes, metadata: Fields, timeout_s: float | None) -> None:
         self._share.window.enter(self._size_bytes)

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Mapping
 
 from kvorum.base.wire import routes
+from kvorum.base.wire.budgets.clients import ClientBudgets
 from kvorum.base.wire.grpc.codec import Metadata
 from kvorum.base.wire.peer import NO_PEER
 
@@ -105,6 +106,11 @@ class Timer:
         callback, self._callback = self._callback, None
         assert callback is not None, "it was cancelled, or has fired"
         callback()
+
+
+def budgets_on(clock: Clock | None = None) -> ClientBudgets:
+    clock = clock or Clock()
+    return ClientBudgets(clock.call_later, clock.time)
 
 
 class Clock:

@@ -41,6 +41,10 @@ class FakeExchange:
         self.has_body = False
         self.switched: asyncio.Protocol | None = None
 
+    @property
+    def ended(self) -> bool:
+        return self.finished or self.disconnected
+
     def stream_body(self, on_chunk: Callable[[bytes], None], on_end: Callable[[], None]) -> None:
         assert self.body_readers is None
         self.body_readers = (on_chunk, on_end)

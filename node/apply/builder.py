@@ -25,6 +25,7 @@ from kvorum.node.apply.maintenance.scrubber import Scrubber
 from kvorum.node.apply.maintenance.snapshot_results import SnapshotResults
 from kvorum.node.apply.maintenance.space import SpaceMonitor
 from kvorum.node.apply.maintenance.store_health import StoreHealth
+from kvorum.node.apply.maintenance.stored_state import StoredStateMonitor
 from kvorum.node.apply.maintenance.v2_warning import OpenV2Warning
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.compaction import Compaction
@@ -155,6 +156,7 @@ class ApplyComponents:
         self.space = SpaceMonitor(child, links, host, machine, leadership, proposals, self.flusher)
         compactions = self.compactions = Compactions(keyspaces, self._new_compactor, host.now)
         quotas = KeyspaceQuotas(leadership, proposals)
+        self.stored_state = StoredStateMonitor(keyspaces, logger)
         scrubber = Scrubber(store.database)
         retention = compactor_from_settings(config.auto_compaction, host.now())
         jobs: list[BackgroundJob] = [
@@ -169,6 +171,8 @@ class ApplyComponents:
             SnapshotResults(self.checkpoints, self.backups, links),
             Periodic(store.mvcc.deltas.evict_idle),
             Periodic(self.reads.lists.evict_idle),
+            Periodic(self.reads.sender.expire),
+            self.stored_state,
             AutoCompaction(machine.default, retention, leadership, proposals, logger),
             Periodic(lambda _now: self.reads.leases.retry_waiting(), before_serving=False),
             self.space,

@@ -5,7 +5,8 @@ Gaps arise when events are withheld for lack of credit, were executed with no wa
 now needed. So an event can be delayed, but never lost.
 
 A large revision is sent in parts, one per loop iteration, and later revisions and requests wait behind it. It is sent
-from memory, so a compaction cannot take it from the synced watchers.
+from memory, so a compaction cannot take it from the synced watchers. One that exceeds its share of memory is only
+announced, and pinned until the fronts have begun to read it.
 """
 
 from __future__ import annotations
@@ -15,16 +16,18 @@ from collections.abc import Callable, Iterator
 from itertools import takewhile
 from typing import Final, NamedTuple, Protocol
 
+from kvorum.base.runtime.memory import shares
 from kvorum.errors import COMPACTED, ApiError
 from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.errors import ReadFailed
-from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges, load_previous
+from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges, load_previous, memory_of
 from kvorum.node.apply.mvcc.pointers import kv_size
 from kvorum.node.apply.mvcc.state import Event, key_interval
 from kvorum.node.links.events import (
     Change,
     HistoryRequest,
     MarkerRequest,
+    Oversized,
     RevisionChanges,
     decode_request,
     encode_gap,
@@ -32,6 +35,7 @@ from kvorum.node.links.events import (
     encode_history_error,
     encode_history_for_clients,
     encode_marker,
+    encode_oversized,
     encode_part,
     encode_revision,
 )
@@ -43,7 +47,8 @@ PART_EVENTS: Final = 1024
 PART_BYTES: Final = 512 << 10
 """Encoded per loop iteration, in about a millisecond. A revision above either is large."""
 
-MAX_BACKLOG_BYTES: Final = 64 << 20
+_UNCHECKED_REVISIONS: Final = 4
+
 EVENT_BYTES: Final = 256
 """Revisions that wait behind the first, at this overhead per event. Further ones become a gap."""
 
@@ -55,6 +60,7 @@ class _Queued(NamedTuple):
     chunks: deque[list[Change]]
     size_bytes: int
     view: HistoryView | None
+    oversized: Oversized | None = None
 
 
 def _size_of(changes: list[Change], with_prev: bool) -> int:
@@ -63,6 +69,11 @@ def _size_of(changes: list[Change], with_prev: bool) -> int:
 
 def _is_large(changes: list[Change], with_prev: bool) -> bool:
     return len(changes) > PART_EVENTS or _size_of(changes, with_prev) > PART_BYTES
+
+
+def _previous_bytes(events: list[Event]) -> int:
+    """What the revisions with a single change, which are encoded at once, would load."""
+    return sum([kv_size(changes[0][3]) for _, changes in events if len(changes) == 1 and changes[0][3]])
 
 
 def _split(changes: list[Change]) -> deque[list[Change]]:
@@ -98,7 +109,7 @@ class ReadHistory(Protocol):
 class EventFeed:
     """One keyspace's part of the EVENTS stream. `wants_events` and `wants_prev` select what the store reports.
 
-    `new_view` is needed for previous values that are pointers.
+    `new_view` is needed for previous values that are pointers. `pin` retains an oversized revision.
     """
 
     def __init__(
@@ -106,7 +117,9 @@ class EventFeed:
         history: ReadHistory,
         auth_enabled: Callable[[], bool] = lambda: False,
         new_view: Callable[[], HistoryView | None] = lambda: None,
+        pin: Callable[[int], None] = lambda _revision: None,
     ) -> None:
+        self._pin = pin
         self._new_view = new_view
         self._backlog: deque[_Queued] = deque()
         self._backlog_bytes = 0
@@ -135,7 +148,7 @@ class EventFeed:
         size = 0
         backlog = self._backlog
         for revision, changes in revisions:
-            if backlog or (len(changes) > 1 and _is_large(changes, wants_prev)):
+            if backlog or (len(changes) != 1 and (type(changes) is Oversized or _is_large(changes, wants_prev))):
                 self._enqueue(revision, changes)
                 continue
             if revision != last + 1:
@@ -154,6 +167,8 @@ class EventFeed:
         `load_inline` replaces them in the revisions that are encoded at once.
         """
         if self.sends_prev and not self._backlog:
+            if len(events) > _UNCHECKED_REVISIONS and _previous_bytes(events) > shares.events:
+                return  # watch reads the gap from history, in slices
             try:
                 load_inline(list(takewhile(lambda event: len(event[1]) < 2 or not _is_large(event[1], True), events)))
             except ReadFailed:
@@ -161,7 +176,14 @@ class EventFeed:
         self.on_revisions(events, with_prev=True)
 
     def _enqueue(self, revision: int, changes: list[Change]) -> None:
-        if not self._backlog or self._backlog_bytes - self._backlog[0].size_bytes < MAX_BACKLOG_BYTES:
+        if len(changes) > 1 and memory_of(changes, with_prev=self.wants_prev) > shares.events:
+            keys = Oversized()
+            keys.cover(changes)
+            changes = keys
+        if type(changes) is Oversized:
+            self._pin(revision)
+            self._backlog.append(_Queued(revision, _split([]), 0, None, changes))
+        elif not self._backlog or self._backlog_bytes - self._backlog[0].size_bytes < shares.events:
             size_bytes = len(changes) * EVENT_BYTES + (_size_of(changes, False) if len(changes) <= PART_EVENTS else 0)
             view = self._new_view() if self.wants_prev else None
             self._backlog.append(_Queued(revision, _split(changes), size_bytes, view))
@@ -172,7 +194,7 @@ class EventFeed:
         items, backlog = self._items, self._backlog
         events = size_bytes = 0
         while backlog and events < PART_EVENTS and size_bytes < PART_BYTES:
-            revision, chunks, _, view = backlog[0]
+            revision, chunks, _, view, oversized = backlog[0]
             changes = _take_part(chunks, self.wants_prev)
             try:
                 if view is not None:
@@ -187,7 +209,10 @@ class EventFeed:
             if chunks:
                 items.append(encode_part(revision, changes, self.wants_prev, is_history=False))
             else:
-                items.append(encode_revision(revision, changes, self.wants_prev))
+                if oversized is None:
+                    items.append(encode_revision(revision, changes, self.wants_prev))
+                else:
+                    items.append(encode_oversized(revision, oversized))
                 self._encoded_revision = revision
                 self._backlog_bytes -= backlog.popleft().size_bytes
             events += len(changes) + 1
@@ -278,6 +303,9 @@ class EventFeed:
                 raise
             yield [encode_history(request.request_id, request.start, 0, compacted, None, request.want_prev)]
         else:
+            if revisions and type(keys := revisions[0][1]) is Oversized:
+                yield [encode_oversized(request.start, keys, request.request_id)]
+                return
             large = {
                 revision: _split(changes)
                 for revision, changes in revisions

@@ -14,12 +14,11 @@ from collections.abc import Iterable
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.apply.outbox import Requester
 from kvorum.node.links.linearizable import RETRY_S
 
 MAX_WAITING: Final = 200_000
-MAX_WAITING_BYTES: Final = 64 << 20
-"""Limits on waiting frames and their bytes. Further reads are rejected."""
 
 
 class PendingReads(NamedTuple):
@@ -59,7 +58,7 @@ class ReadIndex:
         Returns False if the queue is full; the caller rejects them.
         """
         size = len(data) - offset
-        if self.waiting >= MAX_WAITING or self.waiting_bytes + size > MAX_WAITING_BYTES:
+        if self.waiting >= MAX_WAITING or (self.waiting_bytes and self.waiting_bytes + size > shares.queues // 3):
             return False
         reads = PendingReads(requester, data, offset, arrived_at + self._timeout_s)
         if index:

@@ -44,6 +44,7 @@ def build_state_report(components: ApplyComponents, now: float) -> dict[str, Any
             **keyspace_metrics(keyspace),
             **components.metrics.snapshot(store, machine, reads.read_index, quota_bytes),
             **components.timer.snapshot(),
+            **components.stored_state.metrics(),
             **(v2_metrics(machine.cluster.v2.counts if machine.cluster.v2 else {}) if child.config.enable_v2 else {}),
             "etcd_mvcc_db_open_read_transactions": reads.backlog.running_reads,
             "kvorum_parked_requests": sum(len(queue.requests) for queue in machine.parking.queues.values()),

@@ -273,6 +273,10 @@ def build_config(
         join=_build_join(values, advertise_peers),
         enable_auth=values.switch("enable-auth"),
     )
+    try:
+        config = replace(config, memory_limit_bytes=config.memory_plan.parse_limit(values.text("memory-limit")))
+    except ValueError as error:
+        raise CheckFailed(str(error)) from None
     return config, log_records + _config_warnings(values, config, cert_file or key_file)
 
 

@@ -6,6 +6,7 @@ Names, types and defaults match etcd's. The environment variable and configurati
 from enum import Enum
 from typing import Final, NamedTuple
 
+from kvorum.base.runtime.memory import FLAG_HELP
 from kvorum.node.flags.values import ValueKind
 
 S, B, INT, U, U32, D, URLS, LIST = (
@@ -60,6 +61,7 @@ MEMBER: Final = (
     ),
     Flag("listen-metrics-urls", URLS, "", "Additional URLs that serve /metrics and the health endpoints."),
     Flag("front-workers", U, "1", "Number of front processes, which serve client connections (kvorum only)."),
+    Flag("memory-limit", S, "", FLAG_HELP.removesuffix(".") + " (kvorum only)."),
     Flag("max-wals", U, "5", "WAL segment files retained after Raft log compaction; 0 retains all."),
     Flag("max-snapshots", U, "5", "Deprecated. Number of Raft snapshot files that etcd retains.", NO_EFFECT),
     Flag("snapshot-count", U, "10000", "Applied entries between Raft snapshots, which compact the Raft log."),

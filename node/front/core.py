@@ -14,6 +14,7 @@ from kvorum import API_VERSION, errors
 from kvorum.base.protocol import methods
 from kvorum.base.telemetry.series import MetricValues, add_metric_values
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
+from kvorum.base.wire.budgets.clients import ClientBudgets
 from kvorum.node.front.auth.enabler import AuthEnabler
 from kvorum.node.front.auth.passwords import PasswordQueue
 from kvorum.node.front.auth.providers import token_providers
@@ -75,6 +76,7 @@ class Front:
         self._health = health.Health()
         self._is_defragmenting = False
         self._auth_enabler: AuthEnabler | None = None
+        self.budgets = ClientBudgets(runtime.call_later, runtime.now)
         self.calls = self._new_calls()
         self.member = self._new_member()
         """The default keyspace's view of the member."""
@@ -86,6 +88,7 @@ class Front:
             SnapshotService(partial(links.send_control, Process.APPLY, Kind.BACKUP_REQUEST), runtime.run_in_thread),
             token_providers(config.auth_tokens, runtime),
             TimeSlices(runtime.call_soon, runtime.now),
+            self.budgets,
         )
         self.scopes = Scopes(self.shared, self.member, self.calls, links.send, self._on_rejection_change)
         self.operators = OperatorAuth(self.member, runtime.call_later)
@@ -113,6 +116,7 @@ class Front:
             flush=self._transport.flush,
             yield_cpu=runtime.yield_cpu,
             is_cpu_short=runtime.is_cpu_short,
+            output=self.budgets.output,
         )
 
     def _new_member(self) -> Member:
@@ -209,6 +213,7 @@ class Front:
         if oldest_at is not None and self.runtime.now() - oldest_at > self.calls.timeout_s / 2:
             self.shared.states.query({Process.RAFT}, self._on_raft_state)  # It decides the error of a timeout.
         self.calls.tick()
+        self.budgets.tick()
         if self.calls.admission.has_tenants and self.member.time_share is None:
             self.member.time_share = TimeShare(self.shared.time_slices)
             self._transport.share_input(self.shared.time_slices)
@@ -312,6 +317,7 @@ class Front:
         deliveries = [scope.deliveries for scope in self.scopes.by_number.values()]
         return {
             **self.calls.admission.metrics(),
+            **self.budgets.metrics(),
             "etcd_server_client_requests_total": labelled(self.member.requests_by_version),
             "etcd_network_server_stream_failures_total": labelled(self.member.stream_failures),
             "etcd_server_request_duration_seconds": self.calls.proposals.request_s.snapshot(),

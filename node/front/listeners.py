@@ -30,6 +30,7 @@ class Listeners:
         self._child = child = front.child
         self._logger = logger = front.runtime.logger
         self._has_tenants = lambda: front.calls.admission.has_tenants
+        self._budgets = front.budgets
         self._acceptors: list[Acceptor] = []
         self._rejection_log = RejectionLog(logger, "rejected connection on client endpoint", time.monotonic)
         self._servers: dict[tuple[ListenerKind, bool], Server] = {}
@@ -49,6 +50,7 @@ class Listeners:
                 request_context=front.calls.request_context,
                 on_violation=violations.report,
                 is_ready=lambda: bool(front.member.leader),
+                budgets=front.budgets,
             )
         for server in self.servers:
             front.metric_sources += (partial(_default_metrics, server), partial(_named_metrics, server))
@@ -78,6 +80,7 @@ class Listeners:
             tls=tls,
             is_for_monitoring=listeners[0].serves is ListenerKind.METRICS,
             has_tenants=self._has_tenants,
+            budgets=self._budgets,
         )
 
     async def stop_accepting(self) -> None:
@@ -103,7 +106,6 @@ def _server_limits(child: ChildContext, limits_pings: bool) -> ServerLimits:
     return ServerLimits(
         message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
         max_stream_window_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
-        shares_write_admission=True,
         http1_body_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
         max_concurrent_streams=config.max_concurrent_streams,
         keepalive_min_time_s=config.grpc_keepalive_min_time_s if limits_pings else None,

@@ -7,6 +7,7 @@ A keyspace's section of an EVENTS frame holds items in revision order:
     HISTORY    response to a history request: all past events of the revisions [from, to]
     GAP        (from, to] were withheld for lack of credit, or because there were no watchers
     PART       the next events of a large revision; the REVISION or HISTORY item that follows has the rest
+    OVERSIZED  a revision that is too large to hold, as a new one or in response to a history request
 
 An item is a header (`_ITEM`) and a body. Integers are little-endian.
 """
@@ -18,6 +19,7 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.pb.varint import varint
 
 Change = tuple[bool, bytes, bytes, bytes | None]
@@ -32,6 +34,31 @@ class Item(IntEnum):
     HISTORY = 3
     GAP = 4
     PART = 5
+    OVERSIZED = 6
+
+
+class Oversized(list[Change]):
+    """Stands for the changes of a revision that exceed their share of memory. It is empty, and has only the bounds of
+    their keys. The front of each watcher within them reads its events from apply, as the client reads them."""
+
+    def __init__(self, first_key: bytes = b"", last_key: bytes = b"") -> None:
+        super().__init__()
+        self.first_key, self.last_key = first_key, last_key
+
+    def cover(self, changes: list[Change]) -> None:
+        if keys := [change[1] for change in changes]:
+            self.first_key, self.last_key = min(self.first_key or keys[0], *keys), max(self.last_key, *keys)
+
+    def overlaps(self, key: bytes, range_end: bytes) -> bool:
+        """`range_end` is as in the API."""
+        return key <= self.last_key and (range_end == FROM_KEY or (range_end or key + b"\0") > self.first_key)
+
+
+class OversizedRevision(NamedTuple):
+    revision: int
+    keys: Oversized
+    request_id: int
+    """That of a history request, or 0 for a new revision."""
 
 
 class Revision(NamedTuple):
@@ -105,6 +132,7 @@ _HISTORY: Final = struct.Struct("<QQq")  # request ID, start, compacted revision
 _PAST_REVISION: Final = struct.Struct("<QI")  # revision, length of its changes
 _EVENT_COUNT: Final = struct.Struct("<I")
 _GAP: Final = struct.Struct("<Q")
+_OVERSIZED: Final = struct.Struct("<QI")  # request ID, length of the first key
 
 _REVISION: Final = int(Item.REVISION)  # an enum member lookup costs as much as a call
 
@@ -144,6 +172,11 @@ def encode_event_field(change: Change, with_prev: bool) -> bytes:
 def encode_marker(request_id: int, revision: int, compacted: int, auth_enabled: bool = False) -> bytes:
     flags = _AUTH_ENABLED if auth_enabled else 0
     return _ITEM.pack(Item.MARKER, flags, _MARKER.size, revision) + _MARKER.pack(request_id, compacted)
+
+
+def encode_oversized(revision: int, keys: Oversized, request_id: int = 0) -> bytes:
+    body = _OVERSIZED.pack(request_id, len(keys.first_key)) + keys.first_key + keys.last_key
+    return _ITEM.pack(Item.OVERSIZED, 0, len(body), revision) + body
 
 
 def encode_gap(start: int, end: int) -> bytes:
@@ -204,7 +237,7 @@ def _decode_changes(data: bytes, offset: int, end: int) -> list[Change]:
     return changes
 
 
-DecodedItem = Revision | Part | Marker | History | Gap
+DecodedItem = Revision | Part | Marker | History | Gap | OversizedRevision
 
 
 def decode_items(data: bytes, offset: int = 0) -> Iterator[DecodedItem]:
@@ -237,6 +270,10 @@ def decode_items(data: bytes, offset: int = 0) -> Iterator[DecodedItem]:
                 revisions.append((past, _decode_changes(data, offset, offset + length)))
                 offset += length
             yield History(request_id, start, revision, compacted, flags == _COMPACTED, revisions, error, encoded)
+        elif kind == Item.OVERSIZED:
+            request_id, key_bytes = _OVERSIZED.unpack_from(data, offset)
+            keys = data[offset + _OVERSIZED.size : end]
+            yield OversizedRevision(revision, Oversized(keys[:key_bytes], keys[key_bytes:]), request_id)
         else:
             assert kind == Item.GAP, f"an item of the event stream has kind {kind}"
             (start,) = _GAP.unpack_from(data, offset)

@@ -9,6 +9,8 @@ import struct
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from kvorum.base.runtime.memory import shares
+
 
 class Process(IntEnum):
     """Process addresses. Front i is `FRONT + i`, for up to 64 fronts."""
@@ -129,8 +131,10 @@ PAUSE: Final = b"\x01"
 RESUME: Final = b"\x00"
 """Section payloads with which a receiver stops and restarts one keyspace's events. The link's credit would stop all."""
 
-PAUSE_BYTES: Final = 16 << 20
-"""The unprocessed events of one keyspace at which a receiver pauses it."""
+
+def pause_bytes() -> int:
+    """The unprocessed events of one keyspace at which a receiver pauses it."""
+    return shares.events // 4
 
 
 def split_sections(frame: bytes) -> list[tuple[int, bytes, int]]:

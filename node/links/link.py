@@ -14,8 +14,6 @@ UNBOUNDED: Final = 1 << 62
 
 MIB: Final = 1 << 20
 
-WINDOW_BYTES: Final = 32 * MIB
-"""The window of a bulk stream: over a second at full load, yet small relative to a member's memory."""
 
 PIECES_WINDOW_BYTES: Final = 1 * MIB
 """The window for large replies: about a millisecond of work, since small replies queue behind them."""
@@ -48,7 +46,7 @@ class Inlet:
 
     __slots__ = ("consumed", "granted", "next_grant_at", "position", "window_bytes")
 
-    def __init__(self, window_bytes: int = WINDOW_BYTES) -> None:
+    def __init__(self, window_bytes: int) -> None:
         self.window_bytes = window_bytes
         self.position = 0
         self.consumed = 0

@@ -15,9 +15,10 @@ from typing import Final, NamedTuple
 import zmq
 
 from kvorum.base.runtime.lifeline import Lifeline
+from kvorum.base.runtime.memory import shares
 from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind
 from kvorum.node.links.inbox import DatagramReceiver, DatagramSender, Inbox, Sender
-from kvorum.node.links.link import PIECES_WINDOW_BYTES, UNBOUNDED, WINDOW_BYTES, Inlet, Outlet
+from kvorum.node.links.link import PIECES_WINDOW_BYTES, UNBOUNDED, Inlet, Outlet
 from kvorum.node.links.shared_frames import FrameBuffers
 
 CREDIT: Final = struct.Struct("<BxxxxxxxQ")  # kind of the stream, bytes granted in total
@@ -102,7 +103,7 @@ class Links:
     def inlet(self, sender: int, kind: int) -> Inlet:
         inlet = self._inlets.get((sender, kind))
         if inlet is None:
-            inlet = self._inlets[sender, kind] = Inlet(PIECES_WINDOW_BYTES if kind == Kind.PIECES else WINDOW_BYTES)
+            inlet = self._inlets[sender, kind] = Inlet(PIECES_WINDOW_BYTES if kind == Kind.PIECES else shares.link)
         return inlet
 
     def send(self, to: int, kind: int, payload: bytes) -> None:

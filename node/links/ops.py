@@ -167,6 +167,7 @@ class Op(IntEnum):
     V2_READ = OpSpec(96, ANY_STATE | CLUSTER_ONLY | NO_TIMEOUT)  # `V2Machine.read` checks the state
     SHARE_RATES = OpSpec(100, ANY_STATE | CLUSTER_ONLY | FORWARDABLE, waits_for=CALLER)
     USAGE = OpSpec(101, rpc=methods.USAGE)
+    REVISION_EVENTS = OpSpec(102, ANY_STATE | NO_TIMEOUT)  # reply: a header, then a watch's `events` of one revision
     REPORT_BACKUP = OpSpec(110, ANY_STATE | CLUSTER_ONLY, methods.OPERATOR_REPORT_BACKUP, waits_for=CALLER)
 
 

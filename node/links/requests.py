@@ -56,8 +56,15 @@ DEFERRABLE: Final = 2
 """Flag of a READ: apply responds with DEFERRED instead of building a large reply. A RANGE_STREAM with it is
 flow-controlled by STREAM_CREDIT."""
 
-STREAM_CREDIT: Final = struct.Struct("<Q?")
-"""Body of that op: the sequence of a RANGE_STREAM, and whether it may send one more message or is cancelled."""
+STREAM_CREDIT: Final = struct.Struct("<QI")
+"""Body of that op: the sequence of a request, and its new credits. With 0 it is cancelled."""
+
+CREDIT_BYTES: Final = 512 << 10
+CREDIT_WINDOW: Final = 2
+"""A credit allows one message of a RANGE_STREAM, or this many bytes of a reply in pieces. Each starts with two."""
+
+REVISION_EVENTS: Final = struct.Struct("<qBI")
+"""Body of that op: the revision, the watch's flags and the length of its key. The key and the range's end follow."""
 
 REPLY: Final = struct.Struct("<QIB")
 """Sequence, length of the body, gRPC code; the code has MORE added when this is not the last reply to the request."""

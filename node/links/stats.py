@@ -11,6 +11,7 @@ from typing import Any, Final
 from kvorum.base.runtime.collector import COLLECTED
 from kvorum.base.telemetry.series import MetricValues as MetricValues
 from kvorum.base.telemetry.series import Series, SeriesType, counter, gauge
+from kvorum.base.wire.budgets.clients import MEMORY_SERIES
 
 
 class Histogram:
@@ -277,6 +278,7 @@ _FRONT: Final = (
 
 _MEMBER: Final = (
     COLLECTED,
+    *MEMORY_SERIES,
     counter("kvorum_log_dropped_lines_total", "Log lines dropped because an output was full, closed or not read."),
     counter("kvorum_audit_log_dropped_records_total", "Audit records lost because the file was unwritable or slow."),
     counter("kvorum_audit_log_write_errors_total", "Failed attempts to write the audit log."),

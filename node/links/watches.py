@@ -13,6 +13,7 @@ request. DELIVERIES items are in revision order:
     BEHIND     all groups are dissolved, and each registration catches up from its position
     COMPACTED  a registration is cancelled: its next revision is compacted
     FAILED     a registration is cancelled: the store cannot read its next revision
+    OVERSIZED  registrations are cancelled: the front reads their next revision from apply, and registers them again
     PART       the next encoded events of a large EVENTS or CAUGHT_UP item, which follows with the rest
 
 COMPLETED, LIVE and CAUGHT_UP carry the revision up to which all live groups are served; EVENTS implies the previous
@@ -49,6 +50,7 @@ class WatchDelivery(IntEnum):
     COMPACTED = 6
     FAILED = 7
     PART = 8
+    OVERSIZED = 9
 
 
 class Create(NamedTuple):
@@ -128,6 +130,14 @@ def encode_caught_up(served: int, current: int, handles: list[int], event_count:
     count = len(handles)
     head = ITEM.pack(WatchDelivery.CAUGHT_UP, count, event_count, 8 + 8 * count + events_bytes, served)
     return head + struct.pack(f"<{count + 1}Q", current, *handles)
+
+
+def encode_oversized(revision: int, current: int, handles: list[int]) -> bytes:
+    """An OVERSIZED item. `current` is the revision up to which the live groups are served."""
+    count = len(handles)
+    return ITEM.pack(WatchDelivery.OVERSIZED, count, 0, 8 + 8 * count, revision) + struct.pack(
+        f"<{count + 1}Q", current, *handles
+    )
 
 
 def encode_events_part(events: bytes) -> bytes:

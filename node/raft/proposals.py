@@ -10,13 +10,11 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.links.requests import iter_batches
 
 ENTRY_BYTES: Final = 1 << 20
 """An entry holds batches up to this size, unless one batch alone is larger."""
-
-MAX_HELD_BYTES: Final = 64 << 20
-"""Limit on proposals waiting for a leader; further ones are rejected."""
 
 
 class QueuedBatch(NamedTuple):
@@ -41,7 +39,7 @@ class ProposalQueue:
 
     def enqueue(self, batch: QueuedBatch) -> bool:
         """Queues a batch; returns False if the queue is full."""
-        if self.queued_bytes >= MAX_HELD_BYTES:
+        if self.queued_bytes >= shares.proposals:
             return False
         self._queue.append(batch)
         self.queued_bytes += len(batch.data)

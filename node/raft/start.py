@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.base.runtime.lifeline import Lifeline
+from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.log import Level, Logger
 from kvorum.node.capabilities import KEYSPACES, REPLICATION, required_by
 from kvorum.node.config import Config
@@ -43,11 +44,7 @@ NO_INCARNATION: Final = 0
 
 MAX_MESSAGE_BYTES: Final = 1 << 20
 MAX_INFLIGHT_MESSAGES: Final = 256
-MAX_INFLIGHT_BYTES: Final = 16 << 20
-"""Per follower: half the transport's queue limit, so that nothing is normally dropped. It saturates 1 Gbit/s at an RTT
-of 100 ms."""
 
-MAX_UNCOMMITTED_BYTES: Final = 64 << 20
 
 RETRY_S: Final = 1.0
 """Retry interval for opening the WAL on a full disk."""
@@ -188,9 +185,11 @@ def core_config(config: Config, member_id: int, applied: int) -> RaftConfig:
         async_storage_writes=True,
         applied=applied,
         max_message_bytes=MAX_MESSAGE_BYTES,
-        max_uncommitted_bytes=MAX_UNCOMMITTED_BYTES,
+        max_uncommitted_bytes=shares.proposals,
         max_inflight_messages=MAX_INFLIGHT_MESSAGES,
-        max_inflight_bytes=MAX_INFLIGHT_BYTES,
+        # Half the transport's queue limit, so that nothing is normally dropped. At its full size, it saturates
+        # 1 Gbit/s at an RTT of 100 ms.
+        max_inflight_bytes=shares.replication // 2,
         check_quorum=True,
         pre_vote=config.pre_vote,
         quiet_commits=True,

@@ -15,6 +15,7 @@ import orjson
 
 from kvorum.base.net.urls import Url
 from kvorum.base.protocol.limits import V2_FORM_FACTOR
+from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire.exchange import JSON, Request
 from kvorum.node.v2proxy import headers
@@ -26,8 +27,6 @@ BODY_MAX_BYTES: Final = 10 << 20
 """One request's body, which is buffered so that a slow client holds no connection to a member. It is etcd's limit on a
 form, and grows with --max-request-bytes. If exceeded: 413."""
 
-BODIES_MAX_BYTES: Final = 128 << 20
-"""The bodies of all open requests. If exceeded: 503."""
 
 LOOP_DETECTED: Final = 508
 READ_METHODS: Final = ("GET", "HEAD")
@@ -113,7 +112,7 @@ class Forwarder:
                         413, "request_too_large", f"proxy: the request body exceeds {self._body_max_bytes} bytes"
                     )
                 )
-            elif self._buffered_bytes + len(chunk) > max(BODIES_MAX_BYTES, self._body_max_bytes):
+            elif self._buffered_bytes + len(chunk) > max(shares.input, self._body_max_bytes):
                 finish(ProxyError(503, "overloaded", "proxy: too many large requests in flight"))
             elif not received.done():
                 body.extend(chunk)

@@ -217,11 +217,12 @@ class Lane:
         largest.position = end + 1
         buckets[end + 1] = largest
 
-    def take_at(self, position: int) -> list[Watcher]:
+    def at(self, position: int) -> list[Watcher]:
         bucket = self._buckets.get(position)
-        if bucket is None:
-            return []
-        members = list(bucket.members)
+        return [] if bucket is None else list(bucket.members)
+
+    def take_at(self, position: int) -> list[Watcher]:
+        members = self.at(position)
         for watcher in members:
             self.remove(watcher)
         return members

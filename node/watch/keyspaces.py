@@ -13,15 +13,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from kvorum.node.links.frames import PAUSE, PAUSE_BYTES, RESUME, SECTION, Frame, Kind, Process, split_sections
+from kvorum.base.runtime.memory import shares
+from kvorum.node.links.frames import PAUSE, RESUME, SECTION, Frame, Kind, Process, pause_bytes, split_sections
 from kvorum.node.links.link import Streams
 from kvorum.node.links.requests import DEFAULT_KEYSPACE_ID
 from kvorum.node.watch.outbox import FRAME_BYTES, Pieces
 from kvorum.node.watch.registry import Registry
-from kvorum.node.watch.ring import RING_BYTES
-
-RINGS_BYTES: Final = 2 * RING_BYTES
-"""The named keyspaces' ring buffers together. The default keyspace's does not shrink for them."""
 
 SWEEP_INTERVAL_S: Final = 5.0
 """Idle registries run this often, to unsubscribe from events. Unused ones are then dropped."""
@@ -80,7 +77,7 @@ class KeyspaceRegistries:
         self._due: dict[int, None] = {}
         self._backlogs: dict[int, int] = {}  # bytes received since the registry last had no backlog
         self._requests: list[bytes] = []
-        self._ring_bytes = RING_BYTES
+        self._ring_bytes = shares.recent_events
         self._sweep_at = 0.0
 
     def on_events(self, frame: Frame) -> None:
@@ -93,7 +90,7 @@ class KeyspaceRegistries:
                 if registry.has_backlog:
                     before = self._backlogs.get(keyspace_id, 0)
                     self._backlogs[keyspace_id] = before + size_bytes
-                    if before < PAUSE_BYTES <= before + size_bytes:
+                    if before < pause_bytes() <= before + size_bytes:
                         self._send_request(keyspace_id, PAUSE)
             elif keyspace_id in self.registries:  # deleted: apply has notified the fronts
                 self._drop(keyspace_id)
@@ -133,7 +130,7 @@ class KeyspaceRegistries:
             if (registry := self.registries.get(keyspace_id)) is not None:
                 if registry.run_once(now_s):
                     self._due[keyspace_id] = None
-                if keyspace_id in backlogs and not registry.has_backlog and backlogs.pop(keyspace_id) >= PAUSE_BYTES:
+                if keyspace_id in backlogs and not registry.has_backlog and backlogs.pop(keyspace_id) >= pause_bytes():
                     self._send_request(keyspace_id, RESUME)
                 if is_sweep and registry.is_unused:
                     self._drop(keyspace_id)
@@ -147,7 +144,7 @@ class KeyspaceRegistries:
 
     def _registry(self, keyspace_id: int) -> Registry:
         if keyspace_id not in self.registries:
-            ring_bytes = RING_BYTES if keyspace_id == DEFAULT_KEYSPACE_ID else self._ring_bytes
+            ring_bytes = shares.recent_events if keyspace_id == DEFAULT_KEYSPACE_ID else self._ring_bytes
             self.registries[keyspace_id] = Registry(partial(self._send_request, keyspace_id), ring_bytes)
             self._resize_rings()
         return self.registries[keyspace_id]
@@ -165,7 +162,9 @@ class KeyspaceRegistries:
         self._resize_rings()
 
     def _resize_rings(self) -> None:
-        ring_bytes = RINGS_BYTES >> (len(self.registries) - (DEFAULT_KEYSPACE_ID in self.registries)).bit_length()
+        """The named keyspaces' ring buffers have two shares together. The default keyspace's does not shrink."""
+        named = len(self.registries) - (DEFAULT_KEYSPACE_ID in self.registries)
+        ring_bytes = 2 * shares.recent_events >> named.bit_length()
         if ring_bytes != self._ring_bytes:
             self._ring_bytes = ring_bytes
             for keyspace_id in self.registries.keys() - {DEFAULT_KEYSPACE_ID}:

@@ -31,6 +31,7 @@ from kvorum.node.links.events import (
     HistoryRequest,
     Marker,
     MarkerRequest,
+    OversizedRevision,
     Part,
     Revision,
     RevisionChanges,
@@ -46,12 +47,13 @@ from kvorum.node.links.watches import (
     encode_events,
     encode_failed,
     encode_live,
+    encode_oversized,
 )
 from kvorum.node.watch.catchup import MAX_REVISIONS, SLICE_BYTES, Lane
 from kvorum.node.watch.groups import Groups
 from kvorum.node.watch.large import SLICE_EVENTS, LargeRevision, Steps
 from kvorum.node.watch.outbox import Outbox, Pieces
-from kvorum.node.watch.ring import RING_BYTES, Ring
+from kvorum.node.watch.ring import Ring
 from kvorum.node.watch.watcher import FrontWatches, Group, Phase, Watcher
 
 MAX_RANGES: Final = 16
@@ -67,7 +69,7 @@ LINGER_S: Final = 10.0
 class Registry:
     """The watches of one keyspace. `send_request(payload)` sends a WATCH_REQUEST to apply."""
 
-    def __init__(self, send_request: Callable[[bytes], None], ring_bytes: int = RING_BYTES) -> None:
+    def __init__(self, send_request: Callable[[bytes], None], ring_bytes: int) -> None:
         self._send_request = send_request
         self._fronts: dict[int, FrontWatches] = {}
         self._groups = Groups()
@@ -204,6 +206,8 @@ class Registry:
                     self._on_marker(item)
                 elif type(item) is History:
                     self._on_history(item)
+                elif type(item) is OversizedRevision:
+                    self._on_oversized(item)
                 else:
                     assert type(item) is Gap
                     self._on_gap(item)
@@ -250,6 +254,32 @@ class Registry:
         self.revision = large.revision
         self.events += len(large)
 
+    def _on_oversized(self, item: OversizedRevision) -> None:
+        """Hands the watchers that may have events in the revision back to their fronts. The others pass it."""
+        revision, keys, request_id = item
+        if request_id:
+            assert request_id == self._history_request
+            self._history_request = 0
+            watchers = self._history_lane.at(revision)
+        else:
+            assert revision == self.revision + 1, f"the events of revision {self.revision + 1} did not come"
+            self._activate_future(revision)
+            watchers = [
+                one for front in self._fronts.values() for group in front.groups.values() for one in group.members
+            ]
+        handles: dict[FrontWatches, list[int]] = {}
+        for watcher in watchers:
+            if keys.overlaps(*watcher.key_range):
+                handles.setdefault(watcher.front, []).append(watcher.handle)
+                self._remove_watcher(watcher)
+        for front, of_front in handles.items():
+            front.outbox.push(encode_oversized(revision, self.revision, of_front))
+        if request_id:
+            self._catch_up(self._history_lane, revision, revision, [])
+            self._assign_queued()
+        else:  # the ring cannot serve it, so those that are behind continue from history
+            self._skip_to(revision)
+
     def _release_large(self) -> None:
         if self._large is not None:
             self._released.append(self._large)
@@ -281,7 +311,7 @@ class Registry:
             self._assign_phase(watcher)
 
     def _skip_to(self, revision: int) -> None:
-        """Resumes the stream after `revision`. No watcher may be live."""
+        """Resumes the stream after `revision`. Live watchers must have no events up to there."""
         self._ring.reset(revision)
         self.revision = revision
         for watcher in self._ring_lane.take_below(revision + 1):

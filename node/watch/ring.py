@@ -6,8 +6,6 @@ from typing import Final
 
 from kvorum.node.links.events import RevisionChanges
 
-RING_BYTES: Final = 16 << 20
-
 _TRIM_BATCH: Final = 1024
 """Evicted entries are removed from the list in batches of this size."""
 
@@ -23,7 +21,7 @@ class Ring:
 
     __slots__ = ("_entries", "_evicted", "_sizes", "first", "first_with_prev", "limit_bytes", "size_bytes")
 
-    def __init__(self, limit_bytes: int = RING_BYTES) -> None:
+    def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
         self.first = 1
         self.first_with_prev = 1

@@ -157,6 +157,14 @@ groups:
           summary: '{{ $labels.cluster }}: {{ $labels.instance }} cannot write its audit log, or drops records'
           description: Requests continue. Check the disk of `--audit-log-path`; the server's log has the error.
 
+      - alert: KvorumMemoryPressure
+        expr: kvorum_memory_pressure{job=~"etcd|kvorum-proxy"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: {{ $labels.instance }} is short of memory for {{ $labels.purpose }}'
+          description: Heavy calls wait or are rejected. Raise `--memory-limit`, or find the clients that cause the load.
+
       - alert: KvorumDescriptors
         expr: process_open_fds{job=~"etcd|kvorum-proxy"} / process_max_fds{job=~"etcd|kvorum-proxy"} > 0.8
         for: 5m

@@ -156,12 +156,17 @@ class Invalidator:
             cache.observe_revision(header_revision(message))
             return
         if len(message) > MAX_VISITED_BYTES:
-            cache.observe_range(b"\0", b"\0", header_revision(message))
-            cache.observe_revision(header_revision(message))
+            self.on_unvisited(message)
             return
         for event in WatchResponse.FromString(message).events:
             cache.observe_key(event.kv.key, event.kv.mod_revision)
             cache.observe_revision(event.kv.mod_revision)
+
+    def on_unvisited(self, start: bytes) -> None:
+        """Handles a response, of which this is at least the start, as a change of all keys."""
+        self.terms.head = start[:HEAD_BYTES]
+        self.cache.observe_range(b"\0", b"\0", header_revision(start))
+        self.cache.observe_revision(header_revision(start))
 
     def on_reply(self, path: str, request: bytes, reply: bytes) -> None:
         """Handles the response to any call but Range, with full keys."""

@@ -21,6 +21,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum.base.protocol.methods import TXN
 from kvorum.base.protocol.ranges import FROM_KEY
+from kvorum.base.runtime.memory import shares
 from kvorum.base.timers import Timer
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER, Code
@@ -55,6 +56,11 @@ MAX_MISSES: Final = 2
 _TRANSIENT_CODES: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
 """A check that fails with these fails its calls: forwarding them all would overload the member. After the first
 UNAVAILABLE they share a read instead, because the transport retries a read at another endpoint, but no transaction."""
+
+
+def max_response_bytes() -> int:
+    """A larger response is neither collected nor shared."""
+    return min(MAX_RESPONSE_BYTES, shares.lists // 2)
 
 
 def is_shareable(request: bytes) -> bool:
@@ -212,13 +218,13 @@ class SharedList:
         self._reading = None
         self._read_next(may_query_version=False)
 
-    def on_read(self, pieces: list[bytes]) -> None:
-        """The sender has its response, which is these pieces; none after an error."""
+    def on_read(self, pieces: list[bytes], *, is_too_large: bool = False) -> None:
+        """The sender has its response, which is these pieces; none after an error, or if it is too large."""
         assert self._reading
         sender, *others = self._reading
         self._reading = None
         caller = sender.call.caller
-        self._is_too_large = sum(map(len, pieces)) > MAX_RESPONSE_BYTES
+        self._is_too_large = is_too_large or sum(map(len, pieces)) > max_response_bytes()
         result = None
         if pieces and (others or self._is_popular) and not self._is_too_large:
             result = _parse_result(b"".join(pieces))
@@ -229,7 +235,7 @@ class SharedList:
                 self._send(waiter, result, result.header, result.revision)
             elif result is not None:
                 self._check(waiter, result, is_fresh=True)
-            elif pieces or waiter.has_failed:
+            elif pieces or is_too_large or waiter.has_failed:
                 waiter.call.forward()
             else:  # the cause may be the sender's own: its token, deadline or budget
                 waiter.has_failed = True

@@ -23,10 +23,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvorum.base.protocol.ranges import covers, overlap
+from kvorum.base.runtime.memory import shares
 from kvorum.proxy.cache.shared import SharedInvalidations
-
-CACHE_BYTES: Final = 64 << 20
-"""Cache capacity, counting requests, responses and `ENTRY_BYTES` per entry."""
 
 ENTRY_BYTES: Final = 700
 """Overhead per entry: 580 bytes measured with 40,000 single-key entries, plus headroom for table growth."""
@@ -87,8 +85,8 @@ class CachedReply:
 class CachePool:
     """One capacity for the caches of all keyspaces. The cache that was filled least recently is evicted first."""
 
-    def __init__(self, max_bytes: int = CACHE_BYTES) -> None:
-        self._max_bytes = max_bytes
+    def __init__(self, max_bytes: int = 0) -> None:
+        self._max_bytes = max_bytes or shares.range_cache
         self._caches: OrderedDict[RangeCache, None] = OrderedDict()
         self.size_bytes = 0
 
@@ -110,10 +108,11 @@ class RangeCache:
     """One worker's range cache. As in the API, an empty range end means a single key and a zero byte means no end."""
 
     def __init__(
-        self, size_bytes: int = CACHE_BYTES, shared: SharedInvalidations | None = None, pool: CachePool | None = None
+        self, size_bytes: int = 0, shared: SharedInvalidations | None = None, pool: CachePool | None = None
     ) -> None:
-        """`shared` holds the other workers' invalidations; None with a single worker."""
-        self._max_bytes = size_bytes
+        """`shared` holds the other workers' invalidations; None with a single worker. The size counts requests,
+        responses and `ENTRY_BYTES` per entry; 0 is the cache's share of memory."""
+        self._max_bytes = size_bytes or shares.range_cache
         self._shared = shared
         self._pool = pool
         self._seen_clears = 0

@@ -5,32 +5,35 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from kvorum.base.protocol.methods import CAMPAIGN, LOCK, RANGE, RANGE_STREAM, WATCH
+from kvorum.base.runtime.memory import shares
 from kvorum.base.upstream.interfaces import SentCall, Transport
+from kvorum.base.wire.budgets.output import SMALL_BYTES
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import (
     CANCELLED_TEXT,
     CallHandler,
+    ClientCall,
     ClientStream,
     Fields,
     PieceConsumer,
     PieceReceiver,
     UnaryDone,
+    piece_consumer,
 )
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.reply_budget import LARGE_REPLY_BYTES, is_call_closed
+from kvorum.base.wire.grpc.reply_budget import is_call_closed
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.routes import StreamOpen, UnaryHandler
 from kvorum.errors import ApiError, Code
 from kvorum.proxy import calls
 from kvorum.proxy.cache.invalidation import ON_SUCCESS, Invalidator, header_revision, is_serializable, to_linearizable
-from kvorum.proxy.cache.lists import SharedList, SharedLists, is_shareable
-from kvorum.proxy.cache.range_cache import CACHE_BYTES, MAX_SHARE
+from kvorum.proxy.cache.lists import SharedList, SharedLists, is_shareable, max_response_bytes
+from kvorum.proxy.cache.range_cache import MAX_SHARE
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.large_reads import BudgetedCall, LargeReads
-from kvorum.proxy.namespaces.range_chunks import RangeChunks
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
 
 _OBSERVED_STREAMS: Final = frozenset({RANGE_STREAM, LOCK, CAMPAIGN})
@@ -52,7 +55,7 @@ class InvalidatingUpstream:
         timeout_s: float | None = None,
     ) -> SentCall | None:
         if path in ON_SUCCESS:
-            done = partial(self._on_response, path, message, done)
+            done = _CallObserver(self._invalidator, path, message, done)
         return self._upstream.call(path, message, done, metadata, timeout_s)
 
     def open(
@@ -68,12 +71,42 @@ class InvalidatingUpstream:
             handler = _StreamObserver(self._invalidator, path, handler)
         return self._upstream.open(path, handler, metadata, timeout_s)
 
-    def _on_response(self, path: str, request: bytes, done: UnaryDone, code: int, text: str, reply: bytes) -> None:
+
+class _Observer(PieceReceiver):
+    """Passes pieces through. The keys of such a message are not visited: any may have changed."""
+
+    __slots__ = ("_invalidator", "_is_first_piece", "_receiver")
+
+    _invalidator: Invalidator
+    _receiver: Any
+
+    def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
+        consume = piece_consumer(self._receiver, call, size_bytes)
+        self._is_first_piece = True
+        return None if consume is None else partial(self._on_piece, consume)
+
+    def _on_piece(self, consume: PieceConsumer, piece: bytes, is_last: bool) -> None:
+        if self._is_first_piece:
+            self._is_first_piece = False
+            self._invalidator.on_unvisited(piece)
+        consume(piece, is_last)
+
+
+class _CallObserver(_Observer):
+    __slots__ = ("_path", "_request")
+
+    def __init__(self, invalidator: Invalidator, path: str, request: bytes, done: UnaryDone) -> None:
+        self._invalidator = invalidator
+        self._path = path
+        self._request = request
+        self._receiver = done
+
+    def __call__(self, code: int, text: str, reply: bytes) -> None:
         if code:
-            self._invalidator.on_failure(path, request, code, text)
-        else:
-            self._invalidator.on_reply(path, request, reply)
-        done(code, text, reply)
+            self._invalidator.on_failure(self._path, self._request, code, text)
+        elif reply:  # otherwise it arrived in pieces
+            self._invalidator.on_reply(self._path, self._request, reply)
+        self._receiver(code, text, reply)
 
 
 class _StreamObserver:
@@ -94,18 +127,16 @@ class _StreamObserver:
         self._handler.on_end(code, text, trailers)
 
 
-class _WatchObserver:
+class _WatchObserver(_Observer):
     def __init__(self, invalidator: Invalidator, handler: CallHandler) -> None:
         self._invalidator = invalidator
-        self._handler = handler
+        self._receiver = handler
         self.on_writable = handler.on_writable
+        self.on_end = handler.on_end
 
     def on_message(self, message: bytes) -> None:
         self._invalidator.on_events(message)
-        self._handler.on_message(message)
-
-    def on_end(self, code: int, text: str, trailers: codec.Metadata) -> None:
-        self._handler.on_end(code, text, trailers)
+        self._receiver.on_message(message)
 
 
 def can_share_cache(caller: Caller) -> bool:
@@ -178,7 +209,7 @@ class CachedReads:
         elif self._ordered and not caller.hasleader:
             serializable = is_serializable(message)
         call = _RangeCall(self._reads, connection, stream_id, head, caller, request, response_filter)
-        call.invalidator, call.message, call.pieces, call.shared = invalidator, message, None, None
+        call.invalidator, call.message, call.shared = invalidator, message, None
         call.min_revision = invalidator.cache.max_revision if serializable and self._ordered else 0
         if is_shareable(request):
             call.cancel_if_abandoned()
@@ -188,8 +219,8 @@ class CachedReads:
             call.send()
 
 
-class _RangeCall(BudgetedCall, PieceReceiver):
-    __slots__ = ("invalidator", "message", "min_revision", "pieces", "shared")
+class _RangeCall(BudgetedCall):
+    __slots__ = ("collected", "invalidator", "message", "min_revision", "shared")
 
     path = RANGE
     invalidator: Invalidator
@@ -197,7 +228,7 @@ class _RangeCall(BudgetedCall, PieceReceiver):
     """The request as the client sent it."""
     min_revision: int
     """A reply with a lower revision is stale."""
-    pieces: RangeChunks | None
+    collected: list[bytes]
     shared: SharedList | None
     """Other calls that wait for this one's response."""
 
@@ -249,34 +280,44 @@ class _RangeCall(BudgetedCall, PieceReceiver):
         if not self._has_slot:  # the others must not wait for this client's share of the budget
             self._share([])
 
-    def receive_pieces(self, size_bytes: int) -> PieceConsumer:
-        self._record_size(size_bytes)
-        self._has_slot = self._has_slot or self._reads.budget.acquire(self._client, self._connection)
-        self.pieces = RangeChunks(self._response_filter)
-        return self._consume
-
-    def _consume(self, data: bytes | memoryview) -> None:
-        if not self._has_slot:
+    def _on_piece(self, call: ClientCall, size_bytes: int, piece: bytes, is_last: bool) -> None:
+        """A response that may be shared or cached is collected."""
+        if size_bytes > max_response_bytes():
+            super()._on_piece(call, size_bytes, piece, is_last)
+        elif not self._has_slot:
             raise codec.MessageError(Code.CANCELLED, CANCELLED_TEXT)
-        assert self.pieces is not None
-        try:
-            self.pieces.feed(data)
-        except ApiError as error:
-            raise codec.MessageError(Code(error.status.code), error.status.message) from None
+        else:
+            assert self._pieces is not None
+            if piece := self._pieces.filter(piece, is_last):
+                self.collected.append(piece)
+
+    def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
+        self.collected = []  # also after a retry at another member
+        if size_bytes > max_response_bytes() and self.shared is not None:
+            shared, self.shared = self.shared, None
+            shared.on_read([], is_too_large=True)
+        return super().receive_pieces(call, size_bytes)
+
+    def _may_begin(self, first_piece: bytes) -> bool:
+        if self._has_slot and header_revision(first_piece) < self.min_revision:
+            self.min_revision, self._request = 0, to_linearizable(self._request)
+            self._release_slot()  # it waits again
+        elif self._has_slot:
+            self.invalidator.on_unvisited(first_piece)
+        return self._has_slot
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:
         self._sent = None  # it holds the response
-        if self.pieces is not None:
-            pieces, self.pieces = self.pieces, None
-            if not self._has_slot:
-                self.defer()
+        if self._pieces is not None:
+            collected, self.collected = self.collected, []
+            if self._finish_pieces(code, text):
                 return
-            if not code and not reply:  # otherwise it failed, or a retry at another member arrived unchunked
-                self._on_pieces(pieces)
+            if not code and not reply:  # otherwise it failed, or a retry at another member arrived whole
+                self._on_pieces(collected)
                 return
         if self.min_revision and not code and header_revision(reply) < self.min_revision:
             self._send_linearizable()
-        elif len(reply) <= LARGE_REPLY_BYTES and not self._has_slot:
+        elif len(reply) <= SMALL_BYTES and not self._has_slot:
             self._respond(code, text, reply)
         else:
             super().__call__(code, text, reply)
@@ -304,12 +345,7 @@ class _RangeCall(BudgetedCall, PieceReceiver):
         if self.shared is not None:
             self._share([] if client_reply is None else [client_reply])
 
-    def _on_pieces(self, received: RangeChunks) -> None:
-        try:
-            pieces = received.finish()
-        except ApiError as error:
-            self(*error.status, b"")
-            return
+    def _on_pieces(self, pieces: list[bytes]) -> None:
         if header_revision(pieces[0]) < self.min_revision:
             self._send_linearizable()
             return
@@ -317,12 +353,12 @@ class _RangeCall(BudgetedCall, PieceReceiver):
         if self._response_filter is not None:
             self._response_filter.end(0)
         size_bytes = sum(map(len, pieces))
-        if connection.grpc_connection is not None and connection.begin_reply(stream_id, size_bytes):
+        if connection.begin_reply(stream_id, size_bytes):
             for number, piece in enumerate(pieces, 1):
                 connection.reply_piece(stream_id, memoryview(piece), number == len(pieces))
         else:
             connection.reply(stream_id, b"".join(pieces))
-        is_cached = can_share_cache(caller) and size_bytes <= CACHE_BYTES // MAX_SHARE
+        is_cached = can_share_cache(caller) and size_bytes <= shares.range_cache // MAX_SHARE
         client_reply = b"".join(pieces) if is_cached else b""
         self.invalidator.on_range(
             caller.prefix,
@@ -333,7 +369,7 @@ class _RangeCall(BudgetedCall, PieceReceiver):
             time.monotonic(),
             is_shareable=is_cached,
         )
-        self._charge_reply()
+        self._charge_reply(size_bytes)
         self._share(pieces)
 
 

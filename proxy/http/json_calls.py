@@ -36,6 +36,17 @@ class JsonConnection(Sink):
         assert self._sink is not None
         self._sink.reply(stream_id, message)
 
+    def begin_reply(self, stream_id: int, size_bytes: int) -> bool:
+        return self._sink is not None and self._sink.begin_reply(stream_id, size_bytes)
+
+    def reply_piece(self, stream_id: int, piece: memoryview, is_last: bool) -> None:
+        assert self._sink is not None
+        self._sink.reply_piece(stream_id, piece, is_last)
+
+    def when_writable(self, stream_id: int, callback: Callable[[], None]) -> None:
+        assert self._sink is not None
+        self._sink.when_writable(stream_id, callback)
+
     def fail(self, stream_id: int, code: int, text: str) -> None:
         assert self._sink is not None
         self._sink.fail(stream_id, code, text)

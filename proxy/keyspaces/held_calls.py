@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum import errors
+from kvorum.base.runtime.memory import shares
 from kvorum.base.timers import CallLater
 from kvorum.errors import Status
 from kvorum.proxy.namespaces.response_filter import Retry
 
 KEYSPACE_BYTES: Final = 16 << 20
-WORKER_BYTES: Final = 256 << 20
 CALL_BYTES: Final = 2048
 """A call counts as its request plus this overhead."""
 
@@ -47,7 +47,7 @@ class HeldCalls:
     def hold(self, retry: Retry, size_bytes: int, deadline: float, error: Status) -> None:
         """`retry` gets None, or `error` at `deadline`; never within this call."""
         size_bytes += CALL_BYTES
-        if self._size_bytes >= KEYSPACE_BYTES or self._total.size_bytes >= WORKER_BYTES:
+        if self._size_bytes >= KEYSPACE_BYTES or self._total.size_bytes >= shares.queues:
             self._call_later(0, lambda: retry(errors.REQUEST_TOO_MANY_REQUESTS))
             return
         self._calls.append((retry, size_bytes, deadline, error))

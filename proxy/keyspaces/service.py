@@ -200,7 +200,9 @@ class KeyspaceService:
             self._first_poll_until = self._loop.time() + FIRST_POLL_S
             self._loop.call_later(FIRST_POLL_S, self._end_first_poll)
         for name in desired.keys() - self._clusters.keys():
-            cluster = self._clusters[name] = Cluster(desired[name], self._worker.config, self._logger, self._on_polled)
+            cluster = self._clusters[name] = Cluster(
+                desired[name], self._worker.config, self._logger, self._pools.budgets.output, self._on_polled
+            )
             for keyspace, copies in polled:  # or an older or unrelated copy would win until the first poll
                 route = copies[0].route
                 if route.cluster == name or route.cluster_id == ids.get(name):

@@ -18,6 +18,7 @@ from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import (
     CallHandler,
+    ClientCall,
     ClientStream,
     Fields,
     PieceConsumer,
@@ -161,6 +162,7 @@ class _Call(PieceReceiver):
 
     __slots__ = (
         "_done",
+        "_has_pieces",
         "_message",
         "_metadata",
         "_path",
@@ -188,13 +190,15 @@ class _Call(PieceReceiver):
         self._timeout_s = timeout_s
         self._started_at = time.monotonic()
         self._sent: WindowCall | None = None
+        self._has_pieces = False
 
     def abandon(self) -> None:
         if self._sent is not None:
             self._sent.abandon()
 
-    def receive_pieces(self, size_bytes: int) -> PieceConsumer | None:
-        return piece_consumer(self._done, size_bytes)
+    def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
+        self._has_pieces = True  # the client may have part of the response, so the call is not sent again
+        return piece_consumer(self._done, call, size_bytes)
 
     def send(self, timeout_s: float | None) -> None:
         cluster = self._transport.cluster
@@ -207,7 +211,7 @@ class _Call(PieceReceiver):
             )
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:
-        if not code or text not in REJECTIONS:
+        if not code or text not in REJECTIONS or self._has_pieces:
             self._finish(code, text, reply)
         elif self._paths is self._transport.paths:
             self._hold(text)
@@ -230,7 +234,7 @@ class _Call(PieceReceiver):
             self.send(None if self._timeout_s is None else self._timeout_s - elapsed_s)
 
 
-class _StreamObserver:
+class _StreamObserver(PieceReceiver):
     """Observes the end of a stream. Its owner opens it again after a rejection."""
 
     def __init__(self, transport: KeyspaceTransport, handler: CallHandler) -> None:
@@ -238,6 +242,9 @@ class _StreamObserver:
         self._handler = handler
         self.on_message: Callable[..., None] = handler.on_message
         self.on_writable = handler.on_writable
+
+    def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
+        return piece_consumer(self._handler, call, size_bytes)
 
     def on_end(self, code: int, text: str, trailers: codec.Metadata) -> None:
         self._transport.streams.pop(self, None)

@@ -8,7 +8,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvorum.base.upstream.replies import unmarshal_error_status
-from kvorum.errors import ApiError, Code, Status
+from kvorum.errors import UNDELIVERED, ApiError, Code, Status
 from kvorum.proxy.namespaces.calls import SERVER_STREAMS, UNARY, MethodRewrite, StripReply
 from kvorum.proxy.namespaces.namespace import ForeignKeyError, Namespace
 
@@ -40,6 +40,11 @@ class ResponseFilter:
         self._namespace = namespace
         self._strip = strip
 
+    @property
+    def parses(self) -> bool:
+        """Whether `reply` needs whole fields, and may shorten them."""
+        return self._strip is not None
+
     def reply(self, message: bytes) -> bytes:
         """The response for the client. Raises ApiError rather than leak keys from outside the namespace."""
         strip = self._strip
@@ -63,7 +68,7 @@ class ResponseFilter:
             except ApiError as error:
                 self.end(0)
                 return *error.status, b""
-        self.end(code)
+        self.end(Code.UNKNOWN if text.startswith(UNDELIVERED) else code)
         return code, text, message
 
 

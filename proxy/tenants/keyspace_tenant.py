@@ -109,6 +109,7 @@ class ReadMeter(ResponseFilter):
     __slots__ = ("_rate",)
 
     def __init__(self, rate: Rate) -> None:
+        self._strip = None
         self._rate = rate
 
     def reply(self, message: bytes) -> bytes:

@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 
 
 class Wire(ReplyStream, Protocol):
+    @property
+    def buffered_bytes(self) -> int: ...
+
     def try_send_framed(self, framed: bytes, messages: int, /) -> bool:
         """Sends framed messages if the stream is writable; returns whether it did."""
         ...
@@ -37,8 +40,9 @@ class CohortMember(Protocol):
     @property
     def wire(self) -> Wire: ...
 
-    def park(self, group: Group, ids: Ids, next_revision: int) -> None:
-        """Suspends watches that are in no other cohort, at the group's current round."""
+    def park(self, group: Group, ids: Ids, next_revision: int, *, is_oversized: bool = False) -> None:
+        """Suspends watches that are in no other cohort, at the group's current round. `is_oversized`: their next
+        response needs a relay."""
 
     def resume(self) -> None:
         """Lets parked watches join their groups, after a permission check if the round has changed."""
@@ -133,7 +137,18 @@ class CohortPhase(Enum):
 class Cohort:
     """Watches with the same spec and next revision. That is `next`, or for a live cohort the group's position + 1."""
 
-    __slots__ = ("auth_round", "group", "history", "members", "next", "phase", "shares", "size", "upstream")
+    __slots__ = (
+        "auth_round",
+        "group",
+        "history",
+        "is_oversized",
+        "members",
+        "next",
+        "phase",
+        "shares",
+        "size",
+        "upstream",
+    )
 
     def __init__(self, group: Group, phase: CohortPhase, next_revision: int) -> None:
         self.group = group
@@ -141,6 +156,7 @@ class Cohort:
         self.next = next_revision
         self.members: dict[CohortMember, Ids] = {}
         self.size = 0
+        self.is_oversized = False
         self.upstream: UpstreamWatch | None = None
         self.history: EventBuffer | None = None
         """The events that a lagging cohort has received, which extend the group's buffer once it has caught up."""

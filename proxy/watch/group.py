@@ -305,6 +305,30 @@ class Group:
             stream.park(self, skipped, batch.first)
         self._promote()
 
+    def on_oversized(self, behind: Cohort | None, first: int, last: int) -> None:
+        """The next response of a lagging cohort, or of the live watches, has these revisions and was discarded."""
+        if last < (self.position + 1 if behind is None else behind.next):
+            return
+        self.last_sent = max(self.last_sent, last)
+        if behind is None:
+            cohorts = [(self.position + 1, self.live), *self._take_future(last)]
+            self.position = last
+            self.buffer.clear(last)
+        else:
+            cohorts = [(behind.next, behind)]
+        streams: dict[CohortMember, None] = {}
+        self.users += 1  # delays the drop
+        for next_revision, cohort in cohorts:
+            for stream, ids in list(cohort.members.items()):
+                cohort.remove_stream(stream)
+                stream.park(self, ids, max(next_revision, first), is_oversized=True)
+                streams[stream] = None
+            self.drop_if_empty(cohort)
+        self._promote()
+        for stream in streams:
+            stream.resume()
+        self.release_users(1)
+
     def _deliver_to_future(self, batch: Batch) -> None:
         """Serves future cohorts whose start revision is before or within the batch."""
         within: list[Cohort] = []

@@ -106,7 +106,7 @@ class RangeObserver:
             self._end()
         return True
 
-    def park(self, group: Group, ids: Ids, next_revision: int) -> None:
+    def park(self, group: Group, ids: Ids, next_revision: int, *, is_oversized: bool = False) -> None:
         self.watches.clear()
         group.release_users(1)
         self._end()

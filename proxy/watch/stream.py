@@ -34,6 +34,7 @@ from kvorum.proxy.watch.batch import Batch, header_field
 from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Ids, Wire, fields_of
 from kvorum.proxy.watch.fairness import IDLE_S, SHARE_BYTES, YIELD_BYTES, ResumeQueue
 from kvorum.proxy.watch.group import Group
+from kvorum.proxy.watch.oversized import Relay
 from kvorum.proxy.watch.requests import QueuedRequest, RequestKind
 from kvorum.proxy.watch.session import WatchSession
 from kvorum.proxy.watch.spec import Spec, flags_of, id_field_of, rejection_text
@@ -60,9 +61,12 @@ class WatchStream:
         "_pending_bytes",
         "_progress_pending",
         "_reading",
+        "_relay",
         "_resume_queue",
         "_sessions",
         "_tenant",
+        "_watch_bytes",
+        "_watch_count",
         "credentials",
         "is_closed",
         "metadata",
@@ -102,6 +106,8 @@ class WatchStream:
         self.pending_creates: dict[bytes, QueuedRequest] = {}
         self._parked: dict[tuple[Spec, int], Cohort] = {}
         self._resume_queue: ResumeQueue | None = None
+        self._relay: Relay | None = None
+        self._watch_count = self._watch_bytes = 0
         self._last_start = 0
         """The highest start revision of any watch."""
         self._next_id = 0
@@ -204,7 +210,7 @@ class WatchStream:
         id_field = fields_of(cohort.members[self])[0]
         self._resume_cohort(cohort, SHARE_BYTES)
         joined = self.watches.get(id_field)
-        if joined is not None and joined.phase is CohortPhase.PARKED:
+        if joined is not None and joined.phase is CohortPhase.PARKED and not joined.is_oversized:
             queue.push(joined)
         elif joined is not None and joined.phase is CohortPhase.BEHIND:
             queue.catch_up = joined
@@ -244,7 +250,9 @@ class WatchStream:
 
     def _resume_cohort(self, cohort: Cohort, max_bytes: float = inf) -> None:
         group = cohort.group
-        if cohort.auth_round == group.auth_round:
+        if cohort.is_oversized:
+            self._start_relay(cohort)
+        elif cohort.auth_round == group.auth_round:
             del self._parked[group.spec, cohort.next]
             group.join(self, cohort.members[self], cohort.next, max_bytes)
             group.release()
@@ -253,6 +261,32 @@ class WatchStream:
             queued = QueuedRequest(RequestKind.RECHECK, self, group.spec[:2], 0)
             queued.group, queued.cohort = self._hub.acquire_group(group.spec, self._tenant), cohort
             self._enqueue(queued)
+
+    def _start_relay(self, cohort: Cohort) -> None:
+        """The watch stays parked meanwhile. The member authorizes the relay."""
+        if self._relay is None and self.wire.writable:
+            id_field = fields_of(cohort.members[self])[0]
+            on_done = partial(self._on_relayed, cohort, id_field)
+            self._relay = Relay(self._hub, self, cohort.group.spec, id_field, cohort.next, on_done)
+            self._relay.start()
+
+    def _on_relayed(self, cohort: Cohort, id_field: bytes, next_revision: int) -> None:
+        self._relay, group = None, cohort.group
+        if next_revision == cohort.next:
+            cohort.is_oversized = False
+        elif self.watches.get(id_field) is cohort:
+            cohort.discard(self, id_field)
+            group.last_sent = max(group.last_sent, next_revision - 1)
+            self.park(group, id_field, next_revision)
+            if (
+                cohort.auth_round != group.auth_round
+                and (parked := self._parked[group.spec, next_revision]).auth_round is not None
+            ):
+                parked.auth_round = -1  # the round has changed, so it is checked again
+            if not cohort.size:
+                del self._parked[group.spec, cohort.next]
+                group.release()
+        self.resume()
 
     def on_rechecked(self, cohort: Cohort, header: bytes, denial: Status | None) -> None:
         group = cohort.group
@@ -290,6 +324,9 @@ class WatchStream:
         elif watch_id and id_field in self.watches:
             reason = DUPLICATE_ID
         elif (limit_error := self._admit(key, range_end)) is not None:
+            if limit_error == errors.NO_MEMORY_FOR_STREAM.message and (start or not self.watches):
+                self.end(*errors.NO_MEMORY_FOR_STREAM)  # clients retry a stream, but no create
+                return
             reason = limit_error
         else:
             if not watch_id:
@@ -318,21 +355,31 @@ class WatchStream:
 
     def _admit(self, key: bytes, range_end: bytes) -> str | None:
         """Counts a new watch, or returns the reason for rejecting it."""
-        tenant = self._tenant
+        tenant, budgets = self._tenant, self._hub.pools.budgets
+        if not (size_bytes := budgets.add_watch(key, range_end)):
+            return errors.NO_MEMORY_FOR_STREAM.message
         if tenant is not None:
             try:
                 tenant.open_watch()
             except ApiError as error:
+                budgets.connection_bytes -= size_bytes
                 if self.on_watch is not None:
                     if self.namespace is not None:
                         key, range_end = self.namespace.watch_interval(key, range_end)
                     self.on_watch(key, range_end, *error.status)
                 return rejection_text(*error.status)
         self._hub.watches += 1
+        self._watch_count += 1
+        self._watch_bytes += size_bytes
         return None
 
     def _deduct_watches(self, watches: int = 1) -> None:
+        """Each frees the stream's average size, because a watch has no object that could remember its own."""
         self._hub.watches -= watches
+        size_bytes = self._watch_bytes * watches // max(1, self._watch_count)
+        self._watch_count -= watches
+        self._watch_bytes -= size_bytes
+        self._hub.pools.budgets.connection_bytes -= size_bytes
         if self._tenant is not None:
             self._tenant.close_watches(watches)
 
@@ -370,6 +417,10 @@ class WatchStream:
     def _remove_watch(self, cohort: Cohort, id_field: bytes) -> None:
         group = cohort.group
         del self.watches[id_field]
+        if (relay := self._relay) is not None and relay.id_field == id_field and not relay.has_begun:
+            self._relay = None
+            relay.close()
+            self._hub.call_soon(self.resume)
         group.discard(cohort, self, id_field)
         if cohort.phase is CohortPhase.PARKED and not cohort.size:
             del self._parked[group.spec, cohort.next]
@@ -482,13 +533,14 @@ class WatchStream:
 
     # Flow control.
 
-    def park(self, group: Group, ids: Ids, next_revision: int) -> None:
+    def park(self, group: Group, ids: Ids, next_revision: int, *, is_oversized: bool = False) -> None:
         self._note_if_full()
         key = (group.spec, next_revision)
         cohort = self._parked.get(key)
         if cohort is None:
             cohort = self._parked[key] = Cohort(group, CohortPhase.PARKED, next_revision)
             group.hold()
+        cohort.is_oversized = cohort.is_oversized or is_oversized
         cohort.add(self, ids)
 
     # Closing.
@@ -502,6 +554,9 @@ class WatchStream:
         if self.is_closed:
             return
         self.is_closed = True
+        relay, self._relay = self._relay, None
+        if relay is not None:
+            relay.close()
         self._deduct_watches(len(self.watches) - self._count_compacted())
         if self._tenant is not None:
             del self._tenant.streams[self]

@@ -14,11 +14,12 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.grpc.calls import Fields
+from kvorum.base.wire.grpc.calls import ClientCall, Fields, PieceConsumer, PieceReceiver
 from kvorum.errors import Code, Status
 from kvorum.pb.relay_pb2 import EncodedEvents
 from kvorum.pb.rpc_pb2 import WatchCancelRequest, WatchProgressRequest, WatchRequest, WatchResponse
 from kvorum.proxy.watch.batch import MAX_PARSED_BYTES, EventsResponse, ReplyKind, header_field, kind_of
+from kvorum.proxy.watch.oversized import Skimmer, is_oversized
 from kvorum.proxy.watch.spec import create_message
 
 if TYPE_CHECKING:
@@ -92,7 +93,7 @@ class StreamOwner(Protocol):
         """The stream was closed."""
 
 
-class UpstreamWatchStream:
+class UpstreamWatchStream(PieceReceiver):
     """A reopenable Watch stream to a member, with its watches. It is also the stream's response handler."""
 
     def __init__(self, owner: StreamOwner, open_stream: Callable[[UpstreamWatchStream], UpstreamStream]) -> None:
@@ -206,6 +207,13 @@ class UpstreamWatchStream:
             self._stream = None
             self._owner.on_upstream_lost(self, code, text)
 
+    def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
+        return Skimmer(self._on_oversized) if is_oversized(size_bytes) else None
+
+    def _on_oversized(self, watch_id: int, first: int, last: int) -> None:
+        if self._stream is not None and (watch := self._by_id.get(watch_id)) is not None:
+            watch.group.on_oversized(watch.cohort, first, last)
+
     def on_message(self, message: bytes) -> None:
         if self._stream is None:
             return
@@ -289,6 +297,8 @@ class UpstreamWatchStream:
         self._remove(watch)
         if any(reply.cancel_reason.endswith(error.message) for error in LOGIN_ERRORS):
             watch.group.on_rejected(watch, LOGIN_NEEDED)
+        elif reply.cancel_reason.endswith(errors.NO_MEMORY_FOR_STREAM.message):
+            watch.group.on_rejected(watch, errors.NO_MEMORY_FOR_STREAM)
         elif reply.created or reply.cancel_reason.endswith(errors.PERMISSION_DENIED.message):
             watch.group.on_rejected(watch, reply)
         elif watch.cohort is None:

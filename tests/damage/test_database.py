@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.apply.host.checkpoint_info import read_in_subprocess
 from kvorum.node.apply.mvcc.database import Database
-from kvorum.node.apply.mvcc.engine import BLOCK_CACHE_BYTES
 from kvorum.node.apply.mvcc.errors import ReadFailed, is_corruption
 from tests.damage.faults import fingerprint, flip_bit, largest_sst
 
@@ -85,4 +85,4 @@ def test_missing_current_file_fails_open_and_leaves_data_files_untouched(sst, wa
 
 def test_block_cache_size_applies_to_existing_database(sst):
     with closing(Database(str(sst.parent))) as database:
-        assert database._property("rocksdb.block-cache-capacity") == BLOCK_CACHE_BYTES
+        assert database._property("rocksdb.block-cache-capacity") == shares.block_cache

@@ -4,7 +4,8 @@ import re
 
 from kvorum.base.net import listeners
 from kvorum.base.protocol import keyspaces, limits, usage
-from kvorum.base.tenancy import call_window, tenant_settings
+from kvorum.base.runtime import memory
+from kvorum.base.tenancy import tenant_settings
 from kvorum.base.upstream import standby, upstream
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.transport import acceptor, linger
@@ -19,12 +20,12 @@ from kvorum.node.front.dispatch import admission, lease_forwarding, proposals, r
 from kvorum.node.front.services import snapshots
 from kvorum.node.front.v2 import forms, watches
 from kvorum.node.links import v2
-from kvorum.proxy import namespaces_file, pools, process, upstream_share
+from kvorum.proxy import namespaces_file, process, upstream_share
 from kvorum.proxy.cache import lists
 from kvorum.proxy.keyspaces import held_calls
 from kvorum.proxy.tenants import service
 from kvorum.server import bodies
-from kvorum.server.audit import log, records
+from kvorum.server.audit import records
 from tests.docs.citations import ROOT
 
 UNITS = {"": 1, "s": 1, "bytes": 1, "characters": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
@@ -40,16 +41,12 @@ LIMITS = {
     "request: new password": passwords.HASH_MAX_BYTES,
     "member, proxy: descriptors that clients cannot use, per front or worker": acceptor.RESERVED_FDS,
     "member, proxy: connections that wait to be accepted; `net.core.somaxconn` lowers it": listeners.BACKLOG,
-    "member, proxy: [audit](operations/audit.md) records that wait to be formatted, per process": log.MAX_QUEUED_BYTES,
-    "member, proxy: audit lines that wait for a failing disk, per process": log.MAX_UNWRITTEN_BYTES,
     "member, proxy: key in an audit line": records.MAX_KEY_BYTES,
     "member, proxy: duration of a TLS handshake": acceptor.HANDSHAKE_TIMEOUT_S,
-    "member, proxy: unread JSON responses above 1 MiB, per process": bodies.MAX_HELD_BYTES,
-    "member, proxy: stall of a client within such a response": bodies.SWEEP_S * bodies.STALLED_SWEEPS,
+    "member, proxy: stall of a client within a large response": bodies.MAX_STALL_S,
     "member, proxy: stall of a client in the last output of a closing or timed-out connection": linger.STALL_S,
     "member: storage quota, `--quota-backend-bytes`": build.DEFAULT_QUOTA_BYTES,
     "member: writes in flight, per front": proposals.MAX_PROPOSALS,
-    "member: size of the writes in flight, per front": proposals.MAX_PROPOSAL_BYTES,
     "member: reads in flight, per front": reads.MAX_READS,
     "member: snapshots in flight, per front": snapshots.MAX_SNAPSHOTS,
     "member: streams per connection; `--max-concurrent-streams` lowers it": ServerLimits.streams_hard_limit,
@@ -59,12 +56,10 @@ LIMITS = {
     "member: simple tokens of a tenant, times the number of tenants with at least as many": tokens.MAX_TOKENS,
     "member: logins that wait for a password check, per front and keyspace": passwords.MAX_WAITING,
     "member: lists that are retained for identical requests": shared_lists.MAX_LISTS,
-    "member: size of the retained lists": shared_lists.MAX_BYTES,
     "member: front processes": build.FRONT_WORKERS_MAX,
     "member: election timeout": checks.ELECTION_TIMEOUT_MAX_MS / 1000,
     "cluster: learners, `--max-learners`": int(FLAGS["max-learners"].default),
     "member: parked requests of all keyspaces": parking.MAX_STORED_BYTES,
-    "member: parked requests in memory": parking.MAX_BYTES,
     "cluster: named keyspaces": named.MAX_KEYSPACES,
     "keyspace: name": max(length for length in range(1000) if keyspaces.is_valid_name("a" * length)),
     "keyspace: common names; authorities": tenant_settings.MAX_IDENTITIES,
@@ -77,9 +72,6 @@ LIMITS = {
     "keyspace: size of those writes, and of those reads; times the same weight": admission.WINDOW_BYTES,
     "keyspace: calls in flight, per proxy worker": upstream_share.WINDOW_CALLS,
     "keyspace: size of those calls": upstream_share.WINDOW_BYTES,
-    "keyspace: each queue of waiting calls, at 2 KiB per call plus its request; less while others wait": (
-        call_window.MAX_QUEUED_BYTES // 3
-    ),
     "keyspace: keep-alives and TTL queries in flight, per front": lease_forwarding.MAX_REQUESTS // 2,
     "keyspace: connections, per proxy worker; at most half of its descriptors": process.MAX_TENANT_CONNECTIONS,
     "keyspace: waiting locks and campaigns, observers, snapshots and range streams, per proxy worker": (
@@ -90,12 +82,9 @@ LIMITS = {
     "proxy: clusters": namespaces_file.MAX_CLUSTERS,
     "proxy: namespace of a tenant": namespaces_file.MAX_NAMESPACE_BYTES,
     "proxy: response of a shared list": lists.MAX_RESPONSE_BYTES,
-    "proxy: size of the retained lists, per worker": pools.MAX_LIST_BYTES,
-    "proxy: size of the recent events, per worker": pools.MAX_EVENT_BYTES,
     "proxy: retry timeout": upstream.RETRY_TIMEOUT_S,
     "proxy: calls held for a standby cluster, per worker": standby.MAX_HELD_BYTES,
     "proxy: calls held for one keyspace, per worker": held_calls.KEYSPACE_BYTES,
-    "proxy: calls held for all keyspaces, per worker": held_calls.WORKER_BYTES,
     "v2: key": limits.MAX_PATH_BYTES,
     "v2: depth of a key": v2.MAX_DEPTH,
     "v2: fields of a form": forms.MAX_FIELDS,
@@ -103,7 +92,6 @@ LIMITS = {
     "v2: size of the watch history": window.WINDOW_BYTES,
     "v2: waiting watches, per front": watches.MAX_WATCHES,
     "v2: JSON of a listing": listing.MAX_BYTES,
-    "v2: unfinished requests and unread responses, per front": bodies.MAX_HELD_BYTES,
     "v2: users and roles": accounts.MAX_BYTES,
 }
 
@@ -123,6 +111,17 @@ def quantity(text):
 def test_table_of_limits_matches_the_constants():
     rows = first_table("docs/limits.md", "# Limits")
     assert {f"{scope}: {subject}": quantity(limit) for scope, subject, limit, _ in rows} == LIMITS
+
+
+def test_memory_page_matches_the_tables_of_shares():
+    page = "docs/operations/memory.md"
+    for heading, table, first in (("### Member", memory.MEMBER, 2), ("### Proxy", memory.PROXY, 1)):
+        rows = [(row[0].strip("`"), *map(quantity, row[first : first + 2])) for row in first_table(page, heading)]
+        assert rows == [(share.name, share.min_mib, share.full_mib) for share in table.shares]
+    minimum, with_two, full, _ = (list(map(quantity, row[1:])) for row in first_table(page, "## Set the limit"))
+    plans = (memory.member_plan, memory.proxy_plan)
+    assert [minimum, with_two] == [[plan(count).min_bytes for plan in plans] for count in (1, 2)]
+    assert full == [plan().full_bytes for plan in plans]
 
 
 def test_readme_ratios_match_the_speed_page():

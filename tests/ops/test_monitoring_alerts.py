@@ -227,6 +227,13 @@ CASES = (
         for job, write_errors, dropped in (("etcd", "0x4 1x4", "0x9"), ("kvorum-proxy", "0x9", "0x4 1x4"))
     ),
     Case(
+        "KvorumMemoryPressure",
+        {'kvorum_memory_pressure{job="kvorum-proxy",cluster="c",instance="a",purpose="responses"}': "1x9"},
+        *(4, 5),
+        {"job": "kvorum-proxy", "cluster": "c", "instance": "a", "purpose": "responses"},
+        "c: a is short of memory for responses",
+    ),
+    Case(
         "KvorumDescriptors",
         {
             'process_open_fds{job="etcd",cluster="c",instance="a"}': "850x9",

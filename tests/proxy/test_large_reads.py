@@ -7,21 +7,21 @@ import pytest
 from google.protobuf.message import Message
 
 from kvorum.base.protocol.methods import DELETE_RANGE, RANGE_STREAM, TXN
-from kvorum.base.wire.grpc.reply_budget import CLIENT_BYTES, STREAM_BYTES, ReplyBudget
+from kvorum.base.wire.grpc.reply_budget import CLIENT_BYTES, ReplyBudget
 from kvorum.base.wire.http2 import frames
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, TxnRequest, TxnResponse
 from kvorum.proxy.callers import Caller
-from kvorum.proxy.calls import Relays
+from kvorum.proxy.calls import RANGE_STREAM_BYTES, Relays
 from kvorum.proxy.large_reads import LargeReads
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
-from tests.fakes import Clock
+from tests.fakes import Clock, budgets_on
 from tests.kvorum.base.wire.peer import ServerPeer
 
 ALL = {"key": b"k", "range_end": b"l"}
 PUT = {"request_put": {"key": b"a"}}
 PUT_AND_LIST = TxnRequest(success=[PUT, {"request_range": ALL}])
-CALLS = 5
+CALLS = 8
 
 
 def burst(path: str, request: Message) -> tuple[Mock, PrefixTenant]:
@@ -30,7 +30,7 @@ def burst(path: str, request: Message) -> tuple[Mock, PrefixTenant]:
     entry = TenantEntry(name="a", namespace=b"a/", default=True, limits=Limits(read_bytes_per_second=1000))
     tenant = PrefixTenant(entry, clock.time)
     callers = Mock(resolve_or_wait=lambda *_: Caller("", False, (), tenant.namespace, tenant))
-    budget = ReplyBudget(clock.call_later, clock.time)
+    budget = ReplyBudget(clock.call_later, budgets_on(clock).output)
     peer = ServerPeer(
         unary=LargeReads(upstream.call, callers, budget).unary(),
         streams=Relays(upstream, callers, budget).handlers_for([RANGE_STREAM]),
@@ -71,7 +71,7 @@ def test_range_streams_wait_for_reply_budget() -> None:
     async def opened() -> int:
         return burst(RANGE_STREAM, RangeRequest(**ALL))[0].open.call_count
 
-    assert asyncio.run(opened()) == CLIENT_BYTES // STREAM_BYTES < CALLS
+    assert asyncio.run(opened()) == CLIENT_BYTES // RANGE_STREAM_BYTES < CALLS
 
 
 @pytest.mark.parametrize(("operation", "is_cancelled"), [({"request_range": ALL}, True), (PUT, False)])

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum import errors
-from kvorum.base.tenancy import call_window
+from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.call_window import CALL_OVERHEAD_BYTES, QueueMemory
 from kvorum.base.tenancy.time_slices import SLICE_S, TimeSlices
 from kvorum.errors import Code
@@ -18,7 +18,7 @@ class World:
     def __init__(self):
         self.time, self.sent, self.abandoned, self.results, self.rejections, self.soon = 0.0, {}, [], {}, [], []
         slices = TimeSlices(self.soon.append, lambda: self.time)
-        self.share = UpstreamShare(self, QueueMemory(), slices, lambda: self.rejections.append(1))
+        self.share = UpstreamShare(self, QueueMemory(shares.queues), slices, lambda: self.rejections.append(1))
 
     def call(self, _path, message, done, _metadata, timeout_s):
         self.sent[message] = (done, timeout_s)
@@ -31,7 +31,7 @@ class World:
 @pytest.fixture
 def run(monkeypatch):
     monkeypatch.setattr(upstream_share, "WINDOW_CALLS", 1)
-    monkeypatch.setattr(call_window, "MAX_QUEUED_BYTES", 10 * CALL_OVERHEAD_BYTES)
+    monkeypatch.setattr(shares, "queues", 10 * CALL_OVERHEAD_BYTES)
 
     async def start(scenario):
         world = World()

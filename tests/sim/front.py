@@ -62,6 +62,8 @@ class SimulatedStream:
         self._cancelled = False
         self._reading = True
         self._unread: deque[bytes] = deque()
+        self._pieces: bytes | None = None
+        self._held: list[bytes] = []
 
     # the service's side
 
@@ -69,7 +71,7 @@ class SimulatedStream:
 
     @property
     def writable(self) -> bool:
-        if self._buffered_bytes >= HIGH_WATER_BYTES:
+        if self._buffered_bytes >= HIGH_WATER_BYTES or self._pieces is not None:
             self._writable_notified = False
             return False
         return True
@@ -77,7 +79,24 @@ class SimulatedStream:
     def send(self, message: bytes) -> None:
         self.send_framed(FRAMED.pack(0, len(message)) + message, 1)
 
+    def begin_pieces(self) -> bool:
+        assert self._pieces is None
+        self._pieces = b""
+        return True
+
+    def send_piece(self, framed: bytes, is_last: bool) -> None:
+        self._pieces += framed
+        if is_last:
+            data, self._pieces, self._held = b"".join([self._pieces, *self._held]), None, []
+            self.send_framed(data, 1)
+
+    def when_writable(self, callback: Callable[[], None]) -> None:
+        self._scheduler.call_after(self._client.read_delay_s(), lambda: self._worker.post(callback))
+
     def send_framed(self, framed: bytes, _messages: int) -> None:
+        if self._pieces is not None:
+            self._held.append(framed)
+            return
         offset = 0
         while offset < len(framed):
             _, size = FRAMED.unpack_from(framed, offset)
@@ -131,7 +150,7 @@ class SimulatedStream:
         self._buffered_bytes = 0
         if self._status is not None:
             self._client.on_end(*self._status)
-        elif not self._writable_notified:
+        elif not self._writable_notified and self._pieces is None:
             self._writable_notified = True
             self._worker.post(self._on_writable)
 

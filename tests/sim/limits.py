@@ -7,23 +7,22 @@ from contextlib import contextmanager
 from random import Random
 from typing import Any
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.apply import read_index
 from kvorum.node.apply.keyspaces import purge
 from kvorum.node.apply.machine import lessor, named, state_machine
 from kvorum.node.apply.maintenance import auto_compaction
 from kvorum.node.apply.mvcc import engine, migration
-from kvorum.node.apply.reads import sliced
+from kvorum.node.apply.reads import pieces, sliced
 from kvorum.node.apply.v2 import machine as v2_machine
 from kvorum.node.apply.v2 import tree, window
 from kvorum.node.apply.writes import flusher
 from kvorum.node.front.dispatch import proposals as front_proposals
-from kvorum.node.front.keyspaces import scopes
 from kvorum.node.front.services import lease
-from kvorum.node.front.watch import deliveries as watch_deliveries
 from kvorum.node.front.watch import service as front_watch
 from kvorum.node.links import inbox
 from kvorum.node.raft import delivery, proposals, proposer, start, writer
-from kvorum.node.watch import catchup, keyspaces, registry
+from kvorum.node.watch import catchup, registry
 from tests.sim.host import ObservedNamedStore
 
 _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
@@ -39,15 +38,14 @@ _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
     (registry, "SLICE_BYTES", (200, 1 << 20)),
     (registry, "MAX_REVISIONS", (3, 1000)),
     (catchup, "MAX_HITS", (4, 8192)),
-    (keyspaces, "RING_BYTES", (1_000, 20_000, 16 << 20)),
-    (keyspaces, "PAUSE_BYTES", (200, 16 << 20)),
-    (scopes, "PAUSE_BYTES", (200, 16 << 20)),
+    (shares, "recent_events", (1_000, 20_000, 16 << 20)),
+    (shares, "events", (300, 800, 64 << 20)),
+    (shares, "lists", (300, 32 << 20)),
     (registry, "LINGER_S", (0.5, 10.0)),
     (front_proposals, "MAX_PROPOSALS", (3, 20_000)),
     (proposer, "MAX_BACKLOG_BYTES", (2_000, 64 << 20)),
-    (proposals, "MAX_HELD_BYTES", (500, 64 << 20)),
+    (shares, "proposals", (500, 64 << 20)),
     (read_index, "MAX_WAITING", (2, 200_000)),
-    (watch_deliveries, "MAX_RETAINED_BYTES", (300, 64 << 20)),
     (front_watch, "MAX_PENDING", (2, 128)),
     (auto_compaction, "REVISION_INTERVAL_S", (2.0,)),
 )
@@ -65,7 +63,8 @@ _FIXED: tuple[tuple[Any, str, Any], ...] = (
     (lease, "MIN_HOLD_STREAMS", 1),
     (lease, "MIN_PERIOD_S", 0.3),
     (sliced, "LARGE_REPLY_BYTES", 200),
-    (sliced, "_MIN_PIECE_BYTES", 40),
+    (pieces, "LARGE_REPLY_BYTES", 200),
+    (pieces, "MIN_PIECE_BYTES", 40),
     (purge, "RETRY_S", 0.5),
     (migration, "SLICE_BYTES", 200),
     (named, "NamedStore", ObservedNamedStore),

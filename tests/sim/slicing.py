@@ -6,8 +6,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
+from kvorum.base.runtime import memory
 from kvorum.node.apply import shares
-from kvorum.node.apply.machine import parking
 from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.mvcc import steps, txn
 from tests.sim.clock import Scheduler
@@ -16,7 +16,7 @@ _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
     (steps, "STEP_ROWS", (1, 2, 4, 10, 500)),
     (txn, "_MAX_POINT_LOOKUPS", (1, 4)),
     (shares, "SLICE_S", (0.0, 0.00005, 0.003, 0.003)),
-    (parking, "MAX_BYTES", (3_000, *(128 << 20,) * 9)),
+    (memory.shares, "parked", (3_000, *(128 << 20,) * 9)),
 )
 
 

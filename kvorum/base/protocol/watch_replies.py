@@ -11,6 +11,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from kvorum.base.protocol.fields import complete_fields_end
 from kvorum.pb.varint import read_varint, varint
 
 CREATED: Final = b"\x18\x01"
@@ -185,3 +186,27 @@ def split_events(events: bytes, overhead_bytes: int, limit_bytes: int) -> list[b
     cuts.append(len(events))
     pieces = [events[start:end] for start, end in itertools.pairwise(cuts)]
     return [FRAGMENT + piece for piece in pieces[:-1]] + pieces[-1:]
+
+
+class PiecewiseReply:
+    """Frames one watch's response whose `events` arrive in pieces, cut anywhere. With `fragment_bytes`, it is split as
+    by `split_events`. `start` is the header and the ID field."""
+
+    def __init__(self, start: bytes, events_bytes: int, fragment_bytes: int = 0) -> None:
+        self._start = start
+        self._fragment_bytes = fragment_bytes
+        self._prefix = b"" if fragment_bytes else _PREFIX.pack(0, len(start) + events_bytes) + start
+        self._rest = b""
+
+    def frame(self, piece: bytes | memoryview, is_last: bool) -> list[bytes | memoryview]:
+        """The bytes to send. For the last piece there is at least one item."""
+        if not self._fragment_bytes:
+            prefix, self._prefix = self._prefix, b""
+            return [prefix, piece] if prefix else [piece]
+        events = self._rest = self._rest + piece
+        if not is_last and len(events) < self._fragment_bytes:
+            return []
+        end = len(events) if is_last else complete_fields_end(events, 0, len(events))
+        tails = split_events(events[:end], len(self._start) + 11, self._fragment_bytes)
+        self._rest = b"" if is_last else tails.pop().removeprefix(FRAGMENT) + events[end:]
+        return [_PREFIX.pack(0, len(self._start) + len(tail)) + self._start + tail for tail in tails]

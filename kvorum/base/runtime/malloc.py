@@ -8,18 +8,18 @@ from collections.abc import Callable
 from functools import cache
 from typing import Final
 
+from kvorum.base.runtime.memory import shares
+
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 
-MMAP_THRESHOLD_BYTES: Final = 32 << 20
-TRIM_THRESHOLD_BYTES: Final = 64 << 20
 
 TRIM_INTERVAL_S: Final = 10.0
 
 
 @cache
 def tune_malloc() -> None:
-    """Reuses buffers of up to 32 MiB instead of mapping each one (mallopt(3)). Call it after any fork.
+    """Reuses buffers of up to half of `shares.free_heap` instead of mapping each (mallopt(3)). Call it after any fork.
 
     glibc uses mmap above 128 KiB, and the kernel zeroes every page: a third of a microsecond per watcher for an event
     to 1,000 watchers of one stream. This has no effect on C libraries without mallopt.
@@ -27,8 +27,8 @@ def tune_malloc() -> None:
     library = ctypes.CDLL(None)
     mallopt = getattr(library, "mallopt", None)
     if mallopt is not None:
-        mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
-        mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
+        mallopt(_M_MMAP_THRESHOLD, shares.free_heap // 2)
+        mallopt(_M_TRIM_THRESHOLD, shares.free_heap)
     trim = getattr(library, "malloc_trim", None)
     if trim is not None:
         # The thread inherits the mask: signals must keep interrupting the main thread.

@@ -6,9 +6,6 @@ from typing import Final
 
 from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, Status
 
-MAX_QUEUED_BYTES: Final = 192 << 20
-"""All tenants' queues together. One grows only while it leaves twice its size free, so up to 64 MiB."""
-
 CALL_OVERHEAD_BYTES: Final = 2048
 """The memory of a waiting call, beside its request."""
 
@@ -17,10 +14,10 @@ Resume = Callable[[Status | None], None]
 
 
 class QueueMemory:
-    """The memory that the queues of one process share."""
+    """The memory that the queues of one process share. One grows only while it leaves twice its size free."""
 
-    def __init__(self) -> None:
-        self.free_bytes = MAX_QUEUED_BYTES
+    def __init__(self, size_bytes: int) -> None:
+        self.free_bytes = size_bytes
 
     def reserve(self, size_bytes: int, held_bytes: int) -> bool:
         """Takes memory for a queue that already holds `held_bytes`, unless that would exceed its share."""

@@ -67,6 +67,9 @@ class PendingCall(HoldableCall):
         if code != Code.UNAVAILABLE or self.done is None or not self.upstream.retry_if_safe(self, text):
             super().finish(code, text, trailers)
 
+    def forbid_retry(self) -> None:
+        self.pinned = True
+
     def abandon(self) -> None:
         """The caller needs no response: cancels the call at the member, so that it stops working on it."""
         upstream = self.upstream

@@ -49,8 +49,7 @@ class ConnectionLimits(Limits):
     responses of others can find ahead of them."""
 
     throttle_bytes: int = 16 * MIB
-    """Above this much buffered input, all windows shrink to `throttled_window_bytes`. A server then accepts large
-    messages oldest first, this many bytes at a time."""
+    """Above this much buffered input, all windows shrink to `throttled_window_bytes`."""
 
     throttled_window_bytes: int = 256 * KIB
 
@@ -128,9 +127,6 @@ class ServerLimits(ConnectionLimits):
     throttled_window_bytes: int = 1 * KIB
     """Enough for a message's size to be announced, and little enough for 16,000 waiting streams."""
 
-    shares_write_admission: bool = False
-    """Whether the limit on large writes in execution applies to all connections together, or to each."""
-
     max_concurrent_streams: int = UNLIMITED_STREAMS
     """--max-concurrent-streams. Advertised unless it is 2^32 - 1, as etcd does. If exceeded: REFUSED_STREAM."""
 
@@ -203,6 +199,9 @@ class ClientLimits(ConnectionLimits):
     backoff_first_s: float = 0.1
     backoff_max_s: float = 3.0
     """The backoff after a failed attempt doubles up to this, with 20 % jitter."""
+
+    is_relay: bool = False
+    """Whether the connection carries the calls of many clients. A kvorum server then never stops reading it."""
 
     waiting_calls: int = 10_000
     """The most calls that wait for a connection or for MAX_CONCURRENT_STREAMS. More fail with RESOURCE_EXHAUSTED."""

@@ -1,15 +1,31 @@
 """The gRPC server's routing table, handler interfaces and per-method counters."""
 
 import time
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvorum.base.protocol.keyspaces import ROUTES, route_of
-from kvorum.base.protocol.methods import AT_MOST_ONCE, HEALTH_WATCH, KEEP_ALIVE, OBSERVE, OPERATOR_WATCH, WATCH
-from kvorum.base.timers import CallSoon
+from kvorum.base.protocol.methods import (
+    AT_MOST_ONCE,
+    CAMPAIGN,
+    DELETE_RANGE,
+    HEALTH_CHECK,
+    HEALTH_WATCH,
+    KEEP_ALIVE,
+    LEASE_GRANT,
+    LOCK,
+    OBSERVE,
+    OPERATOR_WATCH,
+    PUT,
+    RANGE,
+    TXN,
+    WATCH,
+)
+from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.budgets.shedding import CallShedder
 from kvorum.base.wire.deadlines import WRITE_GRACE_S, Deadlines
-from kvorum.base.wire.grpc.admission import WriteAdmission
 from kvorum.base.wire.grpc.codec import PREFIX_SIZE
 from kvorum.base.wire.grpc.head import Head, Rejection, parse_request
 from kvorum.base.wire.http2.frames import DEFAULT_FRAME_SIZE
@@ -25,6 +41,13 @@ if TYPE_CHECKING:
 
 _ENDLESS: Final = frozenset((WATCH, OPERATOR_WATCH, KEEP_ALIVE, OBSERVE, HEALTH_WATCH))
 """Streams that never finish by themselves, and that clients can reopen on another connection."""
+
+_ESSENTIAL: Final = frozenset((KEEP_ALIVE, HEALTH_CHECK, HEALTH_WATCH))
+"""Calls that are admitted even at the memory limit."""
+
+_SHEDDABLE: Final = frozenset((RANGE, PUT, TXN, DELETE_RANGE, LEASE_GRANT))
+"""Calls that are rejected if they would miss their deadline. Unlocking and revoking reduce the load, so they are
+not."""
 
 _MAX_SHARED_HEADS: Final = 256
 
@@ -74,6 +97,20 @@ class Sink(Protocol):
 
     def fail(self, token: int, code: int, text: str, /) -> object: ...
 
+    def begin_reply(self, token: int, size_bytes: int, /) -> bool:
+        """Starts a response that `reply_piece` supplies. False: the sink needs the whole message, through `reply`.
+
+        If the call fails afterwards, its client sees an error instead of the end of the response.
+        """
+        return False
+
+    def reply_piece(self, token: int, piece: memoryview, is_last: bool, /) -> None:
+        raise AssertionError("this sink begins no reply")
+
+    def when_writable(self, token: int, callback: Callable[[], None], /) -> None:
+        """Calls back, possibly now, when the client has read enough for further pieces. A closed call may never."""
+        callback()
+
     def on_abandon(self, token: int, on_cancel: Callable[[], None], /) -> None:
         """Calls `on_cancel()` if the open call is cancelled, times out or is disconnected before its response."""
         return
@@ -98,6 +135,16 @@ class ReplyStream(Protocol):
     def send_framed(self, framed: bytes, messages: int, /) -> None:
         """Sends concatenated length-prefixed messages."""
 
+    def begin_pieces(self) -> bool:
+        """Reserves the stream for `send_piece`. Other messages wait behind the last piece, and the stream is not
+        writable until then. False: the stream takes only whole messages."""
+
+    def send_piece(self, framed: bytes | memoryview, is_last: bool, /) -> None:
+        """Sends the next bytes of length-prefixed messages."""
+
+    def when_writable(self, callback: Callable[[], None], /) -> None:
+        """See `Sink.when_writable`."""
+
     def end(self, code: int, text: str, /) -> None: ...
 
     def pause_reading(self) -> None: ...
@@ -116,7 +163,10 @@ class Route:
     __slots__ = (
         "failed",
         "grace_s",
+        "is_blocking",
         "is_endless",
+        "is_essential",
+        "is_sheddable",
         "is_write",
         "method",
         "ok",
@@ -129,7 +179,10 @@ class Route:
     def __init__(self, path: str) -> None:
         self.service, _, self.method = path.removeprefix("/").rpartition("/")
         self.is_write = path.removeprefix(ROUTES) in AT_MOST_ONCE
+        self.is_blocking = path.removeprefix(ROUTES) in (LOCK, CAMPAIGN)
+        self.is_sheddable = path.removeprefix(ROUTES) in _SHEDDABLE
         self.is_endless = path.removeprefix(ROUTES) in _ENDLESS
+        self.is_essential = path.removeprefix(ROUTES) in _ESSENTIAL
         self.grace_s = WRITE_GRACE_S if self.is_write else 0.0
         self.started = 0
         self.received = 0
@@ -178,8 +231,7 @@ class RequestContext:
 class ServerShared:
     __slots__ = (
         "_heads",
-        "admission",
-        "call_soon",
+        "budgets",
         "clock",
         "deadlines",
         "flush_count",
@@ -191,6 +243,7 @@ class ServerShared:
         "routes",
         "sent_bytes",
         "services",
+        "shedders",
     )
 
     def __init__(
@@ -198,21 +251,22 @@ class ServerShared:
         unary: dict[str, UnaryHandler],
         streams: dict[str, StreamOpen],
         limits: ServerLimits,
+        budgets: ClientBudgets,
         http: "Http2Handler | None" = None,
         request_context: RequestContext | None = None,
-        call_soon: CallSoon = lambda callback: callback(),
     ) -> None:
         self.limits = limits
         self.max_streams = min(limits.max_concurrent_streams, limits.streams_hard_limit)
         frame_bytes = min(DEFAULT_FRAME_SIZE, limits.stream_window_bytes)
         self.max_single_frame_message = min(frame_bytes - PREFIX_SIZE, limits.message_bytes)
-        self.call_soon = call_soon
-        self.admission = WriteAdmission(call_soon) if limits.shares_write_admission else None
+        self.budgets = budgets
         self.request_context = request_context if request_context is not None else RequestContext()
         self.http = http
         """The handler for non-gRPC requests; None rejects them."""
         self.clock: Callable[[], float] = time.monotonic
         self.deadlines = Deadlines()
+        self.shedders: defaultdict[object, CallShedder] = defaultdict(CallShedder)
+        """Of the connections that have had many open calls."""
         self._heads: dict[tuple[Field, ...], Head] = {}
         self.sent_bytes = 0
         self.flush_count = 0

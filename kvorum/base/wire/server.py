@@ -12,24 +12,27 @@ import os
 import random
 import ssl
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from math import ceil
 from typing import cast
 
 from kvorum.base.net import ping
 from kvorum.base.net.listeners import format_socket_address
+from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.budgets.output import STALL_S, Backlog
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.grpc.tenant_input import STEP_BYTES, InputShare, TenantInput
 from kvorum.base.wire.http1.connection import Http1Connection, Http1Handler
 from kvorum.base.wire.http2 import frames
-from kvorum.base.wire.http2.exchange import Http2Handler
+from kvorum.base.wire.http2.exchange import Http2Exchange, Http2Handler
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import RequestContext, Route, ServerShared, StreamOpen, UnaryHandler
 from kvorum.base.wire.tls import guard
-from kvorum.base.wire.transport.linger import Linger
+from kvorum.base.wire.transport.linger import Linger, undelivered_bytes
 from kvorum.base.wire.transport.sockets import set_tcp_options
+from kvorum.errors import RESPONSE_NOT_READ
 
 CLOSED_FOR_VIOLATION = "closed a connection that violated HTTP/2 or a transport limit"
 
@@ -38,6 +41,13 @@ TOO_MANY_CONNECTIONS = "the tenant has too many connections"
 MAX_PING_CONNECTIONS = 10_000
 """They need no certificate, so they also get at most a quarter of the descriptors. Beyond the limit, gateways probe
 with new connections."""
+
+MAX_PAUSE_S = 4.0
+"""How long a connection is not read while its requests wait for memory. A gRPC client with keepalive gives up after
+6 s or more of a closed TCP window."""
+
+RELAY_STALL_S = 30.0
+"""A proxy opens a stream's window in large steps, so the slow clients behind it would look stalled."""
 
 _TICK_S = 1.0
 _FIRST_REQUEST_S = 0.2  # an HTTP client sends its request right behind the preface
@@ -68,10 +78,12 @@ class Server:
         request_context: RequestContext | None = None,
         on_violation: Callable[[str, str], None] = lambda _peer, _text: None,
         is_ready: Callable[[], bool] = lambda: True,
+        budgets: ClientBudgets | None = None,
     ) -> None:
         """Paths are `/package.Service/Method`. Without `http1` a connection that is not HTTP/2 is closed; without
         `http2` a request on HTTP/2 that is not gRPC is rejected. `on_violation` gets the peer and the reason when a
-        connection is closed for a protocol error or an exceeded limit. `is_ready` decides the response to a ping."""
+        connection is closed for a protocol error or an exceeded limit. `is_ready` decides the response to a ping.
+        Without `budgets`, only the limits of each connection apply."""
         self.is_ready = is_ready
         self.is_shedding = False
         """Whether new gRPC connections are rejected; see `shed`."""
@@ -82,9 +94,8 @@ class Server:
         """Set it to share the time for HTTP/2 input among tenants."""
         self.limits = limits if limits is not None else ServerLimits()
         self._loop = asyncio.get_running_loop()
-        self._shared = ServerShared(
-            dict(unary), dict(streams), self.limits, http2, request_context, self._loop.call_soon
-        )
+        budgets = budgets or ClientBudgets(self._loop.call_later, self._loop.time, is_limited=False)
+        self._shared = ServerShared(dict(unary), dict(streams), self.limits, budgets, http2, request_context)
         self._dirty: list[GrpcProtocol] = []
         self._flush_scheduled = False
         self._protocols: set[ServedProtocol] = set()
@@ -379,6 +390,7 @@ class GrpcProtocol(asyncio.Protocol):
         "_has_unread_input",
         "_input_share",
         "_linger",
+        "_paused_at",
         "_paused_reading",
         "_server",
         "_time",
@@ -392,6 +404,8 @@ class GrpcProtocol(asyncio.Protocol):
         self._transport = transport
         self._time = time.monotonic
         self._paused_reading = False
+        self._paused_at: float | None = None
+        """Since when the socket is not read, because its requests wait for memory."""
         self._input_share: InputShare | None = None
         self._has_unread_input = False
         """Input waits for its tenant's turn, and the socket is not read meanwhile."""
@@ -444,8 +458,15 @@ class GrpcProtocol(asyncio.Protocol):
             share.time.call(partial(self._receive_step, share, data, end))  # behind the tenant's other connections
         else:
             self._has_unread_input = False
-            if not self._paused_reading:
-                self._transport.resume_reading()
+            self._resume_reading()
+
+    def _resume_reading(self) -> None:
+        if not (self._paused_reading or self._has_unread_input) and self._paused_at is None:
+            self._transport.resume_reading()
+
+    def _end_pause(self) -> None:
+        self._paused_at = None
+        self._resume_reading()
 
     def _receive(self, data: bytes) -> None:
         server = self._server
@@ -464,6 +485,10 @@ class GrpcProtocol(asyncio.Protocol):
             self.write()
         else:  # most responses are sent later
             connection.dirty = False
+        if connection.windows.waiting and self._paused_at is None and connection.may_pause_reading:
+            self._paused_at = self._time()
+            self._transport.pause_reading()
+            server.unpark(self)
         if connection.shared.deadlines.has_earlier_slot:
             server.schedule_deadline_timer()
 
@@ -473,8 +498,7 @@ class GrpcProtocol(asyncio.Protocol):
     def resume_writing(self) -> None:
         if self._paused_reading:
             self._paused_reading = False
-            if not self._has_unread_input:
-                self._transport.resume_reading()
+            self._resume_reading()
         self.connection.set_congested(False)
         self.write()
 
@@ -502,6 +526,10 @@ class GrpcProtocol(asyncio.Protocol):
                 transport.write(b"".join(pieces))
             if connection.congested:
                 self._check_backlog()
+        if connection.queued_bytes:
+            connection.shared.budgets.output.track(self)
+        if self._paused_at is not None and not connection.may_pause_reading:
+            self._end_pause()
         if connection.ready_streams and connection.has_more_output:
             asyncio.get_running_loop().call_soon(self._continue_writing)
         elif connection.closed or (connection.keepalive.final_stream_id is not None and connection.drained):
@@ -513,7 +541,11 @@ class GrpcProtocol(asyncio.Protocol):
                 self._transport.abort()
             return
         self.connection.tick(now)
-        if (quiet_until := self.connection.quiet_until(now)) > now + _TICK_S:
+        if self._paused_at is not None:
+            if now >= self._paused_at + MAX_PAUSE_S - _TICK_S:
+                self._end_pause()
+                self.connection.send_control(frames.settings({}))  # its keepalive ping may be behind the unread data
+        elif (quiet_until := self.connection.quiet_until(now)) > now + _TICK_S:
             self._server.park(self, quiet_until)
         self.write()
 
@@ -529,6 +561,26 @@ class GrpcProtocol(asyncio.Protocol):
     def abort(self) -> None:
         self._transport.abort()
 
+    # For the output budget.
+
+    @property
+    def unsent_bytes(self) -> int:
+        return self.connection.queued_bytes
+
+    def backlogs(self) -> Iterator[Backlog]:
+        connection = self.connection
+        stall_s = RELAY_STALL_S if connection.is_relay else STALL_S
+        received_bytes = connection.sent_data_bytes - undelivered_bytes(self._transport)
+        for stream in connection.streams.values():
+            if stream.queue is not None:
+                # A stream that has a window only waits for its turn, as long as the connection moves.
+                sent_bytes = stream.dequeued_bytes + (received_bytes if stream.send_window > 0 else 0)
+                if isinstance(stream, Http2Exchange):
+                    drop = stream.drop_response
+                else:
+                    drop = partial(connection.abort_response, stream, *RESPONSE_NOT_READ)
+                yield Backlog(stream, sent_bytes, stream.queue, drop, stall_s)
+
     def _continue_writing(self) -> None:
         if not self._transport.is_closing():
             self.connection.refill_output()
@@ -541,7 +593,9 @@ class GrpcProtocol(asyncio.Protocol):
         if self._transport.get_write_buffer_size() > _WRITE_HIGH + limits.turn_bytes + control_bytes:
             self._server.on_violation(self.connection.peer.address, "too many unread control frames")
             self._transport.abort()
-        elif not self._paused_reading and self.connection.backlog_bytes > limits.queued_bytes // 2:
+        elif not (self._paused_reading or self.connection.is_relay) and (
+            self.connection.backlog_bytes > limits.queued_bytes // 2
+        ):
             self._paused_reading = True
             self._transport.pause_reading()
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
-from kvorum.errors import NO_SPACE, Code
+from kvorum.errors import NO_SPACE, UNDELIVERED, Code
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import (
     Compare,
@@ -193,4 +193,4 @@ def unwrap(reply: TxnResponse) -> PutResponse | DeleteRangeResponse | TxnRespons
 
 def was_rejected(code: int, text: str) -> bool:
     """Whether a write that failed with this status changed nothing. etcd applies some writes that get NO_SPACE."""
-    return code in REJECTED_CODES and text != NO_SPACE.message
+    return code in REJECTED_CODES and text != NO_SPACE.message and not text.startswith(UNDELIVERED)

@@ -21,6 +21,7 @@ from typing import Any, Final, Protocol
 
 import orjson
 
+from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.log_rotation import RotatingFile, Rotation
 from kvorum.base.telemetry.series import MetricValues
@@ -31,10 +32,6 @@ from kvorum.server.audit.stream import AuditStream
 FLUSH_INTERVAL_S: Final = 0.1
 CLOSE_TIMEOUT_S: Final = 2.0
 
-MAX_QUEUED_BYTES: Final = 64 << 20
-MAX_UNWRITTEN_BYTES: Final = 16 << 20
-"""The limits on records that wait for the thread, and on lines that wait for the file. Records that are not essential
-get half of each, so that a flood of reads or rejected calls does not displace writes."""
 
 RECORD_BYTES: Final = 512
 """The estimated memory of a queued record, apart from its request and response."""
@@ -51,6 +48,12 @@ class Record(Protocol):
 
     def lines(self) -> Iterable[Line]:
         """Returns each line's fields, apart from `time`, `source` and `server`. It runs in the writer's thread."""
+
+
+def _fifth_of_share(record: Record) -> int:
+    """Records that wait for the thread may use four of these, and lines that wait for the file one. Records that are
+    not essential get half, so that a flood of reads or rejected calls does not displace writes."""
+    return shares.audit // (5 if record.is_essential else 10)
 
 
 class AuditLog:
@@ -93,7 +96,7 @@ class AuditLog:
 
     def add(self, record: Record, size_bytes: int) -> None:
         """Queues a record, or drops it if the queue is full. `size_bytes` is the memory that the record retains."""
-        if self._added_bytes - self._taken_bytes > (MAX_QUEUED_BYTES if record.is_essential else MAX_QUEUED_BYTES // 2):
+        if self._added_bytes - self._taken_bytes > 4 * _fifth_of_share(record):
             self._rejected += 1
         else:
             size_bytes += RECORD_BYTES
@@ -143,7 +146,7 @@ class AuditLog:
             if len(self._unwritten) >= WRITE_BYTES:
                 if not self._is_failing:
                     self._write()
-                elif len(self._unwritten) > (MAX_UNWRITTEN_BYTES if record.is_essential else MAX_UNWRITTEN_BYTES // 2):
+                elif len(self._unwritten) > _fifth_of_share(record):
                     self._discarded += 1
                     return
             self._append(record.time_s, line)

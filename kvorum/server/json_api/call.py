@@ -71,7 +71,7 @@ THREAD_THRESHOLD_BYTES: Final = 64 * 1024
 one library call holds the GIL for 1 ms."""
 
 LARGE_BODY_BYTES: Final = 1 << 20
-"""Larger JSON is written as the client reads it, within the memory limit of `BodyTransfers`."""
+"""Larger JSON is written as the client reads it."""
 
 
 class CallSettings(NamedTuple):

@@ -7,19 +7,24 @@ whose gateway is a gRPC client.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 from kvorum.base.protocol import methods
 from kvorum.base.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.timers import CallLater, Timer
+from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.budgets.requests import SMALL_BYTES
 from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.grpc import codec
+from kvorum.base.wire.grpc.reply_budget import MEDIUM_REPLY_BYTES
 from kvorum.base.wire.routes import Route as CountedRoute
 from kvorum.base.wire.routes import Sink, StreamOpen, StreamRoute, UnaryHandler, UnaryRoute
-from kvorum.errors import Code
-from kvorum.server.bodies import TimedBodyTransfers
+from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, Code
+from kvorum.server.bodies import BodyTransfers, Upload
 from kvorum.server.json_api import messages as json_messages
 from kvorum.server.json_api.call import (
     LARGE_BODY_BYTES,
@@ -35,6 +40,7 @@ from kvorum.server.json_api.call import (
 )
 from kvorum.server.json_api.messages import JsonError
 from kvorum.server.json_api.objects import JsonObjectSplitter
+from kvorum.server.json_api.pieces import JsonWriter, Transcoder
 from kvorum.server.json_api.routes import ROUTES, JsonRoute
 from kvorum.server.json_api.stream import BodyStream
 
@@ -61,6 +67,7 @@ class JsonGateway:
         run_in_thread: RunInThread,
         message_bytes: int,
         uses_cert_auth: Callable[[], bool] = lambda: False,
+        budgets: ClientBudgets | None = None,
     ) -> None:
         """`uses_cert_auth` returns whether gRPC clients are currently authenticated by their certificate's CN."""
         self._uses_cert_auth = uses_cert_auth
@@ -68,9 +75,8 @@ class JsonGateway:
         """The calls that are served, by gRPC path, with their counts."""
         self.routes.update({path: StreamRoute(path, stream_open) for path, stream_open in streams.items()})
         self.traffic = Traffic()
-        self._settings = CallSettings(
-            call_later, run_in_thread, message_bytes, self.traffic, TimedBodyTransfers(call_later)
-        )
+        bodies = BodyTransfers(budgets or ClientBudgets(call_later, time.monotonic))
+        self._settings = CallSettings(call_later, run_in_thread, message_bytes, self.traffic, bodies)
 
     def handle(self, request: Request) -> None:
         """Serves a request whose path begins with /v3/ or /v3beta/ (J16-J18)."""
@@ -159,13 +165,17 @@ class JsonCall(Sink):
         "_grpc_route",
         "_handler_called",
         "_head",
+        "_is_last_queued",
         "_objects",
         "_on_cancel",
+        "_on_writable",
         "_request",
         "_responded",
         "_route",
         "_settings",
         "_timer",
+        "_upload",
+        "_writer",
         "peer",
     )
 
@@ -182,6 +192,11 @@ class JsonCall(Sink):
         self._responded = False
         self._timer: Timer | None = None
         self._on_cancel: Callable[[], None] | None = None
+        self._upload: Upload | None = None
+        self._writer: JsonWriter | None = None
+        """Set while a response is sent in pieces."""
+        self._on_writable: Callable[[], None] | None = None
+        self._is_last_queued = False
         self.peer = request.exchange.peer
 
     def start(self) -> None:
@@ -194,12 +209,20 @@ class JsonCall(Sink):
         if self._responded:
             return
         self._objects.feed(chunk)
-        if self._objects.buffered_bytes > self._settings.max_json_bytes:
-            self.fail(0, *too_large_status(self._objects.buffered_bytes, self._settings.message_bytes))
+        size_bytes, settings = self._objects.buffered_bytes, self._settings
+        if size_bytes > settings.max_json_bytes:
+            self.fail(0, *too_large_status(size_bytes, settings.message_bytes))
+        elif size_bytes > SMALL_BYTES:
+            if self._upload is None:
+                reject = partial(self.fail, 0, *REQUEST_TOO_MANY_REQUESTS)
+                self._upload = Upload(settings.bodies.budgets, self._request.exchange, settings.max_json_bytes, reject)
+            self._upload.on_chunk(size_bytes)
 
     def _on_body_end(self) -> None:
         if self._responded:
             return
+        if self._upload is not None:
+            self._upload.is_complete = True
         try:
             message = request_message(self._objects, self._route)
         except JsonError as error:
@@ -223,16 +246,61 @@ class JsonCall(Sink):
         self._settings.traffic.sent_bytes += len(message)
         if len(message) > THREAD_THRESHOLD_BYTES:
             from_string = self._route.reply.FromString
+            self._settings.bodies.hold(self._request.exchange, (message,))
             self._settings.run_in_thread(lambda: json_messages.encode(from_string(message)), self._respond)
         else:
             self._respond(json_messages.encode(self._route.reply.FromString(message)))
 
+    def begin_reply(self, _token: int, size_bytes: int) -> bool:
+        """See `Sink`. Such a response has no Content-Length."""
+        if size_bytes <= MEDIUM_REPLY_BYTES:
+            return False
+        if not self._responded:
+            self._end_request()
+            exchange, transcoder = self._request.exchange, Transcoder(self._route.reply, is_stream=False)
+            exchange.start(200, (*self._request.common_headers, *REPLY_HEADERS))
+            self._settings.traffic.sent_bytes += size_bytes
+            self._writer = JsonWriter(self._settings, exchange, transcoder, lambda: None, self._on_idle)
+            self._writer.write(codec.pack_prefix(0, size_bytes))
+        return True
+
+    def reply_piece(self, _token: int, piece: memoryview, is_last: bool) -> None:
+        if self._writer is not None:
+            self._is_last_queued = is_last
+            self._writer.write(piece)
+
+    def when_writable(self, _token: int, callback: Callable[[], None]) -> None:
+        if self._writer is not None:
+            self._on_writable = callback
+            if not self._writer.queued_bytes:
+                self._on_idle()
+
+    def _on_idle(self) -> None:
+        exchange = self._request.exchange
+        if self._is_last_queued:
+            self._mark_responded()
+            self._grpc_route.ok += 1
+            exchange.finish()
+        elif not exchange.writable:
+            exchange.on_writable = self._on_drained
+        elif (callback := self._on_writable) is not None:
+            self._on_writable = None
+            callback()
+
+    def _on_drained(self) -> None:
+        if self._writer is not None and not self._writer.queued_bytes:
+            self._on_idle()
+
     def fail(self, _token: int, code: int, text: str) -> None:
         if not self._responded:
+            has_begun = self._writer is not None
             self._mark_responded()
             if self._handler_called:
                 self._grpc_route.count_failed(code)
-            respond_with_error(self._request, code, text)
+            if has_begun:
+                self._request.exchange.abort()
+            else:
+                respond_with_error(self._request, code, text)
 
     def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
         if self._responded:  # it has expired or disconnected
@@ -251,6 +319,7 @@ class JsonCall(Sink):
 
     def _respond(self, body: bytes) -> None:
         request, exchange = self._request, self._request.exchange
+        self._settings.bodies.hold(exchange, ())
         if len(body) <= LARGE_BODY_BYTES:
             request.respond(200, REPLY_HEADERS, body)
         else:
@@ -265,7 +334,12 @@ class JsonCall(Sink):
 
     def _mark_responded(self) -> None:
         self._responded = True
-        self._on_cancel = None  # break the reference cycle
+        self._on_cancel = self._on_writable = self._writer = None  # break the reference cycles
+        self._end_request()
+
+    def _end_request(self) -> None:
+        if self._upload is not None:
+            self._upload.release()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from kvorum.base.timers import Timer
+from kvorum.base.wire.budgets.requests import SMALL_BYTES
 from kvorum.base.wire.exchange import JSON, Exchange, Request
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.routes import CancelReason, StreamHandler, StreamRoute
-from kvorum.errors import Code
+from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, Code
 from kvorum.server.json_api import messages as json_messages
 from kvorum.server.json_api.call import (
-    LARGE_BODY_BYTES,
     REPLY_HEADERS,
     THREAD_THRESHOLD_BYTES,
     CallSettings,
@@ -26,6 +27,7 @@ from kvorum.server.json_api.call import (
 )
 from kvorum.server.json_api.messages import JsonError
 from kvorum.server.json_api.objects import JsonObjectSplitter
+from kvorum.server.json_api.pieces import JsonWriter, Transcoder
 from kvorum.server.json_api.routes import JsonRoute
 
 QUEUE_BYTES: Final = ServerLimits().stream_queue_bytes
@@ -60,9 +62,11 @@ class BodyStream:
         self._half_closed = False
         self._delivered = False
         self._counted = False
-        self._conversion_queue: deque[list[bytes]] = deque()  # the first is being converted or written
-        self._queued_bytes = 0
-        self._first_bytes = 0  # exempt from the limit, because one message may have any size
+        self._input_bytes = 0  # of unfinished objects, as last counted in the budget
+        self._transcoder = Transcoder(route.reply, is_stream=route.server_streaming)
+        self._writer: JsonWriter | None = None  # set while output is queued
+        self._held: list[bytes] | None = None  # between `begin_pieces` and the last piece: the other messages
+        self._on_piece_writable: Callable[[], None] | None = None
         self._final_status: tuple[int, str] | None = None  # the final status, held until the queue drains
 
     def start(self) -> None:
@@ -88,6 +92,16 @@ class BodyStream:
             self._deliver()
         elif self._objects.buffered_bytes > self._settings.max_json_bytes:
             self._fail(*too_large_status(self._objects.buffered_bytes, self._settings.message_bytes))
+        self._count_input()
+
+    def _count_input(self) -> None:
+        budgets = self._settings.bodies.budgets
+        size_bytes = 0 if self._closed else self._objects.buffered_bytes
+        budgets.requests.buffered_bytes += size_bytes - self._input_bytes
+        self._input_bytes = size_bytes
+        if size_bytes > SMALL_BYTES and budgets.requests.must_reject(is_small=False):
+            budgets.rejections["input"] += 1
+            self._fail(*REQUEST_TOO_MANY_REQUESTS)
 
     def _on_body_end(self) -> None:
         if self._closed or self._half_closed:
@@ -107,7 +121,7 @@ class BodyStream:
 
     def _on_disconnect(self) -> None:
         handler = self._handler
-        self._conversion_queue.clear()
+        self._writer = None
         if not self._closed:
             self._count_end(Code.CANCELLED)
             self._close()
@@ -115,7 +129,12 @@ class BodyStream:
                 handler.on_cancel(CancelReason.LOST)
 
     def _on_writable(self) -> None:
-        if self._handler is not None and self.writable:
+        if self._writer is not None or not self._exchange.writable:
+            return
+        callback, self._on_piece_writable = self._on_piece_writable, None
+        if callback is not None:
+            callback()
+        elif self._handler is not None and self._held is None:
             self._handler.on_writable()
 
     # Called by the service.
@@ -126,26 +145,54 @@ class BodyStream:
 
     @property
     def writable(self) -> bool:
-        return not self._conversion_queue and self._exchange.writable
+        return self._writer is None and self._held is None and self._exchange.writable
 
     @property
     def buffered_bytes(self) -> int:
         """Bytes queued for conversion. The connection buffers and limits the rest."""
-        return self._queued_bytes
+        return 0 if self._writer is None else self._writer.queued_bytes
 
     def send(self, message: bytes) -> None:
-        self._write([message])
+        self.send_framed(codec.frame(message))
 
-    def send_framed(self, framed: bytes, _messages: int = 1) -> None:
-        messages = []
-        offset = 0
-        end = len(framed)
-        while offset < end:
-            _, size = codec.unpack_prefix(framed, offset)
-            offset += codec.PREFIX_SIZE
-            messages.append(framed[offset : offset + size])
-            offset += size
-        self._write(messages)
+    def send_framed(self, framed: bytes, messages: int = 1) -> None:
+        if self._closed:
+            return
+        self._grpc_route.sent += messages
+        self._settings.traffic.sent_bytes += len(framed) - messages * codec.PREFIX_SIZE
+        writer = self._writer
+        # The largest message is exempt from the limit, because one may have any size.
+        queued_bytes = 0 if writer is None else writer.queued_bytes - writer.largest_bytes
+        if queued_bytes + sum(map(len, self._held or ())) > QUEUE_BYTES:
+            self._fail(Code.RESOURCE_EXHAUSTED, "grpc: stream queue is full", CancelReason.OVERFLOW)
+        elif self._held is not None:
+            self._held.append(framed)
+        elif writer is None and len(framed) <= THREAD_THRESHOLD_BYTES:
+            self._send_headers(200, *REPLY_HEADERS)
+            self._exchange.write(self._transcoder.feed(framed))
+        else:
+            self._queue(framed)
+
+    def begin_pieces(self) -> bool:
+        """See `ReplyStream`."""
+        self._held = []
+        return True
+
+    def send_piece(self, framed: bytes | memoryview, is_last: bool) -> None:
+        if self._closed:
+            return
+        self._settings.traffic.sent_bytes += len(framed)
+        held = self._held or []
+        if is_last:
+            self._grpc_route.sent += 1
+            self._held = self._on_piece_writable = None
+        for piece in (framed, *held) if is_last else (framed,):
+            self._queue(piece)
+
+    def when_writable(self, callback: Callable[[], None]) -> None:
+        if not self._closed:
+            self._on_piece_writable = callback
+            self._on_writable()
 
     def end(self, code: int = 0, text: str = "") -> None:
         """Finishes the call (J24)."""
@@ -153,7 +200,10 @@ class BodyStream:
             return
         self._count_end(code)
         self._close()
-        if self._conversion_queue:
+        if self._held is not None:  # an error's line could not follow half a message
+            self._writer = None
+            self._exchange.abort()
+        elif self._writer is not None:
             self._final_status = (code, text)
         else:
             self._finish(code, text)
@@ -227,64 +277,19 @@ class BodyStream:
             if not self._closed and self._handler is not None:
                 self._handler.on_half_close()
 
-    def _write(self, messages: list[bytes]) -> None:
-        if self._closed:
-            return
-        size = sum([len(message) for message in messages])
-        self._grpc_route.sent += len(messages)
-        self._settings.traffic.sent_bytes += size
-        if not self._conversion_queue and size <= THREAD_THRESHOLD_BYTES:
-            self._write_lines(self._to_json_lines(messages))
-        elif self._queued_bytes - self._first_bytes > QUEUE_BYTES:
-            self._fail(Code.RESOURCE_EXHAUSTED, "grpc: stream queue is full", CancelReason.OVERFLOW)
-        else:
-            self._conversion_queue.append(messages)
-            self._queued_bytes += size
-            if len(self._conversion_queue) == 1:
-                self._convert_in_thread()
+    def _queue(self, framed: bytes | memoryview) -> None:
+        if self._writer is None:
+            start = partial(self._send_headers, 200, *REPLY_HEADERS)
+            self._writer = JsonWriter(self._settings, self._exchange, self._transcoder, start, self._on_idle)
+        self._writer.write(framed)
 
-    def _convert_in_thread(self) -> None:
-        messages = self._conversion_queue[0]
-        self._first_bytes = sum(map(len, messages))
-        self._settings.run_in_thread(lambda: self._to_json_lines(messages), self._on_lines)
-
-    def _on_lines(self, lines: bytes) -> None:
-        """Sends the head of the queue once it is converted."""
-        if not self._conversion_queue:
-            return  # the client has disconnected
-        self._conversion_queue[0] = []
-        if len(lines) <= LARGE_BODY_BYTES:
-            self._write_lines(lines)
-            self._on_written()
-        else:
-            self._send_headers(200, *REPLY_HEADERS)
-            self._settings.bodies.write(self._exchange, lines, self._on_written)
-
-    def _on_written(self) -> None:
-        if not self._conversion_queue:
-            return  # the write has closed the connection
-        self._conversion_queue.popleft()
-        self._queued_bytes -= self._first_bytes
-        self._first_bytes = 0
-        if not self._closed:
-            self._exchange.on_writable = self._on_writable
-        if self._conversion_queue:
-            self._convert_in_thread()
-        elif self._final_status is not None:
+    def _on_idle(self) -> None:
+        self._writer = None
+        if self._final_status is not None:
             self._finish(*self._final_status)
-        else:
+        elif not self._closed:
+            self._exchange.on_writable = self._on_writable
             self._on_writable()
-
-    def _to_json_lines(self, messages: list[bytes]) -> bytes:
-        """One line per message. Messages sent together form one chunk."""
-        from_string = self._route.reply.FromString
-        if not self._route.server_streaming:  # a proxy relays Lock and Campaign as streams
-            return b"".join([json_messages.encode(from_string(message)) for message in messages])
-        return b"".join([b'{"result":' + json_messages.encode(from_string(message)) + b"}\n" for message in messages])
-
-    def _write_lines(self, lines: bytes) -> None:
-        self._send_headers(200, *REPLY_HEADERS)
-        self._exchange.write(lines)
 
     def _send_headers(self, status: int, *headers: tuple[bytes, bytes]) -> None:
         if not self._headers_sent:
@@ -325,7 +330,8 @@ class BodyStream:
 
     def _close(self) -> None:
         self._closed = True
-        self._handler = None  # break the reference cycle
+        self._handler = self._on_piece_writable = None  # break the reference cycles
+        self._count_input()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -16,7 +16,7 @@ FSYNC: Final = "etcd_disk_wal_fsync_duration_seconds"
 CERTIFICATE_EXPIRY: Final = "kvorum_certificate_expiry_timestamp_seconds"
 
 REPORTED_SERIES: Final = (
-    *(FSYNC, CERTIFICATE_EXPIRY, "etcd_network_active_peers"),
+    *(FSYNC, CERTIFICATE_EXPIRY, "etcd_network_active_peers", "kvorum_memory_pressure"),
     *("kvorum_repair_needed", "kvorum_repairs_in_progress", "kvorum_join_missing_members"),
     *("kvorum_force_new_cluster", "kvorum_cluster_secret_usable", "etcd_network_known_peers"),
     *("kvorum_keyspaces", "kvorum_keyspaces_in_condition", "kvorum_keyspaces_caught_up_timestamp_seconds"),
@@ -84,6 +84,8 @@ class Facts:
     file_bytes: int = 0
     quota_bytes: int = 0
     alarms: set[Alarm] = field(default_factory=set)
+    exhausted_shares: set[str] = field(default_factory=set)
+    """The shares of its memory limit that are under sustained pressure."""
     is_store_failing: bool = False
     storage_error: str = ""
     needs_repair: bool = False
@@ -148,6 +150,8 @@ class Facts:
             self.alarms.add(Alarm(labels["server_id"], labels["alarm_type"]))
         elif name == "kvorum_repairs_in_progress":
             self.repairs[labels["peer_url"]] = labels["step"]
+        elif name == "kvorum_memory_pressure":
+            self.exhausted_shares.add(labels["purpose"])
         elif name == "kvorum_keyspace_state":
             self.state = labels["state"]
         elif name == "kvorum_join_missing_members":

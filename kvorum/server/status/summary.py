@@ -300,6 +300,10 @@ class Cluster:
             text = f"{member.label} uses {format_size(_counted_bytes(member))} of {format_size(member.quota_bytes)}"
             step = "Delete keys and compact (with etcd, also defragment), or raise --quota-backend-bytes."
             yield Problem("quota", text, step, member.id)
+        if member.exhausted_shares:
+            text = f"{member.label} is short of memory for {', '.join(sorted(member.exhausted_shares))}"
+            step = "Raise --memory-limit, or find the clients that cause the load. Heavy calls wait or are rejected."
+            yield Problem("memory", text, step, member.id)
         if member.fsyncs >= MIN_FSYNCS and member.fsync_total_s / member.fsyncs > MAX_MEAN_FSYNC_S:
             text = f"{member.label} takes {1000 * member.fsync_total_s / member.fsyncs:.0f} ms per WAL fsync"
             yield Problem("slow_disk", text, "Put its WAL on a faster or dedicated disk (--wal-dir).", member.id)

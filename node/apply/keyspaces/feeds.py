@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -11,12 +12,23 @@ from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.named import Keyspaces
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.mvcc.database import HistoryView
+from kvorum.node.apply.mvcc.state import MvccState, Pin
 from kvorum.node.links.frames import PAUSE, RESUME, SECTION, Kind, Process, split_sections
 from kvorum.node.links.link import Streams
+
+PIN_S: Final = 5.0
+"""How long compaction retains an oversized revision for its synced watchers. Each of their reads has its own pin."""
 
 FRAME_BYTES: Final = 4 << 20
 SEND_BUDGET_S: Final = 0.004
 """Further keyspaces wait for the next loop iteration."""
+
+
+def _pin(pins: deque[tuple[float, Pin]], now: Callable[[], float], mvcc: MvccState, revision: int) -> None:
+    """Compaction deletes nothing between a revision's execution and this call, although it may be scheduled."""
+    pin = Pin(revision - 1)
+    mvcc.pins.add(pin)
+    pins.append((now() + PIN_S, pin))
 
 
 class KeyspaceFeeds(BackgroundJob):
@@ -29,6 +41,7 @@ class KeyspaceFeeds(BackgroundJob):
         self._now = now
         self._feeds: dict[int, EventFeed] = {}
         self._paused: set[int] = set()
+        self._pins: deque[tuple[float, Pin]] = deque()
         self.pending: dict[int, None] = {}
         """The keyspaces that have something to send, in round-robin order."""
         self.on_keyspace_changed(keyspaces.default, now())
@@ -51,6 +64,7 @@ class KeyspaceFeeds(BackgroundJob):
                 keyspace.store.history_steps,
                 lambda: keyspace.users.enabled,
                 lambda: HistoryView(keyspace.store.database),
+                partial(_pin, self._pins, self._now, keyspace.store.mvcc),
             )
         return self._feeds[keyspace.id]
 
@@ -61,6 +75,10 @@ class KeyspaceFeeds(BackgroundJob):
         if feed is not None:
             feed.on_executed(events, keyspace.store.load_previous)
             self.pending[keyspace.id] = None
+
+    def tick(self, now: float) -> None:
+        while self._pins and self._pins[0][0] <= now:
+            self._pins.popleft()
 
     def on_keyspace_changed(self, keyspace: KeyspaceMachine, now: float) -> None:
         keyspace.store.is_watched = partial(self._feeds.__contains__, keyspace.id)

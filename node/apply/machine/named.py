@@ -14,6 +14,7 @@ from sortedcontainers import SortedList
 
 from kvorum import errors
 from kvorum.base.protocol import keyspaces
+from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.tenant_settings import MAX_WEIGHT
 from kvorum.errors import ApiError, Code, Status
 from kvorum.node.apply.machine import alarms, catalog, lessor
@@ -25,7 +26,7 @@ from kvorum.node.apply.machine.parking import LoggedRequest
 from kvorum.node.apply.mvcc.current import CachePool
 from kvorum.node.apply.mvcc.database import KEYSPACES_FORMAT, Cursor, Database
 from kvorum.node.apply.mvcc.steps import Reply
-from kvorum.node.apply.mvcc.store import CACHE_BYTES, EMPTY_BYTES, NamedStore
+from kvorum.node.apply.mvcc.store import EMPTY_BYTES, NamedStore
 from kvorum.node.links import ops
 from kvorum.node.links.requests import (
     ACCESS,
@@ -223,7 +224,7 @@ class Keyspaces:
     def __init__(self, context: ExecutionContext, default: KeyspaceMachine) -> None:
         self.context = context
         self.default = default
-        self.caches = CachePool(CACHE_BYTES)
+        self.caches = CachePool(shares.row_cache)
         self.named: dict[int, NamedKeyspace] = {}
         self.has_updates = False
         self.reclaims = 0

@@ -14,12 +14,12 @@ from math import inf
 from struct import Struct
 from typing import Final, Generic, Protocol, TypeVar
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.rows import PARKED, PARKED_END
 from kvorum.node.apply.mvcc.steps import Steps
 from kvorum.node.apply.mvcc.store import Store
 
-MAX_BYTES: Final = 128 << 20
 MAX_STORED_BYTES: Final = 1 << 30
 """The limits for all queues in memory and on disk, above which the log waits. Fronts admit less, so only a member that
 lags gets there."""
@@ -118,7 +118,7 @@ class Parking(Generic[K]):
 
     @property
     def is_full(self) -> bool:
-        return self._size_bytes - self._unloaded_bytes > MAX_BYTES or self._size_bytes > MAX_STORED_BYTES
+        return self._size_bytes - self._unloaded_bytes > shares.parked or self._size_bytes > MAX_STORED_BYTES
 
     def has_executed(self, number: int, keyspace: K | None = None) -> bool:
         """Whether the requests that were parked up to this number are complete, in one keyspace or in all."""

@@ -22,7 +22,7 @@ from kvorum.node.apply.machine.named import Keyspaces
 from kvorum.node.apply.machine.ordering import blocking_keyspace, holds_of, waits_in_queue
 from kvorum.node.apply.machine.parking import NO_CLIENT, LoggedRequest, Parking
 from kvorum.node.apply.mvcc.database import Cursor
-from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES
+from kvorum.node.apply.mvcc.spans import is_small, join
 from kvorum.node.apply.mvcc.steps import Reply, advance
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.mvcc.txn import UnfinishedResponse
@@ -366,14 +366,14 @@ class StateMachine:
         if outcome is None:
             return False
         if isinstance(outcome, list):
-            is_long = isinstance(outcome, UnfinishedResponse) or sum(map(len, outcome)) > LARGE_REPLY_BYTES
+            is_long = isinstance(outcome, UnfinishedResponse) or not is_small(outcome)
             if is_long and request.origin >= Process.FRONT:
                 self.executed_requests += 1
                 if not request.number:  # it was never parked
                     self._notify_accepted(request)
                 self.long_replies.append((keyspace, request.origin, request.sequence, outcome))
                 return True
-            outcome = b"".join(outcome)
+            outcome = join(outcome)
         self._complete(keyspace, request, outcome)
         return True
 

@@ -10,8 +10,9 @@ from collections.abc import Collection
 from time import time
 from typing import Final
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
-from kvorum.server.audit.log import MAX_QUEUED_BYTES, AuditLog
+from kvorum.server.audit.log import AuditLog
 from kvorum.server.audit.records import OK, Deletion, hex_id, key_op
 
 KEY_BYTES: Final = 128
@@ -30,7 +31,7 @@ class DeletionAudit(BackgroundJob):
         method = "LeaseExpire" if is_expiry else "LeaseRevoke"
         line = {"keyspace": keyspace, "method": method, "result": OK, "cluster": self._cluster, "revision": revision}
         ops = (key_op("delete", key) for key in list(keys))  # copied now, formatted by the log's thread
-        size_bytes = min(len(keys) * KEY_BYTES, MAX_QUEUED_BYTES // 4)  # one huge lease must not displace the next
+        size_bytes = min(len(keys) * KEY_BYTES, shares.audit // 5)  # one huge lease must not displace the next
         self._pending.append((Deletion(time(), line | {"lease": hex_id(lease_id)}, ops), size_bytes))
 
     def on_v2_expiry(self, path: bytes, is_directory: bool, index: int) -> None:

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.apply.host.host import Host, Job
 from kvorum.node.apply.host.quota import RESERVE_BYTES, is_disk_full
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.mvcc.database import Database
-from kvorum.node.apply.mvcc.engine import WRITE_BUFFER_BYTES
 from kvorum.node.apply.mvcc.errors import describe_store_error, is_corruption, is_database_error
 
 READ_ERROR_S: Final = 10.0
@@ -120,7 +120,8 @@ class StoreHealth(BackgroundJob):
         else:
             probe_bytes = database.unflushed_bytes + database.compaction_bytes + RESERVE_BYTES
             needed_bytes = probe_bytes + RESERVE_BYTES
-        delay_s = RESUME_S if is_full and free_bytes >= WRITE_BUFFER_BYTES else PROBE_S
+        # With less free space, RocksDB does not retry a flush that met ENOSPC (`SstFileManagerImpl::ClearError`).
+        delay_s = RESUME_S if is_full and free_bytes >= shares.write_buffer else PROBE_S
         if self._disk_accepts_writes:
             self._disk_accepts_writes = False
             self._host.request_restart(f"the disk accepts writes again; reopening the store ({self._write_error})")

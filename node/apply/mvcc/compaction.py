@@ -7,7 +7,7 @@ scan of the versions table is cheaper. Either way the cost is proportional to th
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from struct import Struct
 from typing import Final, NamedTuple
@@ -29,6 +29,7 @@ from kvorum.node.apply.mvcc.rows import (
     main_revision_of,
     versions_prefix,
 )
+from kvorum.node.apply.mvcc.state import Pin
 
 # Limit on retained hashes and on queued compactions. In a full queue, a new compaction replaces the last.
 _MAX_HASHES: Final = 10
@@ -67,9 +68,8 @@ class Compaction:
         self._position: bytes | None = None
         self._hashes: list[KeyValueHash] = []
         self.deleted_versions = 0
-        self.pins: deque[int] = deque()
-        """For each unfinished response, oldest first: the compacted revision when its transaction was executed. Later
-        compactions are scheduled as usual, but delete nothing until it is finished."""
+        self.pins: Iterable[Pin] = ()
+        """Those of the store's `MvccState`."""
         if self.compacted_revision > self.finished_revision:
             # An interrupted compaction leaves no hash (H9).
             self._queue.append(_Target(self.compacted_revision, self.finished_revision, hashed=False))
@@ -108,7 +108,7 @@ class Compaction:
         if not self._queue or COMPACTION_SCHEDULED in self._database.pending:
             return not self._queue
         target = self._queue[0]
-        if self.pins and target.revision > self.pins[0]:
+        if any(target.revision > pin.revision for pin in self.pins):
             return False
         if target.hashed and self._position is None:
             if self._hash_run is None:

@@ -10,12 +10,12 @@ from typing import Final
 
 from sortedcontainers import SortedList
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.rows import HISTORY_END, TOMBSTONE_ROW_BYTES, history_lower_bound
 from kvorum.pb.mvcc_pb2 import KeyValue
 
 MAX_DELTAS: Final = 64
-MAX_BYTES: Final = 64 << 20
 
 IDLE_S: Final = 30.0
 
@@ -103,7 +103,9 @@ class DeltaCache:
             delta = Delta(self._database, start, end, revision)
         delta.idle_since = None
         retained[self._database, revision, end] = delta
-        while len(retained) > MAX_DELTAS or sum(cached.size_bytes for cached in retained.values()) > MAX_BYTES:
+        while (
+            len(retained) > MAX_DELTAS or sum(cached.size_bytes for cached in retained.values()) > shares.changed_keys
+        ):
             del retained[next(iter(retained))]
         return delta
 

@@ -10,15 +10,12 @@ from typing import Final
 
 from rocksdict import AccessType, BlockBasedOptions, Cache, DBCompressionType, Options, Rdict
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.apply.host.quota import RESERVE_BYTES
 from kvorum.node.apply.mvcc.errors import ReadFailed
 
 MIB: Final = 1 << 20
 
-BLOCK_CACHE_BYTES: Final = 32 * MIB
-
-WRITE_BUFFER_BYTES: Final = 32 * MIB
-"""Also the free space below which RocksDB does not retry a flush that met ENOSPC (`SstFileManagerImpl::ClearError`)."""
 
 LARGE_VALUE_BYTES: Final = 1024
 """From format 3 on, a KeyValue of this size goes to a blob file, which RocksDB's compactions do not rewrite."""
@@ -34,13 +31,13 @@ def _options(*, create: bool) -> Options:
     options = Options(raw_mode=True)
     options.create_if_missing(create)
     table = BlockBasedOptions()
-    table.set_block_cache(Cache(BLOCK_CACHE_BYTES))
+    table.set_block_cache(Cache(shares.block_cache))
     table.set_block_size(8 * 1024)
     table.set_bloom_filter(10, False)
     table.set_format_version(5)
     options.set_block_based_table_factory(table)
-    # Two memtables of 32 MiB: smaller ones stall writers more often, larger ones cost their size in memory.
-    options.set_write_buffer_size(WRITE_BUFFER_BYTES)
+    # Two memtables, normally of 32 MiB: smaller ones stall writers more often, larger ones cost their size in memory.
+    options.set_write_buffer_size(shares.write_buffer)
     options.set_max_write_buffer_number(2)
     # Values are stored as they go out, and read at random: decompressing a block costs more than the read it saves.
     options.set_compression_type(DBCompressionType.none())

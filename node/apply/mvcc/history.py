@@ -1,11 +1,13 @@
 """Reads past events from the MVCC store for unsynced watchers, in slices of whole revisions."""
 
 from bisect import bisect_right
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Iterator
+from itertools import islice, takewhile
 from operator import itemgetter
 from typing import Final
 
 from kvorum import errors
+from kvorum.base.runtime.memory import shares
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.database import Database, HistoryView
 from kvorum.node.apply.mvcc.message import encode_deleted_key_value, key_of
@@ -14,6 +16,7 @@ from kvorum.node.apply.mvcc.pointers import POINTER, kv_size, load_all
 from kvorum.node.apply.mvcc.predecessors import Predecessors
 from kvorum.node.apply.mvcc.rows import TOMBSTONE_ROW_BYTES, history_lower_bound, main_revision_of
 from kvorum.node.apply.mvcc.state import Change, Event
+from kvorum.node.links.events import Oversized
 
 # [start, end) of keys, end None when open.
 Interval = tuple[bytes, bytes | None]
@@ -21,6 +24,11 @@ Interval = tuple[bytes, bytes | None]
 HistorySteps = Generator[None, None, tuple[list[Event], int]]
 
 STEP_ROWS: Final = 2048
+
+CHANGE_BYTES: Final = 300
+"""The memory of a change beside its data: a tuple, its objects, and their places in lists."""
+
+_BOUNDS_ROWS: Final = 200
 
 _FIRST_PUT: Final = b"_" + bytes(8)
 """The end of a history row with sub-revision 0 that is not a tombstone."""
@@ -50,6 +58,12 @@ class KeyRanges:
         return end is None or key < end
 
 
+def memory_of(changes: list[Change], *, with_prev: bool) -> int:
+    """What the changes take in a process. `with_prev`: once their previous values are loaded."""
+    size_of = kv_size if with_prev else len
+    return sum([CHANGE_BYTES + len(kv) + (size_of(prev) if prev else 0) for _, _, kv, prev in changes])
+
+
 def read_history(
     database: Database,
     from_revision: int,
@@ -68,6 +82,8 @@ def read_history(
     KeyValues. Previous values are those before the event's transaction; one that is compacted is absent (WE10). Raises
     Compacted when `from_revision` lies below the compacted revision. Yields every `STEP_ROWS` rows, since one
     revision may have millions.
+
+    A revision that exceeds its share of memory is a slice of its own, whose changes are `Oversized`.
     """
     if from_revision < compacted_revision:
         raise ApiError(errors.COMPACTED)
@@ -79,8 +95,9 @@ def read_history(
     previous = PastVersions(database, max(from_revision - 1, 0))
     revision = 0
     rows = 0
-    size_bytes = 0
-    for row, kv in database.scan(history_lower_bound(from_revision), history_lower_bound(to_revision + 1)):
+    size_bytes = revision_at_bytes = 0
+    scan = database.scan(history_lower_bound(from_revision), history_lower_bound(to_revision + 1))
+    for row, kv in scan:
         main = main_revision_of(row)
         if main != revision:
             if changes:
@@ -91,7 +108,7 @@ def read_history(
                 break
             seen.update(seen_in_revision)
             seen_in_revision.clear()
-            revision = main
+            revision, revision_at_bytes = main, size_bytes
         rows += 1
         if rows % STEP_ROWS == 0:
             yield
@@ -110,11 +127,30 @@ def read_history(
             size_bytes += kv_size(before) if before else 0
         size_bytes += len(kv)
         changes.append((is_delete, key, encode_deleted_key_value(key, main) if is_delete else kv, before))
+        if len(changes) > 1 and size_bytes - revision_at_bytes + CHANGE_BYTES * len(changes) > shares.events:
+            if revision == from_revision:
+                keys = yield from _bounds_of(changes, scan, revision)
+                return [(revision, keys)], revision
+            changes, to_revision = [], revision - 1
+            break
     if changes:
         events.append((revision, changes if revision != compacted_revision else _last_change_per_key(changes)))
     if want_prev:
         yield from load_previous(events, previous.view)
     return events, to_revision
+
+
+def _bounds_of(
+    changes: list[Change], scan: Iterator[tuple[bytes, bytes]], revision: int
+) -> Generator[None, None, Oversized]:
+    """Covers the changes, and those of the revision's remaining rows."""
+    keys = Oversized()
+    rows = takewhile(lambda item: main_revision_of(item[0]) == revision, scan)
+    while changes:
+        keys.cover(changes)
+        yield
+        changes = [(False, key_of(kv), b"", None) for _, kv in islice(rows, _BOUNDS_ROWS)]
+    return keys
 
 
 def load_previous(events: list[Event], view: HistoryView) -> Generator[None, None, None]:

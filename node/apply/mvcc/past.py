@@ -4,14 +4,16 @@ For a recent revision, the current table is read and the keys changed since (`de
 that delta would cost more than the range itself, all versions in the range are scanned instead.
 """
 
-from collections.abc import Iterator
+from array import array
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from operator import itemgetter
 from typing import Final, NamedTuple
 
 from kvorum import errors
+from kvorum.base.runtime.memory import shares
 from kvorum.errors import ApiError
-from kvorum.node.apply.mvcc import deltas, engine
+from kvorum.node.apply.mvcc import engine
 from kvorum.node.apply.mvcc.database import Database, HistoryView
 from kvorum.node.apply.mvcc.iterators import overlay
 from kvorum.node.apply.mvcc.message import key_of
@@ -40,10 +42,12 @@ MAX_SKIPPED: Final = 2000
 _KEYS_PER_BUDGET: Final = 1000
 _PAGED_KEYS_PER_BUDGET: Final = 100  # further pages will share the delta, whereas each would need its own scan
 _CHUNK_ROWS: Final = 100
+_CHUNK_BYTES: Final = 1 << 20
+_UNKNOWN_SIZE: Final = 4096
 
 
 class Pinned(NamedTuple):
-    """A point in history that compaction retains for a read (`Compaction.pins`), even below the compacted revision."""
+    """A point in history that compaction retains for a read (`Pin`), even below the compacted revision."""
 
     revision: int
     changes: int = 0
@@ -57,7 +61,7 @@ class PastScan:
     compactions.
     """
 
-    __slots__ = ("_key", "_revision_bound", "_versions", "_visible_row", "rows")
+    __slots__ = ("_key", "_revision_bound", "_versions", "_visible_row", "_visible_size", "rows", "sizes")
 
     def __init__(self, database: Database, start: bytes, end: bytes | None, revision: int, changes: int = 0) -> None:
         """With `changes`, it also sees that many of the next revision's changes."""
@@ -67,13 +71,16 @@ class PastScan:
         self._revision_bound = encode_revision_mark(revision + 1, changes)  # the visible versions sort below it
         self._key = b""
         self._visible_row: bytes | None = None
+        self._visible_size = b""
         self.rows: list[bytes] = []
+        self.sizes = array("I")
+        """Of their KeyValues; an estimate for rows from before format 3."""
 
     def advance(self, count: int) -> bool:
         """Read up to `count` versions; True when `rows` is complete."""
         revision_bound = self._revision_bound
         key = self._key
-        visible_row = self._visible_row
+        visible_row, visible_size = self._visible_row, self._visible_size
         found = self.rows
         versions = list(islice(self._versions, count))
         for row, value in versions:
@@ -81,17 +88,20 @@ class PastScan:
             if row_key != key:
                 if visible_row is not None:
                     found.append(visible_row)
+                    self.sizes.append(int.from_bytes(visible_size) or _UNKNOWN_SIZE)
                     visible_row = None
                 key = row_key
             revision_mark = row[-MARK_BYTES:]
             if revision_mark < revision_bound:
                 visible_row = None if value == TOMBSTONE else HISTORY + revision_mark
+                visible_size = value
         self._key = key
-        self._visible_row = visible_row
+        self._visible_row, self._visible_size = visible_row, visible_size
         if len(versions) == count:
             return False
         if visible_row is not None:
             found.append(visible_row)
+            self.sizes.append(int.from_bytes(visible_size) or _UNKNOWN_SIZE)
             self._visible_row = None
         return True
 
@@ -137,13 +147,16 @@ class PastVersions:
         return encode_pointer(row, size, b"") if size >= engine.LARGE_VALUE_BYTES else self.view.get(row)
 
 
-def values_of(database: Database, rows: list[bytes]) -> Iterator[bytes]:
+def values_of(database: Database, rows: list[bytes], sizes: Sequence[int]) -> Iterator[bytes]:
     """The KeyValues of history rows. Raises Compacted if a compaction after the scan has made one unreadable."""
-    for first in range(0, len(rows), _CHUNK_ROWS):
-        for kv in database.get_history(rows[first : first + _CHUNK_ROWS]):
+    first = 0
+    while first < len(rows):
+        count = min(_CHUNK_ROWS, 1 + _CHUNK_BYTES // max(sizes[first : first + _CHUNK_ROWS]))
+        for kv in database.get_history(rows[first : first + count]):
             if kv is None:
                 raise ApiError(errors.COMPACTED)
             yield kv
+        first += count
 
 
 class PastRange:
@@ -192,7 +205,7 @@ class PastRange:
         is_current = delta.advance(min(rows, DELTA_BUDGET_ROWS))
         if is_current and not self._skips_many():
             return True
-        if is_current or delta.rows_read >= self._delta_row_limit or delta.size_bytes > deltas.MAX_BYTES:
+        if is_current or delta.rows_read >= self._delta_row_limit or delta.size_bytes > shares.changed_keys:
             self._scan = PastScan(self._mvcc.database, self._start, self._end, self._revision)
         return False
 
@@ -212,8 +225,8 @@ class PastRange:
         """The first stored rows in key order, or the last ones backwards; the view is that of the call."""
         database = self._mvcc.database
         if self._scan is not None:
-            found = self._scan.rows
-            return values_of(database, (found[::-1] if reverse else found)[:limit])
+            found, sizes, step = self._scan.rows, self._scan.sizes, -1 if reverse else 1
+            return values_of(database, found[::step][:limit], sizes[::step])
         if self._delta.is_empty(self._start):
             current = self._mvcc.current
             return islice(current.scan(*current.index_bounds(self._start, self._end), reverse=reverse), limit)

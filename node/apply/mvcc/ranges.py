@@ -4,19 +4,22 @@ The order is etcd's (R12): read, filter, sort, apply the limit, strip the values
 """
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from heapq import merge
 from itertools import chain, islice
 from operator import attrgetter, itemgetter
 from typing import Any, Final
 
 from kvorum import errors
+from kvorum.base.runtime.memory import shares
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.message import strip_value
 from kvorum.node.apply.mvcc.past import PastRange, PastVersions, Pinned
 from kvorum.node.apply.mvcc.pointers import has_pointer, kv_size, load_all, metadata
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
-from kvorum.node.apply.mvcc.state import MvccState, key_interval
+from kvorum.node.apply.mvcc.spans import Pieces, RowSource, Span, repeated_field_bytes
+from kvorum.node.apply.mvcc.state import MvccState, Pin, key_interval
 from kvorum.node.check import has_filters
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest
@@ -74,16 +77,21 @@ class RangeRead(SlicedRead):
         "_chunk_rows",
         "_count",
         "_has_filters",
+        "_header",
+        "_is_from_history",
         "_joined",
         "_keep_lease",
         "_keys_only",
         "_limit",
         "_matched_rows",
+        "_max_held_bytes",
         "_mvcc",
         "_output_bytes",
         "_output_rows",
         "_parts",
         "_past",
+        "_pin",
+        "_point",
         "_pointed_bytes",
         "_read_bytes",
         "_read_limit",
@@ -92,8 +100,10 @@ class RangeRead(SlicedRead):
         "_reverse",
         "_sort_key",
         "_sorted",
+        "_sorted_bytes",
         "_sorted_chunks",
         "_source",
+        "_span_bytes",
         "_unjoined_bytes",
         "_view",
         "rows",
@@ -113,12 +123,18 @@ class RangeRead(SlicedRead):
         self._keys_only = request.keys_only
         # The reply is joined once, since copying 3 MiB costs a millisecond. A large reply is joined into chunks as it
         # grows, to keep the last slice short.
-        self._parts = [header]
+        self._header = header
+        self._parts: list[bytes] = []
         self._unjoined_bytes = 0  # lower bound on the size of the parts
         self._joined: list[bytes] = []
-        self._matched_rows = self._read_rows = self._read_bytes = 0
+        self._matched_rows = self._read_rows = self._read_bytes = self._sorted_bytes = 0
         self._output_rows = self._output_bytes = 0
         self._pointed_bytes = 0  # an estimate of the reply from the first pointers, before any value is loaded
+        self._point = pinned or (revision if revision > 0 else mvcc.revision, 0)
+        self._pin: Pin | None = None
+        self._max_held_bytes = ALL_ROWS
+        self._span_bytes: int | None = None  # set once the rows are only sized
+        self._is_from_history = False
         self._past: PastRange | None = None
         self._source: Iterator[bytes] = iter(())
         self._view: HistoryView | None = None  # set while the source may yield pointers
@@ -188,7 +204,7 @@ class RangeRead(SlicedRead):
             self._past = past
 
     def _start_past(self, past: PastRange) -> None:
-        self._count = past.count()
+        self._count, self._is_from_history = past.count(), past.uses_scan
         self.rows = 0 if self._request.count_only else min(self._count, self._read_limit)
         if self.rows:
             stored = past.stored_rows(self.rows, reverse=self._reverse and self._sort_key is None)
@@ -215,7 +231,27 @@ class RangeRead(SlicedRead):
             return ALL_ROWS
         return self._read_bytes * self.rows // self._read_rows if self._read_rows else self._pointed_bytes
 
-    def step_in_pieces(self, rows: int) -> list[bytes] | None:
+    def hold_at_most(self, size_bytes: int) -> None:
+        """See SlicedRead. Only a range in ascending key order can become a span."""
+        if self._sort_key is not None or self._reverse:
+            self._max_held_bytes = shares.whole_response
+            return
+        self._max_held_bytes = size_bytes
+        if self._pin is None and self._point[0] >= self._mvcc.oldest_revision:
+            self._pin = self._mvcc.pin(self._point[0])
+        if self._pointed_bytes > size_bytes and self._pin is not None and self._span_bytes is None:
+            self._drop_rows()
+
+    def _drop_rows(self) -> None:
+        """Discards the output so far, and from now on only adds up its size."""
+        if self._sort_key is not None or self._reverse:
+            raise ApiError(errors.response_too_large(shares.whole_response))
+        if self._pin is None:
+            raise ApiError(errors.COMPACTED)
+        self._span_bytes = sum(map(len, self._joined)) + sum(map(len, self._parts))
+        self._joined, self._parts = [], []
+
+    def step_in_pieces(self, rows: int) -> Pieces | None:
         if self._past is not None:
             if not self._past.advance(rows):
                 return None
@@ -246,15 +282,10 @@ class RangeRead(SlicedRead):
             if chunk_rows > rows:
                 chunk_rows = rows
             kvs += islice(self._source, chunk_rows - len(kvs))
-            if self._view is not None and has_pointer(kvs):
-                self._source = load_all(chain(kvs, self._source), self._view)
-                self._view = None
-                self._chunk_rows = 0
-                if not (self._read_rows or self._has_filters):
-                    self._pointed_bytes = sum(map(kv_size, kvs)) * self.rows // len(kvs)
-                    if self.is_known_large:
-                        return False  # the caller may defer the read, which would waste the values
-                continue
+            if self._view is not None and self._span_bytes is None and has_pointer(kvs):
+                if self._load_values(kvs, self._view):
+                    continue
+                return False
             rows -= len(kvs)
             chunk_bytes = sum(map(len, kvs))
             slice_bytes += chunk_bytes
@@ -262,7 +293,7 @@ class RangeRead(SlicedRead):
             self._read_rows += len(kvs)
             at_end = len(kvs) < chunk_rows
             if self._has_filters:
-                kvs = self._apply_filters(kvs)
+                kvs = _apply_filters(self._request, kvs)
             self._matched_rows += len(kvs)
             if self._sort_key is None:
                 self._emit(kvs, chunk_bytes)
@@ -275,31 +306,28 @@ class RangeRead(SlicedRead):
                 chunk.sort(key=itemgetter(0), reverse=self._reverse)
                 del chunk[self._limit :]
                 self._sorted_chunks.append(chunk)
+                self._sorted_bytes += sum(map(len, kvs))
+                if self._limit > _MAX_BEST_ROWS and self._sorted_bytes > self._max_held_bytes:
+                    self._drop_rows()
                 if at_end:
                     return True
             if chunk_bytes > _PIECE_BYTES or chunk_rows < _CHUNK_ROWS:
                 self._chunk_rows = _rows_per_chunk(chunk_bytes // chunk_rows)
         return False
 
-    def _apply_filters(self, kvs: list[bytes]) -> list[bytes]:
-        request = self._request
-        min_mod = request.min_mod_revision
-        max_mod = request.max_mod_revision
-        min_create = request.min_create_revision
-        max_create = request.max_create_revision
-        matching = []
-        for kv in kvs:
-            parsed = KeyValue.FromString(kv)
-            mod_revision = parsed.mod_revision
-            create_revision = parsed.create_revision
-            if (
-                (not min_mod or mod_revision >= min_mod)
-                and (not max_mod or mod_revision <= max_mod)
-                and (not min_create or create_revision >= min_create)
-                and (not max_create or create_revision <= max_create)
-            ):
-                matching.append(kv)
-        return matching
+    def _load_values(self, stored: list[bytes], view: HistoryView) -> bool:
+        """Puts back the first chunk with a pointer, so that the source loads the values from there on. Returns False
+        once for a large reply instead: the caller may defer the read, or only its size is needed."""
+        self._source = chain(stored, self._source)
+        self._chunk_rows = 0
+        if not (self._read_rows or self._has_filters or self._pointed_bytes):
+            self._pointed_bytes = sum(map(kv_size, stored)) * self.rows // len(stored)
+            if self._pointed_bytes > self._max_held_bytes and self._pin is not None:
+                self._drop_rows()
+            if self.is_known_large or self._span_bytes is not None:
+                return False
+        self._source, self._view = load_all(self._source, view), None
+        return True
 
     def _emit_sorted(self, rows: int) -> bool:
         assert self._sorted is not None
@@ -323,6 +351,11 @@ class RangeRead(SlicedRead):
         if self._has_filters or self._keys_only:
             size_bytes = sum(map(len, kvs))
         self._output_bytes += size_bytes
+        if self._span_bytes is None and self._output_bytes > self._max_held_bytes:
+            self._drop_rows()
+        if self._span_bytes is not None:
+            self._span_bytes += repeated_field_bytes(list(map(kv_size if has_pointer(kvs) else len, kvs)))
+            return
         parts = self._parts
         for kv in kvs:
             size = len(kv)
@@ -334,13 +367,49 @@ class RangeRead(SlicedRead):
             parts.clear()
             self._unjoined_bytes = 0
 
-    def _response(self) -> list[bytes]:
+    def _response(self) -> Pieces:
         matched = self._matched_rows if self._has_filters else self._count
         if not self._request.count_only and matched > self._limit:
             self._parts.append(b"\x18\x01")
         if self._count:
             self._parts.append(b" " + varint(self._count))
-        return [*self._joined, b"".join(self._parts)]
+        if self._span_bytes is not None and self._pin is not None:
+            return [self._header, Span(self._span_bytes, self._pin, self._row_source()), b"".join(self._parts)]
+        if self._joined:
+            return [self._header, *self._joined, b"".join(self._parts)]
+        return [b"".join((self._header, *self._parts))]
+
+    def _row_source(self) -> RowSource:
+        request = self._request
+        start, end = key_interval(request.key, request.range_end)
+        point, rows = Pinned(*self._point), self._output_rows
+        return RowSource(self._mvcc, start, end, point, rows, b"\x12", partial(_select, request), self._is_from_history)
+
+
+def _apply_filters(request: RangeRequest, kvs: list[bytes]) -> list[bytes]:
+    min_mod = request.min_mod_revision
+    max_mod = request.max_mod_revision
+    min_create = request.min_create_revision
+    max_create = request.max_create_revision
+    matching = []
+    for kv in kvs:
+        parsed = KeyValue.FromString(kv)
+        mod_revision = parsed.mod_revision
+        create_revision = parsed.create_revision
+        if (
+            (not min_mod or mod_revision >= min_mod)
+            and (not max_mod or mod_revision <= max_mod)
+            and (not min_create or create_revision >= min_create)
+            and (not max_create or create_revision <= max_create)
+        ):
+            matching.append(kv)
+    return matching
+
+
+def _select(request: RangeRequest, kvs: list[bytes]) -> list[bytes]:
+    """The part of these KeyValues that a range in key order returns."""
+    kvs = _apply_filters(request, kvs) if has_filters(request) else kvs
+    return [strip_value(kv, keep_lease=False) for kv in kvs] if request.keys_only else kvs
 
 
 def _rows_per_chunk(size_bytes: int) -> int:

@@ -23,6 +23,11 @@ class SlicedRead(ABC):
         """Whether the reply exceeds `LARGE_REPLY_BYTES`, if that is known without another slice."""
         return False
 
+    def hold_at_most(self, size_bytes: int) -> None:
+        """Lets a reply above this size have spans (`spans.py`) instead of data. Call it before the store changes. A
+        read that cannot do without the data fails if that exceeds its share of memory."""
+        return
+
     @abstractmethod
     def step_in_pieces(self, rows: int) -> list[bytes] | None:
         """Processes about `rows` rows (0.3 to 5 us each) or 2 MiB; returns the reply when complete, in pieces, because

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from operator import add
 from typing import Final, Protocol
+from weakref import WeakSet
 
 from kvorum.node.apply.mvcc import engine
 from kvorum.node.apply.mvcc.current import CurrentKeys, Entry
@@ -60,6 +61,15 @@ class WriteCounts:
     deletes: int = 0
 
 
+class Pin:
+    """While it is referenced, compactions beyond `revision` are scheduled as usual, but delete nothing."""
+
+    __slots__ = ("__weakref__", "revision")
+
+    def __init__(self, revision: int) -> None:
+        self.revision = revision
+
+
 class MvccState:
     """The live keys and history of one database, including the uncommitted batch.
 
@@ -80,6 +90,7 @@ class MvccState:
         "history_bytes",
         "leases",
         "live_bytes",
+        "pins",
         "predecessors",
         "revision",
     )
@@ -98,6 +109,18 @@ class MvccState:
         self.live_bytes = live_bytes
         self.history_bytes = database.position.row_bytes - live_bytes
         self.compacted_revision = compacted_revision
+        self.pins: WeakSet[Pin] = WeakSet()
+
+    @property
+    def oldest_revision(self) -> int:
+        """The oldest revision whose rows are all still stored."""
+        return min([self.compacted_revision, *(pin.revision for pin in self.pins)])
+
+    def pin(self, revision: int) -> Pin:
+        assert revision >= self.oldest_revision, "compaction may have deleted rows of this revision"
+        pin = Pin(revision)
+        self.pins.add(pin)
+        return pin
 
     def put(self, key: bytes, value: bytes, lease: int, main: int, sub: int, previous: Entry | None) -> bytes:
         """Write one version of a key at (main, sub), `previous` being its entry; returns its KeyValue."""

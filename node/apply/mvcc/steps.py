@@ -8,6 +8,7 @@ from heapq import merge
 from typing import Any, Final, TypeVar
 
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
+from kvorum.node.apply.mvcc.spans import join
 
 T = TypeVar("T")
 
@@ -60,7 +61,7 @@ def run_to_end(steps: Steps[T]) -> T:
 
 def finish(reply: Reply) -> bytes:
     """Runs all remaining steps."""
-    return reply if isinstance(reply, bytes) else b"".join(run_to_end(reply))
+    return reply if isinstance(reply, bytes) else join(run_to_end(reply))
 
 
 def chain(first: Steps[None], begin_next: Callable[[], Reply]) -> Steps[list[bytes]]:

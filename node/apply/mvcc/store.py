@@ -11,6 +11,7 @@ from struct import Struct
 from typing import Any, Final
 
 from kvorum import errors
+from kvorum.base.runtime.memory import shares
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.current import CachePool, CurrentKeys
@@ -27,6 +28,7 @@ from kvorum.node.apply.mvcc.ranges import ALL_ROWS, RangeRead, execute_range
 from kvorum.node.apply.mvcc.replay import Write, run_writes
 from kvorum.node.apply.mvcc.rows import CURRENT, CURRENT_END, LIVE_BYTES
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
+from kvorum.node.apply.mvcc.spans import join
 from kvorum.node.apply.mvcc.state import Event, Leases, MvccState
 from kvorum.node.apply.mvcc.steps import Reply, Steps, advance, finish
 from kvorum.node.apply.mvcc.stream import RangeStream
@@ -54,7 +56,6 @@ from kvorum.pb.varint import TABLE_SIZE, VARINT, varint
 
 __all__ = ["NamedStore", "SlicedRead", "Store"]
 
-CACHE_BYTES: Final = 32 * MIB
 
 EMPTY_BYTES: Final = 16 << 10
 """The size of a database without keys: manifest, options and member metadata."""
@@ -120,16 +121,16 @@ class Store:
         leases: Leases,
         header_fields: HeaderFields,
         *,
-        cache_bytes: int | CachePool = CACHE_BYTES,
+        cache_bytes: int | CachePool | None = None,
     ) -> None:
         """Loads the key index: 0.3 us per key. The first start after an earlier release takes 0.4 us per key and also
         reads the values."""
         self.database = database
         keys, live_bytes = _load_live_keys(database)
         self.compaction = Compaction(database)
-        self.mvcc = MvccState(
-            database, CurrentKeys(database, keys, cache_bytes), leases, self.compaction.compacted_revision, live_bytes
-        )
+        current = CurrentKeys(database, keys, shares.row_cache if cache_bytes is None else cache_bytes)
+        self.mvcc = MvccState(database, current, leases, self.compaction.compacted_revision, live_bytes)
+        self.compaction.pins = self.mvcc.pins
         self.migration = Migration(database)
         self.hashes_compactions = False
         """Whether compactions leave a hash however large the store is."""
@@ -210,7 +211,7 @@ class Store:
     def begin_txn(
         self, request: bytes, responds: bool = True, progress: bytes = b"", *, postpones: bool = False
     ) -> Reply:
-        """Pass each `UnfinishedResponse` that the steps return to `finish_response`, in the same order."""
+        """With `postpones`, the steps may return an `UnfinishedResponse`."""
         txn = WriteTxn(self.mvcc, responds, progress, postpones=postpones)
         return self._begin(txn, run_txn(txn, TxnRequest.FromString(request)))
 
@@ -227,14 +228,7 @@ class Store:
     def _begin(self, txn: WriteTxn, steps: Steps[list[bytes]]) -> Reply:
         pieces = self._step(txn, steps)
         assert not isinstance(pieces, UnfinishedResponse), "it is never the result of the first step"
-        return self._continue(txn, steps) if pieces is None else b"".join(pieces)
-
-    def finish_response(self, response: UnfinishedResponse) -> Steps[list[bytes]]:
-        """Reads a transaction's postponed ranges, and then lets compaction delete their history. Raises ReadFailed."""
-        try:
-            return (yield from response.finish())
-        finally:
-            self.compaction.pins.popleft()
+        return self._continue(txn, steps) if pieces is None else join(pieces)
 
     def _continue(self, txn: WriteTxn, steps: Steps[list[bytes]]) -> Steps[list[bytes]]:
         while (pieces := self._step(txn, steps)) is None:
@@ -250,14 +244,14 @@ class Store:
             self.partial = None
             if txn.has_events:  # otherwise watchers read the revision from history
                 self._record_events(txn)
-            if isinstance(pieces, UnfinishedResponse):
-                self.compaction.pins.append(mvcc.compacted_revision)
             pieces.insert(0, self.header())
             return pieces
         if txn.sub:
             mvcc.revision, self.partial = txn.main - 1, txn
             if not (txn.has_events and self.is_watched()):  # a million events would take 300 MiB
                 txn.drop_events()
+            else:
+                txn.limit_events()
         return None
 
     def guarded_put(self, fields: GuardedPut) -> bytes | None:
@@ -305,7 +299,10 @@ class Store:
         self.mvcc.predecessors.drop_through(revision)
 
     def _record_events(self, txn: WriteTxn) -> None:
-        if txn.changes:
+        if txn.oversized is not None:
+            txn.oversized.cover(txn.changes)
+            self._events.append((txn.main, txn.oversized))
+        elif txn.changes:
             self._events.append((txn.main, txn.changes))
 
     def commit(self, cursor: Cursor) -> None:

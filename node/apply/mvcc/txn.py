@@ -14,15 +14,20 @@ from struct import Struct
 from typing import Final, NamedTuple, TypeGuard
 
 from kvorum import errors
+from kvorum.base.runtime.memory import shares
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc import steps
 from kvorum.node.apply.mvcc.compares import open_compares, scans_hold
 from kvorum.node.apply.mvcc.current import Entry
+from kvorum.node.apply.mvcc.history import memory_of
 from kvorum.node.apply.mvcc.message import INNER_TXN_HEADER, HeaderEncoder, encode_repeated
 from kvorum.node.apply.mvcc.past import Pinned
+from kvorum.node.apply.mvcc.pointers import kv_size
 from kvorum.node.apply.mvcc.ranges import ALL_ROWS, RangeRead
-from kvorum.node.apply.mvcc.state import Change, MvccState, key_interval
+from kvorum.node.apply.mvcc.spans import Pieces, RowSource, Span, held_bytes, join, repeated_field_bytes
+from kvorum.node.apply.mvcc.state import Change, MvccState, Pin, key_interval
 from kvorum.node.apply.mvcc.steps import ROW_BYTES, Steps, Work
+from kvorum.node.links.events import Oversized
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from kvorum.pb.varint import varint
@@ -70,6 +75,8 @@ class WriteTxn(Work):
 
     __slots__ = (
         "_before",
+        "_counted",
+        "_event_bytes",
         "branches",
         "changes",
         "done_ops",
@@ -77,7 +84,9 @@ class WriteTxn(Work):
         "has_puts",
         "main",
         "mvcc",
+        "oversized",
         "postpones",
+        "previous_bytes",
         "read_rows",
         "responds",
         "resumed",
@@ -91,6 +100,10 @@ class WriteTxn(Work):
         self.postpones = postpones
         self.read_rows = 0
         """The work of the ranges so far. Once it exceeds a step, the remaining ones are postponed."""
+        self.previous_bytes = 0
+        """The size of the deleted KeyValues that the response returns."""
+        self.oversized: Oversized | None = None
+        """Set once the changes are too many to hold. It then has the bounds of those that were discarded."""
         self.mvcc = mvcc
         self.responds = responds
         self.main = mvcc.revision + 1
@@ -99,6 +112,7 @@ class WriteTxn(Work):
         self.resumed = iter(self.branches) if progress else None
         """The branches that the earlier process took."""
         self.has_puts = False
+        self._counted = self._event_bytes = 0
         self.has_events = not progress
         """Whether `changes` is complete."""
         self.changes: list[Change] = []
@@ -108,6 +122,15 @@ class WriteTxn(Work):
     @property
     def progress(self) -> bytes:
         return _PROGRESS.pack(self.sub, self.done_ops) + self.branches
+
+    def limit_events(self) -> None:
+        """Replaces the changes so far with their bounds, if they exceed their share of memory. Call it after a step."""
+        self._event_bytes += memory_of(self.changes[self._counted :], with_prev=False)
+        self._counted = len(self.changes)
+        if self._event_bytes > shares.events:
+            self.oversized = self.oversized if self.oversized is not None else Oversized()
+            self.oversized.cover(self.changes)
+            self.changes, self._before, self._counted = [], {}, 0
 
     def drop_events(self) -> None:
         self.has_events = False
@@ -154,9 +177,12 @@ class UnfinishedResponse(list[bytes]):
     def __init__(self, txn: WriteTxn, parts: list[_Part]) -> None:
         super().__init__()
         self._mvcc, self._main, self._changes, self._parts = txn.mvcc, txn.main, txn.sub, parts
+        self._pin = txn.mvcc.pin(txn.mvcc.compacted_revision)
+        self._free_bytes = shares.lists
 
     def finish(self) -> Steps[list[bytes]]:
-        """Returns all pieces. Its steps must not run while a write is in progress. Raises ReadFailed."""
+        """Returns all pieces. Its steps must not run while a write is in progress. Raises ReadFailed, and ApiError if
+        the response needs too much memory."""
         return [*self, *(yield from self._encode(self._parts))]
 
     def _encode(self, parts: list[_Part]) -> Steps[list[bytes]]:
@@ -180,8 +206,12 @@ class UnfinishedResponse(list[bytes]):
             pinned = Pinned(self._main - 1, changes)
         header = HeaderEncoder.inner(self._main if changes else self._main - 1)
         read = RangeRead(self._mvcc, request, header, pinned)
+        read.hold_at_most(max(0, self._free_bytes))
         while (pieces := read.step_in_pieces(steps.STEP_ROWS)) is None:
             yield
+        self._free_bytes -= held_bytes(pieces)
+        if -self._free_bytes > shares.whole_response:
+            raise ApiError(errors.response_too_large(shares.whole_response))
         yield
         return pieces
 
@@ -306,7 +336,7 @@ def _execute(txn: WriteTxn, path: TxnPath, skips: Iterator[bool]) -> Steps[list[
             size_bytes += body_bytes
         if txn.spend(rows, size_bytes):
             yield
-    return [b"".join(parts)] if total_bytes <= _JOINED_BYTES and _is_encoded(parts) else parts
+    return [join(parts)] if total_bytes <= _JOINED_BYTES and _is_encoded(parts) else parts
 
 
 def _is_encoded(parts: list[_Part]) -> TypeGuard[list[bytes]]:
@@ -362,7 +392,9 @@ def run_delete_range(txn: WriteTxn, request: DeleteRangeRequest) -> Steps[list[b
     start, end = key_interval(request.key, request.range_end)
     wants_previous = txn.responds and request.prev_kv
     first_sub = txn.sub
-    pieces = [b""]
+    pieces: Pieces = [b""]
+    previous_bytes = 0
+    pin: Pin | None = None  # set once the previous values are too large to hold
     is_last = False
     while not is_last:
         keys, is_last = _next_keys(current.index.irange(start, end, (True, False)), _DELETE_ROWS)
@@ -370,6 +402,12 @@ def run_delete_range(txn: WriteTxn, request: DeleteRangeRequest) -> Steps[list[b
         if txn.spend(_DELETE_ROWS * len(keys), sum(map(len, keys))):
             yield
         if wants_previous:
+            size_bytes = repeated_field_bytes(list(map(kv_size, stored)))
+            previous_bytes += size_bytes
+            txn.previous_bytes += size_bytes
+            if pin is None and txn.previous_bytes > shares.lists:
+                pin, pieces = txn.mvcc.pin(txn.main - 1), [b""]
+        if wants_previous and pin is None:
             kvs: list[bytes] = []
             for kv in current.load_all(iter(stored)):
                 kvs.append(kv)
@@ -380,6 +418,10 @@ def run_delete_range(txn: WriteTxn, request: DeleteRangeRequest) -> Steps[list[b
             pieces.append(encode_repeated(b"\x1a", kvs))
     if txn.sub > first_sub:
         pieces[0] = b"\x10" + varint(txn.sub - first_sub)
+    if pin is not None:
+        source = RowSource(txn.mvcc, start, end, Pinned(txn.main - 1, first_sub), txn.sub - first_sub, b"\x1a")
+        pieces.append(Span(previous_bytes, pin, source))
+        yield  # the result of a first step would be sent whole
     return pieces
 
 

@@ -38,6 +38,7 @@ from kvorum.node.apply.outbox import Outbox, Requester
 from kvorum.node.apply.read_index import PendingReads, ReadIndex
 from kvorum.node.apply.reads import queries
 from kvorum.node.apply.reads.backup_age import BackupAge
+from kvorum.node.apply.reads.events import EventsRead
 from kvorum.node.apply.reads.leases import LeaseReads
 from kvorum.node.apply.reads.records import ReplyBatch, is_valid_forward, iter_reads, range_error, status_of
 from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, MIN_BYTES
@@ -138,6 +139,7 @@ class ReadDispatcher(SlicedReads):
             Op.RANGE_STREAM: self._start_stream,
             Op.STREAM_CREDIT: self._credit_stream,
             Op.TXN_READ: self._read_txn,
+            Op.REVISION_EVENTS: self._revision_events,
             Op.USAGE: self._usage,
             Op.HASH_KV: self._hash_kv,
             Op.HASH: lambda read: self._queue_long_read(read, read.keyspace.store.begin_hash, self._metrics.hash_s),
@@ -438,6 +440,10 @@ class ReadDispatcher(SlicedReads):
         # It begins again when it is scheduled, because a view from now would be stale by then.
         self._queue_long_read(read, partial(store.begin_range, body))
         return None
+
+    def _revision_events(self, read: ReadRequest) -> None:
+        store = read.keyspace.store
+        self._queue_long_read(read, lambda: EventsRead(store.mvcc, read.body, store.header()))
 
     def _usage(self, read: ReadRequest) -> None:
         self._queue_long_read(read, lambda: steps.ReadInSteps(read_usage(read.keyspace, read.caller, read.body)))

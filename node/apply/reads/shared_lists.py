@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from itertools import count
-from typing import Final
+from typing import Final, NamedTuple
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.mvcc.deltas import Delta
 from kvorum.node.apply.mvcc.state import key_interval
@@ -21,7 +22,6 @@ MIN_BYTES: Final = 16 << 10
 """A smaller response is cheaper to encode again."""
 
 MAX_LISTS: Final = 16
-MAX_BYTES: Final = 32 << 20
 
 MAX_FRONT_COPY_BYTES: Final = 8 << 20
 """A larger body is sent in pieces for each caller, because one frame of that size would delay other replies."""
@@ -30,6 +30,16 @@ MAX_HISTORY_ROWS: Final = 500
 """With more writes since its last use, a list is encoded again instead of checked."""
 
 IDLE_S: Final = 1.0
+
+
+class EventsKey(NamedTuple):
+    """The body of a REVISION_EVENTS read, whose response never changes."""
+
+    body: bytes
+
+
+ListKey = bytes | EventsKey
+"""Bytes are a RangeRequest."""
 
 
 class SharedList:
@@ -60,26 +70,31 @@ class SharedLists:
         self.encoding: set[Hashable] = set()
         """The keys of the sliced reads in progress."""
 
-    def add(self, keyspace: KeyspaceMachine, request: bytes, response: list[bytes], revision: int, now: float) -> None:
+    def add(
+        self, keyspace: KeyspaceMachine, request: ListKey, response: list[bytes], revision: int, now: float
+    ) -> None:
         """Retains the pieces of a response that was read at `revision`, if its size is within the limits."""
+        min_bytes = MIN_BYTES if isinstance(request, bytes) else 0  # finding no event may take a long scan
         # The rows of a replica can change without a new revision.
-        if not MIN_BYTES <= sum(map(len, response)) <= MAX_BYTES or keyspace.replica.rejection is not None:
+        if not min_bytes <= sum(map(len, response)) <= shares.lists or keyspace.replica.rejection is not None:
             return
         key = (keyspace.store, request)
         if key in self.by_key:
             self._remove(key)
         shared = self.by_key[key] = SharedList(next(self._ids), list(response), revision, now)
         self._size_bytes += shared.size_bytes
-        while len(self.by_key) > MAX_LISTS or self._size_bytes > MAX_BYTES:
+        while len(self.by_key) > MAX_LISTS or self._size_bytes > shares.lists:
             self._remove(next(iter(self.by_key)))
 
-    def find(self, keyspace: KeyspaceMachine, request: bytes, min_revision: int, now: float) -> SharedList | None:
+    def find(self, keyspace: KeyspaceMachine, request: ListKey, min_revision: int, now: float) -> SharedList | None:
         """The response to `request` at `min_revision` or later. Raises ReadFailed."""
         key = (keyspace.store, request)
         shared = self.by_key.get(key)
         if shared is None or keyspace.replica.rejection is not None:
             return None
-        if not shared.is_stale:
+        if isinstance(request, EventsKey):
+            shared.revision = keyspace.store.revision
+        elif not shared.is_stale:
             shared.is_stale = not _revalidate(shared, keyspace, request)
         if shared.is_stale and (shared.changes is None or shared.revision < min_revision):
             return None
@@ -92,6 +107,9 @@ class SharedLists:
         return key in self.encoding and (key not in self.by_key or self.by_key[key].revision < min_revision)
 
     def reply(self, shared: SharedList, front: int, sequence: int, header: bytes) -> None:
+        if shared.size_bytes < MIN_BYTES:  # an empty body could not be shared
+            self._outbox.reply(front, sequence, b"".join((header, *body_pieces(shared))))
+            return
         if front not in shared.fronts:
             shared.fronts.add(front)
             self._outbox.reply(front, shared.id, b"".join(body_pieces(shared)), SHARED_BODY)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Generator, Hashable
+from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from kvorum.errors import NO_KEYSPACE, REQUEST_TOO_MANY_REQUESTS, ApiError, Code
+from kvorum.errors import NO_KEYSPACE, REQUEST_TOO_MANY_REQUESTS, ApiError, Code, undelivered_response
 from kvorum.node.apply.backlog import DeferredWork, Task
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
@@ -15,15 +15,25 @@ from kvorum.node.apply.machine.state_machine import DELETED_WHILE_PARKED, StateM
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.errors import ReadFailed, describe_store_error
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
+from kvorum.node.apply.mvcc.spans import Span, is_small
 from kvorum.node.apply.mvcc.steps import advance
+from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.mvcc.stream import RangeStream
 from kvorum.node.apply.mvcc.txn import UnfinishedResponse
 from kvorum.node.apply.outbox import Outbox, Requester
-from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, SharedList, SharedLists, body_pieces
+from kvorum.node.apply.reads.pieces import PieceSender
+from kvorum.node.apply.reads.shared_lists import (
+    MAX_FRONT_COPY_BYTES,
+    EventsKey,
+    ListKey,
+    SharedList,
+    SharedLists,
+    body_pieces,
+)
 from kvorum.node.apply.reads.txn import TxnRead
 from kvorum.node.apply.timing import ApplyTimer, CompletedRead
 from kvorum.node.links.frames import Process
-from kvorum.node.links.requests import DEFERRABLE, DEFERRED, STREAM_CREDIT, Op
+from kvorum.node.links.requests import CREDIT_WINDOW, DEFERRABLE, DEFERRED, STREAM_CREDIT, Op
 from kvorum.node.links.stats import Histogram
 
 SLICE_ROWS: Final = 1000
@@ -32,13 +42,8 @@ SLICE_ROWS: Final = 1000
 SAMPLE_ROWS: Final = 100
 """The first slice, from which the size of a reply is estimated. It is wasted if the read is deferred."""
 
-STREAM_WINDOW: Final = 2
-"""Messages of a RangeStream that the front has not acknowledged."""
-
 STREAM_VIEW_S: Final = 1.0
 """How long a RangeStream without credit keeps its view of the database; to open it again may take a scan."""
-
-_MIN_PIECE_BYTES: Final = 16 << 10
 
 MAX_READS: Final = 200_000
 """Waiting reads of one keyspace. Fronts admit fewer; this limits those that other members forward."""
@@ -64,7 +69,7 @@ class _StreamState:
 
     request: ReadRequest
     stream: RangeStream | None = None
-    credit: int = STREAM_WINDOW
+    credit: int = CREDIT_WINDOW
     is_paused: bool = False
     is_cancelled: bool = False
 
@@ -91,6 +96,7 @@ class SlicedReads:
         self._on_defragment = on_defragment
         self.lists = SharedLists(outbox)
         self.backlog = DeferredWork(machine, now)
+        self.sender = PieceSender(outbox, self.backlog, now)
         self._cancellable: dict[tuple[Requester, int], Generator[bool, None, None]] = {}
         self._streams: dict[tuple[Requester, int], _StreamState] = {}
         self._unfinished: dict[KeyspaceMachine, deque[tuple[int, int, UnfinishedResponse]]] = {}
@@ -100,13 +106,14 @@ class SlicedReads:
     def close(self) -> None:
         """Releases all database views. Pending reads get no response."""
         self.backlog.close()
+        self.sender.close()
         self._cancellable.clear()
         self._streams.clear()
 
     def send_long_reply(self, keyspace: KeyspaceMachine, front: int, sequence: int, pieces: list[bytes]) -> None:
         """Sends a response that is large, or that still has to read a transaction's ranges."""
         if not isinstance(pieces, UnfinishedResponse):
-            self.backlog.add_sender(keyspace, self._send_in_pieces(front, sequence, pieces))
+            self.sender.send(keyspace, front, sequence, pieces)
             return
         if keyspace not in self._unfinished:
             self._unfinished[keyspace] = deque()
@@ -118,16 +125,19 @@ class SlicedReads:
         unfinished = self._unfinished[keyspace]
         while unfinished:
             front, sequence, response = unfinished.popleft()
-            steps, pieces = keyspace.store.finish_response(response), None
+            steps, pieces = response.finish(), None
             try:
                 while not keyspace.is_deleted and (pieces := advance(steps)) is None:
                     yield True
             except ReadFailed as error:
                 self._outbox.fail(front, sequence, *error.status)
                 continue
+            except ApiError as error:
+                self._outbox.fail(front, sequence, *undelivered_response(error.status.message))
+                continue
             if pieces is None:
                 self._outbox.fail(front, sequence, *DELETED_WHILE_PARKED)
-            elif sum(map(len, pieces)) > LARGE_REPLY_BYTES:
+            elif sum(map(len, pieces)) > LARGE_REPLY_BYTES or not is_small(pieces):
                 self.send_long_reply(keyspace, front, sequence, pieces)
             else:
                 self._outbox.reply(front, sequence, b"".join(pieces))
@@ -171,7 +181,10 @@ class SlicedReads:
         self.backlog.add_long(state.request.keyspace, self._stream_task(state))
 
     def _credit_stream(self, request: ReadRequest) -> None:
-        sequence, keep_going = STREAM_CREDIT.unpack(request.body)
+        sequence, credits = STREAM_CREDIT.unpack(request.body)
+        keep_going = credits > 0
+        assert isinstance(request.requester, int), "credit is not forwarded"
+        self.sender.on_credit(request.requester, sequence, credits)
         self._outbox.reply(request.requester, request.sequence, b"")  # the front paces its batches by their replies
         if not keep_going and (task := self._cancellable.pop((request.requester, sequence), None)) is not None:
             task.close()
@@ -201,14 +214,15 @@ class SlicedReads:
     ) -> Generator[bool, None, None]:
         """`revision` was the store's when the read was queued, so a shared list that is as recent is linearizable."""
         front, sequence, op, body, arrived_at, _, flags, keyspace, _ = request
-        key = (keyspace.store, body) if op == Op.RANGE else None
+        shared_as = body if op == Op.RANGE else EventsKey(body) if op == Op.REVISION_EVENTS else None
+        key = None if shared_as is None else (keyspace.store, shared_as)
         while (must_wait := not self._outbox.has_credit(front)) or self.lists.is_awaited(key, revision):
             yield not must_wait
         started = self._now()
         try:
             self._reauthorize(request)
-            shared = None if key is None else self.lists.find(keyspace, body, revision, started)
-            if shared is None:
+            shared = None if shared_as is None else self.lists.find(keyspace, shared_as, revision, started)
+            if shared is None or shared.size_bytes > max(MAX_FRONT_COPY_BYTES, self.sender.free_bytes):
                 pieces = yield from self._encode(request, begin, key)
             elif shared.size_bytes <= MAX_FRONT_COPY_BYTES:
                 self._reply_shared(request, shared)
@@ -224,21 +238,22 @@ class SlicedReads:
         if histogram is not None:
             histogram.observe(self._now() - started)
         size_bytes = sum(map(len, pieces or ()))
-        if pieces is not None and (size_bytes <= LARGE_REPLY_BYTES or isinstance(front, bytes)):
+        if pieces is not None and ((size_bytes <= LARGE_REPLY_BYTES and is_small(pieces)) or isinstance(front, bytes)):
             reply = b"".join(pieces)
             self._timer.observe_sliced_read(arrived_at, started, CompletedRead(op, body, reply))
             self._outbox.reply(front, sequence, reply)
-        elif pieces is None or flags & DEFERRABLE:
+        elif pieces is None or (flags & DEFERRABLE and size_bytes > LARGE_REPLY_BYTES):
             self._outbox.fail(front, sequence, DEFERRED, "")
         else:
             assert isinstance(front, int)
+            last_piece = pieces[-1] if isinstance(pieces[-1], bytes) else b""
             self._timer.observe_sliced_read(
-                arrived_at, started, CompletedRead(op, body, pieces[-1], size_bytes=size_bytes)
+                arrived_at, started, CompletedRead(op, body, last_piece, size_bytes=size_bytes)
             )
             self.send_long_reply(keyspace, front, sequence, pieces)
 
     def _encode(
-        self, request: ReadRequest, begin: Callable[[], bytes | SlicedRead], key: Hashable | None
+        self, request: ReadRequest, begin: Callable[[], bytes | SlicedRead], key: tuple[Store, ListKey] | None
     ) -> Generator[bool, None, list[bytes] | None]:
         """Returns the reply's pieces, or None if it is deferred. `key` is that of a range."""
         revision = request.keyspace.store.revision
@@ -247,6 +262,7 @@ class SlicedReads:
             return [read]
         if request.flags & DEFERRABLE and read.is_known_large:
             return None
+        read.hold_at_most(self.sender.free_bytes)
         if key is not None:
             self.lists.encoding.add(key)
         try:
@@ -259,8 +275,8 @@ class SlicedReads:
                 _check_exists(request)
         finally:
             self.lists.encoding.discard(key)
-        if key is not None:
-            self.lists.add(request.keyspace, request.body, pieces, revision, self._now())
+        if key is not None and Span not in map(type, pieces):
+            self.lists.add(request.keyspace, key[1], pieces, revision, self._now())
         return pieces
 
     def _reply_shared(self, request: ReadRequest, shared: SharedList) -> None:
@@ -269,26 +285,6 @@ class SlicedReads:
         self.lists.reply(shared, front, sequence, keyspace.store.header(shared.revision))
         completed = CompletedRead(op, body, shared.pieces[-1], size_bytes=shared.size_bytes)
         self._timer.observe_sliced_read(arrived_at, self._now(), completed)
-
-    def _send_in_pieces(self, front: int, sequence: int, pieces: list[bytes]) -> Task:
-        size_bytes = sum(map(len, pieces))
-        remaining = deque(filter(None, pieces))
-        pieces.clear()
-        offset = 0
-        while remaining:
-            piece = remaining.popleft()
-            if len(piece) < _MIN_PIECE_BYTES and remaining and len(remaining[0]) < _MIN_PIECE_BYTES:
-                remaining[0] = piece + remaining[0]
-                continue
-            if len(piece) > LARGE_REPLY_BYTES:
-                half = len(piece) // 2
-                remaining.extendleft((piece[half:], piece[:half]))
-                continue
-            while not self._outbox.has_piece_credit(front):
-                yield False
-            self._outbox.send_piece(front, sequence, size_bytes, offset, piece)
-            offset += len(piece)
-            yield True
 
     def _reauthorize(self, request: ReadRequest) -> None:
         """Authorizes a queued read again, because it will see the current data. Raises ApiError."""

@@ -6,11 +6,13 @@ from collections import deque
 from collections.abc import Iterable
 
 from kvorum import errors
+from kvorum.base.runtime.memory import shares
 from kvorum.errors import ApiError, Status
 from kvorum.node.apply.mvcc.compares import open_compares, scans_hold
 from kvorum.node.apply.mvcc.message import HeaderEncoder
 from kvorum.node.apply.mvcc.ranges import ALL_ROWS, RangeRead
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
+from kvorum.node.apply.mvcc.spans import held_bytes
 from kvorum.node.apply.mvcc.state import MvccState
 from kvorum.node.apply.mvcc.steps import Steps, Work, advance
 from kvorum.node.apply.mvcc.txn import check_txn_revision
@@ -24,13 +26,14 @@ class TxnRead(SlicedRead):
     All compares and ranges share the view at creation. `header` is the TxnResponse header.
     """
 
-    __slots__ = ("_branches", "_compares", "_done_bytes", "_parts", "_reads", "rows")
+    __slots__ = ("_branches", "_compares", "_done_bytes", "_free_bytes", "_parts", "_reads", "rows")
 
     def __init__(self, mvcc: MvccState, body: bytes, header: bytes) -> None:
         """Raises FutureRev and Compacted, of the first range that fails (T19). After long compares, a slice does."""
         request = TxnRequest.FromString(body)
         self._parts = [header]
         self._done_bytes = 0
+        self._free_bytes: int | None = None
         self._reads: deque[RangeRead] = deque()
         scans = open_compares(mvcc, request.compare)
         self._compares: Steps[bool] | None = scans_hold(scans, Work()) if scans else None
@@ -68,6 +71,12 @@ class TxnRead(SlicedRead):
         """As `expected_bytes`, with what the current range reads but does not return."""
         return self._done_bytes + (self._reads[0].scanned_bytes if self._reads else 0)
 
+    def hold_at_most(self, size_bytes: int) -> None:
+        self._free_bytes = size_bytes
+        for reads in (self._reads, *self._branches.values()):
+            for read in () if isinstance(reads, Status) else reads:
+                read.hold_at_most(size_bytes)
+
     def step_in_pieces(self, rows: int) -> list[bytes] | None:
         if self._compares is not None:
             if (succeeded := self._step_compares()) is not None:
@@ -79,6 +88,12 @@ class TxnRead(SlicedRead):
             if response is None:
                 return None
             reads.popleft()
+            if self._free_bytes is not None:
+                self._free_bytes -= held_bytes(response)
+                if -self._free_bytes > shares.whole_response:
+                    raise ApiError(errors.response_too_large(shares.whole_response))
+                if reads:
+                    reads[0].hold_at_most(max(0, self._free_bytes))
             size_bytes = sum(map(len, response))
             self._done_bytes += size_bytes
             size = varint(size_bytes)

@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Final
 
 from kvorum.base.protocol.limits import V2_LISTING_ADVICE
+from kvorum.base.runtime.memory import shares
 from kvorum.errors import ApiError, Code, Status
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.iterators import Seeker, overlay
@@ -59,8 +60,9 @@ class Listing(SlicedRead):
             self._size_bytes += len(part)
             if self._size_bytes >= limit_bytes:
                 break
-        if self._size_bytes > MAX_BYTES:
-            text = f"the listing exceeds {MAX_BYTES} bytes: {V2_LISTING_ADVICE}"
+        if self._size_bytes > (max_bytes := min(MAX_BYTES, shares.whole_response)):
+            remedy = V2_LISTING_ADVICE if max_bytes == MAX_BYTES else f"{V2_LISTING_ADVICE}, or raise --memory-limit"
+            text = f"the listing exceeds {max_bytes} bytes: {remedy}"
             raise ApiError(Status(Code.RESOURCE_EXHAUSTED, text))
         self._pieces.append(b"".join(parts))
         return [*self._pieces, b"}\n"] if len(parts) < count and self._size_bytes < limit_bytes else None

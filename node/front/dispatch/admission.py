@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum import errors
 from kvorum.base.protocol.keyspaces import ANY_EPOCH
+from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.call_window import CallWindow, QueueMemory
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
 from kvorum.base.wire.grpc.reply_budget import is_call_closed
@@ -81,7 +82,7 @@ class Admission(Sink):
         """Whether named keyspaces exist. The default keyspace is then a tenant like them."""
         self._narrow_until = -inf
         self._calls = calls
-        self._memory = QueueMemory()
+        self._memory = QueueMemory(shares.queues)
         self._tenants: dict[int, _Tenant] = {}
         self._admitted: dict[int, tuple[CallWindow, int]] = {}  # by sequence, with the request's size
         self._is_resuming = False

@@ -14,7 +14,8 @@ from math import inf
 
 from kvorum import errors
 from kvorum.base.timers import CallLater, CallSoon
-from kvorum.base.wire.grpc.reply_budget import LARGE_REPLY_BYTES, ReplyBudget, is_call_closed
+from kvorum.base.wire.budgets.output import OutputBudget
+from kvorum.base.wire.grpc.reply_budget import ReplyBudget, is_call_closed
 from kvorum.base.wire.routes import RequestContext
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.admission import Admission
@@ -62,6 +63,7 @@ class PendingCalls:
         flush: Callable[[], None],
         yield_cpu: Callable[[], None],
         is_cpu_short: Callable[[], bool],
+        output: OutputBudget,
     ) -> None:
         self.now = now
         self.timeout_s = timeout_s
@@ -94,7 +96,8 @@ class PendingCalls:
             request_context=self.request_context,
         )
         self.leader_reads = LeaseForwarder(self, member, FORWARD.pack(member, incarnation, origin), send, call_soon)
-        self._large = LargeReplies(ReplyBudget(call_later, now), self.reads.resend, lambda: admission.has_tenants)
+        self._budget = ReplyBudget(call_later, output)
+        self._large = LargeReplies(self._budget, self.reads, lambda: admission.has_tenants)
 
     def on_leadership(self, *, single_voter: bool) -> None:
         """With other voters, each batch of reads costs a ReadIndex round, so large batches pay, above all while CPU is
@@ -108,6 +111,7 @@ class PendingCalls:
         table, unpack, header_bytes = self.table, REPLY.unpack_from, REPLY.size
         now = self.now()
         slow_before = self.slow_calls.slow_before(now)
+        max_bytes = self._budget.max_unchecked_bytes
         acknowledged: list[int] = []
         offset, end = HEADER_BYTES, len(data)
         while offset < end:
@@ -115,7 +119,7 @@ class PendingCalls:
             start = offset + header_bytes
             offset = start + length
             call = table.get(sequence)
-            if not code and call is not None and length <= LARGE_REPLY_BYTES and call.arrived_at >= slow_before:
+            if not code and call is not None and length <= max_bytes and call.arrived_at >= slow_before:
                 del table[sequence]  # For a small, timely success, `_on_reply` would do exactly this.
                 call.sink.reply(call.token, data[start:offset])
             elif not self._on_reply(sequence, code, data[start:offset], now):
@@ -196,13 +200,15 @@ class PendingCalls:
         """Handles a frame with one chunk of a large reply."""
         sequence, size_bytes, offset = PIECE.unpack_from(data, HEADER_BYTES)
         if (call := self.table.get(sequence)) is None:
+            self.reads.send_credit(sequence, keep_going=False)  # the call has timed out
             return
         call.is_accepted = True
         piece, now = memoryview(data)[HEADER_BYTES + PIECE.size :], self.now()
         if offset + len(piece) == size_bytes:
             del self.table[sequence]
             self.slow_calls.on_reply(sequence, call, now, [piece], size_bytes)
-        self._large.on_piece(call.sink, call.token, sequence, size_bytes, offset, piece)
+        if (error := self._large.on_piece(sequence, call, size_bytes, offset, piece)) is not None:
+            self._fail([sequence], error)
         self._release([sequence], now)
 
     def tick(self) -> None:

@@ -16,6 +16,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Final
 
 from kvorum import errors
+from kvorum.base.runtime.memory import shares
 from kvorum.base.wire.routes import RequestContext, Sink
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.admission import Admission
@@ -28,7 +29,6 @@ from kvorum.node.links.requests import FIRST_CHANGE_SEQUENCE, NEVER_PROPOSED, UR
 from kvorum.node.links.stats import Histograms
 
 MAX_PROPOSALS: Final = 20_000
-MAX_PROPOSAL_BYTES: Final = 64 << 20
 MAX_CHANGES: Final = 100
 """Limits on requests in flight; further calls are rejected immediately."""
 
@@ -100,7 +100,7 @@ class Proposals:
         has_tenants, batcher = self.admission.has_tenants, self.batcher
         # Where tenants exist, one's open reads must not use up the others' writes.
         is_full = len(self.table) >= (MAX_PROPOSALS + MAX_READS if has_tenants else MAX_PROPOSALS)
-        if is_full or self._sent_bytes + self._size_bytes >= MAX_PROPOSAL_BYTES or (user and user[0] == _REJECTED):
+        if is_full or self._sent_bytes + self._size_bytes >= shares.requests or (user and user[0] == _REJECTED):
             self._reject(sink, token, user)
             return
         if has_tenants and not self.admission.admit(self.next_sequence, sink, token, op, body, None, user, address):

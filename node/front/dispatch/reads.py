@@ -107,13 +107,14 @@ class Reads:
         self._append(call.record)
         return sequence
 
-    def credit_stream(self, sequence: int, *, keep_going: bool) -> None:
-        """Lets a RangeStream send one more message, or cancels any read. This is never rejected."""
+    def credit_stream(self, sequence: int, *, keep_going: bool, credits: int = 1) -> None:
+        """Lets a RangeStream or a reply in pieces continue, or cancels any read. This is never rejected."""
         if sequence in self.table:
-            self.send_credit(sequence, keep_going=keep_going)
+            self.send_credit(sequence, keep_going=keep_going, credits=credits)
 
-    def send_credit(self, sequence: int, *, keep_going: bool) -> None:
-        self._append(pack_read(Op.STREAM_CREDIT, self.next_sequence, STREAM_CREDIT.pack(sequence, keep_going)))
+    def send_credit(self, sequence: int, *, keep_going: bool, credits: int = 1) -> None:
+        body = STREAM_CREDIT.pack(sequence, credits if keep_going else 0)
+        self._append(pack_read(Op.STREAM_CREDIT, self.next_sequence, body))
 
     def _append(self, record: bytes) -> None:
         self._records.append(record)

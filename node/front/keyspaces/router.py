@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from kvorum import errors
 from kvorum.base.protocol import keyspaces, methods
+from kvorum.base.runtime.memory import shares
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.held_stream import HeldStream
 from kvorum.base.wire.grpc.server_calls import ServerStream
@@ -22,7 +23,6 @@ from kvorum.server.json_api.call import JsonHead
 UNARY: Final = tuple(dict.fromkeys((*methods.UNARY, *OPERATOR_UNARY)))
 STREAMS: Final = (*methods.STREAMING, *OPERATOR_STREAMS)
 
-MAX_HELD_BYTES: Final = 64 << 20
 CALL_OVERHEAD_BYTES: Final = 2048
 """Limit on calls that wait for those checks, each counted as its request plus this overhead."""
 
@@ -96,7 +96,7 @@ class KeyspaceRouter:
 
         if method not in ((*OPERATOR_UNARY, *OPERATOR_STREAMS) if is_operator else keyspaces.METHODS):
             on_done(errors.NOT_IN_KEYSPACE)
-        elif self._held_bytes + size_bytes > MAX_HELD_BYTES:
+        elif self._held_bytes and self._held_bytes + size_bytes > shares.queues // 3:
             on_done(errors.REQUEST_TOO_MANY_REQUESTS)
         else:
             self._held_bytes += size_bytes

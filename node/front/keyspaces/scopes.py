@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from kvorum import errors
 from kvorum.base.protocol.keyspaces import ANY_EPOCH
+from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.errors import Status
 from kvorum.node.front.auth.tokens import read_with_retry
@@ -19,8 +20,7 @@ from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.keyspaces.scope import Scope, SharedServices
 from kvorum.node.front.member import Member
 from kvorum.node.front.services.table import build_handler
-from kvorum.node.front.watch.deliveries import MAX_RETAINED_BYTES
-from kvorum.node.links.frames import PAUSE, PAUSE_BYTES, RESUME, SECTION, Kind, Process, split_sections
+from kvorum.node.links.frames import PAUSE, RESUME, SECTION, Kind, Process, pause_bytes, split_sections
 from kvorum.node.links.requests import ACCESS, DEFAULT_KEYSPACE_ID, DELETED, LINEARIZABLE, REJECTIONS, Op
 
 IDLE_TIMEOUT_S: Final = 30.0
@@ -119,7 +119,7 @@ class Scopes:
         self._calls.admission.has_tenants = True
         self.by_number[number] = self._by_address[address] = scope
         self._paths[scope] = []
-        scope.deliveries.max_retained_bytes = MAX_RETAINED_BYTES // len(self._by_address)
+        scope.deliveries.max_retained_bytes = shares.events // len(self._by_address)
         if not self._has_timer:
             self._has_timer = True
             self._call_later(IDLE_TIMEOUT_S, self._drop_idle)
@@ -152,7 +152,7 @@ class Scopes:
     def _drop_idle(self) -> None:
         for scope in list(self._by_address.values()):
             was_used, scope.was_used = scope.was_used, bool(scope.member.streams or scope.deliveries.streams)
-            scope.deliveries.max_retained_bytes = MAX_RETAINED_BYTES // len(self._by_address)
+            scope.deliveries.max_retained_bytes = shares.events // len(self._by_address)
             if not was_used and not scope.was_used:
                 self._drop(scope, errors.STOPPED)
         self._call_later(IDLE_TIMEOUT_S, self._drop_idle)
@@ -170,14 +170,14 @@ class Scopes:
             scope = self.by_number.get(number)
             if scope is not None and not scope.deliveries.try_deliver(data, offset, is_only):
                 scope.undelivered_bytes += len(data) - offset
-                if scope.undelivered_bytes >= PAUSE_BYTES and not scope.is_paused:
+                if scope.undelivered_bytes >= pause_bytes() and not scope.is_paused:
                     scope.is_paused = True
                     self._send_to_watch(number, b"", PAUSE)
                 scope.deliveries.deliver_in_steps(data, offset, partial(self._on_delivered, scope, len(data) - offset))
 
     def _on_delivered(self, scope: Scope, size_bytes: int) -> None:
         scope.undelivered_bytes -= size_bytes
-        if scope.is_paused and scope.undelivered_bytes < PAUSE_BYTES // 2:
+        if scope.is_paused and scope.undelivered_bytes < pause_bytes() // 2:
             scope.is_paused = False
             self._send_to_watch(scope.number, b"", RESUME)
 

@@ -11,6 +11,7 @@ from google.protobuf.message import DecodeError
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.usage import MAX_DEPTH, MAX_SEPARATOR_BYTES
+from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.call_window import CALL_OVERHEAD_BYTES
 from kvorum.base.tenancy.time_slices import Steps
 from kvorum.base.wire.routes import ReplyStream, Sink
@@ -37,8 +38,6 @@ from kvorum.pb.usage_pb2 import UsageRequest
 RANGE: Final = Op.RANGE
 TXN: Final = Op.TXN
 
-MAX_UNCHECKED_BYTES: Final = 64 << 20
-"""A keyspace's transactions that wait for their validation."""
 
 INVALID_GROUPING: Final = Status(
     errors.Code.INVALID_ARGUMENT,
@@ -127,7 +126,7 @@ def handlers(member: Member) -> dict[str, Handler]:
         elif (share := member.time_share) is None:
             for _ in check_and_send_txn(sink, token, caller, message):
                 pass
-        elif share.queued_bytes >= MAX_UNCHECKED_BYTES:
+        elif share.queued_bytes >= shares.queues // 3:
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
         else:
             share.run(check_and_send_txn(sink, token, caller, message), len(message) + CALL_OVERHEAD_BYTES)

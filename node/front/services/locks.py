@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.ranges import end_of_prefix
+from kvorum.base.wire.budgets.shedding import SAMPLE_S, QueueEstimate
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.peer import NO_PEER
 from kvorum.base.wire.routes import ReplyStream, Sink
@@ -128,10 +129,12 @@ class RecipeRun(Sink):
     # responses
 
     def reply(self, _token: int, message: bytes) -> None:
+        self._locks.on_request_finished()
         self._advance(self._reply_type.FromString(message))
 
     def fail(self, _token: int, code: int, text: str) -> None:
         """See Sink. Errors inside a recipe become UNKNOWN, except CANCELLED and DEADLINE_EXCEEDED (LE10)."""
+        self._locks.on_request_finished()
         keeps_code = code in (Code.CANCELLED, Code.DEADLINE_EXCEEDED) or (code, text) in errors.NOT_ACTIVE
         self._advance(None, ApiError(Status(code if keeps_code else Code.UNKNOWN, text)))
 
@@ -179,6 +182,7 @@ class RecipeRun(Sink):
             if is_cleanup and self._locks.member.had_outage():
                 # A member that resumes may time out a request before it notices that the client has left.
                 operation = _unless_first(operation)
+            self._locks.requests.length += 1
             self.handlers[path](self, 0, caller, operation.SerializeToString())
         elif self._is_aborted:
             self._advance(None, ApiError(errors.CANCELED))
@@ -224,6 +228,16 @@ class EventWait:
         """As `send`, with gRPC framing. Only the first event counts."""
         _, size = codec.unpack_prefix(framed, 0)
         self.send(framed[codec.PREFIX_SIZE : codec.PREFIX_SIZE + size])
+
+    def begin_pieces(self) -> bool:
+        """A recipe watches single keys, so its responses are small."""
+        return False
+
+    def send_piece(self, _framed: bytes | memoryview, _is_last: bool) -> None:
+        raise AssertionError("this stream takes no pieces")
+
+    def when_writable(self, callback: Callable[[], None]) -> None:
+        callback()
 
     def end(self, code: int, text: str) -> None:
         run, self._run, self._stream = self._run, None, None
@@ -295,6 +309,10 @@ class LockService:
     """The Lock and Election services. `random_lease_id` returns 63 random bits for a lease ID."""
 
     def __init__(self, member: Member, watches: WatchService, random_lease_id: Callable[[], int]) -> None:
+        self.requests = QueueEstimate()
+        """The recipes' requests in flight. Calls that wait for a holder are no load."""
+        self._finished = 0
+        self._sample_at = 0.0
         self.member = member
         self.watches = watches
         self.handlers: Mapping[str, Handler] = {**kv.handlers(member), **lease.handlers(member, random_lease_id)}
@@ -302,8 +320,26 @@ class LockService:
     def unary_handlers(self) -> dict[str, UnaryHandler]:
         return {path: with_admission(self.member, self._recipe_handler(*recipe)) for path, recipe in RECIPES.items()}
 
+    def on_request_finished(self) -> None:
+        self.requests.length -= 1
+        self._finished += 1
+
+    def _would_time_out(self, sink: Sink, token: int) -> bool:
+        """An attempt may need two requests in a row. One that times out costs two writes, and achieves nothing."""
+        connection = sink.grpc_connection
+        call = None if connection is None else connection.streams.get(token)
+        if connection is None or call is None or not call.route.is_blocking or call.head.timeout_s is None:
+            return False
+        if (now := connection.now) >= self._sample_at:
+            self.requests.sample(self._finished, now)
+            self._finished, self._sample_at = 0, now + SAMPLE_S
+        return not self.requests.admits(call.head.timeout_s / 2, now)
+
     def _recipe_handler(self, request_type: Any, recipe: Callable[[Any], Recipe]) -> Handler:
         def handle(sink: Sink, token: int, caller: Caller, _message: bytes, request: Message) -> None:
+            if self._would_time_out(sink, token):
+                sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
+                return
             run = RecipeRun(self, caller, recipe(request), UnaryResponder(sink, token))
             run.handlers = sink.audit_steps(self.handlers)
             sink.on_abandon(token, run.abort)

@@ -10,6 +10,7 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from kvorum import errors
+from kvorum.base.runtime.memory import shares
 from kvorum.base.wire.exchange import Exchange
 from kvorum.base.wire.routes import RequestContext, Sink
 from kvorum.errors import Code, Status
@@ -22,8 +23,6 @@ from kvorum.node.links.v2 import REPLY, Action, KeysError, Request, pack_request
 
 MAX_VERIFIED: Final = 10_000
 
-MAX_UNVERIFIED_BYTES: Final = 64 << 20
-"""The values of requests that wait for a password check. Further requests are rejected."""
 
 _FIRST_READ: Final = int(Action.GET)
 _V2_WRITE: Final = int(Op.V2_WRITE)
@@ -132,7 +131,7 @@ class _Call(Sink):
         body = message[REPLY.size :]
         if status != v2.CHECK_PASSWORD:
             self._on_done(status, index, raft_index, body)
-        elif self._calls.unverified_bytes >= MAX_UNVERIFIED_BYTES:
+        elif self._calls.unverified_bytes >= shares.queues // 3:
             self.fail(0, *errors.REQUEST_TOO_MANY_REQUESTS)
         else:
             self._calls.unverified_bytes += len(self._request.value) + len(self._request.previous)

@@ -9,8 +9,11 @@ from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.base.protocol.watch_replies import HeaderEncoder, Reply, ReplySequence, split_events
+from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.time_slices import Steps
 from kvorum.base.timers import Timer
+from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.budgets.output import SMALL_BYTES, Level
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import Code
@@ -35,8 +38,6 @@ if TYPE_CHECKING:
 FRAGMENT_SLACK_BYTES: Final = 512 << 10
 """etcd's allowance for gRPC overhead on top of the request limit (WE14)."""
 
-MAX_RETAINED_BYTES: Final = 64 << 20
-"""Limit on replies retained for slow streams; above it the events are fetched from the watch process again."""
 
 READ_AHEAD_BYTES: Final = 6 << 20
 READ_AHEAD_STREAMS: Final = 4
@@ -68,6 +69,7 @@ class Deliveries:
     def __init__(
         self,
         member: Member,
+        budgets: ClientBudgets,
         *,
         send: Callable[[bytes], None],
         call_soon: Callable[[Callable[[], None]], object],
@@ -77,6 +79,7 @@ class Deliveries:
         progress_interval_s: float,
     ) -> None:
         self.member = member
+        self.budgets = budgets
         self.now = now
         self.streams: dict[Any, None] = {}
         self.watches = 0
@@ -85,7 +88,7 @@ class Deliveries:
         """The revision up to which all live registrations have received their events."""
         self.auth_enabled = False
         """Whether authentication was enabled at the marker being processed."""
-        self.max_retained_bytes = MAX_RETAINED_BYTES
+        self.max_retained_bytes = shares.events
         self.retained_bytes = 0
         """Size of the replies retained for streams that accepted them for only some of their watches."""
         self._send = send
@@ -94,7 +97,7 @@ class Deliveries:
         self._random = random
         self._progress_interval_s = progress_interval_s
         self._headers = HeaderEncoder(member.cluster_id, member.member_id)
-        self._fragment_bytes = member.limits.max_request_bytes + FRAGMENT_SLACK_BYTES
+        self.fragment_bytes = member.limits.max_request_bytes + FRAGMENT_SLACK_BYTES
         self._next_handle = 1
         self._registrations: dict[int, Registration] = {}
         self._groups: dict[int, SharedWatch] = {}
@@ -254,6 +257,8 @@ class Deliveries:
                 self._on_caught_up(data, offset, end, count, events, revision)
             elif item == WatchDelivery.PART:
                 self._parts.append(data[offset:end])
+            elif item == WatchDelivery.OVERSIZED:
+                self._on_oversized(struct.unpack_from(f"<{count + 1}Q", data, offset), revision)
             elif item == WatchDelivery.BEHIND:
                 self._on_behind()
             elif item == WatchDelivery.FAILED:
@@ -275,6 +280,11 @@ class Deliveries:
         body_at = offset + 8 * count
         numbers = struct.unpack_from(f"<{count}Q", data, offset)
         events = self._join_parts(data[body_at:end]) if self._parts else data[body_at:end]
+        if len(events) > SMALL_BYTES and not self.budgets.output.admit(events, Level.LIGHT):
+            for shared in [self._groups[number] for number in numbers if number in self._groups]:
+                for stream in list(shared.by_stream):
+                    stream.wait_for_memory()
+            return
         header = self.header(revision)
         unfragmented: Reply | None = None
         fragmented: Reply | None = None
@@ -320,7 +330,7 @@ class Deliveries:
         return offset
 
     def _build_reply(self, header: bytes, events: bytes, event_count: int, *, fragment: bool) -> Reply:
-        limit_bytes = self._fragment_bytes
+        limit_bytes = self.fragment_bytes
         if fragment and event_count > 1 and len(events) + len(header) + MAX_ID_FIELD_BYTES >= limit_bytes:
             return Reply(header, split_events(events, len(header) + MAX_ID_FIELD_BYTES, limit_bytes), event_count)
         return Reply(header, (events,), event_count)
@@ -332,9 +342,13 @@ class Deliveries:
         events = self._join_parts(data[offset + 8 + 8 * count : end])
         header = self.header(current)
         replies: list[Reply | None] = [None, None]
+        is_admitted = self.budgets.output.admit(events, Level.LARGE)
         for handle in handles:
             registration = self._registrations.get(handle)
             if registration is None:
+                continue
+            if not is_admitted:
+                registration.stream.wait_for_memory()
                 continue
             fragment = registration.spec[2] & FRAGMENT != 0
             reply = replies[fragment]
@@ -342,7 +356,19 @@ class Deliveries:
                 reply = replies[fragment] = self._build_reply(header, events, event_count, fragment=fragment)
             registration.stream.on_history(registration, reply, served)
 
+    def _on_oversized(self, numbers: tuple[int, ...], revision: int) -> None:
+        self.delivered_revision, *handles = numbers
+        registrations = [self._registrations[handle] for handle in handles if handle in self._registrations]
+        for registration in registrations:
+            registration.next_revision = revision
+            registration.stream.add_oversized(registration)
+        for stream in {registration.stream: None for registration in registrations}:
+            stream.pause()
+            stream.on_writable()
+
     def may_read_ahead(self, wire: ReplyStream) -> bool:
+        if not self.budgets.output.fits(Level.HEAVY):
+            return False
         if not isinstance(wire, ServerStream) or wire.buffered_bytes >= READ_AHEAD_BYTES:
             return False
         streams = {wire, *(stream for stream in self._reading_ahead if stream.buffered_bytes)}

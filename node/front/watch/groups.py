@@ -38,10 +38,12 @@ class WatchState(Enum):
 class ClientWatch:
     """One client-visible watch. `registration` is None once a compaction has cancelled it."""
 
-    __slots__ = ("event_at_last_tick", "id_field", "registration", "start", "watch_id")
+    __slots__ = ("event_at_last_tick", "id_field", "registration", "size_bytes", "start", "watch_id")
 
-    def __init__(self, watch_id: int, id_field: bytes, start: int) -> None:
+    def __init__(self, watch_id: int, id_field: bytes, start: int, size_bytes: int = 0) -> None:
         self.watch_id = watch_id
+        self.size_bytes = size_bytes
+        """What it counts in `ClientBudgets.connection_bytes`."""
         self.id_field = id_field
         self.start = start
         self.registration: Registration | None = None

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from kvorum.base.protocol.watch_replies import (
     Reply,
     encode_compacted,
 )
+from kvorum.base.wire.budgets.output import Level
 from kvorum.base.wire.routes import ReplyStream
+from kvorum.errors import COMPACTED, Code, Status
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.fairness import MAX_SLICE_BYTES, CatchUpOrder
-from kvorum.node.front.watch.groups import NO_MARK, Registration, WatchSpec, WatchState
+from kvorum.node.front.watch.groups import NO_MARK, ClientWatch, Registration, WatchSpec, WatchState
+from kvorum.node.front.watch.oversized import RevisionTransfer
+from kvorum.node.links.watches import FRAGMENT
 
 
 class StreamRegistrations:
@@ -20,6 +25,11 @@ class StreamRegistrations:
     _order: CatchUpOrder | None = None
     _overflow: tuple[int, int] | None = None
     """The last revision of the slice of history that has filled the stream, and its bytes since then."""
+
+    _oversized: dict[Registration, None] | None = None
+    """Parked registrations whose next revision is oversized. The stream stays paused until each watch has it."""
+    _transfer: RevisionTransfer | None = None
+    _waits_for_memory = False
 
     def __init__(self, deliveries: Deliveries, wire: ReplyStream) -> None:
         self._deliveries = deliveries
@@ -41,10 +51,69 @@ class StreamRegistrations:
 
     def on_writable(self) -> None:
         self._overflow = None
-        if self.paused:
+        if self._waits_for_memory or self._transfer is not None:
+            return
+        if self._oversized:
+            self._transfer_next()
+        elif self.paused:
             self._resume()
         else:
             self._resume_next()
+
+    def wait_for_memory(self) -> None:
+        """The server cannot hold further events. The watches later catch up from their positions."""
+        self.pause()
+        if not self._waits_for_memory:
+            self._waits_for_memory = True
+            self._deliveries.budgets.output.wait(Level.LARGE, self._on_memory)
+
+    def _on_memory(self) -> None:
+        self._waits_for_memory = False
+        if not self.closed and self._wire.writable:
+            self.on_writable()
+
+    def add_oversized(self, registration: Registration) -> None:
+        """Call `pause` and `on_writable` afterwards."""
+        self._oversized = self._oversized or {}
+        self._oversized[registration] = None
+
+    def _transfer_next(self) -> None:
+        """Reads the revision for one watch. The others of its registration follow, since a stream carries one message
+        at a time."""
+        assert self._oversized
+        registration, deliveries = next(iter(self._oversized)), self._deliveries
+        watch, revision = next(iter(registration.watches.values())), registration.next_revision
+        self._transfer = RevisionTransfer(
+            self._wire,
+            watch,
+            deliveries.header(max(revision, deliveries.delivered_revision)),
+            deliveries.fragment_bytes if registration.spec[2] & FRAGMENT else 0,
+            partial(self._on_transferred, registration, watch),
+        )
+        self._transfer.start(deliveries.member.calls, revision, registration.spec)
+
+    def _on_transferred(self, registration: Registration, watch: ClientWatch, result: Status | bool) -> None:
+        transfer, self._transfer = self._transfer, None
+        assert transfer is not None and self._oversized is not None
+        if isinstance(result, Status) and (result != COMPACTED or transfer.has_begun):
+            registration.stream.end(Code.UNAVAILABLE, result.message)  # the client resumes all its watches
+            return
+        if registration in self._oversized:
+            revision = registration.next_revision
+            if isinstance(result, Status):  # the watch process reports the compaction
+                del self._oversized[registration]
+            elif watch.registration is registration and len(registration.watches) > 1 and result:
+                served = Registration(registration.stream, self._wire, registration.spec, revision + 1)
+                served.state, served.last_event = WatchState.PARKED, revision
+                registration.discard(watch)
+                served.add(watch)
+                self.parked[served] = None
+            elif watch.registration is registration:
+                del self._oversized[registration]
+                registration.next_revision = revision + 1
+                registration.last_event = revision if result else registration.last_event
+        if self._wire.writable:
+            self.on_writable()
 
     def _is_synced(self, revision: int) -> bool:
         return (
@@ -70,6 +139,8 @@ class StreamRegistrations:
         if registration.state is WatchState.PARKED:
             self._release_pending_reply(registration)
             del self.parked[registration]
+            if self._oversized:
+                self._oversized.pop(registration, None)
         else:
             self._unregister(registration)
 

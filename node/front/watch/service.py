@@ -23,6 +23,7 @@ from kvorum.base.protocol.watch_replies import (
     watch_id_field,
 )
 from kvorum.base.wire.grpc.interceptors import OnWatch, split_watch_stream
+from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.errors import CODE_NAMES, Code, Status, unmarshal_error
 from kvorum.node.front.member import ANONYMOUS, WATCH, Caller, CallHeaders, admit_stream, authorize, resolve_user
@@ -192,6 +193,13 @@ class WatchStream(StreamRegistrations):
             reason = EMPTY_RANGE
         elif watch_id and watch_id in self.watches:
             reason = DUPLICATE_ID
+        elif not (memory_bytes := self._deliveries.budgets.add_watch(key, range_end)):
+            # Clients retry a stream, but no create. A proxy closes only the streams that need this watch.
+            is_relay = isinstance(self._wire, ServerStream) and self._wire.connection.is_relay
+            if (start or not self.watches) and not is_relay:
+                self.end(*errors.NO_MEMORY_FOR_STREAM)
+                return
+            reason = errors.NO_MEMORY_FOR_STREAM.message
         else:
             if not watch_id:
                 watch_id = self._allocate_id()
@@ -201,7 +209,7 @@ class WatchStream(StreamRegistrations):
             if request.filters:
                 flags |= NOPUT if WatchCreateRequest.NOPUT in request.filters else 0
                 flags |= NODELETE if WatchCreateRequest.NODELETE in request.filters else 0
-            watch = ClientWatch(watch_id, watch_id_field(watch_id), start)
+            watch = ClientWatch(watch_id, watch_id_field(watch_id), start, memory_bytes)
             self.watches[watch_id] = watch
             self._deliveries.watches += 1
             if request.progress_notify:
@@ -232,6 +240,7 @@ class WatchStream(StreamRegistrations):
     def _remove_watch(self, watch: ClientWatch) -> None:
         del self.watches[watch.watch_id]
         self._deliveries.watches -= 1
+        self._deliveries.budgets.connection_bytes -= watch.size_bytes
         self._progress_notify_watches.pop(watch, None)
         registration = watch.registration
         if registration is None:
@@ -369,7 +378,10 @@ class WatchStream(StreamRegistrations):
             registration.watches.clear()  # break the reference cycle
         if self._ticking:
             self._deliveries.on_tick_cancelled()
+        if self._transfer is not None:
+            self._transfer.cancel()
         self._deliveries.watches -= len(self.watches)
+        self._deliveries.budgets.connection_bytes -= sum(watch.size_bytes for watch in self.watches.values())
         self._deliveries.streams.pop(self, None)
         self.watches.clear()
         self._progress_notify_watches.clear()

@@ -22,14 +22,10 @@ MESSAGE_BYTES: Final = 128 * MIB
 """The largest message between members. A batch holds about 1 MiB unless it is one request, which may be as large as the
 largest --max-request-bytes of any member."""
 
-BULK_QUEUE_BYTES: Final = 32 * MIB
-"""Limit on entries queued for a slow connection; further batches are dropped. It is 0.25 s at 1 Gbit/s, and a follower
-further behind is better served from the log. It exceeds max_inflight_bytes, so it is normally never reached."""
-
 PEER_CLIENT_LIMITS: Final = ClientLimits(
     message_bytes=64 * 1024,  # the peer sends only responses
     unfinished_bytes=MIB,
-    stream_queue_bytes=BULK_QUEUE_BYTES + MESSAGE_BYTES,
+    stream_queue_bytes=2 * MESSAGE_BYTES,  # never reached: `Peer` drops batches first
     connect_timeout_s=CONNECT_TIMEOUT_S,
     backoff_first_s=0.0,  # the caller controls retries
     backoff_max_s=0.0,

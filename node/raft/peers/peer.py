@@ -18,6 +18,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from kvorum.base.backoff import Backoff
+from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.log import Level
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.grpc.calls import ClientStream
@@ -28,7 +29,7 @@ from kvorum.node.identity import MEMBER_REMOVED
 from kvorum.node.links.stats import Histogram, histogram
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.core.messages import payload_bytes
-from kvorum.node.raft.peers.channel import BULK_QUEUE_BYTES, MESSAGE_BYTES
+from kvorum.node.raft.peers.channel import MESSAGE_BYTES
 from kvorum.node.raft.peers.codec import encode
 from kvorum.node.raft.peers.identity import MEMBER_MOVED, PeerIdentity
 
@@ -324,7 +325,11 @@ class Peer:
 
     def _send_entries(self, messages: Sequence[Message]) -> None:
         if self._entries is not None:
-            self._send_batch(self._entries, messages, BULK_QUEUE_BYTES)
+            # A follower that is further behind than its share is better served from the log. A dropped proposal is
+            # lost, so a follower also uses the shares that only a leader needs.
+            is_follower = messages[0].type == MessageType.PROP
+            queue_bytes = 2 * shares.replication + shares.proposals if is_follower else shares.replication
+            self._send_batch(self._entries, messages, min(queue_bytes, MESSAGE_BYTES))
 
     def _send_batch(self, stream: ClientStream, messages: Sequence[Message], queue_bytes: int) -> None:
         if stream.queued_bytes > queue_bytes:

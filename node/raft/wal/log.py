@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Final, NamedTuple, NoReturn, Self
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.raft.core.messages import DATA, INDEX, TERM, Entry, HardState
 from kvorum.node.raft.wal.entries import EntryCache, EntryIndex
 from kvorum.node.raft.wal.errors import NO_SPACE, Compacted, LogDamaged, LogError, LogFailed, LogFull
@@ -31,7 +32,6 @@ from kvorum.node.raft.wal.record import (
 from kvorum.node.raft.wal.replay import NO_SNAPSHOT, Replay, reset_unless_matching
 from kvorum.node.raft.wal.segment import NEXT_SEGMENT_NAME, SEGMENT_BYTES, encode_head, segment_name, segments_among
 
-CACHE_BYTES: Final = 64 << 20
 BLOCK_BYTES: Final = 4096
 """The file system's block size. Truncating within a block writes zeros, which can fail too."""
 HOLE_CHECK_BYTES: Final = 2 << 20
@@ -108,7 +108,7 @@ class WriteAheadLog:
         *,
         snapshot: SnapshotRecord = NO_SNAPSHOT,
         segment_bytes: int = SEGMENT_BYTES,
-        cache_bytes: int = CACHE_BYTES,
+        cache_bytes: int | None = None,
         fsync: bool = True,
     ) -> Self:
         """Durably creates a WAL in a directory that has none.
@@ -118,7 +118,7 @@ class WriteAheadLog:
         """
         if contains_wal(directory):
             raise LogError("the directory already contains a WAL")
-        replay = Replay(cache_bytes)
+        replay = Replay(shares.log_cache if cache_bytes is None else cache_bytes)
         replay.metadata = metadata
         replay.snapshot = snapshot
         reset_unless_matching(replay.entries, snapshot)
@@ -134,7 +134,7 @@ class WriteAheadLog:
         directory: Directory,
         *,
         segment_bytes: int = SEGMENT_BYTES,
-        cache_bytes: int = CACHE_BYTES,
+        cache_bytes: int | None = None,
         fsync: bool = True,
         before_write: Callable[[Replay], None] = lambda _replay: None,
     ) -> Self:
@@ -149,7 +149,7 @@ class WriteAheadLog:
         newest = find_newest(names)
         if not listed_segments:
             raise LogError("the directory contains no WAL")
-        replay = Replay(cache_bytes, newest)
+        replay = Replay(shares.log_cache if cache_bytes is None else cache_bytes, newest)
         segments: list[_Segment] = []
         end = 0
         try:

@@ -20,10 +20,10 @@ from kvorum.pb.election_pb2 import CampaignRequest, CampaignResponse, ProclaimRe
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
-    CompactionResponse,
     LeaseGrantRequest,
     LeaseRevokeRequest,
 )
+from kvorum.proxy.cache.invalidation import header_revision
 from kvorum.proxy.namespaces.calls import StripReply, parse_request
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import REWRITES, AdmissionPending, ResponseFilter, Retry
@@ -258,11 +258,8 @@ class UsageFilter(ResponseFilter):
         self._revision: int | None = None
 
     def reply(self, message: bytes) -> bytes:
-        try:
-            # Every response starts with a header, which is this message type's only field.
-            self._revision = CompactionResponse.FromString(message).header.revision
-        except DecodeError:
-            self._revision = None
+        if self._revision is None:  # otherwise this is a later piece
+            self._revision = header_revision(message) or None
         return super().reply(message)
 
     def end(self, code: int) -> None:

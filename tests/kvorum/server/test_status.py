@@ -115,6 +115,7 @@ def test_waiting_endpoint_outside_the_cluster_shows_its_reason_and_is_no_voter()
         ({"quota_bytes": 1000, "file_bytes": 900, "release": ""}, "a uses 900 B of 1.0 kB"),
         ({"quota_bytes": -1, "used_bytes": 900}, None),
         ({"fsyncs": 100, "fsync_total_s": 20}, "a takes 200 ms per WAL fsync"),
+        ({"exhausted_shares": {"responses", "calls"}}, "a is short of memory for calls, responses"),
         ({"fsyncs": 3, "fsync_total_s": 2}, None),
         ({"certificates": {"f": NOW + 15 * DAY_S}}, None),
         ({"certificates": {"f": NOW + 5 * DAY_S}}, "f of a expires in 5 days"),
@@ -162,6 +163,8 @@ def test_reported_series_exist():
     ("sample", "problems", "notices"),
     [
         (("kvorum_force_new_cluster", {}, 1), ["force_new_cluster"], []),
+        (("kvorum_memory_pressure", {"purpose": "calls"}, 1), ["memory"], []),
+        (("kvorum_memory_pressure", {"purpose": "calls"}, 0), [], []),
         (("kvorum_cluster_secret_usable", {"file": "f"}, 0), ["secret"], []),
         (("kvorum_cluster_secret_usable", {"file": "f"}, 1), [], []),
         (("kvorum_keyspaces_in_condition", {"condition": "restored"}, 2), ["keyspaces_restored"], []),

@@ -13,7 +13,7 @@ from kvorum.node.flags import Start, parse
 from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process, pack_frame, unpack_frame
 from kvorum.node.links.link import UNBOUNDED, Outlet
 from kvorum.node.links.link_zmq import FLOW_CONTROLLED
-from kvorum.node.links.requests import FIRST_READ_SEQUENCE, REPLY, Op, pack_read
+from kvorum.node.links.requests import FIRST_READ_SEQUENCE, PIECE, REPLY, Op, pack_read
 from kvorum.node.processes.child import ChildContext, Role
 from kvorum.pb.rpc_pb2 import RangeRequest
 from tests.node.apply.entries import INCARNATION, MEMBER
@@ -85,6 +85,17 @@ class FakeLinks:
     def take(self, to: int, kind: int) -> list[bytes]:
         """The frames sent since the last call."""
         return self.sent.pop((to, kind), [])
+
+    def take_paced(self, sender, run) -> dict[int, bytes]:
+        """The responses that are sent in pieces, by sequence. It returns credit as a front with fast clients does."""
+        received: dict[int, bytes] = {}
+        while frames := self.take(FRONT, Kind.PIECES):
+            for frame in frames:
+                sequence = PIECE.unpack_from(frame, HEADER_BYTES)[0]
+                received[sequence] = received.get(sequence, b"") + frame[HEADER_BYTES + PIECE.size :]
+                sender.on_credit(FRONT, sequence, 1)
+            run()
+        return received
 
     def close(self) -> None:
         pass

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.apply import read_index as module
 from kvorum.node.apply.read_index import PendingReads, ReadIndex
 from kvorum.node.links.linearizable import RETRY_S, split_linearizable
@@ -171,7 +172,7 @@ def test_release_for_single_voter_returns_all_waiting_reads() -> None:
 
 def test_waiting_reads_are_bounded_in_count_and_bytes() -> None:
     under_test = ReadIndexUnderTest()
-    assert under_test.index.add(16, bytes(module.MAX_WAITING_BYTES - 1), 0, under_test.now)
+    assert under_test.index.add(16, bytes(shares.queues // 3 - 1), 0, under_test.now)
     assert under_test.index.add(16, b"abc", 2, under_test.now), "only what is not skipped counts"
     assert not under_test.index.add(16, b"d", 0, under_test.now)
     under_test.request_index()

@@ -21,6 +21,7 @@ NOT_IN_THE_FILE = {
     "config-file",
     "version",
     "front-workers",
+    "memory-limit",
     "audit-log-path",
     "audit-log-reads",
     "raft-read-timeout",

@@ -159,7 +159,7 @@ def test_scope_pauses_its_events_while_too_many_wait_for_its_turn(h, keyspace_id
     (scope,) = (scope for scope in h.front.scopes.by_number.values() if scope.keyspace_id == keyspace_id)
     scope.member.time_share.defer(lambda: None)  # Deliveries queue behind this work.
     item = encode_events(5, [1], 1, b"event")
-    monkeypatch.setattr(scopes, "PAUSE_BYTES", 2 * len(item))
+    monkeypatch.setattr(scopes, "pause_bytes", lambda: 2 * len(item))
     frame = unpack_frame(pack_frame(Process.WATCH, Kind.DELIVERIES, 0, SECTION.pack(scope.number, len(item)) + item))
     for is_paused in (False, True, True):
         h.front.on_data([frame])

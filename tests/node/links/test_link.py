@@ -39,7 +39,7 @@ def test_sending_without_credit_or_reducing_credit_raises() -> None:
 
 @pytest.mark.parametrize("start", [0, 5, 20], ids=["repeated", "overlapping", "lost"])
 def test_inlet_raises_on_repeated_overlapping_or_lost_frame(start: int) -> None:
-    inlet = Inlet()
+    inlet = Inlet(1 << 20)
     inlet.accept(0, 10)
     with pytest.raises(AssertionError, match="jumped from 10"):
         inlet.accept(start, start + 1)

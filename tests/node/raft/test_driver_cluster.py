@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from kvorum import errors
+from kvorum.base.runtime.memory import shares
 from kvorum.node.links.frames import (
     FORWARD,
     HEADER_BYTES,
@@ -192,7 +193,7 @@ def test_proposals_that_waited_longer_than_the_request_timeout_are_not_proposed(
 
 
 def test_proposals_over_held_bytes_limit_are_rejected(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvorum.node.raft.proposals.MAX_HELD_BYTES", 100)
+    monkeypatch.setattr(shares, "proposals", 100)
     group.network.partitioned = {A, B, C}
     group[B].propose(proposal(200))
     group[B].propose(proposal(200, first=5, count=2))

@@ -24,7 +24,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from tests.fakes import Clock, Head
+from tests.fakes import Clock, Head, budgets_on
 from tests.node.front.calls import make_calls
 from tests.node.watch.store import Store
 
@@ -171,6 +171,7 @@ class FrontSide:
         self.member = Member(MEMBER_ID, CLUSTER_ID, limits, KeyspaceCalls(calls), term=TERM, leader=MEMBER_ID)
         self.deliveries = Deliveries(
             self.member,
+            budgets_on(world.clock),
             send=self.watches_sent.append,
             call_soon=self.soon.append,
             call_later=world.clock.call_later,

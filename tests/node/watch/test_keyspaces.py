@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.links.events import decode_request, encode_marker, encode_revision
 from kvorum.node.links.frames import PAUSE, RESUME, SECTION, Kind, Process, pack_frame, split_sections, unpack_frame
 from kvorum.node.links.link_zmq import Arrivals
@@ -9,7 +10,6 @@ from kvorum.node.links.watches import PREV, Create, encode_create
 from kvorum.node.watch import keyspaces
 from kvorum.node.watch.large import SLICE_EVENTS
 from kvorum.node.watch.process import Watch
-from kvorum.node.watch.ring import RING_BYTES
 from tests.node.apply.fakes import FRONT, FakeLinks
 
 
@@ -49,7 +49,7 @@ class WatchUnderTest:
 
 @pytest.mark.parametrize(("paused", "other"), [(0, 7), (7, 0)])
 def test_keyspace_that_its_front_has_paused_pauses_its_feed_but_takes_no_credit(monkeypatch, paused, other):
-    monkeypatch.setattr(keyspaces, "PAUSE_BYTES", 1000)
+    monkeypatch.setattr(keyspaces, "pause_bytes", lambda: 1000)
     watch = WatchUnderTest()
     watch.create(paused)
     watch.create(other)
@@ -80,7 +80,7 @@ def test_named_keyspaces_share_a_budget_for_their_rings_and_the_default_one_keep
     for number in (1, 2, 0, 3, 4):
         watch.create(number)
     sizes = {number: registry._ring.limit_bytes for number, registry in watch.watch._keyspaces.registries.items()}
-    assert sizes == {0: RING_BYTES, **dict.fromkeys((1, 2, 3, 4), RING_BYTES // 4)}
+    assert sizes == {0: shares.recent_events, **dict.fromkeys((1, 2, 3, 4), shares.recent_events // 4)}
 
 
 @pytest.mark.parametrize("number", [0, 255, 256])

@@ -13,7 +13,7 @@ from tests.node.watch.assembly import World, revisions
 
 def test_large_revision_is_delivered_in_slices_before_later_revisions():
     requests, sent = [], []
-    registry = Registry(requests.append)
+    registry = Registry(requests.append, 16 << 20)
     registry.add_front(1, lambda: True, lambda items, _size_bytes: sent.append(b"".join(items)))
     for number in range(21):
         registry.on_watches(1, encode_create(Create(number + 1, b"%06d" % number, b"\0", 0, 0)), 0)

@@ -55,7 +55,7 @@ from kvorum.proxy.cache.reads import CachedReads, InvalidatingUpstream
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.large_reads import LargeReads
 from kvorum.proxy.namespaces.namespace import Namespace
-from tests.fakes import Clock, Sink
+from tests.fakes import Clock, Sink, budgets_on
 
 
 def header(revision: int) -> ResponseHeader:
@@ -142,7 +142,9 @@ class Proxy:
         self.caller = Caller("", False, (), None, None)
         self.rejection: errors.Status | None = None
         clock = Clock()
-        large = LargeReads(self.transport.call, cast(Callers, self), ReplyBudget(clock.call_later, clock.time))
+        large = LargeReads(
+            self.transport.call, cast(Callers, self), ReplyBudget(clock.call_later, budgets_on(clock).output)
+        )
         lists = Mock(add=lambda call, *_: call.forward())
         reads = CachedReads(large, cast(Callers, self), self.invalidator, lists, ordered=ordered)
         self.handler = reads.unary()[RANGE]

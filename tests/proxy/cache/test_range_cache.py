@@ -7,13 +7,13 @@ import gc
 import pytest
 
 from kvorum.proxy.cache import range_cache
-from kvorum.proxy.cache.range_cache import CACHE_BYTES, MAX_AGE_S, MAX_ARBITRARY_RANGES, MAX_NOTES, RangeCache
+from kvorum.proxy.cache.range_cache import MAX_AGE_S, MAX_ARBITRARY_RANGES, MAX_NOTES, RangeCache
 
 
 class CacheHarness:
     """A cache whose requests are identified by names."""
 
-    def __init__(self, size_bytes: int = CACHE_BYTES) -> None:
+    def __init__(self, size_bytes: int = 0) -> None:
         self.cache = RangeCache(size_bytes)
 
     def put(

@@ -35,7 +35,7 @@ from kvorum.proxy.lease.keep_alive import (
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.pools import Pools
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
-from tests.fakes import Clock, Sink, Stream
+from tests.fakes import Clock, Sink, Stream, budgets_on
 
 
 class KeepAliveStream(Stream):
@@ -106,7 +106,7 @@ class Proxy:
         self.service = KeepAliveService(
             cast(Upstream, self),
             cast(Callers, self),
-            Pools(),
+            Pools(budgets_on()),
             now=self.clock.time,
             call_soon=self.ready_callbacks.append,
             call_later=self.clock.call_later,

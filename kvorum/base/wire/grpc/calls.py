@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
 from kvorum.base.wire.grpc import codec
+from kvorum.base.wire.grpc.codec import PieceConsumer as PieceConsumer
 from kvorum.base.wire.grpc.reply_head import ReplyHead
 from kvorum.base.wire.http2 import hpack
 from kvorum.base.wire.http2.flow import Stream
@@ -64,21 +65,20 @@ UnaryDone = Callable[[int, str, bytes], None]
 
 PIECEWISE_BYTES: Final = 2 << 20
 
-PieceConsumer = Callable[[bytes | memoryview], None]
-
 
 class PieceReceiver:
-    """A `UnaryDone` that can take a reply above `PIECEWISE_BYTES` as it arrives."""
+    """A `UnaryDone` or `CallHandler` that can take a message above `PIECEWISE_BYTES` as it arrives. The former then
+    finishes with an empty message, and the latter gets no `on_message`."""
 
     __slots__ = ()
 
-    def receive_pieces(self, size_bytes: int) -> PieceConsumer | None:
-        """Called when such a reply begins. Returns the consumer for a `ChunkReader`, or None to get it whole."""
+    def receive_pieces(self, call: "ClientCall", size_bytes: int) -> PieceConsumer | None:
+        """Called when such a message begins. Returns None to get it whole, and may then be called again for it."""
         raise NotImplementedError
 
 
-def piece_consumer(done: UnaryDone | None, size_bytes: int) -> PieceConsumer | None:
-    return done.receive_pieces(size_bytes) if isinstance(done, PieceReceiver) else None
+def piece_consumer(receiver: object, call: "ClientCall", size_bytes: int) -> PieceConsumer | None:
+    return receiver.receive_pieces(call, size_bytes) if isinstance(receiver, PieceReceiver) else None
 
 
 def ignore(*_: object) -> None:
@@ -108,9 +108,22 @@ class ClientCall(Stream):
         """Sends pending messages, after the headers."""
         raise NotImplementedError
 
-    def new_reader(self, start: memoryview, limit_bytes: int) -> codec.MessageReader:
-        """A reader for a message that spans frames and begins with `start`."""
-        return codec.MessageReader(limit_bytes, gzip=self.head is not None and self.head.gzip)
+    def offer_pieces(self, size_bytes: int) -> PieceConsumer | None:
+        """See `PieceReceiver`."""
+        raise NotImplementedError
+
+    def forbid_retry(self) -> None:
+        """Part of the response has been passed on. Only subclasses retry."""
+
+    def pause_reading(self) -> None:
+        """Pauses messages and pieces; at most one stream window is buffered."""
+        self.reading = False
+
+    def resume_reading(self) -> None:
+        if not self.reading:
+            self.reading = True
+            if self.connection is not None:
+                self.connection.resume(self)
 
     def on_message(self, message: bytes) -> None:
         raise NotImplementedError
@@ -153,14 +166,11 @@ class UnaryClientCall(ClientCall):
         connection.send_stream_data(self, codec.frame(self.message))
         connection.half_close(self)
 
-    def new_reader(self, start: memoryview, limit_bytes: int) -> codec.MessageReader:
-        if len(start) >= codec.PREFIX_SIZE:
-            compressed, size_bytes = codec.unpack_prefix(start)
-            if not compressed and PIECEWISE_BYTES < size_bytes <= limit_bytes:
-                consume = piece_consumer(self.done, size_bytes)
-                if consume is not None:
-                    return codec.ChunkReader(size_bytes, consume)
-        return super().new_reader(start, limit_bytes)
+    def offer_pieces(self, size_bytes: int) -> PieceConsumer | None:
+        if self.reply is None and (consume := piece_consumer(self.done, self, size_bytes)) is not None:
+            self.reply = b""
+            return consume
+        return None
 
     def reset_for_retry(self) -> None:
         self.connection = None
@@ -252,15 +262,8 @@ class ClientStream(ClientCall):
         else:
             self.finish(Code.CANCELLED, CANCELLED_TEXT, codec.NO_METADATA)
 
-    def pause_reading(self) -> None:
-        """Pauses `on_message`; at most one stream window is buffered."""
-        self.reading = False
-
-    def resume_reading(self) -> None:
-        if not self.reading:
-            self.reading = True
-            if self.connection is not None:
-                self.connection.resume(self)
+    def offer_pieces(self, size_bytes: int) -> PieceConsumer | None:
+        return piece_consumer(self.handler, self, size_bytes)
 
     def send_initial_messages(self, connection: "ClientConnection") -> None:
         unsent, self._unsent = self._unsent, []

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.grpc.calls import ClientCall, ClientStream
+from kvorum.base.wire.grpc.calls import PIECEWISE_BYTES, ClientCall, ClientStream
 from kvorum.base.wire.grpc.codec import DEADLINE_TEXT as DEADLINE_TEXT
 from kvorum.base.wire.grpc.reply_head import ReplyHead, code_of_http, code_of_reset, parse_reply
 from kvorum.base.wire.grpc.reply_template import ReplyTemplate, template_of
@@ -187,7 +187,7 @@ class ClientConnection(Connection):
 
     def resume(self, call: ClientCall) -> None:
         self._deliver_buffered(call)
-        if not call.finished and call.reading:
+        if not call.finished and call.reading and self.streams.get(call.id) is call:
             self.send_control(self.windows.replenish(call))
             head = self._held_trailers.pop(call.id, None)
             if head is not None:
@@ -203,7 +203,8 @@ class ClientConnection(Connection):
     # Hooks of the base class.
 
     def _initial_settings(self) -> dict[int, int]:
-        return {frames.ENABLE_PUSH: 0, **super()._initial_settings()}
+        relay = {frames.IS_RELAY: 1} if self.limits.is_relay else {}
+        return {frames.ENABLE_PUSH: 0, **super()._initial_settings(), **relay}
 
     def _parse_unary_replies(self, data: bytes) -> int:
         """Fast path for complete, ordinary unary responses, which are nearly all traffic; it takes a quarter of the
@@ -369,7 +370,8 @@ class ClientConnection(Connection):
         self._held_trailers.pop(stream.id, None)
         if stream.reader is not None:
             reader, stream.reader = stream.reader, None
-            self.on_delivered(stream, reader.held_bytes)
+            reader.consume = None
+            self.on_delivered(reader.held_bytes)
 
     def on_connection_lost(self, text: str) -> None:
         self._max_calls = 0
@@ -394,7 +396,8 @@ class ClientConnection(Connection):
         reader = call.reader
         if reader is None:
             # Created lazily, which saves most calls 0.9 us.
-            reader = call.reader = call.new_reader(memoryview(data)[start:end], self.limits.message_bytes)
+            is_gzip = call.head is not None and call.head.gzip
+            reader = call.reader = codec.MessageReader(self.limits.message_bytes, gzip=is_gzip)
         self.windows.unfinished_bytes += end - start
         reader.feed(memoryview(data)[start:end])
         if self.windows.unfinished_bytes > self.limits.unfinished_bytes:
@@ -403,17 +406,22 @@ class ClientConnection(Connection):
             self._deliver_buffered(call)
 
     def _deliver_buffered(self, call: ClientCall) -> None:
-        while call.reading and not call.finished and call.reader is not None:
-            before = call.reader.held_bytes
-            try:
-                message = call.reader.next()
-            except codec.MessageError as error:
-                self.abort_call(call, error.code, error.text)
-                return
-            if message is None:
-                return
-            self.on_delivered(call, before - call.reader.held_bytes)
-            call.on_message(message)
+        try:
+            while call.reading and not call.finished and (reader := call.reader) is not None:
+                if reader.consume is None and (size_bytes := reader.plain_bytes) > PIECEWISE_BYTES:
+                    reader.consume = call.offer_pieces(size_bytes)
+                before, consume = reader.held_bytes, reader.consume
+                if consume is None and (message := reader.next()) is not None:
+                    self.on_delivered(before - reader.held_bytes)
+                    call.on_message(message)
+                elif consume is not None and (piece := reader.next_piece()) is not None:
+                    self.on_delivered(before - reader.held_bytes)
+                    reader.consume = None if piece[1] else consume
+                    consume(*piece)
+                else:
+                    return
+        except codec.MessageError as error:
+            self.abort_call(call, error.code, error.text)
 
     def _on_trailers(self, call: ClientCall, head: ReplyHead) -> None:
         """Handles the final status; a paused call gets it after its remaining messages."""

@@ -8,6 +8,7 @@ from types import MappingProxyType
 from typing import Final
 
 from kvorum.base.wire.http2 import hpack
+from kvorum.base.wire.http2.frames import DEFAULT_FRAME_SIZE
 from kvorum.errors import Code
 
 PREFIX_SIZE: Final = 5
@@ -24,6 +25,11 @@ Metadata = Mapping[str, tuple[str | bytes, ...]]
 NO_METADATA: Final[Metadata] = MappingProxyType({})
 
 MAX_TIMEOUT_S: Final = 99_999_999 * 3600.0
+
+MIN_PIECE_BYTES: Final = 64 << 10
+
+PieceConsumer = Callable[[bytes, bool], None]
+"""Gets each piece of a message, and whether it is the last. It can fail the call by raising MessageError."""
 
 DEADLINE_TEXT: Final = "context deadline exceeded"
 
@@ -75,12 +81,14 @@ def too_large(size_bytes: int, limit_bytes: int) -> MessageError:
 class MessageReader:
     """Reassembles the messages of one stream from DATA payloads."""
 
-    __slots__ = ("_buffer", "_gzip", "_limit")
+    __slots__ = ("_buffer", "_gzip", "_limit", "consume")
 
     def __init__(self, limit_bytes: int, *, gzip: bool) -> None:
         self._buffer = bytearray()
         self._limit = limit_bytes
         self._gzip = gzip
+        self.consume: PieceConsumer | None = None
+        """Set by the reader's owner while it takes a message in pieces."""
 
     @property
     def held_bytes(self) -> int:
@@ -92,6 +100,15 @@ class MessageReader:
         held = len(self._buffer)
         size: int = unpack_prefix(self._buffer)[1] if held >= PREFIX_SIZE else 0
         return PREFIX_SIZE + size - held
+
+    @property
+    def announced_bytes(self) -> int:
+        """The most that the incomplete message can need, or 0 if that is not known yet. A compressed one in a single
+        frame is complete soon, and then its trailer has its size."""
+        if len(self._buffer) < PREFIX_SIZE:
+            return 0
+        flag, size = unpack_prefix(self._buffer)
+        return int(self._limit if flag and size > DEFAULT_FRAME_SIZE else size)
 
     def next_size(self) -> int | None:
         """The size of the next message if it is complete; for gzip, as its trailer claims. Raises as `next`."""
@@ -120,42 +137,23 @@ class MessageReader:
         del buffer[:end]
         return gunzip(message, self._limit) if flag else message
 
-
-class ChunkReader(MessageReader):
-    """Streams one message to `consume` as it arrives, without its prefix; `next` then returns an empty message."""
-
-    __slots__ = ("_consume", "_consumed_bytes", "_error", "_missing")
-
-    def __init__(self, size_bytes: int, consume: Callable[[bytes | memoryview], None]) -> None:
-        """The first `feed` must contain the whole prefix. `consume` can fail the call by raising MessageError."""
-        self._consume = consume
-        self._missing = PREFIX_SIZE + size_bytes
-        self._consumed_bytes = 0
-        self._error: tuple[Code, str] | None = None
-
     @property
-    def held_bytes(self) -> int:
-        return self._consumed_bytes
+    def plain_bytes(self) -> int:
+        """The size of the next message if it is known, acceptable and uncompressed; otherwise 0."""
+        flag, size = unpack_prefix(self._buffer) if len(self._buffer) >= PREFIX_SIZE else (0, 0)
+        return 0 if flag or size > self._limit else int(size)
 
-    @property
-    def missing_bytes(self) -> int:
-        return self._missing
-
-    def feed(self, data: bytes | memoryview) -> None:
-        try:
-            self._consume(data if self._consumed_bytes else data[PREFIX_SIZE:])
-        except MessageError as error:
-            self._error = error.code, error.text
-        self._consumed_bytes += len(data)
-        self._missing -= len(data)
-
-    def next(self) -> bytes | None:
-        if self._error is not None:
-            raise MessageError(*self._error)
-        if self._missing > 0 or not self._consumed_bytes:
+    def next_piece(self) -> tuple[bytes, bool] | None:
+        """The buffered part of a plain message, unless that is little, and whether it is the last."""
+        buffer, size = self._buffer, self.plain_bytes
+        end = min(len(buffer), PREFIX_SIZE + size)
+        remaining_bytes = PREFIX_SIZE + size - end
+        if remaining_bytes and end < MIN_PIECE_BYTES:
             return None
-        self._consumed_bytes = 0
-        return b""
+        with memoryview(buffer) as view:
+            piece = bytes(view[PREFIX_SIZE:end])
+        buffer[:end] = pack_prefix(0, remaining_bytes) if remaining_bytes else b""  # the rest is a shorter message
+        return piece, not remaining_bytes
 
 
 def check_prefix(flag: int, size_bytes: int, limit_bytes: int, *, gzip: bool) -> None:

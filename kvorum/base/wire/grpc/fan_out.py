@@ -39,7 +39,7 @@ def write_each(streams: Sequence[ReplyStream], framed: bytes, messages: int) -> 
             connection.dirty
             or write is None
             or connection.direct_write_flush_count == flush_count
-            or not stream.response_started
+            or not stream.is_direct
             or not connection.try_charge(stream, size)
         ):
             skipped.append(index)

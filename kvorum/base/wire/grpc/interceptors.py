@@ -46,8 +46,8 @@ class ObservedSink:
         return self._report_result(self._sink.reply(token, message), 0, "")
 
     def reply_piece(self, token: int, piece: memoryview, is_last: bool) -> None:
-        """Part of a large reply; only for a sink that is a gRPC connection."""
-        is_open = token in self._sink.streams
+        connection = self._sink.grpc_connection
+        is_open = connection is None or token in connection.streams
         self._sink.reply_piece(token, piece, is_last)
         if is_last:
             self._report_result(is_open, 0, "")

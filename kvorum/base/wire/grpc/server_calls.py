@@ -5,10 +5,12 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from kvorum.base.protocol.keyspaces import split_path
+from kvorum.base.wire.budgets.clients import CALL_BYTES
+from kvorum.base.wire.budgets.output import Level
+from kvorum.base.wire.budgets.requests import SMALL_BYTES, Reservation
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.http2.flow import Stream
-from kvorum.base.wire.http2.receive_windows import SMALL_MESSAGE_BYTES
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import CancelReason, Route, StreamHandler, UnaryRoute
 from kvorum.errors import Code
@@ -23,7 +25,10 @@ _MESSAGES_PER_STEP = 128
 class UnaryCall(Stream):
     """A unary call between its headers and its reply."""
 
-    __slots__ = ("head", "on_cancel", "reader", "route", "slot")
+    on_writable: Callable[[], None] | None
+    """Set only for a response in pieces."""
+
+    __slots__ = ("head", "on_cancel", "on_writable", "reader", "route", "size_bytes", "slot")
 
     def __init__(self, stream_id: int, send_window: int, recv_window: int, head: Head, route: UnaryRoute) -> None:
         # The base class's fields are set here: a second call of __init__ costs 0.15 us for each request.
@@ -43,7 +48,9 @@ class UnaryCall(Stream):
         self.slot = 0
         self.on_cancel: Callable[[], None] | None = None
         self.reader: codec.MessageReader | None = None
-        """A large write keeps it after delivery, which marks the call for release from the write admission."""
+        """A large write keeps it after delivery, which marks the call as having a reservation to release."""
+        self.size_bytes = CALL_BYTES
+        """What it counts in `ClientBudgets.call_bytes`."""
 
     @property
     def response_started(self) -> bool:
@@ -53,9 +60,7 @@ class UnaryCall(Stream):
         if end_stream and self.reader is None and end - start >= 5:
             flag, size = codec.unpack_prefix(data, start)
             if not flag and size == end - start - 5 and size <= connection.limits.message_bytes:
-                route = self.route
-                route.received += 1
-                route.handler(connection, self.id, self.head, data[start + 5 : end])
+                self._handle(connection, data[start + 5 : end])
                 return
         self._buffer_message(connection, data, start, end, end_stream)
 
@@ -80,23 +85,58 @@ class UnaryCall(Stream):
         except codec.MessageError as error:
             connection.fail(self.id, error.code, error.text)
             return
-        if end_stream and size_bytes is not None:
-            if self.route.is_write and size_bytes > SMALL_MESSAGE_BYTES:
-                keyspace = (split_path(self.head.path) or (0,))[0]
-                connection.admission.submit(self, size_bytes, partial(self._deliver, connection, reader), keyspace)
-            else:
-                self.reader = None
-                self._deliver(connection, reader)
+        if self not in connection.shared.budgets.requests:
+            self._reserve_if_large(connection, size_bytes or reader.announced_bytes)
+        if end_stream and self.id not in connection.windows.waiting:
+            self._deliver(connection)
 
-    def _deliver(self, connection: "ServerConnection", reader: codec.MessageReader) -> None:
+    def _reserve_if_large(self, connection: "ServerConnection", size_bytes: int) -> None:
+        if size_bytes <= SMALL_BYTES:
+            return
+        tenant = (split_path(self.head.path) or (connection.tenant,))[0]
+        on_stalled = partial(connection.reject_for_memory, self, "requests")
+        reservation = Reservation(
+            tenant, size_bytes, partial(self._on_reserved, connection), self._received, on_stalled
+        )
+        windows = connection.windows
+        is_reserved = connection.shared.budgets.requests.reserve(self, reservation)
+        (windows.receiving if is_reserved else windows.waiting)[self.id] = None
+
+    def _received(self) -> int | None:
+        return None if self.remote_closed or self.reader is None else self.reader.held_bytes
+
+    def _on_reserved(self, connection: "ServerConnection") -> None:
+        assert self.reader is not None
+        windows = connection.windows
+        del windows.waiting[self.id]
+        if self.remote_closed:
+            self._deliver(connection)
+        else:
+            windows.receiving[self.id] = None
+            connection.send_control(windows.grant(self, self.reader.missing_bytes))
+        connection.on_reserved()
+
+    def _deliver(self, connection: "ServerConnection") -> None:
         """Decompresses only now, so that a waiting message takes no more memory than flow control has allowed."""
-        connection.on_delivered(self, reader.held_bytes)
+        reader, requests = self.reader, connection.shared.budgets.requests
+        assert reader is not None
+        connection.windows.receiving.pop(self.id, None)
+        connection.on_delivered(reader.held_bytes)
+        if not (self.route.is_write and self in requests):  # a read or a lock may stay open for long
+            self.reader = None
+            requests.release(self)
         try:
             message = reader.next()
         except codec.MessageError as error:
             connection.fail(self.id, error.code, error.text)
             return
         assert message is not None
+        self._handle(connection, message)
+
+    def _handle(self, connection: "ServerConnection", message: bytes) -> None:
+        if self.reader is None:
+            self.size_bytes += len(message)
+            connection.shared.budgets.call_bytes += len(message)
         self.route.received += 1
         self.route.handler(connection, self.id, self.head, message)
 
@@ -104,21 +144,31 @@ class UnaryCall(Stream):
         """END_STREAM came with headers or trailers."""
         self._buffer_message(connection, b"", 0, 0, True)
 
-    def on_aborted(self, connection: "ServerConnection", reason: CancelReason) -> None:
-        self.route.count_failed(Code.CANCELLED)
+    def on_aborted(self, connection: "ServerConnection", reason: CancelReason, code: int = Code.CANCELLED) -> None:
+        self.route.count_failed(code)
         self.notify_cancelled()
 
     def notify_cancelled(self) -> None:
-        if self.on_cancel is not None:
-            self.on_cancel()
+        on_cancel, self.on_cancel, self.on_writable = self.on_cancel, None, None
+        if on_cancel is not None:
+            on_cancel()
+
+    def notify_writable(self) -> None:
+        if self.tail == b"":  # further pieces follow
+            callback, self.on_writable = self.on_writable, None
+            if callback is not None:
+                callback()
 
 
 class ServerStream(Stream):
     __slots__ = (
         "_half_close_due",
+        "_held",
+        "_on_piece_writable",
         "connection",
         "handler",
         "head",
+        "is_direct",
         "reader",
         "response_started",
         "route",
@@ -136,6 +186,11 @@ class ServerStream(Stream):
         self._half_close_due = False
         self.response_started = False
         """Whether the response headers are sent or queued."""
+        self.is_direct = False
+        """Whether a message may be written without the checks of `_send_in_parts`."""
+        self._held: list[bytes] | None = None
+        """Between `begin_pieces` and the last piece: the other messages."""
+        self._on_piece_writable: Callable[[], None] | None = None
 
     # For the handler.
 
@@ -150,6 +205,9 @@ class ServerStream(Stream):
     @property
     def writable(self) -> bool:
         """False above the high-water mark or while the socket is full; `on_writable` is then called later."""
+        return self._held is None and self._has_capacity()
+
+    def _has_capacity(self) -> bool:
         if self.throttled:
             return False
         if self.connection.congested and not self.local_closed and not self.connection.streams_may_queue:
@@ -164,40 +222,81 @@ class ServerStream(Stream):
 
     def send_framed(self, framed: bytes, messages: int = 1) -> None:
         """Sends concatenated length-prefixed messages; `messages` is their number, for metrics."""
-        if self.response_started and self.connection.try_send_frame(self, framed):
+        if self.is_direct and self.connection.try_send_frame(self, framed):
             self.route.sent += messages
         else:
             self._send_in_parts(framed, messages)
 
     def try_send_framed(self, framed: bytes, messages: int = 1) -> bool:
-        """Like `send_framed`, but returns False without sending if the stream is not writable."""
-        if self.response_started and not self.throttled and self.connection.try_send_frame(self, framed):
+        """Like `send_framed`, but returns False without sending if the stream is not writable, or the server has no
+        memory for a large message. `on_writable` is then called later."""
+        if self.is_direct and not self.throttled and self.connection.try_send_frame(self, framed):
             self.route.sent += messages
-        elif self.writable:
-            self._send_in_parts(framed, messages)
-        else:
+            return True
+        if not self.writable:
             return False
+        output = self.connection.shared.budgets.output
+        if not output.admit(framed, Level.LARGE):
+            self.throttled = True  # so that it waits only once
+            output.wait(Level.LARGE, self._on_memory)
+            return False
+        self._send_in_parts(framed, messages)
         return True
+
+    def _on_memory(self) -> None:
+        if not self.local_closed:
+            self.connection.throttle(self)
+            self.connection.wake_throttled()
+
+    def begin_pieces(self) -> bool:
+        """See `ReplyStream`."""
+        assert self._held is None, "the handler sends one message at a time"
+        self._held, self.is_direct = [], False
+        return True
+
+    def send_piece(self, framed: bytes | memoryview, is_last: bool) -> None:
+        self._write(framed)
+        if is_last:
+            held, self._held, self._on_piece_writable = self._held or [], None, None
+            self.route.sent += 1
+            for waiting in held:
+                self._write(waiting)
+            self.is_direct = True
+
+    def when_writable(self, callback: Callable[[], None]) -> None:
+        if self._has_capacity():
+            callback()
+        else:
+            self._on_piece_writable = callback
 
     def _send_in_parts(self, framed: bytes, messages: int) -> None:
         """Splits the data at the peer's frame size, and queues the part that cannot be sent now."""
         if self.local_closed or self.tail is not None:
             return
-        connection = self.connection
-        if self.queued_bytes + len(framed) > connection.limits.stream_queue_bytes and self.queued_bytes:
-            connection.fail_overflowed_stream(self)
+        queued_bytes = self.queued_bytes if self._held is None else sum(map(len, self._held))
+        if queued_bytes and queued_bytes + len(framed) > self.connection.limits.stream_queue_bytes:
+            self.connection.abort_response(self, Code.RESOURCE_EXHAUSTED, "grpc: stream queue is full")
+            return
+        self.route.sent += messages
+        if self._held is None:
+            self._write(framed)
+            self.is_direct = True
+        else:
+            self._held.append(framed)
+
+    def _write(self, framed: bytes | memoryview) -> None:
+        if self.local_closed or self.tail is not None:
             return
         if not self.response_started:
             self.response_started = True
-            connection.send_reply_headers(self)
-        self.route.sent += messages
-        connection.send_data(self, framed)
+            self.connection.send_reply_headers(self)
+        self.connection.send_data(self, framed)
 
     def end(self, code: int = 0, text: str = "") -> None:
         """Closes the stream with this status, after the queued data."""
         if self.local_closed or self.tail is not None:
             return
-        self.handler = None
+        self.handler = self._on_piece_writable = None
         self.connection.end_stream(self, code, text, self.response_started)
 
     def pause_reading(self) -> None:
@@ -232,11 +331,18 @@ class ServerStream(Stream):
     def on_end_without_data(self, connection: "ServerConnection") -> None:
         self._deliver_buffered(True)
 
-    def on_aborted(self, connection: "ServerConnection", reason: CancelReason) -> None:
-        handler, self.handler = self.handler, None
+    def on_aborted(self, connection: "ServerConnection", reason: CancelReason, code: int = Code.CANCELLED) -> None:
+        handler, self.handler, self._on_piece_writable = self.handler, None, None
         if handler is not None:
-            self.route.count_failed(Code.CANCELLED)
+            self.route.count_failed(code)
             handler.on_cancel(reason)
+
+    def notify_writable(self) -> None:
+        callback, self._on_piece_writable = self._on_piece_writable, None
+        if callback is not None:
+            callback()
+        elif self.handler is not None and self._held is None:
+            self.handler.on_writable()
 
     def _deliver_buffered(self, half_close: bool) -> None:
         connection = self.connection
@@ -261,12 +367,12 @@ class ServerStream(Stream):
                     self._half_close_due = False
                     self.handler.on_half_close()
                 return
-            connection.on_delivered(self, held_before - reader.held_bytes)
+            connection.on_delivered(held_before - reader.held_bytes)
             self.route.received += 1
             self.handler.on_message(message)
 
     def cancel(self, code: int, text: str, reason: CancelReason) -> None:
-        handler, self.handler = self.handler, None
+        handler, self.handler, self._on_piece_writable = self.handler, None, None
         if handler is None:
             return
         self.connection.end_stream(self, code, text, self.response_started)

@@ -6,9 +6,12 @@ from struct import Struct
 from typing import Any, Final
 
 from kvorum.base.tenancy.time_slices import TimeShare
+from kvorum.base.wire.budgets.clients import BUSY_STREAMS, CALL_BYTES, STREAM_BYTES
+from kvorum.base.wire.budgets.output import Level
+from kvorum.base.wire.budgets.requests import SMALL_BYTES
+from kvorum.base.wire.budgets.shedding import MIN_CALLS
 from kvorum.base.wire.deadlines import NEAR_DEADLINE_S, SLOTS_PER_S
 from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.grpc.admission import WriteAdmission
 from kvorum.base.wire.grpc.codec import DEADLINE_TEXT
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream, UnaryCall
@@ -31,7 +34,7 @@ from kvorum.base.wire.routes import (
     UnaryHandler,
     UnaryRoute,
 )
-from kvorum.errors import TIMEOUT, Code
+from kvorum.errors import NO_MEMORY_FOR_STREAM, REQUEST_TOO_MANY_REQUESTS, TIMEOUT, Code, undelivered_response
 
 # Re-exports the types that handlers need.
 __all__ = ["CancelReason", "Route", "ServerConnection", "ServerStream", "StreamHandler", "StreamOpen", "UnaryHandler"]
@@ -55,8 +58,12 @@ _MESSAGE_OFFSET: Final = frames.HEADER_SIZE + codec.PREFIX_SIZE
 _MAX_COPIED_BYTES: Final = 256 << 10
 """A larger reply is not copied behind its prefix, which gets a frame of its own."""
 
+MAX_GZIP_BYTES: Final = 8 << 20
 _MAX_TENANT_GZIP_BYTES: Final = 256 << 10
-"""Compressing more would delay other tenants by over a slice."""
+"""A compressed message must be whole in memory, because its size precedes it. And compressing more than the second
+limit would delay other tenants by over a slice."""
+
+_COUNTED_REQUEST_BYTES: Final = CALL_BYTES // 2
 
 RETIRE_GRACE_S: Final = 5.0
 """How long the endless streams of a retired connection wait for its other calls."""
@@ -70,13 +77,13 @@ class ServerConnection(Connection, Sink):
     which refers back to the connection."""
 
     __slots__ = (
-        "_admission",
         "_bodies",
         "_congested_bytes",
         "_fast_reply_limit",
         "_largest_reply",
         "context",
         "direct_write_flush_count",
+        "is_relay",
         "keepalive",
         "peer",
         "shared",
@@ -103,7 +110,8 @@ class ServerConnection(Connection, Sink):
         """The unary call that had the most bytes queued when one was last written to."""
         self._congested_bytes = 0
         """Written by streams since the socket became full."""
-        self._admission = shared.admission
+        self.is_relay = False
+        """Whether the client has announced that it is a proxy. Anyone may, so that grants nothing."""
         self._bodies = RequestBodies()
         self.keepalive = Keepalive(shared.limits, now)
         super().__init__(shared.limits, wake, now, shared.parse_head)
@@ -123,12 +131,18 @@ class ServerConnection(Connection, Sink):
         """Whether the peer is an operator's proxy, which relays the calls of many tenants."""
         return self._flood.is_trusted
 
+    @property
+    def tenant(self) -> object:
+        """Identifies the connection's tenant at a proxy. A member's direct clients are one, as are all without
+        tenants."""
+        return self.time_share
+
     def trust(self) -> None:
         self._flood.is_trusted = True
 
     def may_compress(self, size_bytes: int) -> bool:
         """gRPC lets any message of a gzip call go uncompressed."""
-        return size_bytes <= _MAX_TENANT_GZIP_BYTES or self.time_share is None
+        return size_bytes <= (MAX_GZIP_BYTES if self.time_share is None else _MAX_TENANT_GZIP_BYTES)
 
     def reject(self, text: str) -> None:
         """Closes the connection for exceeding a limit."""
@@ -149,6 +163,7 @@ class ServerConnection(Connection, Sink):
             and not call.head.gzip
         ):
             del self.streams[stream_id]
+            self.shared.budgets.call_bytes -= call.size_bytes
             if call.slot:
                 self.shared.deadlines.discard(call, call.slot)
             self.credit -= size
@@ -174,38 +189,59 @@ class ServerConnection(Connection, Sink):
         return True
 
     def begin_reply(self, stream_id: int, size: int) -> bool:
-        """Starts a unary OK response of this size, which `reply_piece` supplies; the call can no longer fail. Returns
-        False if the whole message is needed (for gzip): call `reply` instead."""
+        """See `Sink`. gzip needs the whole message."""
         call = self.streams.get(stream_id)
         if call is None or call.tail is not None:
             return True
         if call.head.gzip and self.may_compress(size):
             return False
         self._on_finished(call)
-        call.route.ok += 1
-        call.tail = b""
+        call.tail, call.on_writable = b"", None
         self.send_reply_headers(call)
         self._send(call, codec.pack_prefix(0, size))
         return True
 
     def reply_piece(self, stream_id: int, piece: memoryview, is_last: bool) -> None:
-        """Sends the next chunk of the message that `begin_reply` started."""
         call = self.streams.get(stream_id)
-        if call is not None:
+        if call is not None and call.tail == b"":
             self._send(call, piece)
             self._track_largest_reply(call)
             if is_last:
+                call.route.ok += 1
+                call.on_cancel = call.on_writable = None
                 self.send_tail(call, _pack_ok(_OK_HEAD, stream_id, _OK_BLOCK))
 
-    def drop_reply(self, call: Stream) -> None:
-        """Discard a queued reply that the client does not read; it sees RESOURCE_EXHAUSTED."""
-        self._reset(call, ErrorCode.ENHANCE_YOUR_CALM)
+    def when_writable(self, stream_id: int, callback: Callable[[], None]) -> None:
+        if (call := self.streams.get(stream_id)) is not None and call.throttled:
+            call.on_writable = callback
+        else:
+            callback()
+
+    def abort_response(self, stream: UnaryCall | ServerStream, code: int, text: str) -> None:
+        """Discards the rest of a response that has begun. The trailers keep it from looking complete."""
+        if self.streams.get(stream.id) is not stream:
+            return
+        if stream.route.is_write:
+            code, text = undelivered_response(text)
+        is_sending, has_status = not stream.remote_closed, bool(stream.tail)
+        self._remove_stream(stream)
+        self._remember_reset(stream.id)
+        block = _trailer_block(code, text, True)
+        self.out.append(frames.headers(stream.id, block, end_stream=True, max_frame_size=self.peer_max_frame))
+        if is_sending:
+            self.out.append(frames.rst_stream(stream.id, ErrorCode.NO_ERROR))
+        self._mark_dirty()
+        if not has_status:
+            stream.on_aborted(self, CancelReason.OVERFLOW, code)
 
     def fail(self, stream_id: int, code: int, text: str) -> bool:
         """Fails a unary call; False if it is already closed."""
         call = self.streams.get(stream_id)
-        if call is None or call.tail is not None:
+        if call is None or call.tail:
             return False
+        if call.tail is not None:
+            self.abort_response(call, code, text)
+            return True
         if code in (Code.CANCELLED, Code.DEADLINE_EXCEEDED) and call.route.is_write:  # see WRITE_GRACE_S
             if code == Code.CANCELLED:
                 code = Code.UNAVAILABLE
@@ -230,13 +266,6 @@ class ServerConnection(Connection, Sink):
     # For streams, calls and exchanges.
 
     @property
-    def admission(self) -> WriteAdmission:
-        """The queue of large writes: the server's, or else this connection's."""
-        if self._admission is None:
-            self._admission = WriteAdmission(self.shared.call_soon)
-        return self._admission
-
-    @property
     def streams_may_queue(self) -> bool:
         """Whether streams may write although the socket is full. Large replies keep it full for as long as they last,
         so watches get a share of each write."""
@@ -250,7 +279,7 @@ class ServerConnection(Connection, Sink):
         block = self._take_first_block() + (_REPLY_BLOCK_GZIP if stream.head.gzip else _REPLY_BLOCK)
         self.out.append(frames.frame(frames.HEADERS, frames.END_HEADERS, stream.id, block))
 
-    def send_data(self, stream: Stream, data: bytes) -> None:
+    def send_data(self, stream: Stream, data: bytes | memoryview) -> None:
         self._congested_bytes += len(data)
         self._send(stream, data)
 
@@ -285,32 +314,63 @@ class ServerConnection(Connection, Sink):
             block = self._take_first_block() + block
         self.send_tail(stream, frames.headers(stream.id, block, end_stream=True, max_frame_size=self.peer_max_frame))
 
-    def fail_overflowed_stream(self, stream: ServerStream) -> None:
-        """Fails a stream whose handler keeps writing while the client does not read."""
-        handler, stream.handler = stream.handler, None
-        stream.route.count_failed(Code.RESOURCE_EXHAUSTED)
-        self._remove_stream(stream)
-        self._remember_reset(stream.id)
-        block = _trailer_block(Code.RESOURCE_EXHAUSTED, "grpc: stream queue is full", True)
-        self.out.append(frames.headers(stream.id, block, end_stream=True, max_frame_size=self.peer_max_frame))
-        self.out.append(frames.rst_stream(stream.id, ErrorCode.NO_ERROR))
-        self._mark_dirty()
-        if handler is not None:
-            handler.on_cancel(CancelReason.OVERFLOW)
+    def count_input(self, stream: OpenStream, size_bytes: int) -> bool:
+        """Counts input that a stream buffers. Returns False if the caller must fail the stream."""
+        windows, budgets = self.windows, self.shared.budgets
+        windows.unfinished_bytes += size_bytes
+        budgets.requests.buffered_bytes += size_bytes
+        if windows.unfinished_bytes > self.limits.unfinished_bytes:
+            return False
+        if stream.id in windows.receiving or windows.unfinished_bytes <= 2 * SMALL_BYTES:
+            return True
+        assert stream.reader is not None
+        is_small = stream.id not in windows.waiting and stream.reader.held_bytes <= SMALL_BYTES
+        return not budgets.requests.must_reject(is_small=is_small)
+
+    def on_delivered(self, size_bytes: int) -> None:
+        self.shared.budgets.requests.buffered_bytes -= size_bytes
+        super().on_delivered(size_bytes)
 
     def buffer_input(self, stream: UnaryCall | ServerStream, data: memoryview) -> bool:
-        """Buffers part of a message. Over the limit, fails the stream and returns False."""
-        self.windows.unfinished_bytes += len(data)
+        """Buffers part of a message. Over a limit, fails the stream and returns False."""
         assert stream.reader is not None
         stream.reader.feed(data)
-        if self.windows.unfinished_bytes <= self.limits.unfinished_bytes:
+        if self.count_input(stream, len(data)):
             return True
-        text = "grpc: too many unfinished messages on the connection"
-        if isinstance(stream, ServerStream):
-            stream.cancel(Code.RESOURCE_EXHAUSTED, text, CancelReason.BAD_MESSAGE)
+        if self.windows.unfinished_bytes <= self.limits.unfinished_bytes:
+            self.reject_for_memory(stream, "input")
         else:
-            self.fail(stream.id, Code.RESOURCE_EXHAUSTED, text)
+            self._fail_request(stream, Code.RESOURCE_EXHAUSTED, "grpc: too many unfinished messages on the connection")
         return False
+
+    def reject_for_memory(self, stream: UnaryCall | ServerStream, purpose: str) -> None:
+        """Fails a call whose request no handler has received, so that it is safe to retry."""
+        self.shared.budgets.rejections[purpose] += 1
+        code, text = REQUEST_TOO_MANY_REQUESTS
+        self._fail_request(stream, Code.UNAVAILABLE if stream.route.is_endless else code, text)
+
+    def _fail_request(self, stream: UnaryCall | ServerStream, code: int, text: str) -> None:
+        if isinstance(stream, ServerStream):
+            stream.cancel(code, text, CancelReason.BAD_MESSAGE)
+        else:
+            self.fail(stream.id, code, text)
+
+    def on_reserved(self) -> None:
+        """A request has stopped waiting, so the shell may have to read the socket again."""
+        self.send_control(self.windows.regulate())
+        self._mark_dirty()
+
+    @property
+    def may_pause_reading(self) -> bool:
+        """Whether the next input would only be more of requests that wait for memory. A connection with streams is
+        always read, because those may be keep-alives."""
+        windows = self.windows
+        if not windows.waiting or windows.receiving or self.is_relay or not self.shared.budgets.requests.is_filling:
+            return False
+        return ServerStream not in map(type, self.streams.values())
+
+    def wake_throttled(self) -> None:
+        self._notify_writable()
 
     def expire(self, call: UnaryCall | ServerStream) -> None:
         call.slot = 0
@@ -376,6 +436,7 @@ class ServerConnection(Connection, Sink):
 
     def on_connection_lost(self, text: str) -> None:
         super().on_connection_lost(text)
+        self.shared.shedders.pop(self, None)
         self.write_direct = None
         self._largest_reply = None  # its `on_cancel` may refer to this connection
 
@@ -421,6 +482,7 @@ class ServerConnection(Connection, Sink):
 
     def _on_settings(self, values: list[tuple[int, int]]) -> None:
         super()._on_settings(values)
+        self.is_relay = self.is_relay or (frames.IS_RELAY, 1) in values
         if self._fast_reply_limit:
             self._fast_reply_limit = self.peer_max_frame
 
@@ -439,13 +501,19 @@ class ServerConnection(Connection, Sink):
         route = head.route
         if route is None or len(self.streams) >= self.shared.max_streams or self.keepalive.final_stream_id is not None:
             self._on_unrouted_request(stream_id, head, end_stream)
-        elif self.queued_bytes and self.backlog_bytes > self.limits.queued_bytes:
+        elif self.queued_bytes and self._has_too_much_unread():
             self._reject_stream(stream_id)
         elif isinstance(route, UnaryRoute):
             route.started += 1
             call = UnaryCall(stream_id, self.peer_initial_window, self.windows.stream_window, head, route)
             self.streams[stream_id] = call
+            budgets = self.shared.budgets
+            budgets.call_bytes += CALL_BYTES
+            if budgets.call_bytes > budgets.busy_call_bytes and not self._admit_call(call, end_stream):
+                return end
             if head.timeout_s is not None:
+                if len(self.streams) > MIN_CALLS and self._shed(call, head.timeout_s, end_stream):
+                    return end
                 call.slot = self.shared.deadlines.add(call, self, self.now, head.timeout_s + route.grace_s)
             if end_stream:
                 call.remote_closed = True
@@ -463,6 +531,9 @@ class ServerConnection(Connection, Sink):
                     self.windows.connection_window = window
                     call.remote_closed = True
                     route.received += 1
+                    if size > _COUNTED_REQUEST_BYTES:
+                        call.size_bytes += size
+                        budgets.call_bytes += size
                     end = start + size
                     request_context = self.shared.request_context
                     request_context.has_more = end < len(data)
@@ -472,6 +543,34 @@ class ServerConnection(Connection, Sink):
             self._open_stream(stream_id, head, end_stream)
         return end
 
+    def _has_too_much_unread(self) -> bool:
+        """While memory is short, a client that does not read its responses gets no further ones."""
+        if self.is_relay or self.shared.budgets.output.fits(Level.LIGHT):
+            return self.backlog_bytes > self.limits.queued_bytes
+        return self.backlog_bytes > self.limits.turn_bytes
+
+    def _admit_call(self, call: UnaryCall, end_stream: bool) -> bool:
+        """Rejects the call if open calls fill their share of memory: first those of busy clients, and those that may
+        stay open indefinitely."""
+        is_busy = len(self.streams) > BUSY_STREAMS
+        if call.route.is_essential and not is_busy:
+            return True
+        if self.shared.budgets.admits_call(is_busy=call.route.is_blocking or (is_busy and not self.is_relay)):
+            return True
+        call.remote_closed = end_stream
+        self.end_stream(call, *REQUEST_TOO_MANY_REQUESTS, False)
+        return False
+
+    def _shed(self, call: UnaryCall, timeout_s: float, end_stream: bool) -> bool:
+        """Rejects the call if it would miss its deadline. A proxy does that for each of its own clients."""
+        if self.is_relay or not call.route.is_sheddable:
+            return False
+        if self.shared.shedders[self].admits(call.route, timeout_s, self.streams.values(), self.now):
+            return False
+        call.remote_closed = end_stream
+        self.end_stream(call, *REQUEST_TOO_MANY_REQUESTS, False)
+        return True
+
     def _open_stream(self, stream_id: int, head: Head, end_stream: bool) -> None:
         route = head.route
         assert isinstance(route, StreamRoute)
@@ -479,6 +578,11 @@ class ServerConnection(Connection, Sink):
         stream = ServerStream(self, stream_id, head, route)
         self.streams[stream_id] = stream
         stream.remote_closed = end_stream
+        budgets = self.shared.budgets
+        budgets.connection_bytes += STREAM_BYTES
+        if not budgets.admits_stream(is_essential=route.is_essential):
+            stream.end(*NO_MEMORY_FOR_STREAM)
+            return
         if head.timeout_s is not None:
             stream.slot = self.shared.deadlines.add(stream, self, self.now, head.timeout_s)
         handler = route.open(stream, head)
@@ -500,9 +604,12 @@ class ServerConnection(Connection, Sink):
             self._reject_stream(stream_id)
             return
         if head.http is not None and self.shared.http is not None:
-            if self.backlog_bytes > self.limits.queued_bytes:
+            budgets = self.shared.budgets
+            is_busy = len(self.streams) > BUSY_STREAMS
+            if self._has_too_much_unread() or (is_busy and not budgets.admits_stream(is_essential=False)):
                 self._reject_stream(stream_id)
                 return
+            budgets.connection_bytes += STREAM_BYTES
             self._bodies.has_served_http = True
             exchange = Http2Exchange(self, stream_id, head.http)
             exchange.remote_closed = end_stream
@@ -578,9 +685,8 @@ class ServerConnection(Connection, Sink):
         stream.on_aborted(self, CancelReason.LOST)
 
     def _on_writable(self, stream: Stream) -> None:
-        if isinstance(stream, ServerStream):
-            if stream.handler is not None:
-                stream.handler.on_writable()
+        if isinstance(stream, UnaryCall | ServerStream):
+            stream.notify_writable()
         elif isinstance(stream, Http2Exchange) and stream.on_writable is not None:
             stream.on_writable()
 
@@ -596,13 +702,18 @@ class ServerConnection(Connection, Sink):
             self.stop_request(stream)
 
     def _remove_stream(self, stream: OpenStream) -> None:
+        if self.streams.get(stream.id) is stream:
+            if isinstance(stream, UnaryCall):
+                self.shared.budgets.call_bytes -= stream.size_bytes
+            elif not isinstance(stream, DiscardedRequest):
+                self.shared.budgets.connection_bytes -= STREAM_BYTES
         super()._remove_stream(stream)
         self._on_finished(stream)
         if stream.reader is not None:
             held_bytes = stream.reader.held_bytes
             if held_bytes:
                 stream.reader = codec.MessageReader(0, gzip=False)
-            self.on_delivered(stream, held_bytes)
+            self.on_delivered(held_bytes)
 
     def _take_first_block(self) -> bytes:
         """The server's blocks never use the dynamic table. The first one sets its size to 0, which is valid under any
@@ -613,8 +724,10 @@ class ServerConnection(Connection, Sink):
 
     def _on_finished(self, call: OpenStream) -> None:
         """The call's outcome is decided. It may stay open until its response is sent."""
-        if self._admission is not None and call.reader is not None:
-            self._admission.release(call)
+        if call.reader is not None:
+            self.shared.budgets.requests.release(call)
+            self.windows.waiting.pop(call.id, None)
+            self.windows.receiving.pop(call.id, None)
         if call.slot:
             self.shared.deadlines.discard(call, call.slot)
             call.slot = 0

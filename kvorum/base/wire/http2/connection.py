@@ -201,9 +201,9 @@ class Connection(Sender):
             if not self.dirty:
                 self._mark_dirty()
 
-    def on_delivered(self, stream: Stream, size_bytes: int) -> None:
+    def on_delivered(self, size_bytes: int) -> None:
         """A stream's buffered message was delivered or discarded."""
-        if updates := self.windows.on_delivered(stream, size_bytes):
+        if updates := self.windows.on_delivered(size_bytes):
             self.send_control(updates)
 
     def _fail(self, violation: ProtocolViolation) -> None:

@@ -164,8 +164,7 @@ class Http2Exchange(Stream):
         else:
             self.reader.parts.append(data[start:end])
             self.reader.held_bytes += end - start
-            connection.windows.unfinished_bytes += end - start
-            if connection.windows.unfinished_bytes > connection.limits.unfinished_bytes:
+            if not connection.count_input(self, end - start):
                 self._abort()
         if end_stream:
             self._deliver_buffered()
@@ -184,12 +183,17 @@ class Http2Exchange(Stream):
         while self.reading and held.parts and self._on_chunk is not None:
             part = held.parts.pop(0)
             held.held_bytes -= len(part)
-            self._connection.on_delivered(self, len(part))
+            self._connection.on_delivered(len(part))
             self._on_chunk(part)
         if self.reading and self.remote_closed and not held.parts:
             on_end, self._on_chunk, self._on_end = self._on_end, None, None
             if on_end is not None:
                 on_end()
+
+    def drop_response(self) -> None:
+        """As `abort`, also for a response that is finished but not sent."""
+        if not self.local_closed:
+            self._abort()
 
     def _abort(self) -> None:
         """Aborts an exchange that exceeds the input or output buffer limit."""

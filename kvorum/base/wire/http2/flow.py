@@ -18,6 +18,7 @@ _ROUND_FRAMES = 4  # frames per stream in one round-robin round
 
 class Stream:
     __slots__ = (
+        "dequeued_bytes",
         "id",
         "local_closed",
         "queue",
@@ -43,6 +44,8 @@ class Stream:
         self.queue: deque[bytes | memoryview] | None = None
         self.queue_offset = 0
         self.queued_bytes = 0
+        self.dequeued_bytes = 0
+        """While it has a queue, this grows by what the peer reads."""
         self.tail: bytes | None = None
         """The frame that closes the local side, sent after the queue. Empty while a response is incomplete."""
 
@@ -256,6 +259,7 @@ class Sender:
             self.sent_writes += 1
             if stream.queue is None:
                 stream.queue = deque()
+                stream.dequeued_bytes = self.sent_data_bytes
             stream.queue.append(data)
             stream.queued_bytes += size
             self.queued_bytes += size
@@ -291,6 +295,7 @@ class Sender:
             self.credit -= size
             stream.send_window -= size
             stream.queued_bytes -= size
+            stream.dequeued_bytes += size
             self.queued_bytes -= size
             while size:
                 piece = queue[0]

@@ -32,6 +32,8 @@ ENABLE_PUSH: Final = 0x2
 MAX_CONCURRENT_STREAMS: Final = 0x3
 INITIAL_WINDOW_SIZE: Final = 0x4
 MAX_FRAME_SIZE: Final = 0x5
+IS_RELAY: Final = 0xF0E7
+"""kvorum's own: see `ClientLimits.is_relay`. Other servers ignore it (RFC 9113, section 6.5.2)."""
 
 DEFAULT_WINDOW: Final = 65_535
 MAX_WINDOW: Final = 2**31 - 1

@@ -1,10 +1,10 @@
 """HTTP/2 flow control for receiving: stream windows that grow for a long link and shrink for a burst.
 
 A stream moves at most one window per round trip, so windows grow up to `max_stream_window_bytes`. But a peer that
-interleaves its streams can start any number of large messages before it completes one. Above `throttle_bytes` of
-buffered input, a SETTINGS frame therefore shrinks the window of every stream. The data still in flight is bounded by
-the connection's window. Large messages then get the rest of their announced size, oldest first, so one always
-completes.
+interleaves its streams can start any number of large messages before it completes one. A SETTINGS frame therefore
+shrinks the window of every stream while a request waits for memory (`kvorum/base/wire/budgets/requests.py`), or above
+`throttle_bytes` of buffered input. The data still in flight is bounded by the connection's window. A large message that
+does not wait gets a window for the rest of its announced size.
 """
 
 from collections.abc import Mapping
@@ -13,9 +13,6 @@ from typing import Any, Final
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.flow import Stream
 from kvorum.base.wire.limits import ConnectionLimits
-
-SMALL_MESSAGE_BYTES: Final = frames.DEFAULT_FRAME_SIZE
-"""A message up to this size fits in one frame, so it is not interleaved and never waits for larger ones."""
 
 _LARGEST_GRANT: Final = frames.MAX_WINDOW >> 1  # a message's window and a later growth must not overflow together
 
@@ -28,17 +25,16 @@ class ReceiveWindows:
 
     __slots__ = (
         "_full_window",
-        "_granted",
-        "_granted_bytes",
         "_is_client",
         "_limits",
         "_opened_at",
         "_streams",
-        "_waiting",
         "connection_window",
         "is_throttling",
+        "receiving",
         "stream_window",
         "unfinished_bytes",
+        "waiting",
     )
 
     def __init__(self, limits: ConnectionLimits, streams: Mapping[int, Stream], now: float, *, is_client: bool) -> None:
@@ -52,11 +48,10 @@ class ReceiveWindows:
         self.unfinished_bytes = 0
         """Buffered input: messages that are incomplete or not delivered yet."""
         self.is_throttling = False
-        self._waiting: dict[int, Any] = {}
-        """Streams with a large message that waits for a window, oldest first."""
-        self._granted: dict[int, int] = {}
-        """The sizes of the large messages that got a window during throttling, until their delivery."""
-        self._granted_bytes = 0
+        self.waiting: dict[int, None] = {}
+        """The streams whose request waits for a reservation, and gets no window."""
+        self.receiving: dict[int, None] = {}
+        """The streams whose request has a reservation, and is not complete yet."""
 
     def grow(self, size_bytes: int = frames.MAX_WINDOW) -> bytes:
         """Raises the window of all streams to this size, within the limit."""
@@ -71,13 +66,9 @@ class ReceiveWindows:
         opened_at, self._opened_at = self._opened_at, None
         return b"" if opened_at is None else self.grow(int((now - opened_at) * _BYTES_PER_S))
 
-    def on_delivered(self, stream: Stream, size_bytes: int) -> bytes:
+    def on_delivered(self, size_bytes: int) -> bytes:
         self.unfinished_bytes -= size_bytes
-        if not self.is_throttling:
-            return b""
-        self._waiting.pop(stream.id, None)
-        self._granted_bytes -= self._granted.pop(stream.id, 0)
-        return self.regulate()
+        return self.regulate() if self.is_throttling else b""
 
     def is_exceeded(self, stream: Stream, length: int) -> bool:
         """The peer may not have seen the smaller window yet, so it is held only to the full one."""
@@ -90,24 +81,13 @@ class ReceiveWindows:
 
     def replenish(self, stream: Any) -> bytes:
         """Restores the window of an unpaused stream once half of it is used. A server first grows all windows."""
-        if stream.recv_window >= self.stream_window >> 1 or stream.remote_closed:
+        if stream.recv_window >= self.stream_window >> 1 or stream.remote_closed or stream.id in self.waiting:
             return b""
         if not self._is_client and (settings := self.grow()):
             return settings + self.replenish(stream)
-        reader = stream.reader
-        missing_bytes = 0 if reader is None else reader.missing_bytes
-        if (
-            self.is_throttling
-            and not self._is_client  # it has requested these responses, and has no limit that they could reach
-            and missing_bytes > max(stream.recv_window, 0)
-            and reader.held_bytes + missing_bytes > SMALL_MESSAGE_BYTES
-            and stream.id not in self._granted
-        ):
-            self._waiting[stream.id] = stream
-            return b""
-        return self._grant(stream, missing_bytes)
+        return self.grant(stream, 0 if stream.reader is None else stream.reader.missing_bytes)
 
-    def _grant(self, stream: Stream, missing_bytes: int) -> bytes:
+    def grant(self, stream: Stream, missing_bytes: int) -> bytes:
         """Restores the window, or opens it for the rest of a larger message."""
         window = max(self.stream_window, min(missing_bytes, self._limits.message_window_bytes, _LARGEST_GRANT))
         increment = window - stream.recv_window
@@ -117,28 +97,14 @@ class ReceiveWindows:
         return frames.window_update(stream.id, increment)
 
     def regulate(self) -> bytes:
-        """Starts or stops throttling, and grants windows to the oldest waiting messages that fit."""
-        budget_bytes = self._limits.throttle_bytes
-        out = []
-        if not self.is_throttling:
-            if self.unfinished_bytes <= budget_bytes:
-                return b""
-            self.is_throttling = True
-            out.append(self._advertise(min(self._limits.throttled_window_bytes, self._full_window)))
-        waiting = self._waiting
-        while waiting:
-            stream = next(iter(waiting.values()))
-            size_bytes = stream.reader.held_bytes + stream.reader.missing_bytes
-            if self._granted and self._granted_bytes + size_bytes > budget_bytes:
-                break
-            del waiting[stream.id]
-            self._granted[stream.id] = size_bytes
-            self._granted_bytes += size_bytes
-            out.append(self._grant(stream, stream.reader.missing_bytes))
-        if self.unfinished_bytes <= budget_bytes >> 1 and not self._granted:
-            self.is_throttling = False
-            out.append(self._advertise(self._full_window))
-        return b"".join(out)
+        """Starts or stops throttling."""
+        threshold_bytes = self._limits.throttle_bytes >> self.is_throttling
+        should_throttle = bool(self.waiting) or self.unfinished_bytes > threshold_bytes
+        if should_throttle == self.is_throttling:
+            return b""
+        self.is_throttling = should_throttle
+        throttled_window = min(self._limits.throttled_window_bytes, self._full_window)
+        return self._advertise(throttled_window if should_throttle else self._full_window)
 
     def _advertise(self, window: int) -> bytes:
         """Changes INITIAL_WINDOW_SIZE, which also moves the windows of open streams (RFC 9113, section 6.9.2)."""

@@ -20,6 +20,7 @@ from kvorum.base.net.listeners import BACKLOG, format_socket_address
 from kvorum.base.net.ping import PING
 from kvorum.base.net.tcp_keepalive import TCP_FAMILIES
 from kvorum.base.telemetry.log import Logger
+from kvorum.base.wire.budgets.clients import ClientBudgets
 from kvorum.base.wire.tls.reload import Reloadable
 from kvorum.base.wire.transport.poller import Poller
 from kvorum.base.wire.transport.socket_transport import SocketTransport, Transports
@@ -49,7 +50,7 @@ imports and child processes."""
 
 RESOURCE_ERRNOS: Final = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM))
 ACCEPT_PAUSE_S: Final = 1.0
-"""How long accepting pauses when file descriptors run out."""
+"""How long accepting pauses when descriptors or memory run out."""
 
 LOG_INTERVAL_S: Final = 10.0
 """The minimum interval between log entries with the same reason and host."""
@@ -130,6 +131,7 @@ class Acceptor:
         is_for_monitoring: bool = False,
         has_siblings: bool = False,
         has_tenants: Callable[[], bool] = lambda: False,
+        budgets: ClientBudgets | None = None,
     ) -> None:
         """Takes ownership of the bound `sock`, and listens on it. Without `plain`, plaintext connections are rejected.
 
@@ -152,7 +154,7 @@ class Acceptor:
         self._has_siblings = has_siblings
         self._has_tenants = has_tenants
         self._loop = asyncio.get_running_loop()
-        self._transports = Transports()
+        self._transports = Transports(budgets)
         self._bios = SharedBios()
         self._poller = Poller(self._run_slice)
         self._recent: dict[_Arrival, float] = {}
@@ -205,7 +207,7 @@ class Acceptor:
         """Accepts one connection. More would only queue for their handshakes, and this spreads connections evenly over
         the processes that share the socket."""
         try:
-            self._check_descriptors()
+            self._check_resources()
             sock, peer = self._sock.accept()
         except OSError as error:
             if error.errno in RESOURCE_ERRNOS:
@@ -225,8 +227,11 @@ class Acceptor:
         if self._sweep_timer is None:
             self._sweep_timer = self._loop.call_later(_SWEEP_INTERVAL_S, self._sweep)
 
-    def _check_descriptors(self) -> None:
-        """Raises OSError if the next connection would get a reserved descriptor: the kernel takes the lowest one."""
+    def _check_resources(self) -> None:
+        """Raises OSError if the next connection would exceed the memory limit, or get a reserved descriptor: the kernel
+        takes the lowest one."""
+        if not (self._is_for_monitoring or self._transports.budgets.admits_connection()):
+            raise OSError(errno.ENOMEM, "connections and watches fill their share of --memory-limit")
         limit = descriptor_limit()
         reserved = min(RESERVED_FDS, limit // 8) // (2 if self._is_for_monitoring else 1)
         lowest_free = os.dup(self._sock.fileno())
@@ -254,7 +259,7 @@ class Acceptor:
 
     def _resume(self) -> None:
         try:
-            self._check_descriptors()
+            self._check_resources()
             self._sock.listen(BACKLOG)
         except OSError as error:
             self._pause(error)

@@ -8,13 +8,16 @@ import os
 import socket
 import struct
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from enum import Enum, auto
 from itertools import islice
 from select import EPOLLERR, EPOLLIN, EPOLLOUT
 from typing import Any, Final, cast
 
+from kvorum.base.wire.budgets.clients import CONNECTION_BYTES, ClientBudgets
+from kvorum.base.wire.budgets.output import Backlog
 from kvorum.base.wire.limits import KIB
+from kvorum.base.wire.transport.linger import undelivered_bytes
 from kvorum.base.wire.transport.poller import Poller
 
 READS_PER_ITERATION: Final = 256
@@ -33,8 +36,9 @@ Piece = bytes | memoryview
 class Transports:
     """The established connections of one listening socket, with the poller and read buffer that they share."""
 
-    def __init__(self) -> None:
+    def __init__(self, budgets: ClientBudgets | None = None) -> None:
         self.loop = asyncio.get_running_loop()
+        self.budgets = budgets or ClientBudgets(self.loop.call_later, self.loop.time, is_limited=False)
         self.poller = Poller(self._on_ready)
         self.read_buffer = memoryview(bytearray(READ_BYTES))
         self.open: set[SocketTransport] = set()
@@ -43,7 +47,12 @@ class Transports:
     def _on_ready(self) -> None:
         self.poller.dispatch(READS_PER_ITERATION)
 
+    def add(self, transport: "SocketTransport") -> None:
+        self.open.add(transport)
+        self.budgets.connection_bytes += CONNECTION_BYTES
+
     def remove(self, transport: "SocketTransport") -> None:
+        self.budgets.connection_bytes -= CONNECTION_BYTES
         self.open.remove(transport)
         if self._is_closing:
             self.close_when_empty()
@@ -79,6 +88,7 @@ class SocketTransport(asyncio.Transport):
         "_queue",
         "_queued_bytes",
         "_resets",
+        "_sent_bytes",
         "_sock",
         "_state",
         "_transports",
@@ -101,10 +111,12 @@ class SocketTransport(asyncio.Transport):
         """Encoded output that the kernel has not accepted yet. It precedes the queue."""
         self._queue: deque[Piece] | None = None
         self._queued_bytes = 0
+        self._sent_bytes = 0
+        """The output that had to wait, and has been sent since."""
         self._high_bytes, self._low_bytes = 64 * KIB, 16 * KIB
 
     def start(self) -> None:
-        self._transports.open.add(self)
+        self._transports.add(self)
         self._update_events()
         try:
             self._protocol.connection_made(self)
@@ -193,6 +205,16 @@ class SocketTransport(asyncio.Transport):
             self._resets = resets
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
 
+    # For the output budget.
+
+    @property
+    def unsent_bytes(self) -> int:
+        return self.get_write_buffer_size()
+
+    def backlogs(self) -> Iterator[Backlog]:
+        received_bytes = self._sent_bytes + self.get_write_buffer_size() - undelivered_bytes(self)
+        yield Backlog(self, received_bytes, (self._unsent, *(self._queue or ())), self.abort)
+
     # For the poller.
 
     def on_events(self, events: int) -> None:
@@ -262,6 +284,7 @@ class SocketTransport(asyncio.Transport):
 
     def _flush(self) -> None:
         """Sends output until the socket is full."""
+        size_bytes = self.get_write_buffer_size()
         try:
             while self._unsent or self._queue:
                 if self._queue and not self._unsent:
@@ -284,11 +307,14 @@ class SocketTransport(asyncio.Transport):
             pass
         except OSError as error:
             self._lose(error)
+        self._sent_bytes += size_bytes - self.get_write_buffer_size()
         self._on_output_change()
 
     def _on_output_change(self) -> None:
         self._is_direct = self._state is State.OPEN and not self._unsent
         self._update_events()
+        if self._unsent:
+            self._transports.budgets.output.track(self)
         if not self._is_write_paused and self.get_write_buffer_size() > self._high_bytes:
             self._is_write_paused = True
             self._protocol.pause_writing()

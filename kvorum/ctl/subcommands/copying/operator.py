@@ -16,7 +16,6 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, AsyncExitStack, aclosing
 from functools import partial
-from math import ceil
 from typing import Any, Final, NoReturn
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, CommandFailed, Invocation, format_os_error
@@ -26,6 +25,7 @@ from kvorum.base.net.urls import split_host_port
 from kvorum.base.protocol.keyspaces import NAME_RULE, is_valid_name
 from kvorum.base.runtime.exit import failure_code, is_permanent
 from kvorum.base.runtime.signals import ignore_hangup
+from kvorum.base.sizes import parse_size
 from kvorum.base.telemetry.streams import PRIORITY_ERROR, PRIORITY_INFO, PRIORITY_WARNING, is_journal
 from kvorum.base.times import parse_period_ns
 from kvorum.ctl.session import Session, client_kwargs, create_client
@@ -162,13 +162,10 @@ class OperatorContext:
         return timeout_ns / 1e9
 
     def size_flag(self, flag: str) -> int:
-        match = re.fullmatch(r"([0-9]{1,18}(?:\.[0-9]+)?) ?(?:([kmgt])(i?))?b?", self.flags[flag].lower())
-        unit = match and (1024 if match[3] else 1000) ** " kmgt".index(match[2] or " ")
-        if not match or not unit or float(match[1]) * unit >= 1 << 62:
-            raise CommandFailed(
-                f'--{flag} must be a size such as 500MB or 2GiB, not "{self.flags[flag]}"', EXIT_BAD_ARGUMENTS
-            )
-        return ceil(float(match[1]) * int(unit))
+        try:
+            return parse_size(self.flags[flag])
+        except ValueError as error:
+            raise CommandFailed(f"--{flag} {error}", EXIT_BAD_ARGUMENTS) from None
 
     def _connect(self, role: str, settings: dict[str, Any]) -> ClusterConnection:
         limits = self.session.limits_with(stream_window_bytes=WATCH_WINDOW_BYTES)

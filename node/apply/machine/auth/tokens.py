@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.links.requests import USER
 
 DEFAULT_TTL_S: Final = 300
@@ -19,6 +20,8 @@ MAX_TENANT_TOKENS: Final = 300_000
 MAX_TOKENS: Final = 600_000
 """A tenant is limited to an equal share of this among the tenants that have at least as many tokens. Smaller ones do
 not reduce its share."""
+
+TOKEN_BYTES: Final = 340
 
 RESOLUTION_S: Final = 1.0
 """A token may outlive its TTL by this much, because fronts do not report every use."""
@@ -75,7 +78,8 @@ class SimpleTokens:
         counts[held] += 1
         tenant[token] = None
         self._tokens[token] = user, now + self._ttl_s, tenant
-        if held and len(tenant) > min(MAX_TOKENS // counts[held], MAX_TENANT_TOKENS):
+        max_tokens = min(MAX_TOKENS, shares.tokens // TOKEN_BYTES)
+        if held and len(tenant) > min(max_tokens // counts[held], MAX_TENANT_TOKENS):
             self._remove(next(iter(tenant)))
 
     def find(self, token: str, now: float) -> bytes | None:

@@ -8,22 +8,6 @@ from kvorum.node.front.auth.passwords import PasswordProcess
 V1 = "3:memory:/a\n2:cpu,cpuacct:/a\n0::/"
 
 
-@pytest.fixture
-def host(tmp_path, monkeypatch):
-    """A host with 64 cores; returns a function that sets up the process's cgroups."""
-    monkeypatch.setattr("os.sched_getaffinity", lambda _pid: set(range(64)))
-    monkeypatch.setattr(cpus, "PROC_CGROUP", tmp_path / "membership")
-    monkeypatch.setattr(cpus, "CGROUPS", tmp_path / "cgroups")
-
-    def set_up(membership, files):
-        cpus.PROC_CGROUP.write_text(membership)
-        for name, text in files.items():
-            (cpus.CGROUPS / name).parent.mkdir(parents=True, exist_ok=True)
-            (cpus.CGROUPS / name).write_text(text + "\n")
-
-    return set_up
-
-
 @pytest.mark.parametrize(
     ("membership", "files", "expected"),
     [

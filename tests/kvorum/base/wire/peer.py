@@ -3,6 +3,7 @@
 import struct
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from unittest.mock import Mock
 
 import h2.config
 import h2.connection
@@ -11,6 +12,7 @@ from hpack import Decoder, Encoder
 
 from kvorum.base.protocol.methods import PUT
 from kvorum.base.wire import peer
+from kvorum.base.wire.budgets.clients import ClientBudgets
 from kvorum.base.wire.grpc.calls import ClientCall
 from kvorum.base.wire.grpc.client_connection import ClientConnection
 from kvorum.base.wire.grpc.server_connection import ServerConnection
@@ -19,6 +21,8 @@ from kvorum.base.wire.http2.connection import Connection
 from kvorum.base.wire.http2.frames import ErrorCode
 from kvorum.base.wire.limits import KIB, ClientLimits, ServerLimits
 from kvorum.base.wire.routes import ServerShared, StreamOpen, UnaryHandler
+from kvorum.base.wire.server import GrpcProtocol
+from tests.fakes import budgets_on
 from tests.kvorum.base.wire.serving import echo
 
 Fields = list[tuple[bytes, bytes]]
@@ -133,11 +137,15 @@ class ServerPeer(Peer):
         unary: Mapping[str, UnaryHandler] | None = None,
         streams: Mapping[str, StreamOpen] | None = None,
         limits: ServerLimits | None = None,
+        budgets: ClientBudgets | None = None,
     ) -> None:
         super().__init__()
         default: dict[str, UnaryHandler] = {"/t.S/Echo": echo}
         self.shared = ServerShared(
-            dict(unary if unary is not None else default), dict(streams or {}), limits or ServerLimits()
+            dict(unary if unary is not None else default),
+            dict(streams or {}),
+            limits or ServerLimits(),
+            budgets or budgets_on(),
         )
         self.core = ServerConnection(self.shared, self.wake, self.now, CLIENT)
 
@@ -160,6 +168,16 @@ class ServerPeer(Peer):
         fields = self.fields(frame)
         assert frame.flags & frames.END_STREAM
         return int(fields[b"grpc-status"]), fields.get(b"grpc-message", b"").decode()
+
+
+class Output:
+    """What a connection's protocol reports to the output budget."""
+
+    unsent_bytes, backlogs = GrpcProtocol.unsent_bytes, GrpcProtocol.backlogs
+
+    def __init__(self, peer: ServerPeer) -> None:
+        self.connection = peer.core
+        self._transport = Mock(get_write_buffer_size=lambda: 0, get_extra_info=lambda _: None)
 
 
 class ClientPeer(Peer):

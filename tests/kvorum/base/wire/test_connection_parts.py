@@ -96,7 +96,7 @@ def test_client_sizes_its_windows_from_the_first_round_trip_only():
     assert [windows.on_settings_ack(now) for now in (1 / 128, 1)] == [window_setting(4 * MIB), b""]
 
 
-def test_throttled_windows_admit_large_messages_oldest_first():
+def test_throttled_windows_open_only_for_messages_that_do_not_wait_for_memory():
     reader = SimpleNamespace(held_bytes=64 * KIB, missing_bytes=64 * KIB)
     streams = {
         number: SimpleNamespace(id=number, recv_window=0, reading=True, remote_closed=False, reader=reader)
@@ -104,10 +104,11 @@ def test_throttled_windows_admit_large_messages_oldest_first():
     }
     limits = ServerLimits(throttle_bytes=100 * KIB, stream_window_bytes=64 * KIB)
     windows = ReceiveWindows(limits, streams, 0.0, is_client=False)
-    windows.unfinished_bytes = 128 * KIB
+    windows.waiting[3] = None
     assert windows.regulate() == window_setting(KIB) + frames.window_update(1, 127 * KIB)
-    assert windows.on_delivered(streams.pop(1), 64 * KIB) == frames.window_update(3, 127 * KIB)
-    assert windows.on_delivered(streams.pop(3), 64 * KIB) == window_setting(64 * KIB)
+    assert windows.replenish(streams[3]) == b""
+    del windows.waiting[3]
+    assert windows.regulate() == window_setting(64 * KIB)
 
 
 def test_credit_is_limited_by_the_window_and_by_the_iteration():

@@ -3,11 +3,13 @@
 import pytest
 
 from kvorum.base.protocol.methods import LOCK, PUT
-from kvorum.base.wire.grpc import admission, codec
+from kvorum.base.runtime.memory import shares
+from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import UnaryClientCall
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import KIB, MIB, ClientLimits, ServerLimits
+from tests.fakes import Clock, budgets_on
 from tests.kvorum.base.wire.peer import ClientPeer, InterleavingClient, ServerPeer, data, message, request_fields
 from tests.kvorum.base.wire.serving import Echo
 
@@ -21,11 +23,9 @@ class Member:
         scaled = {"connection_window_bytes": MIB, "throttle_bytes": MIB, "unfinished_bytes": 4 * MIB}
         limits = ServerLimits(**{"max_stream_window_bytes": 2 * MIB, **scaled, **limits})
         unary = dict.fromkeys((PUT, LOCK), self.hold)
-        self.shared = ServerPeer(unary=unary, streams={"/t.S/Echo": Echo}, limits=limits).shared
-        self.soon = []
-        self.shared.call_soon = self.soon.append
-        if limits.shares_write_admission:
-            self.shared.admission = admission.WriteAdmission(self.soon.append)
+        self.clock = Clock()
+        self.budgets = budgets_on(self.clock)
+        self.shared = ServerPeer(unary=unary, streams={"/t.S/Echo": Echo}, limits=limits, budgets=self.budgets).shared
 
     def connect(self):
         client = InterleavingClient(ServerConnection(self.shared, lambda _: None, 1000.0))
@@ -40,13 +40,12 @@ class Member:
         held, self.held = self.held, []
         for connection, stream_id, _ in held:
             connection.reply(stream_id, b"")
-        while self.soon:
-            self.soon.pop()()
+        self.clock.advance(0)
 
 
 @pytest.fixture(autouse=True)
 def scaled_admission(monkeypatch):
-    monkeypatch.setattr(admission, "EXECUTING_BYTES", 2 * MIB)
+    monkeypatch.setattr(shares, "requests", 4 * MIB)
 
 
 def finish(member, clients, calls, respond_every=1):
@@ -97,7 +96,7 @@ def test_interleaved_burst_succeeds_within_the_memory_limits(calls, size_bytes, 
 
 
 def test_bursts_of_several_connections_share_the_limit_on_executing_writes():
-    member = Member(shares_write_admission=True)
+    member = Member()
     clients = [member.connect() for _ in range(6)]
     for client in clients:
         for _ in range(5):
@@ -153,6 +152,7 @@ def test_blocked_lock_calls_do_not_throttle_writes():
         client.start(MIB, path)
     for _ in range(20):
         client.round_trip()
+        member.clock.advance(0)
     assert len(member.held) == 4
 
 

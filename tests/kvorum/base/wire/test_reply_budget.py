@@ -4,36 +4,35 @@ from collections.abc import Hashable
 
 import pytest
 
+from kvorum.base.runtime.memory import shares
+from kvorum.base.wire.budgets.output import IDLE_SWEEP_S, STALL_S, Level
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.reply_budget import (
-    BUDGET_BYTES,
-    CEILING_FACTOR,
     CLIENT_BYTES,
-    EXEMPT_REPLY_BYTES,
     MAX_WAITING,
+    MEDIUM_REPLY_BYTES,
     POLL_S,
     SLOTS,
-    SLOW_READER_S,
-    STALL_S,
-    STREAM_BYTES,
     ReplyBudget,
     reply_shared,
 )
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import MIB, ServerLimits
-from tests.fakes import Clock, Sink
-from tests.kvorum.base.wire.peer import ServerPeer, request_fields, reset
+from kvorum.errors import RESPONSE_NOT_READ
+from tests.fakes import Clock, Sink, budgets_on
+from tests.kvorum.base.wire.peer import Output, ServerPeer, request_fields, reset
 from tests.kvorum.base.wire.serving import Echo
 
-REPLY = memoryview(bytes(2 * CLIENT_BYTES))
+REPLY_BYTES = 2 * CLIENT_BYTES
+STREAM_BYTES = 8 * MIB
 
 
 def unread_reply(limits: ServerLimits | None = None) -> ServerPeer:
     """A client that has not read the large response on stream 1."""
     peer = ServerPeer(unary={"/t.S/Echo": lambda *_: None}, streams={"/t.S/Stream": Echo}, limits=limits).started()
     peer.feed(peer.request(1))
-    peer.core.begin_reply(1, len(REPLY))
-    peer.core.reply_piece(1, REPLY, True)
+    peer.core.begin_reply(1, REPLY_BYTES)
+    peer.core.reply_piece(1, memoryview(bytes(REPLY_BYTES)), True)
     peer.drain()
     return peer
 
@@ -45,7 +44,7 @@ def read(peer: ServerPeer, size_bytes: int) -> None:
 class BudgetHarness:
     def __init__(self) -> None:
         self.clock = Clock()
-        self.budget = ReplyBudget(self.clock.call_later, self.clock.time)
+        self.budget = ReplyBudget(self.clock.call_later, budgets_on(self.clock).output)
         self.started: list[Hashable] = []
 
     def request(self, client: Hashable, sink: object = None) -> bool:
@@ -57,13 +56,17 @@ class BudgetHarness:
 
     def unread(self, tenant: str | None = None) -> ServerPeer:
         peer = unread_reply()
-        self.budget.track_reply(tenant or peer.core, peer.core, 1)
+        self.budget.track_reply(tenant or peer.core, peer.core, 1, REPLY_BYTES)
+        self.measure(peer)
         return peer
 
-    def fill(self, factor: int = CEILING_FACTOR) -> list[ServerPeer]:
-        return [
-            self.unread() for _ in range(max(BUDGET_BYTES // CLIENT_BYTES, factor * BUDGET_BYTES // len(REPLY) + 1))
-        ]
+    def measure(self, peer: ServerPeer) -> None:
+        self.budget.output.track(Output(peer))
+        self.clock.advance(POLL_S)
+
+    def fill(self) -> list[ServerPeer]:
+        """Beyond the level at which large responses wait, by less than one of them."""
+        return [self.unread() for _ in range(int(shares.responses * Level.LARGE.value) // REPLY_BYTES + 1)]
 
 
 @pytest.fixture
@@ -109,7 +112,7 @@ def test_stalled_responses_are_reset_only_as_needed_to_free_the_memory_budget(ha
     assert not harness.started
     harness.clock.advance(2 * STALL_S)
     assert harness.started == ["other"]
-    assert reset(first.drain(), 1) == frames.ErrorCode.ENHANCE_YOUR_CALM
+    assert first.status(first.drain()[-1]) == RESPONSE_NOT_READ
     assert first.core.queued_bytes == 0
     assert all(peer.core.queued_bytes for peer in others)
 
@@ -123,11 +126,12 @@ def test_slow_but_progressing_clients_keep_their_large_responses(harness: Budget
             read(peer, MIB // 2)
     assert not harness.started
     peers[0].core.on_connection_lost("gone")
-    harness.clock.advance(POLL_S)
+    harness.clock.advance(2 * POLL_S)
     assert harness.started == ["other"]
 
 
 def test_stalled_connection_does_not_starve_other_reads_of_its_tenant(harness: BudgetHarness) -> None:
+    harness.unread("tenant")
     harness.unread("tenant")
     harness.request("tenant")
     assert not harness.started
@@ -156,14 +160,14 @@ def test_streams_get_a_bounded_share_of_a_socket_filled_by_a_large_response() ->
 def test_slow_readers_do_not_block_reads_on_a_connection_without_unsent_data(
     harness: BudgetHarness, tenant: str | None
 ) -> None:
-    slow, *_ = [harness.unread(tenant)] if tenant else harness.fill(1)
+    slow, *_ = [harness.unread(tenant)] if tenant else [harness.unread(), harness.unread()]
     idle = ServerPeer().core
-    assert harness.budget.has_capacity(tenant or idle, idle, EXEMPT_REPLY_BYTES)
-    assert not harness.budget.has_capacity(tenant or slow.core, slow.core, EXEMPT_REPLY_BYTES)
+    assert harness.budget.has_capacity(tenant or idle, idle, MEDIUM_REPLY_BYTES)
+    assert not harness.budget.has_capacity(tenant or slow.core, slow.core, MEDIUM_REPLY_BYTES)
     harness.request(tenant or slow.core, slow.core)
     harness.request(tenant or idle, idle)
-    assert not harness.started
-    harness.clock.advance(SLOW_READER_S + 2 * POLL_S)
+    read(slow, MIB // 4)
+    harness.clock.advance(2 * POLL_S)
     harness.budget.release(tenant or idle)
     assert harness.started == [tenant or idle]
 
@@ -172,7 +176,7 @@ def test_idle_open_streams_hold_memory_budget_until_they_end_and_are_not_reset(h
     peer = ServerPeer(streams={"/t.S/Stream": Echo}).started()
     for stream_id in range(1, 2 * CLIENT_BYTES // STREAM_BYTES, 2):
         peer.feed(peer.headers(stream_id, request_fields("/t.S/Stream")))
-        harness.budget.track_reply("tenant", peer.core, stream_id, STREAM_BYTES)
+        harness.budget.track_reply("tenant", peer.core, stream_id, 0, STREAM_BYTES)
     harness.request("tenant", peer.core)
     harness.clock.advance(2 * STALL_S)
     assert not harness.started
@@ -188,6 +192,7 @@ def unread_shared(harness: BudgetHarness, body: bytes) -> ServerPeer:
     assert harness.budget.can_share(peer.core, peer.core, 1, body)
     harness.budget.send_shared(peer.core, peer.core, 1, b"head", body)
     peer.drain()
+    harness.measure(peer)
     return peer
 
 
@@ -207,23 +212,24 @@ def test_shared_reply_is_the_prefix_followed_by_the_body(size_bytes: int) -> Non
 
 def test_shared_body_is_not_copied_and_counts_once_for_all_slow_readers(harness: BudgetHarness) -> None:
     body = bytes(CLIENT_BYTES)
-    peers = [unread_shared(harness, body) for _ in range(2 * CEILING_FACTOR * BUDGET_BYTES // len(body))]
+    peers = [unread_shared(harness, body) for _ in range(2 * shares.responses // len(body))]
     assert all(peer.core.streams[1].queue[0].obj is body for peer in peers)
     harness.request("other")
     assert harness.started == ["other"]
 
 
 def test_shared_body_counts_until_its_last_reader_has_finished(harness: BudgetHarness) -> None:
-    bodies = [bytes(len(REPLY)) for _ in range(BUDGET_BYTES // CLIENT_BYTES)]
+    bodies = [bytes(REPLY_BYTES) for _ in range(3)]
     readers = [[unread_shared(harness, body) for _ in range(3)] for body in bodies]
     for peer in readers[0]:
         assert not harness.budget.can_share("other", Sink(), 1, bytes(CLIENT_BYTES))
         peer.core.on_connection_lost("closed")
+        harness.clock.advance(IDLE_SWEEP_S)
     assert harness.budget.can_share("other", Sink(), 1, bytes(CLIENT_BYTES))
 
 
 def test_gzip_and_json_calls_need_capacity_for_their_copy_of_a_shared_body(harness: BudgetHarness) -> None:
-    body = bytes(2 * EXEMPT_REPLY_BYTES)
+    body = bytes(2 * MEDIUM_REPLY_BYTES)
     unread_shared(harness, body)
     harness.fill()
     peer = ServerPeer(unary={"/t.S/Echo": lambda *_: None}).started()

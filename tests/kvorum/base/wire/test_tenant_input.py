@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 from kvorum.base.tenancy.time_slices import SLICE_S, TimeSlices
 from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.grpc.admission import EXECUTING_BYTES, WriteAdmission
 from kvorum.base.wire.grpc.calls import ClientStream, UnaryClientCall
 from kvorum.base.wire.grpc.client_connection import ClientConnection
 from kvorum.base.wire.grpc.tenant_input import TenantInput
@@ -152,13 +151,3 @@ def test_tenants_large_response_is_not_compressed(monkeypatch):
     compressed = []
     monkeypatch.setattr(codec, "frame_gzip", frame_gzip)
     serve(check, lambda message: bytes(int(message)))
-
-
-def test_large_write_of_idle_keyspace_passes_full_admission():
-    started = []
-    admission = WriteAdmission(lambda callback: callback())
-    for call, keyspace in enumerate((1, 1, 2, 2)):
-        admission.submit(call, EXECUTING_BYTES, lambda call=call: started.append(call), keyspace)
-    assert started == [0, 2]
-    admission.release(2)
-    assert started == [0, 2, 3]

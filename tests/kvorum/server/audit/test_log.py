@@ -12,6 +12,7 @@ from kvorum import errors
 from kvorum.base.cli.flags import parse
 from kvorum.base.protocol import methods
 from kvorum.base.runtime.exit import StartFailed
+from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.log_rotation import MEGABYTE, Rotation, clean_backups
 from kvorum.node.__main__ import run
 from kvorum.pb import rpc_pb2 as rpc
@@ -101,7 +102,7 @@ def test_deleted_directory_is_a_write_error_until_it_returns(tmp_path):
 
 def test_lines_beyond_the_limit_are_dropped_counted_and_marked(tmp_path, monkeypatch):
     monkeypatch.setattr(log_module, "WRITE_BYTES", 100)
-    monkeypatch.setattr(log_module, "MAX_UNWRITTEN_BYTES", 2000)
+    monkeypatch.setattr(shares, "audit", 5 * 2000)
     log, disk = Log(tmp_path / "audit.log"), Disk(monkeypatch, 0)
     for number in range(50):
         put(log, number)
@@ -114,7 +115,7 @@ def test_lines_beyond_the_limit_are_dropped_counted_and_marked(tmp_path, monkeyp
 @pytest.mark.parametrize("error", [errors.PERMISSION_DENIED, errors.EMPTY_KEY])
 @pytest.mark.parametrize("outcome", [b"", errors.TIMEOUT])
 def test_flood_of_rejected_calls_does_not_displace_writes_while_the_disk_hangs(tmp_path, monkeypatch, error, outcome):
-    monkeypatch.setattr(log_module, "MAX_QUEUED_BYTES", 10_000)
+    monkeypatch.setattr(shares, "audit", 12_500)
     log = Log(tmp_path / "audit.log")  # nothing flushes it
     for _ in range(100):
         put(log, "rejected", error)

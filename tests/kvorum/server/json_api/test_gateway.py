@@ -17,7 +17,7 @@ from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeRespon
 from kvorum.server.json_api.call import THREAD_THRESHOLD_BYTES, metadata_of
 from kvorum.server.json_api.gateway import JsonGateway
 from kvorum.server.json_api.routes import METHODS, ROUTES
-from tests.fakes import Clock
+from tests.fakes import Clock, budgets_on
 from tests.http_fake import FakeExchange, FakeUnary, ManualThread, run_inline
 
 MESSAGE_BYTES = 1000
@@ -41,6 +41,7 @@ class GatewayHarness:
             run_in_thread=run_in_thread,
             message_bytes=MESSAGE_BYTES,
             uses_cert_auth=lambda: self.names_are_users,
+            budgets=budgets_on(),
         )
         self.names_are_users = False
 

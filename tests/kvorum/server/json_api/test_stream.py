@@ -10,6 +10,7 @@ from kvorum import errors
 from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.grpc import codec
+from kvorum.base.wire.grpc.codec import PREFIX_SIZE
 from kvorum.base.wire.grpc.server_connection import CancelReason
 from kvorum.errors import Code
 from kvorum.pb.election_pb2 import LeaderRequest
@@ -26,7 +27,7 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.server.json_api.call import THREAD_THRESHOLD_BYTES
 from kvorum.server.json_api.gateway import JsonGateway
 from kvorum.server.json_api.stream import QUEUE_BYTES
-from tests.fakes import Clock
+from tests.fakes import Clock, budgets_on
 from tests.http_fake import FakeExchange, FakeStreams, ManualThread, run_inline
 
 MESSAGE_BYTES = 1000
@@ -55,6 +56,7 @@ class StreamHarness:
             call_later=self.clock.call_later,
             run_in_thread=run_in_thread,
             message_bytes=MESSAGE_BYTES,
+            budgets=budgets_on(),
         )
         self.counts = gateway.routes[path]
         self.exchange = FakeExchange("POST", http_path, headers)
@@ -347,7 +349,7 @@ def test_responses_stay_in_order_while_a_large_one_is_encoded_in_a_thread() -> N
     watch.stream.send(event(4, THREAD_THRESHOLD_BYTES))
     assert watch.received == [1]
     assert not watch.stream.writable
-    assert watch.stream.buffered_bytes == sum(
+    assert watch.stream.buffered_bytes == 3 * PREFIX_SIZE + sum(
         map(len, (event(2, THREAD_THRESHOLD_BYTES), event(3), event(4, THREAD_THRESHOLD_BYTES)))
     )
     for expected in ([1, 2], [1, 2, 3], [1, 2, 3, 4]):

@@ -17,12 +17,12 @@ import pytest
 from wsproto import ConnectionType, WSConnection, events
 
 from kvorum.base.protocol import methods
+from kvorum.base.wire.budgets.clients import ClientBudgets
 from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.tls import server_context
 from kvorum.pb.rpc_pb2 import RangeResponse, SnapshotResponse
-from kvorum.server import bodies
 from kvorum.server.json_api.gateway import JsonGateway
 from tests.http_fake import FakeStreams, FakeUnary
 from tests.kvorum.base.wire.serving import Serving
@@ -46,12 +46,14 @@ class Site:
         unary, self.streams = FakeUnary(RangeResponse), FakeStreams(RangeResponse)
         unary.response = RangeResponse(kvs=[{"value": VALUE}])
         self.streams.message_hook = self._send_snapshot
+        self.budgets = ClientBudgets(call_later, lambda: asyncio.get_running_loop().time())
         self.gateway = JsonGateway(
             unary={methods.RANGE: unary},
             streams={methods.SNAPSHOT: self.streams},
             call_later=call_later,
             run_in_thread=lambda work, done: call_later(0.005, lambda: done(work())),
             message_bytes=1000,
+            budgets=self.budgets,
         )
 
     def _send_snapshot(self, _request):
@@ -90,7 +92,7 @@ def serving(request, ca):
             stack.enter_context(sock).sendall(data)
             return sock
 
-        serving.send = send
+        serving.send, serving.site = send, site
         yield serving
 
 
@@ -147,8 +149,8 @@ def test_stalled_reader_is_dropped_and_sees_the_failure(serving, path, version):
             response.read()
 
 
-def test_memory_limit_drops_stalled_readers_but_not_active_ones(serving, monkeypatch):
-    monkeypatch.setattr(bodies, "MAX_HELD_BYTES", len(ENCODED))
+def test_memory_limit_drops_stalled_readers_but_not_active_ones(serving):
+    serving.site.budgets.output.max_bytes = 2 * len(ENCODED)
     with response_of(serving.send(post(UNARY))) as active, response_of(serving.send(post(UNARY))) as stalled:
         body = b""
         while part := active.read(200_000):

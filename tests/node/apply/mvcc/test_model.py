@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from kvorum import errors
+from kvorum.base.runtime.memory import shares
 from kvorum.errors import Status
-from kvorum.node.apply.mvcc import compaction, deltas, engine, migration, past
+from kvorum.node.apply.mvcc import compaction, engine, migration, past
 from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.pb.rpc_pb2 import (
     DeleteRangeRequest,
@@ -44,14 +45,14 @@ class StoreMachine(RuleBasedStateMachine):
     @initialize(
         cache_bytes=st.sampled_from([0, 2000, 1 << 20]),
         back_rows=st.sampled_from([0, 3, past.DELTA_BUDGET_ROWS]),
-        delta_bytes=st.sampled_from([100, deltas.MAX_BYTES]),
+        delta_bytes=st.sampled_from([100, shares.changed_keys]),
         scan_factor=st.sampled_from([0, 1, compaction.SCAN_FACTOR]),
         is_migrated=st.booleans(),
     )
     def open(self, cache_bytes: int, back_rows: int, delta_bytes: int, scan_factor: int, is_migrated: bool) -> None:
         self.limits = pytest.MonkeyPatch()
         self.limits.setattr(past, "DELTA_BUDGET_ROWS", back_rows)
-        self.limits.setattr(deltas, "MAX_BYTES", delta_bytes)
+        self.limits.setattr(shares, "changed_keys", delta_bytes)
         self.limits.setattr(compaction, "SCAN_FACTOR", scan_factor)
         self.limits.setattr(engine, "LARGE_VALUE_BYTES", 11)
         self.limits.setattr(migration, "SLICE_BYTES", 1)

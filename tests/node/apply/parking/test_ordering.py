@@ -7,7 +7,8 @@ import pytest
 
 from kvorum import errors
 from kvorum.base.protocol.ranges import HEALTH_PROBES, SERIALIZABLE_PROBE
-from kvorum.node.apply.machine import ordering, parking
+from kvorum.base.runtime import memory
+from kvorum.node.apply.machine import ordering
 from kvorum.node.apply.maintenance.lease_expiry import MAX_GRACE_S
 from kvorum.node.apply.status import build_state_report
 from kvorum.node.links import ops
@@ -240,7 +241,7 @@ def test_lagging_follower_raises_no_alarm_for_a_quota_that_was_raised_since(memb
 @pytest.mark.parametrize("crashes", [False, True])
 def test_large_parked_requests_leave_the_memory_and_do_not_stop_the_log(member, noisy, monkeypatch, crashes):
     quiet = member.create("quiet")
-    monkeypatch.setattr(parking, "MAX_BYTES", 1 << 20)
+    monkeypatch.setattr(memory.shares, "parked", 1 << 20)
     member.submit(noisy, long_txn(20))
     for number in range(10):
         member.submit(noisy, rpc.PutRequest(key=b"large%d" % number, value=b"%d" % number * 300_000))

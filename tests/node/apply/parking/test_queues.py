@@ -10,6 +10,7 @@ from zlib import crc32
 import pytest
 
 from kvorum import errors
+from kvorum.base.runtime import memory
 from kvorum.errors import Code
 from kvorum.node.apply import backlog, shares
 from kvorum.node.apply.machine import parking, staging
@@ -20,11 +21,10 @@ from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, Database
 from kvorum.node.apply.mvcc.rows import CURSOR, PARKED, PARKED_END
 from kvorum.node.apply.snapshots.etcd_export import cluster_buckets, write_store
 from kvorum.node.apply.writes import pipeline
-from kvorum.node.links.frames import HEADER_BYTES, LEADERSHIP, Kind
+from kvorum.node.links.frames import LEADERSHIP, Kind
 from kvorum.node.links.requests import (
     DESCRIBE_IMMEDIATELY,
     FIRST_READ_SEQUENCE,
-    PIECE,
     PROBE,
     STREAM_CREDIT,
     Op,
@@ -264,7 +264,7 @@ def test_nothing_is_parked_while_a_member_runs_an_earlier_release(member, noisy)
 
 
 def test_log_waits_while_too_much_is_parked(member, noisy, monkeypatch):
-    monkeypatch.setattr(parking, "MAX_BYTES", 3 * parking.REQUEST_BYTES)
+    monkeypatch.setattr(memory.shares, "parked", 3 * parking.REQUEST_BYTES)
     member.submit(noisy, DELETE_ALL, *[PUT] * 20)
     while member.machine.has_frame:
         assert sum(len(queue.requests) for queue in member.machine.parking.queues.values()) <= 4
@@ -277,9 +277,9 @@ def test_large_response_to_a_write_is_sent_in_pieces(member, noisy):
     member.load(noisy, value=bytes(50_000))
     delete = member.submit(noisy, DELETE_ALL)
     member.settle()
-    frames = member.shell.links.take(FRONT, Kind.PIECES)
-    assert {PIECE.unpack_from(frame, HEADER_BYTES)[0] for frame in frames} == {delete}
-    response = rpc.DeleteRangeResponse.FromString(b"".join(frame[HEADER_BYTES + PIECE.size :] for frame in frames))
+    received = member.shell.links.take_paced(member.shell.apply._reads.sender, member.run_once)
+    assert received.keys() == {delete}
+    response = rpc.DeleteRangeResponse.FromString(received[delete])
     assert [len(kv.value) for kv in response.prev_kvs] == [50_000] * KEYS
 
 

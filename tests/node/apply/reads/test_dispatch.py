@@ -8,12 +8,16 @@ from typing import Any
 import pytest
 
 from kvorum import errors
+from kvorum.base.runtime.memory import shares
 from kvorum.errors import Code, Status
 from kvorum.node.apply.backlog import MAX_TASKS
 from kvorum.node.apply.outbox import Outbox
-from kvorum.node.apply.reads.sliced import LARGE_REPLY_BYTES, STREAM_VIEW_S, STREAM_WINDOW
+from kvorum.node.apply.reads.pieces import COMPACTION_STALL_S
+from kvorum.node.apply.reads.sliced import LARGE_REPLY_BYTES, STREAM_VIEW_S
 from kvorum.node.links.frames import HEADER_BYTES, Kind, pack_frame, unpack_frame
 from kvorum.node.links.requests import (
+    CREDIT_BYTES,
+    CREDIT_WINDOW,
     DEFERRABLE,
     DEFERRED,
     FIRST_READ_SEQUENCE,
@@ -33,6 +37,7 @@ from kvorum.pb.rpc_pb2 import (
     AuthUserAddRequest,
     AuthUserGrantRoleRequest,
     AuthUserRevokeRoleRequest,
+    CompactionRequest,
     HashKVRequest,
     HashKVResponse,
     LeaseGrantRequest,
@@ -153,6 +158,8 @@ def take_pieces(under_test: ReadsUnderTest, whole: int, before: int) -> bytes:
         piece = data[HEADER_BYTES + PIECE.size :]
         assert len(piece) <= LARGE_REPLY_BYTES
         found += piece
+    if found:
+        under_test.reads.sender.on_credit(FRONT, FIRST_READ_SEQUENCE, 100)  # the client reads fast
     return found
 
 
@@ -181,6 +188,7 @@ def test_large_reply_pieces_use_separate_flow_control_credit(under_test: ReadsUn
     window_bytes = 3 << 20
     under_test.links = FakeLinks(2, credit_bytes=window_bytes)
     under_test.outbox = under_test.reads._outbox = Outbox(under_test.links.outlet, under_test.links.send)
+    under_test.reads.sender._outbox = under_test.outbox
     under_test.fill(20, size=1_000_000)
     whole = under_test.machine.store.range(get(b"k", b"l")[1])
     under_test.reads.on_frame(reads_frame(get(b"k", b"l")))
@@ -194,6 +202,24 @@ def test_large_reply_pieces_use_separate_flow_control_credit(under_test: ReadsUn
         assert under_test.request(get(b"k999999"))
         under_test.links.grant(FRONT, Kind.PIECES, window_bytes)
     assert message == whole
+
+
+def test_unread_response_stops_at_its_credit_and_is_reset_only_when_it_delays_a_compaction(under_test, monkeypatch):
+    monkeypatch.setattr(shares, "lists", 1 << 20)
+    under_test.fill(50, size=100_000)
+    under_test.reads.on_frame(reads_frame(get(b"k", b"l")))
+    while under_test.run_once():
+        pass
+    assert sum(map(len, under_test.links.take(FRONT, Kind.PIECES))) < (CREDIT_WINDOW + 2) * CREDIT_BYTES
+    store, later = under_test.machine.store, under_test.clock.now_s + COMPACTION_STALL_S + 1
+    under_test.reads.sender.expire(later)
+    assert under_test.take_replies() == [] and store.mvcc.pins and under_test.long_reads == 0
+    under_test.machine.request(PutRequest(key=b"k", value=b"late"))
+    under_test.machine.request(CompactionRequest(revision=store.revision))
+    under_test.reads.sender.expire(later)
+    under_test.run_once()
+    assert [reply[1:] for reply in under_test.take_replies()] == [error_reply(errors.RESPONSE_NOT_READ)]
+    assert not store.mvcc.pins and not under_test.reads.sender.held_bytes
 
 
 def test_long_range_ignores_concurrent_writes(under_test: ReadsUnderTest) -> None:
@@ -489,7 +515,7 @@ def test_stream_without_credit_holds_no_task_until_resumed_or_cancelled(under_te
     under_test.run_once()
     under_test.clock.now_s += 2 * STREAM_VIEW_S
     under_test.run_once()
-    assert [code for _, code, _ in under_test.take_replies()] == [MORE] * STREAM_WINDOW
+    assert [code for _, code, _ in under_test.take_replies()] == [MORE] * CREDIT_WINDOW
     assert under_test.long_reads == 0
     for should_continue, code in ((True, MORE), (False, Code.CANCELLED)):
         replies = under_test.request((Op.STREAM_CREDIT, STREAM_CREDIT.pack(sequence, should_continue)))

@@ -8,8 +8,7 @@ from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc import store as store_module
 from kvorum.node.apply.reads import shared_lists, sliced
-from kvorum.node.links.frames import HEADER_BYTES, Kind
-from kvorum.node.links.requests import PIECE, AuthMethod, pack_user
+from kvorum.node.links.requests import AuthMethod, pack_user
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
 from tests.node.apply.entries import batch, normal_entry
@@ -95,10 +94,7 @@ def test_list_above_the_front_copy_limit_is_encoded_once_and_sent_in_pieces(unde
     monkeypatch.setattr(sliced, "MAX_FRONT_COPY_BYTES", 0)
     under_test.fill(3000, 1000)
     assert under_test.request(LIST, LIST) == []
-    received = {}
-    for frame in under_test.links.take(FRONT, Kind.PIECES):
-        sequence = PIECE.unpack_from(frame, HEADER_BYTES)[0]
-        received[sequence] = received.get(sequence, b"") + frame[HEADER_BYTES + PIECE.size :]
+    received = under_test.links.take_paced(under_test.reads.sender, under_test.run_once)
     assert list(received.values()) == [expected(under_test, LIST)[1]] * 2
     assert len(encoded) == 1
 

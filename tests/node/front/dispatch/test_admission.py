@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum import errors
+from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy import call_window
 from kvorum.base.wire.routes import Sink
 from kvorum.errors import Code
@@ -134,7 +135,7 @@ def test_large_write_fills_window():
 
 
 def test_full_queue_rejects_and_counts_only_its_keyspace(monkeypatch):
-    monkeypatch.setattr(call_window, "MAX_QUEUED_BYTES", 10 * call_window.CALL_OVERHEAD_BYTES)
+    monkeypatch.setattr(shares, "queues", 10 * call_window.CALL_OVERHEAD_BYTES)
     front = Front()
     front.put(range(10))
     front.put(range(100, 100 + WINDOW + 2), QUIET)

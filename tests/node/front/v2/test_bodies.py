@@ -6,15 +6,26 @@ from contextlib import ExitStack
 
 import pytest
 
+from kvorum.base.runtime.memory import shares
+from kvorum.base.wire.budgets.output import STALL_S
 from kvorum.base.wire.limits import MIB
 from kvorum.server import bodies
+from tests.fakes import Clock, budgets_on
 from tests.kvorum.base.wire.http1_site import connect, read_until, read_until_closed
 from tests.kvorum.base.wire.serving import Serving
 
 
 class Site:
     def __init__(self):
-        self.bodies, self.shared, self.exchanges, self.disconnects = bodies.BodyTransfers(), bytes(20 * MIB), [], 0
+        self.clock = Clock()
+        self.budgets = budgets_on(self.clock)
+        self.bodies = bodies.BodyTransfers(self.budgets)
+        self.shared, self.exchanges, self.disconnects = bytes(20 * MIB), [], 0
+
+    def after(self, seconds):
+        """The MiB of unread responses, and the disconnects."""
+        self.clock.advance(seconds)
+        return self.budgets.output.used_bytes // MIB, self.disconnects
 
     def handle(self, exchange):
         self.exchanges.append(exchange)
@@ -33,7 +44,7 @@ class Site:
 
 @pytest.fixture
 def world(monkeypatch):
-    monkeypatch.setattr(bodies, "MAX_HELD_BYTES", 50 * MIB)
+    monkeypatch.setattr(shares, "responses", 80 * MIB)
     site = Site()
     with Serving(unary={}, http1=site) as serving, ExitStack() as stack:
 
@@ -49,15 +60,25 @@ def world(monkeypatch):
 def test_body_memory_limit_aborts_longest_stalled_exchange_and_counts_shared_data_once(world):
     site, serving, send = world
     first, shared = send(b"/own"), [send(b"/shared") for _ in range(5)]
-    assert serving.call(lambda: (site.bodies.held_bytes, site.disconnects)) == (40 * MIB, 0)
-    upload = send(b"/read", 15 * MIB + 1, bytes(15 * MIB))
-    serving.wait(lambda: (site.bodies.held_bytes, site.disconnects) == (35 * MIB, 1))
+    assert serving.call(lambda: site.after(2 * STALL_S)) == (40, 0)
+    last = send(b"/own")
+    assert serving.call(lambda: site.after(1))[0] == 40
     assert not read_until_closed(first).endswith(b"0\r\n\r\n")
-    upload.sendall(b"!")
-    read_until(upload, b"%d" % (15 * MIB + 1))
-    for connection in shared:
+    for connection in (*shared, last):
         connection.close()
-    serving.wait(lambda: (site.bodies.held_bytes, site.disconnects) == (0, 6))
+    serving.wait(lambda: site.after(1) == (0, 7))
+
+
+@pytest.mark.parametrize("is_completed", [True, False])
+def test_upload_reserves_its_announced_size_until_it_ends(world, is_completed):
+    site, serving, send = world
+    upload = send(b"/read", 15 * MIB, bytes(MIB))
+    serving.wait(lambda: site.budgets.requests.reserved_bytes == 15 * MIB)
+    if is_completed:
+        upload.sendall(bytes(14 * MIB))
+        read_until(upload, b"%d" % (15 * MIB))
+    upload.close()
+    serving.wait(lambda: not any(site.budgets.usage().values()))
 
 
 def test_body_read_after_disconnect_leaves_no_reference_cycle(world):

@@ -4,11 +4,13 @@ import base64
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+from kvorum.base.runtime.memory import shares
 from kvorum.base.wire.exchange import Request
 from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.v2 import calls, watches
 from kvorum.node.front.v2.responder import Responder
 from kvorum.node.links import v2
+from tests.fakes import budgets_on
 
 
 class Front:
@@ -58,7 +60,7 @@ def test_password_cache_is_bounded(monkeypatch):
 def test_watches_are_limited_and_a_disconnect_frees_one(monkeypatch):
     monkeypatch.setattr(watches, "MAX_WATCHES", 2)
     front = Front()
-    table = watches.Watches(front.calls, Responder(front.member))
+    table = watches.Watches(front.calls, Responder(front.member, budgets_on()))
 
     def watch():
         exchange = Mock(target="/v2/keys/k", ended=False)
@@ -76,7 +78,7 @@ def test_watches_are_limited_and_a_disconnect_frees_one(monkeypatch):
 
 
 def test_request_bytes_awaiting_password_check_are_limited(monkeypatch):
-    monkeypatch.setattr(calls, "MAX_UNVERIFIED_BYTES", 1000)
+    monkeypatch.setattr(shares, "queues", 3000)
     front, waiting = Front(), []
     front.calls.passwords.verify = lambda _password, _hashed, done, _user: waiting.append(done)
 

@@ -1,6 +1,7 @@
 """A few gRPC streams may queue several slices of history."""
 
 from kvorum.base.protocol import methods
+from kvorum.base.wire.budgets.output import SWEEP_S
 from kvorum.base.wire.grpc.codec import MessageReader
 from kvorum.base.wire.http2 import frames
 from kvorum.node.front.watch.deliveries import READ_AHEAD_BYTES, READ_AHEAD_STREAMS
@@ -39,6 +40,7 @@ def test_history_read_ahead_is_bounded_and_loses_no_events() -> None:
     assert all(READ_AHEAD_BYTES <= peer.core.queued_bytes < READ_AHEAD_BYTES + 2 * SLICE_BYTES for peer in first)
     assert last.core.queued_bytes < 2 * SLICE_BYTES
     assert read_revisions(world, last) == read_revisions(world, first[0]) == revisions
+    world.pass_time(SWEEP_S)
     assert stalled_watch(world).core.queued_bytes >= READ_AHEAD_BYTES, "a drained stream frees its slot"
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.node.watch.ring import RING_BYTES
+from kvorum.base.runtime.memory import shares
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import WatchResponse
 from tests.node.watch.assembly import Client, World
@@ -15,7 +15,7 @@ FRAGMENT_BYTES = MAX_REQUEST_BYTES + 524_288
 
 @pytest.fixture
 def world() -> World:
-    return World(ring_bytes=RING_BYTES)
+    return World(ring_bytes=shares.recent_events)
 
 
 @pytest.fixture

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.raft.core import MessageType
 from kvorum.node.raft.peers import peer, transport
-from kvorum.node.raft.peers.channel import BULK_QUEUE_BYTES
 from kvorum.node.raft.peers.peer import FORWARD_QUEUE_BYTES, MESSAGES_QUEUE_BYTES, Peer
 from tests.node.raft.peers.members import Endpoint, TestMember, append, close, heartbeat, run, start_connected
 from tests.waiting import poll_until
@@ -57,11 +57,11 @@ def test_entries_over_queue_limit_are_dropped_and_peer_is_reported_unreachable(m
         assert m1.recorder.unreachable == [2]
         entries = peer_of(m1, m2)._entries
         assert entries is not None
-        assert BULK_QUEUE_BYTES < entries.queued_bytes < BULK_QUEUE_BYTES + 2 * MIB
-        assert sent * MIB < BULK_QUEUE_BYTES + SOCKETS_BYTES
+        assert shares.replication < entries.queued_bytes < shares.replication + 2 * MIB
+        assert sent * MIB < shares.replication + SOCKETS_BYTES
         for index in range(50):
             m1.transport.send([append(1, 2, index, body)])
-        assert entries.queued_bytes < BULK_QUEUE_BYTES + 2 * MIB
+        assert entries.queued_bytes < shares.replication + 2 * MIB
         assert peer_of(m1, m2).failures == 51
         assert [line["remote-peer-id"] for line in m1.recorder.logged(SLOW)] == ["2"]
         metrics = m1.transport.metrics()

@@ -4,11 +4,11 @@ import random
 
 import pytest
 
-from kvorum.errors import ApiError
+from kvorum.base.wire.grpc.codec import MessageError
 from kvorum.pb.rpc_pb2 import RangeResponse
+from kvorum.proxy.forwarding import FilteredPieces
 from kvorum.proxy.namespaces.calls import strip_range
 from kvorum.proxy.namespaces.namespace import Namespace
-from kvorum.proxy.namespaces.range_chunks import RangeChunks
 from kvorum.proxy.namespaces.response_filter import ResponseFilter
 
 RESPONSE_FILTER = ResponseFilter(Namespace(b"a/"), strip_range)
@@ -21,10 +21,8 @@ def reply(seed: int) -> bytes:
 
 
 def strip_in_chunks(message: bytes, frame_bytes: int) -> list[bytes]:
-    chunks = RangeChunks(RESPONSE_FILTER)
-    for offset in range(0, len(message), frame_bytes):
-        chunks.feed(message[offset : offset + frame_bytes])
-    return chunks.finish()
+    pieces, offsets = FilteredPieces(RESPONSE_FILTER), range(0, len(message), frame_bytes)
+    return [pieces.filter(message[offset : offset + frame_bytes], offset == offsets[-1]) for offset in offsets]
 
 
 @pytest.mark.parametrize("frame_bytes", [97, 4096, 16_384])
@@ -37,5 +35,5 @@ def test_chunked_stripping_equals_stripping_whole_reply(frame_bytes: int) -> Non
 
 @pytest.mark.parametrize("bad", [RangeResponse(kvs=[{"key": b"b/k"}]).SerializeToString(), b"\x12" + b"\xff" * 20])
 def test_foreign_key_or_garbage_in_chunked_reply_fails_the_call(bad: bytes) -> None:
-    with pytest.raises(ApiError):
+    with pytest.raises(MessageError):
         strip_in_chunks(reply(1) + bad + reply(2), 16_384)

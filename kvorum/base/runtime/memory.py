@@ -1,0 +1,208 @@
+"""Divides a server's memory limit (--memory-limit) into fixed shares, from one table for members and one for proxies.
+
+Each share bounds one kind of buffer or cache, and all of them may be full at once. A share lies between its minimum and
+its full size, at the same point for all. Without a limit, every share has its full size, and those that grow with the
+number of clients are unlimited.
+
+Memory belongs to the process, so `shares` is a global. A server sets it once, before it serves. Limits that decide
+stored rows or the result of a log entry are never shares, because members may differ in memory.
+"""
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from kvorum.base.runtime.cgroups import read_limits
+from kvorum.base.sizes import parse_size
+from kvorum.base.telemetry.log_interface import Log
+
+MIB: Final = 1 << 20
+UNLIMITED: Final = 1 << 62
+
+CGROUP_MARGIN: Final = 0.1
+"""The part of a cgroup's limit that is left to the kernel, which charges it for socket buffers and dirty pages."""
+
+_NO_CGROUP_LIMIT: Final = 1 << 60  # cgroup v1 shows a number near 2^63
+
+FLAG_HELP: Final = (
+    "Memory limit for all of the server's processes, such as 1GiB. If empty, 90% of the cgroup's limit; 0 disables."
+)
+
+
+class Share(NamedTuple):
+    name: str
+    holders: tuple[str, ...]
+    """The processes that each get it. One that is listed twice has two such buffers."""
+    min_mib: int
+    full_mib: int
+    surplus: float = 0.0
+    """Its part of the memory that remains when all shares are full. If it has one, only a limit bounds it."""
+
+
+class Table(NamedTuple):
+    code_mib: Mapping[str, int]
+    """What each process needs beside its shares: code, the buffers of its links, and one large message in transit."""
+    shares: tuple[Share, ...]
+
+
+def _client_shares(process: str) -> tuple[Share, ...]:
+    return (
+        Share("connections", (process,), 32, 1024, 1 / 2),
+        Share("calls", (process,), 6, 192, 1 / 16),
+        Share("requests", (process,), 8, 64),
+        Share("input", (process,), 12, 128),
+        Share("queues", (process,), 6, 192),
+        Share("responses", (process,), 20, 160),
+    )
+
+
+MEMBER: Final = Table(
+    {"supervisor": 20, "front": 28, "raft": 20, "apply": 32, "watch": 10},
+    (
+        *_client_shares("front"),
+        Share("log_cache", ("raft",), 4, 64),
+        Share("proposals", ("raft",), 32, 64),
+        Share("replication", ("raft", "raft"), 6, 32),
+        Share("write_buffer", ("apply", "apply"), 16, 32),
+        Share("block_cache", ("apply",), 4, 32),
+        Share("row_cache", ("apply", "apply"), 2, 32),
+        Share("lists", ("apply", "apply"), 4, 32),
+        Share("whole_response", ("apply",), 8, 256, 1 / 8),
+        Share("changed_keys", ("apply",), 4, 64),
+        Share("parked", ("apply",), 8, 128),
+        Share("tokens", ("apply",), 4, 200, 1 / 16),
+        Share("stored_state", ("apply",), 16, 256, 1 / 4),
+        Share("events", ("front", "apply", "watch"), 4, 64),
+        Share("recent_events", ("watch", "watch", "watch"), 2, 16),
+        Share("link", ("front", "front", "apply", "watch"), 2, 32),
+        Share("audit", ("front audit", "apply audit"), 4, 80),
+        Share("free_heap", ("front", "raft", "apply", "watch"), 6, 64),
+    ),
+)
+
+PROXY: Final = Table(
+    {"supervisor": 16, "worker": 36},
+    (
+        *_client_shares("worker"),
+        Share("upstream_input", ("worker",), 8, 64),
+        Share("whole_response", ("worker",), 8, 256, 1 / 4),
+        Share("range_cache", ("worker",), 4, 64),
+        Share("lists", ("worker",), 8, 64),
+        Share("events", ("worker",), 4, 64),
+        Share("audit", ("worker audit",), 4, 80),
+        Share("free_heap", ("worker",), 6, 64),
+    ),
+)
+
+
+class Shares:
+    """The size of each share in one process, in bytes. `docs/operations/memory.md` describes what each holds."""
+
+    limit_bytes: int
+    """Of the whole server; 0 if there is none."""
+
+    connections: int
+    calls: int
+    requests: int
+    input: int
+    queues: int
+    responses: int
+    log_cache: int
+    proposals: int
+    replication: int
+    write_buffer: int
+    block_cache: int
+    row_cache: int
+    lists: int
+    whole_response: int
+    changed_keys: int
+    parked: int
+    tokens: int
+    stored_state: int
+    events: int
+    recent_events: int
+    link: int
+    audit: int
+    free_heap: int
+    upstream_input: int
+    range_cache: int
+
+    def use(self, sizes: Mapping[str, int], limit_bytes: int = 0) -> None:
+        self.limit_bytes = limit_bytes
+        for name, size_bytes in sizes.items():
+            setattr(self, name, size_bytes)
+
+
+class MemoryPlan:
+    """The division of memory for one server. `processes` has the number of each holder in the table."""
+
+    def __init__(self, table: Table, processes: Mapping[str, int]) -> None:
+        self._counts = {share: sum(processes[name] for name in share.holders) for share in table.shares}
+        code_mib = sum(size * processes[name] for name, size in table.code_mib.items())
+        self.min_bytes = MIB * (code_mib + sum(share.min_mib * count for share, count in self._counts.items()))
+        self.full_bytes = MIB * (code_mib + sum(share.full_mib * count for share, count in self._counts.items()))
+
+    def sizes(self, limit_bytes: int) -> dict[str, int]:
+        """The shares by name. A limit of 0 is none."""
+        if not limit_bytes:
+            return {share.name: UNLIMITED if share.surplus else share.full_mib * MIB for share in self._counts}
+        fraction = min(1.0, max(0, limit_bytes - self.min_bytes) / (self.full_bytes - self.min_bytes))
+        surplus_bytes = max(0, limit_bytes - self.full_bytes)
+        sizes = {}
+        for share, count in self._counts.items():
+            scaled_mib = share.min_mib + fraction * (share.full_mib - share.min_mib)
+            sizes[share.name] = int(scaled_mib * MIB + surplus_bytes * share.surplus / max(1, count))
+        return sizes
+
+    def parse_limit(self, text: str) -> int | None:
+        """The value of --memory-limit; None if it is to be detected. Raises ValueError with the message."""
+        try:
+            limit_bytes = parse_size(text) if text else None
+        except ValueError as error:
+            raise ValueError(f"--memory-limit {error}") from None
+        if limit_bytes and limit_bytes < self.min_bytes:
+            raise ValueError(f"--memory-limit must be at least {self.min_bytes // MIB}MiB, or 0 (set to {text})")
+        return limit_bytes
+
+    def activate(self, limit_bytes: int | None, log: Log) -> int:
+        """Sets `shares` for this process and those that it forks, and logs them. Returns the limit."""
+        source = "--memory-limit"
+        if limit_bytes is None:
+            source, limit_bytes = "cgroup", int(cgroup_limit_bytes() * (1 - CGROUP_MARGIN))
+        sizes = self.sizes(limit_bytes)
+        shares.use(sizes, limit_bytes)
+        if 0 < limit_bytes < self.min_bytes:
+            log.warn(
+                "the cgroup's memory limit is too small; the server may be killed under load",
+                limit_mib=limit_bytes // MIB,
+                minimum_mib=self.min_bytes // MIB,
+            )
+        log.info(
+            "memory shares",
+            limit_mib=limit_bytes // MIB or "none",
+            source=source,
+            shares_mib={name: "unlimited" if size == UNLIMITED else size // MIB for name, size in sizes.items()},
+        )
+        return limit_bytes
+
+
+def member_plan(fronts: int = 1, *, has_audit: bool = False) -> MemoryPlan:
+    audited = {"front audit": fronts * has_audit, "apply audit": int(has_audit)}
+    return MemoryPlan(MEMBER, {"supervisor": 1, "front": fronts, "raft": 1, "apply": 1, "watch": 1, **audited})
+
+
+def proxy_plan(workers: int = 1, *, has_audit: bool = False) -> MemoryPlan:
+    return MemoryPlan(PROXY, {"supervisor": int(workers > 1), "worker": workers, "worker audit": workers * has_audit})
+
+
+def cgroup_limit_bytes() -> int:
+    """The lowest limit of this process's cgroup and its ancestors; 0 if there is none. Above `memory.high`, the kernel
+    stalls a process instead of killing it, which is no better for a server."""
+    limits = [
+        *read_limits("memory", ["memory.max"], ["memory.limit_in_bytes"]),
+        *read_limits("memory", ["memory.high"], []),
+    ]
+    return min((numbers[0] for numbers in limits if numbers[0] < _NO_CGROUP_LIMIT), default=0)
+
+
+shares: Final = Shares()
+shares.use(proxy_plan().sizes(0) | member_plan().sizes(0))

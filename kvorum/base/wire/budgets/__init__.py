@@ -1,0 +1,1 @@
+"""Keeps the memory that clients make a server hold within its shares (`kvorum/base/runtime/memory.py`)."""

@@ -1,0 +1,89 @@
+"""The division of a memory limit, and where the limit comes from."""
+
+from itertools import pairwise
+from unittest.mock import Mock
+
+import pytest
+
+from kvorum.base.runtime import memory
+from kvorum.base.runtime.memory import MEMBER, MIB, PROXY, UNLIMITED, member_plan, proxy_plan
+
+GIB = 1024 * MIB
+V1 = "3:memory:/a\n2:cpu,cpuacct:/a\n0::/"
+PLANS = {
+    "member": (member_plan(), MEMBER, {"front audit": 0, "apply audit": 0}),
+    "audited member with 4 fronts": (member_plan(4, has_audit=True), MEMBER, {"front": 4, "front audit": 4}),
+    "proxy": (proxy_plan(), PROXY, {"supervisor": 0, "worker audit": 0}),
+    "audited proxy with 3 workers": (proxy_plan(3, has_audit=True), PROXY, {"worker": 3, "worker audit": 3}),
+}
+
+
+@pytest.fixture(autouse=True)
+def own_shares(monkeypatch):
+    monkeypatch.setattr(memory, "shares", memory.Shares())
+
+
+@pytest.mark.parametrize(("plan", "table", "counts"), PLANS.values(), ids=PLANS)
+def test_shares_of_all_processes_add_up_to_the_limit_and_grow_with_it(plan, table, counts):
+    limits = sorted([plan.min_bytes, plan.min_bytes + 77 * MIB, plan.full_bytes - 1, plan.full_bytes, 100 * GIB])
+    for limit_bytes in limits:
+        sizes = plan.sizes(limit_bytes)
+        total = sum(MIB * size * counts.get(name, 1) for name, size in table.code_mib.items())
+        total += sum(sizes[share.name] * counts.get(holder, 1) for share in table.shares for holder in share.holders)
+        assert 0.8 * limit_bytes < total <= limit_bytes
+    for smaller, larger in pairwise([*map(plan.sizes, limits)]):
+        assert all(smaller[name] <= larger[name] for name in smaller)
+
+
+def test_without_a_limit_clients_and_response_sizes_are_unlimited_but_buffers_are_not():
+    unlimited = {name for name, size in member_plan().sizes(0).items() if size == UNLIMITED}
+    assert unlimited == {"connections", "calls", "tokens", "whole_response", "stored_state"}
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"), [("", None), ("0", 0), ("512MiB", 512 * MIB), ("1Gi", GIB), ("1.5 GB", 1_500_000_000)]
+)
+def test_limit_accepts_the_usual_units(text, expected):
+    assert member_plan().parse_limit(text) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("512", rf"at least {member_plan().min_bytes // MIB}MiB"),
+        ("100MiB", rf"at least {member_plan().min_bytes // MIB}MiB"),
+        ("-1", "must be a size"),
+        ("lots", "must be a size"),
+    ],
+)
+def test_small_or_malformed_limit_is_rejected_with_the_remedy(text, message):
+    with pytest.raises(ValueError, match=f"--memory-limit .*{message}"):
+        member_plan().parse_limit(text)
+
+
+@pytest.mark.parametrize(
+    ("membership", "files", "expected"),
+    [
+        ("0::/a/b", {"a/b/memory.max": "max"}, 0),
+        ("0::/a/b", {"a/b/memory.max": str(2 * GIB), "a/memory.max": str(GIB)}, GIB),
+        ("0::/a", {"a/memory.max": str(2 * GIB), "a/memory.high": str(GIB)}, GIB),
+        ("0::/path/on/the/host", {"memory.max": str(GIB)}, GIB),
+        (V1, {"memory/a/memory.limit_in_bytes": str(GIB)}, GIB),
+        (V1, {"memory/a/memory.limit_in_bytes": "9223372036854771712"}, 0),
+        ("", {}, 0),
+    ],
+)
+def test_default_limit_is_the_lowest_of_the_cgroups_less_a_margin(host, membership, files, expected):
+    host(membership, files)
+    log = Mock()
+    assert member_plan().activate(None, log) == int(expected * 0.9) == memory.shares.limit_bytes
+    assert not log.warn.called
+    assert member_plan().activate(0, log) == 0
+
+
+def test_small_detected_limit_is_a_warning_and_gives_the_minimum_shares(host):
+    host("0::/", {"memory.max": str(200 * MIB)})
+    log, plan = Mock(), member_plan()
+    plan.activate(None, log)
+    assert log.warn.call_args.kwargs == {"limit_mib": 180, "minimum_mib": plan.min_bytes // MIB}
+    assert memory.shares.responses == plan.sizes(plan.min_bytes)["responses"]
