@@ -16,7 +16,7 @@ TIMED_TESTS = $(BIN)/python -m pytest --workers=$(if $(KVORUM_FULL)$(filter 1,$(
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: docs reference run cluster tenants moves test test-full test-extra test-root test-fast test-pauses test-kubernetes lint types types-portable untimed-tests proto bench backup neighbours fleet soak loadtest crash damage restarts stack cutover standby sim upgrade test-lowest clean help
+.PHONY: docs reference run cluster tenants moves test test-full test-extra test-root test-fast test-pauses test-kubernetes lint types types-portable untimed-tests proto bench backup neighbours fleet overload soak loadtest crash damage restarts stack cutover standby sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -111,6 +111,9 @@ neighbours: $(VENV)/installed-test  ## a quiet tenant beside a noisy one, a row 
 
 fleet: $(VENV)/installed-test  ## thousands of Go agents that join, watch and reconnect (needs Go): ARGS='--agents 4000 --passwords'
 	$(BIN)/python -m loadtest.fleet $(ARGS)
+
+overload: $(VENV)/installed-test  ## memory limits under heavy clients, and throughput at three times the peak rate (needs Go): ARGS='--etcd BINARY puts'
+	$(BIN)/python -m loadtest.overload $(ARGS)
 
 soak: $(VENV)/installed-test  ## the production load for 30 minutes (needs Go): memory, disk use and p99 must stay flat
 	$(BIN)/python -m loadtest.standalone.soak $(ARGS)

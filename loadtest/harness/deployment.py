@@ -42,12 +42,14 @@ class Deployment:
     def proxy(self, flags: Mapping[str, str] | None = None) -> contextlib.AbstractContextManager[Server]:
         return self.clusters[0].proxy({"namespaces-file": str(self.file), **(flags or {})})
 
+    def issue_certificates(self, common_names: Sequence[str]) -> None:
+        specs = [CertificateSpec(name, ()) for name in common_names]
+        ensure_certificates(self.directory, specs, Validity(datetime.datetime.now(datetime.UTC), 2, 1))
+
     def tls(self, name: str) -> TLS:
         """A client certificate with this common name."""
         if not (self.directory / f"{name}.pem").exists():
-            ensure_certificates(
-                self.directory, [CertificateSpec(name, ())], Validity(datetime.datetime.now(datetime.UTC), 2, 1)
-            )
+            self.issue_certificates([name])
         return TLS(self.clusters[0].tls.ca, f"{self.directory}/{name}.pem", f"{self.directory}/{name}.key")
 
     def client(self, proxy: Server, name: str, **options: Any) -> Client:

@@ -93,9 +93,19 @@ def cpu_ns_by_role(root: int) -> Counter[str]:
     return used
 
 
+def page_faults(root: int) -> int:
+    """The minor and major page faults of the tree under `root`."""
+    return sum(int(fields[7]) + int(fields[9]) for pid in tree(root) if (fields := _stat(pid)) is not None)
+
+
 def pss_bytes(root: int) -> int:
     """Proportional set size of the tree under `root`: memory shared by n processes counts 1/n in each."""
     return _sum_field(tree(root), "smaps_rollup", "Pss:") * 1024
+
+
+def own_pss_bytes(pid: int) -> int:
+    """That of one process; 0 once it has exited."""
+    return _sum_field([pid], "smaps_rollup", "Pss:") * 1024
 
 
 def written_bytes(root: int) -> int:
