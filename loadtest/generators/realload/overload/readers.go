@@ -19,6 +19,10 @@ import (
 
 func post(client int, path string, body io.Reader) (*http.Response, error) {
 	transport := &http.Transport{TLSClientConfig: tlsConfig(client), ForceAttemptHTTP2: !*asJSON}
+	transport.DisableKeepAlives = true
+	if *load == "stalled" { // they never leave, so a connection that waits for memory would wait for ever
+		transport.TLSHandshakeTimeout = *timeout
+	}
 	transport.HTTP2 = &http.HTTP2Config{MaxReceiveBufferPerStream: 256 << 10}
 	request := must(http.NewRequest("POST", "https://"+*endpoint+path, body))
 	if !*asJSON {
