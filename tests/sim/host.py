@@ -8,7 +8,9 @@ from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import Any, Protocol
+from unittest.mock import patch
 
+from kvorum.base.runtime.memory import UNLIMITED, shares
 from kvorum.node.apply.host.checkpoint_info import CheckpointInfo
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.host.snapshot_install import install_snapshot, remove_outgoing
@@ -21,6 +23,7 @@ from kvorum.node.apply.mvcc.store import NamedStore, Store
 from kvorum.node.apply.mvcc.txn import WriteTxn
 from kvorum.node.apply.snapshots.etcd_export import write_store
 from kvorum.node.apply.snapshots.thread_export import DatabaseView
+from kvorum.node.links.events import Oversized
 from kvorum.node.membership import TABLE, Membership
 from tests.sim.clock import Scheduler
 from tests.sim.database import SimulatedDatabase
@@ -52,14 +55,16 @@ class _Observed(Store):
 
     def _step(self, txn: WriteTxn, steps: Any) -> list[bytes] | None:
         pieces = super()._step(txn, steps)
-        if pieces is not None and not txn.has_events:
-            self._unreported += tuple(self.history(txn.main, max_rows=1, max_bytes=1)[0])
+        if pieces is not None and (not txn.has_events or txn.oversized is not None):
+            with patch.object(shares, "events", UNLIMITED):
+                self._unreported += tuple(self.history(txn.main, max_rows=1, max_bytes=1)[0])
         return pieces
 
     def report_revisions(self) -> None:
         if self._unreported or self._events:
             from_history, self._unreported = self._unreported, ()
-            self.report(self.keyspace_id, sorted([*from_history, *self._events]))
+            whole = [event for event in self._events if not isinstance(event[1], Oversized)]
+            self.report(self.keyspace_id, sorted([*from_history, *whole]))
 
     def take_events(self) -> list[StoreEvent]:
         self.report_revisions()
