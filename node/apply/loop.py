@@ -183,7 +183,9 @@ class Apply:
         self._outbox.flush()
         if now >= writes.commit_at:  # before the round ends, because keyspaces are charged for it
             writes.commit(now)
-        if self._keyspaces.named and (was_busy or backlog.busy):
+        # A member that is still catching up has no clients to protect, and pauses would delay its start many times
+        # over.
+        if self._keyspaces.named and (was_busy or backlog.busy) and self._leadership.is_serving:
             backlog.pace(self._host.cpu_wait_s())
         # After a parked request, the next iteration sends its events.
         self._turn_at = backlog.due_at(now) if executed == self._machine.executed_requests else now

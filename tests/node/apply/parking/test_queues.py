@@ -341,6 +341,22 @@ def test_long_work_pauses_while_the_process_waits_for_cpu_but_a_neighbour_does_n
     assert rpc.TxnResponse.FromString(member.responses[slow]).succeeded
 
 
+def test_member_that_is_still_catching_up_does_not_pause_long_work(member, monkeypatch):
+    noisy = member.create("noisy")
+    member.load(noisy)
+    monkeypatch.setattr(backlog, "MAX_PAUSE_S", 100.0)
+    compare = rpc.Compare(key=b"\0", range_end=b"\0", target="VERSION", result="GREATER")
+    member.submit(noisy, rpc.TxnRequest(compare=[compare] * 20, success=[{"request_put": PUT}]))
+    member.time += 2 * backlog.GRACE_S
+    member.shell.components.leadership.is_serving = False
+    member.shell.components.host.cpu_wait_s = lambda: 10.0
+    member.run_once()
+    busy_s = keyspace_at(member, noisy).busy_s
+    for _ in range(10):
+        member.run_once()
+    assert keyspace_at(member, noisy).busy_s > busy_s + 2 * member.tick_s
+
+
 def test_idle_keyspace_saves_up_no_time():
     time_shares, busy, idle = shares.WeightedScheduler(), shares.Account(), shares.Account()
     for _ in range(1000):
