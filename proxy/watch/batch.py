@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from enum import Enum, auto
 from typing import Final
 
-from kvorum.base.protocol.watch_replies import FRAGMENT, Reply, split_events
+from kvorum.base.protocol.watch_replies import FRAGMENT, MAX_ID_FIELD_BYTES, Reply, split_events
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.relay_pb2 import EncodedEvents
 from kvorum.pb.rpc_pb2 import ResponseHeader, WatchResponse
@@ -25,7 +25,6 @@ MAX_PARSED_BYTES: Final = 64 << 10
 
 EventsResponse = WatchResponse | EncodedEvents
 
-MAX_ID_FIELD_BYTES: Final = 11
 _BATCH_BYTES: Final = 400  # object overhead of a batch, excluding events
 
 

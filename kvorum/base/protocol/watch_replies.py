@@ -21,6 +21,9 @@ _COMPACT_REVISION: Final = b"\x28"
 _CANCEL_REASON: Final = b"\x32"
 _WATCH_ID: Final = b"\x10"
 
+MAX_ID_FIELD_BYTES: Final = 11
+"""The longest ID field, that of a negative ID. Fragments allow for it, so that they fit every watch."""
+
 NO_WATCH: Final = -1
 """The watch ID of responses that concern no single watch."""
 
@@ -207,6 +210,6 @@ class PiecewiseReply:
         if not is_last and len(events) < self._fragment_bytes:
             return []
         end = len(events) if is_last else complete_fields_end(events, 0, len(events))
-        tails = split_events(events[:end], len(self._start) + 11, self._fragment_bytes)
+        tails = split_events(events[:end], len(self._start) + MAX_ID_FIELD_BYTES, self._fragment_bytes)
         self._rest = b"" if is_last else tails.pop().removeprefix(FRAGMENT) + events[end:]
         return [_PREFIX.pack(0, len(self._start) + len(tail)) + self._start + tail for tail in tails]

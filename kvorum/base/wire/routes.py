@@ -178,11 +178,12 @@ class Route:
 
     def __init__(self, path: str) -> None:
         self.service, _, self.method = path.removeprefix("/").rpartition("/")
-        self.is_write = path.removeprefix(ROUTES) in AT_MOST_ONCE
-        self.is_blocking = path.removeprefix(ROUTES) in (LOCK, CAMPAIGN)
-        self.is_sheddable = path.removeprefix(ROUTES) in _SHEDDABLE
-        self.is_endless = path.removeprefix(ROUTES) in _ENDLESS
-        self.is_essential = path.removeprefix(ROUTES) in _ESSENTIAL
+        method_path = path.removeprefix(ROUTES)
+        self.is_write = method_path in AT_MOST_ONCE
+        self.is_blocking = method_path in (LOCK, CAMPAIGN)
+        self.is_sheddable = method_path in _SHEDDABLE
+        self.is_endless = method_path in _ENDLESS
+        self.is_essential = method_path in _ESSENTIAL
         self.grace_s = WRITE_GRACE_S if self.is_write else 0.0
         self.started = 0
         self.received = 0

@@ -58,10 +58,9 @@ class LargeReplies:
         """Sends a successful reply of any size, or defers the read if the reply exceeds the budget."""
         if len(reply) <= self._budget.max_unchecked_bytes or sequence < FIRST_READ_SEQUENCE:
             call.sink.reply(call.token, reply)
-        elif not _flags_of(call) & DEFERRABLE:
-            call.sink.reply(call.token, reply)
-            self._budget.track_reply(self._client_of(call), call.sink, call.token, len(reply))
-        elif self._budget.has_capacity(client := self._client_of(call), call.sink, len(reply)):
+            return
+        client = self._client_of(call)
+        if not _flags_of(call) & DEFERRABLE or self._budget.has_capacity(client, call.sink, len(reply)):
             call.sink.reply(call.token, reply)
             self._budget.track_reply(client, call.sink, call.token, len(reply))
         else:

@@ -9,6 +9,7 @@ from typing import Any, Final
 from kvorum import errors
 from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.runtime.memory import shares
+from kvorum.base.tenancy.call_window import CALL_OVERHEAD_BYTES
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.held_stream import HeldStream
 from kvorum.base.wire.grpc.server_calls import ServerStream
@@ -22,9 +23,6 @@ from kvorum.server.json_api.call import JsonHead
 
 UNARY: Final = tuple(dict.fromkeys((*methods.UNARY, *OPERATOR_UNARY)))
 STREAMS: Final = (*methods.STREAMING, *OPERATOR_STREAMS)
-
-CALL_OVERHEAD_BYTES: Final = 2048
-"""Limit on calls that wait for those checks, each counted as its request plus this overhead."""
 
 HandlerCallback = Callable[[Callable[..., Any] | Status], None]
 

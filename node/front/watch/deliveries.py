@@ -8,7 +8,7 @@ from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.base.protocol.watch_replies import HeaderEncoder, Reply, ReplySequence, split_events
+from kvorum.base.protocol.watch_replies import MAX_ID_FIELD_BYTES, HeaderEncoder, Reply, ReplySequence, split_events
 from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.time_slices import Steps
 from kvorum.base.timers import Timer
@@ -48,9 +48,6 @@ MIN_STALE_TICKS: Final = 64
 
 STEP_BYTES: Final = 2048
 """The deliveries in one step of a tenant's time share: a few dozen items."""
-
-MAX_ID_FIELD_BYTES: Final = 11
-"""A watch id's field at its longest (a negative id)."""
 
 
 _EVENTS: Final = int(WatchDelivery.EVENTS)

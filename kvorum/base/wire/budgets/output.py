@@ -101,8 +101,7 @@ class OutputBudget:
         """Call it whenever the holder's backlog has grown."""
         if self._is_limited:
             self._holders[holder] = None
-            if not self._is_due_soon:
-                self._sweep_soon()
+            self._sweep_soon()
 
     def fits(self, level: Level, other_bytes: int = 0) -> bool:
         return self.used_bytes + other_bytes < self.max_bytes * level.value
@@ -113,8 +112,7 @@ class OutputBudget:
             self.used_bytes += size_bytes
             if buffer is not None:
                 self._buffers[id(buffer)] = buffer
-            if not self._is_due_soon:
-                self._sweep_soon()
+            self._sweep_soon()
 
     def holds(self, buffer: object) -> bool:
         return id(buffer) in self._buffers
@@ -138,8 +136,7 @@ class OutputBudget:
     def wait(self, level: Level, resume: Callable[[], None]) -> None:
         """Calls `resume` later, when the level has capacity, in order of arrival."""
         self._waiters[level].append(resume)
-        if not self._is_due_soon:
-            self._sweep_soon()
+        self._sweep_soon()
 
     def drop_stalled(self, among: Container[object]) -> None:
         """Drops the longest stalled of these owners' backlogs, if one is stalled."""
@@ -150,6 +147,8 @@ class OutputBudget:
                 return
 
     def _sweep_soon(self) -> None:
+        if self._is_due_soon:
+            return
         if self._timer is not None:
             self._timer.cancel()
         self._is_due_soon = True
@@ -220,8 +219,7 @@ class OutputBudget:
     def _drop(self, backlog: Backlog) -> None:
         self.drops += 1
         backlog.drop()
-        if not self._is_due_soon:
-            self._sweep_soon()
+        self._sweep_soon()
 
 
 def _size_of(backlog: Backlog) -> int:
