@@ -22,8 +22,7 @@ from kvorum.base.protocol.watch_replies import (
     encode_rejected,
     watch_id_field,
 )
-from kvorum.base.wire.grpc.interceptors import OnWatch, split_watch_stream
-from kvorum.base.wire.grpc.server_calls import ServerStream
+from kvorum.base.wire.grpc.interceptors import OnWatch, is_relay_stream, split_watch_stream
 from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.errors import CODE_NAMES, Code, Status, unmarshal_error
 from kvorum.node.front.member import ANONYMOUS, WATCH, Caller, CallHeaders, admit_stream, authorize, resolve_user
@@ -195,8 +194,7 @@ class WatchStream(StreamRegistrations):
             reason = DUPLICATE_ID
         elif not (memory_bytes := self._deliveries.budgets.add_watch(key, range_end)):
             # Clients retry a stream, but no create. A proxy closes only the streams that need this watch.
-            is_relay = isinstance(self._wire, ServerStream) and self._wire.connection.is_relay
-            if (start or not self.watches) and not is_relay:
+            if (start or not self.watches) and not is_relay_stream(self._wire):
                 self.end(*errors.NO_MEMORY_FOR_STREAM)
                 return
             reason = errors.NO_MEMORY_FOR_STREAM.message
