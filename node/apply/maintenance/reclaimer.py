@@ -26,7 +26,8 @@ ROW_OVERHEAD_BYTES: Final = 64
 REWRITTEN_SHARE: Final = 0.25
 
 V2_FREED_BYTES: Final = 16 * MIB
-"""The v2 tree has no compactions, so garbage is estimated whenever it has freed this much."""
+"""The v2 tree has no compactions, so garbage is estimated whenever it has freed this much, and again when it
+has stopped freeing: a large deletion takes many sweeps, and its last part would otherwise never be counted."""
 
 SPARE_FILES: Final = 128
 MEAN_FILE_BYTES: Final = 4 * MIB
@@ -68,6 +69,8 @@ class Reclaimer(BackgroundJob):
         store = self._store = keyspaces.default.store
         self._database = store.database
         self._seen_compaction = -1
+        self._v2_freed_bytes: int | None = None
+        """As of the last tick, while the tree has kept freeing space since an estimate."""
         self._table_garbage_bytes = 0
         self._surviving_tombstones = 0
         """Those left by a rewrite that freed little, as when RocksDB only moves a file. They trigger no other."""
@@ -119,7 +122,12 @@ class Reclaimer(BackgroundJob):
         if v2 is not None:
             finished += 1 + v2.freed_bytes // V2_FREED_BYTES
         used_bytes = blobs.size_bytes + tables.size_bytes
-        if finished != self._seen_compaction:
+        is_due = finished != self._seen_compaction
+        if v2 is not None and (is_due or self._v2_freed_bytes is not None):
+            has_stopped = not is_due and v2.freed_bytes == self._v2_freed_bytes
+            self._v2_freed_bytes = None if has_stopped else v2.freed_bytes
+            is_due |= has_stopped
+        if is_due:
             # RocksDB counts deleted values only when it compacts their rows, which a quiet store never does.
             self._seen_compaction = finished
             used_bytes = self._keyspaces.used_bytes()
