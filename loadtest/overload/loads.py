@@ -37,7 +37,6 @@ class Load(NamedTuple):
     has_quorum: bool = True
     has_keyspaces: bool = False
     """Each client is a tenant with a keyspace."""
-    quiet_timeout_s: int = 7
 
     def applies_to(self, *, is_kvorum: bool, through_proxy: bool) -> bool:
         """Only kvorum's proxy maps clients to keyspaces, and serves JSON."""
@@ -68,8 +67,7 @@ LOADS: Final = {
         (_SLOW_LISTS._replace(clients=1, flags={"json": True}), _JSON_LISTS),
     ),
     "delete": Load("deleting 300 MB with one prev_kv watcher", (_DELETE,)),
-    # A keyspace's writes are applied in order, so the quiet client waits for the whole deletion.
-    "delete-keys": Load("deleting a million watched keys", (Part("delete", 1, {}, 1_000_000, 16),), quiet_timeout_s=60),
+    "delete-keys": Load("deleting a million watched keys", (Part("delete", 1, {}, 1_000_000, 16),)),
     "stalled": Load("300 stalled watchers that start far back", (_STALLED,)),
 }
 

@@ -81,7 +81,7 @@ def run_load(load: Load, settings: Settings) -> Result:
     with contextlib.ExitStack() as stack:
         cluster, target, tls, quiet_tls = _start_servers(stack, load, settings)
         members = cluster.members
-        quiet_flags = {"load": "quiet", "timeout": f"{load.quiet_timeout_s}s"}
+        quiet_flags = {"load": "quiet", "timeout": "7s"}
         quiet = _Generator(stack, target, quiet_tls, quiet_flags) if load.has_quorum else None
         generators = [_prepare(stack, cluster, target, tls, number, part) for number, part in enumerate(load.parts)]
         term = _term(cluster, load)
