@@ -8,7 +8,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.budgets.clients import COUNTED_REQUEST_BYTES, ClientBudgets
 from kvorum.base.wire.budgets.output import STALL_S, Backlog
 from kvorum.base.wire.budgets.requests import SMALL_BYTES, Reservation
 from kvorum.base.wire.exchange import Exchange, field_value
@@ -24,7 +24,8 @@ MAX_STALL_S: Final = 300.0
 class Upload:
     """The reservation for one request's body. The handler reports each chunk, and must call `release` at the end.
 
-    `on_rejected` must fail the request. It is called if the client stalls, or too much input waits already.
+    `on_rejected` must fail the request. It is called if the client stalls, or too much input or too many calls wait
+    already.
     """
 
     def __init__(self, budgets: ClientBudgets, exchange: Exchange, limit_bytes: int, on_rejected: Callable[[], None]):
@@ -34,12 +35,20 @@ class Upload:
         self._on_rejected: Callable[[], None] | None = on_rejected
         self._received_bytes = 0
         self._waiting_bytes = 0
+        self._call_bytes = 0
+        """What a body that is too small for a reservation counts among the open calls."""
         self.is_complete = False
 
     def on_chunk(self, received_bytes: int) -> None:
         """`received_bytes` is the size of the body so far."""
         self._received_bytes, requests = received_bytes, self._budgets.requests
-        if received_bytes <= SMALL_BYTES or self in requests or self._on_rejected is None:
+        if received_bytes <= COUNTED_REQUEST_BYTES or self in requests or self._on_rejected is None:
+            return
+        self._release_call_bytes()
+        if received_bytes <= SMALL_BYTES:
+            self._call_bytes = self._budgets.add_http_body(received_bytes)
+            if not self._call_bytes:
+                self._fail()
             return
         length = field_value(self._exchange.headers, b"content-length") or ""
         size_bytes = min(int(length), self._limit_bytes) if length.isdecimal() else self._limit_bytes
@@ -56,6 +65,11 @@ class Upload:
         self._on_rejected = None
         self._budgets.requests.release(self)
         self._stop_waiting()
+        self._release_call_bytes()
+
+    def _release_call_bytes(self) -> None:
+        self._budgets.call_bytes -= self._call_bytes
+        self._call_bytes = 0
 
     def _received(self) -> int | None:
         return None if self.is_complete else self._received_bytes
@@ -69,9 +83,12 @@ class Upload:
         self._exchange.resume_reading()
 
     def _reject(self, purpose: str) -> None:
+        self._budgets.rejections[purpose] += 1
+        self._fail()
+
+    def _fail(self) -> None:
         on_rejected = self._on_rejected
         assert on_rejected is not None
-        self._budgets.rejections[purpose] += 1
         self.release()
         on_rejected()
 

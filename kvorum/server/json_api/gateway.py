@@ -16,8 +16,7 @@ from kvorum.base.protocol import methods
 from kvorum.base.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.timers import CallLater, Timer
-from kvorum.base.wire.budgets.clients import ClientBudgets
-from kvorum.base.wire.budgets.requests import SMALL_BYTES
+from kvorum.base.wire.budgets.clients import COUNTED_REQUEST_BYTES, ClientBudgets
 from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.reply_budget import MEDIUM_REPLY_BYTES
@@ -212,7 +211,7 @@ class JsonCall(Sink):
         size_bytes, settings = self._objects.buffered_bytes, self._settings
         if size_bytes > settings.max_json_bytes:
             self.fail(0, *too_large_status(size_bytes, settings.message_bytes))
-        elif size_bytes > SMALL_BYTES:
+        elif size_bytes > COUNTED_REQUEST_BYTES:
             if self._upload is None:
                 reject = partial(self.fail, 0, *REQUEST_TOO_MANY_REQUESTS)
                 self._upload = Upload(settings.bodies.budgets, self._request.exchange, settings.max_json_bytes, reject)

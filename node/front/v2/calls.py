@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from kvorum import errors
 from kvorum.base.runtime.memory import shares
+from kvorum.base.wire.budgets.clients import COUNTED_REQUEST_BYTES, ClientBudgets
 from kvorum.base.wire.exchange import Exchange
 from kvorum.base.wire.routes import RequestContext, Sink
 from kvorum.errors import Code, Status
@@ -54,7 +55,14 @@ class V2Calls:
     """Basic authentication comes with every request, and bcrypt takes 50 ms. So the front remembers which hash a
     password has matched, and apply checks that this is still the user's."""
 
-    def __init__(self, member: Member, passwords: PasswordQueue, request_context: RequestContext | None = None) -> None:
+    def __init__(
+        self,
+        member: Member,
+        passwords: PasswordQueue,
+        budgets: ClientBudgets,
+        request_context: RequestContext | None = None,
+    ) -> None:
+        self._budgets = budgets
         self._request_context = request_context or RequestContext()
         self.member = member
         self.passwords = passwords
@@ -77,7 +85,13 @@ class V2Calls:
         self, request: Request, credentials: Credentials, on_done: ResponseCallback, *, quorum: bool = False
     ) -> None:
         """Calls `on_done` once. A failure of the cluster arrives as error 300."""
-        sink, body = _Call(self, request, credentials, on_done, quorum), pack_request(request, credentials.caller)
+        body = pack_request(request, credentials.caller)
+        if len(body) > COUNTED_REQUEST_BYTES:
+            if not (call_bytes := self._budgets.add_http_body(len(body))):
+                on_done(*error_response(KeysError(v2.INTERNAL, errors.REQUEST_TOO_MANY_REQUESTS.message)))
+                return
+            on_done = partial(self._on_counted_response, call_bytes, on_done)
+        sink = _Call(self, request, credentials, on_done, quorum)
         # HTTP/1.1 clients have a connection per request, so others probably arrive in the same loop iteration.
         self._request_context.has_more = True
         if self.member.calls.rejection and request.action in v2.KEY_WRITES and not request.flags & v2.ANY_STATE:
@@ -89,6 +103,12 @@ class V2Calls:
             flags = (LINEARIZABLE if quorum else 0) | (DEFERRABLE if request.action == _FIRST_READ else 0)
             self.member.calls.read(sink, 0, _V2_READ, body, flags)
         self._request_context.has_more = False
+
+    def _on_counted_response(
+        self, call_bytes: int, on_done: ResponseCallback, status: int, index: int, raft_index: int, body: bytes
+    ) -> None:
+        self._budgets.call_bytes -= call_bytes
+        on_done(status, index, raft_index, body)
 
     def verified_user(self, credentials: Credentials) -> bytes:
         """Empty unless the certificate or a checked password proves the name."""

@@ -16,7 +16,9 @@ WATCH_BYTES: Final = 2 << 10
 CALL_BYTES: Final = 2 << 10
 """The memory of each, with TLS and in all processes together. A call's includes a request of half that size."""
 
+COUNTED_REQUEST_BYTES: Final = CALL_BYTES // 2
 WATCH_KEY_COPIES: Final = 3
+HTTP_BODY_COPIES: Final = 2
 
 BUSY_STREAMS: Final = 16
 """A connection with this many open calls is the first to be rejected."""
@@ -72,6 +74,14 @@ class ClientBudgets:
             return 0
         self.connection_bytes += size_bytes
         return size_bytes
+
+    def add_http_body(self, size_bytes: int) -> int:
+        """Counts part of the body of an open JSON or v2 call, as `add_watch` does a watch, in `call_bytes`. Only
+        bodies above COUNTED_REQUEST_BYTES need it: a smaller one counts as part of its connection or stream."""
+        if not self.admits_call(is_busy=True):
+            return 0
+        self.call_bytes += HTTP_BODY_COPIES * size_bytes
+        return HTTP_BODY_COPIES * size_bytes
 
     def _count(self, purpose: str, fits: bool) -> bool:
         if not fits:

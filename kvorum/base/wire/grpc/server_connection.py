@@ -6,7 +6,7 @@ from struct import Struct
 from typing import Any, Final
 
 from kvorum.base.tenancy.time_slices import TimeShare
-from kvorum.base.wire.budgets.clients import BUSY_STREAMS, CALL_BYTES, STREAM_BYTES
+from kvorum.base.wire.budgets.clients import BUSY_STREAMS, CALL_BYTES, COUNTED_REQUEST_BYTES, STREAM_BYTES
 from kvorum.base.wire.budgets.output import Level
 from kvorum.base.wire.budgets.requests import SMALL_BYTES
 from kvorum.base.wire.budgets.shedding import MIN_CALLS
@@ -62,8 +62,6 @@ MAX_GZIP_BYTES: Final = 8 << 20
 _MAX_TENANT_GZIP_BYTES: Final = 256 << 10
 """A compressed message must be whole in memory, because its size precedes it. And compressing more than the second
 limit would delay other tenants by over a slice."""
-
-_COUNTED_REQUEST_BYTES: Final = CALL_BYTES // 2
 
 RETIRE_GRACE_S: Final = 5.0
 """How long the endless streams of a retired connection wait for its other calls."""
@@ -531,7 +529,7 @@ class ServerConnection(Connection, Sink):
                     self.windows.connection_window = window
                     call.remote_closed = True
                     route.received += 1
-                    if size > _COUNTED_REQUEST_BYTES:
+                    if size > COUNTED_REQUEST_BYTES:
                         call.size_bytes += size
                         budgets.call_bytes += size
                     end = start + size

@@ -7,6 +7,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.base.protocol.methods import JSON_PATHS
+from kvorum.base.runtime.memory import shares
 from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.wire.exchange import Fields
 from kvorum.base.wire.peer import Peer
@@ -30,7 +31,7 @@ class GatewayHarness:
     """A gateway with a Put and a Range behind it."""
 
     def __init__(self, run_in_thread: RunInThread = run_inline) -> None:
-        self.clock = Clock()
+        self.clock, self.budgets = Clock(), budgets_on()
         self.put = FakeUnary(PutRequest)
         self.put.response = PutResponse(header=HEADER)
         self.range = FakeUnary(RangeRequest)
@@ -41,7 +42,7 @@ class GatewayHarness:
             run_in_thread=run_in_thread,
             message_bytes=MESSAGE_BYTES,
             uses_cert_auth=lambda: self.names_are_users,
-            budgets=budgets_on(),
+            budgets=self.budgets,
         )
         self.names_are_users = False
 
@@ -441,3 +442,18 @@ def test_json_calls_are_counted_in_grpc_metrics(harness: GatewayHarness) -> None
     harness.send("/v3/kv/put", b"{}", headers={"Grpc-Timeout": "1S"})
     harness.clock.running[0].fire()
     assert (put.started, put.failed[Code.DEADLINE_EXCEEDED]) == (3, 1)
+
+
+@pytest.mark.parametrize("ending", ["response", "disconnect"])
+def test_open_calls_with_medium_bodies_fill_the_calls_share_and_small_ones_go_on(ending, monkeypatch):
+    monkeypatch.setattr(shares, "calls", 100_000)
+    harness = GatewayHarness()
+    exchanges = [harness.start_request("/v3/kv/put") for _ in range(5)]
+    for exchange in exchanges:
+        exchange.body(b'{"key":"YQ=="', b" " * 5000, b" " * 5000, end=False)
+    assert [exchange.status for exchange in exchanges] == [None, None, None, None, 500]
+    assert b"too many requests" in exchanges[4].chunks[0]
+    assert harness.send("/v3/kv/put", b'{"key":"YQ=="}').status == 200
+    for exchange in exchanges[:4]:
+        exchange.body(b"}") if ending == "response" else exchange.disconnect()
+    assert harness.budgets.call_bytes == 0

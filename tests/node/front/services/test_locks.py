@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import weakref
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -316,3 +317,26 @@ def test_LE7_disconnect_deletes_lock_key_with_latency_metrics_enabled(front: Fro
     caller = front.start_waiting_lock()
     caller.disconnect()
     assert deletes_own_key(front.take())
+
+
+@pytest.mark.parametrize(("timeout_s", "is_rejected"), [(1.0, True), (3.0, True), (1000.0, False), (None, False)])
+def test_lock_attempt_is_rejected_only_if_the_queue_would_outlast_its_deadline(timeout_s, is_rejected):
+    """100 attempts wait for their first request, and 20 of those finish per second."""
+    front, connection = Front(), SimpleNamespace(now=0.0, streams={})
+
+    class TimedCaller(Caller):
+        grpc_connection = connection
+
+    def attempt(timeout_s):
+        head = SimpleNamespace(timeout_s=timeout_s)
+        connection.streams[1] = SimpleNamespace(route=SimpleNamespace(is_blocking=True), head=head)
+        caller = TimedCaller()
+        front.unary[methods.LOCK](caller, 1, Head(None), LockRequest(name=b"n", lease=0x1F).SerializeToString())
+        return caller.responses
+
+    assert not any(attempt(1000.0) for _ in range(100))
+    for _ in range(40):
+        connection.now += 0.05
+        front.reply(errors.PERMISSION_DENIED)
+        assert not attempt(1000.0)
+    assert attempt(timeout_s) == ([errors.REQUEST_TOO_MANY_REQUESTS] if is_rejected else [])

@@ -17,7 +17,8 @@ class Front:
     def __init__(self):
         self.hash, self.checks, self.statuses = b"hash of right", [], []
         self.member = Member(1, 2, Limits(1 << 20, 128, 2, 5.0), SimpleNamespace(read=self._read, rejection=None))
-        self.calls = calls.V2Calls(self.member, SimpleNamespace(verify=self._check))
+        self.budgets = budgets_on()
+        self.calls = calls.V2Calls(self.member, SimpleNamespace(verify=self._check), self.budgets)
 
     def _read(self, sink, token, _op, body, _flags):
         request, caller = v2.unpack_request(body)
@@ -47,6 +48,20 @@ def test_password_verification_is_cached_until_hash_changes():
         front.get(login)
     assert front.statuses == [200, 401, 200, 200, 401, 200, 200]
     assert front.checks == ["right", "wrong", "right", "new"]
+
+
+def test_open_writes_count_in_the_calls_share_until_they_finish(monkeypatch):
+    monkeypatch.setattr(shares, "calls", 100_000)
+    front, proposed = Front(), []
+    front.member.calls.propose = lambda sink, *_: proposed.append(sink)
+    for size in (10_000,) * 5 + (100,):
+        request = v2.Request(v2.Action.SET, b"/k", value=bytes(size))
+        front.calls.send(request, calls.GUEST, lambda status, *_: front.statuses.append(status))
+    assert (len(proposed), front.statuses) == (5, [500])
+    proposed.pop(0).reply(0, v2.REPLY.pack(200, 1, 1))
+    for sink in proposed:
+        sink.fail(0, 14, "no leader")
+    assert front.budgets.call_bytes == 0
 
 
 def test_password_cache_is_bounded(monkeypatch):
