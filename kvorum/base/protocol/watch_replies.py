@@ -139,7 +139,7 @@ class Reply:
         """
         header = self.header
         size = len(header) + len(id_fields[0])
-        if self.pieces == 1 and len(id_fields) > 1:
+        if self.pieces == 1 and len(id_fields) > 1 and len(self.tails[0]) < CHUNK_BYTES:
             tail = self.tails[0]
             prefix = _PREFIX.pack(0, size + len(tail)) + header
             between = tail + prefix
@@ -152,7 +152,7 @@ class Reply:
                 yield b"".join((prefix, between.join(batch), tail)), len(batch)
             return
         for id_field in id_fields:  # a response's fragments must be consecutive (WE15)
-            yield self._frame(id_field), 1
+            yield self._framed.get(id_field) or self._frame(id_field), 1
 
 
 class ReplySequence(Reply):

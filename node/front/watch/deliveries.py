@@ -339,7 +339,9 @@ class Deliveries:
         events = self._join_parts(data[offset + 8 + 8 * count : end])
         header = self.header(current)
         replies: list[Reply | None] = [None, None]
-        is_admitted = self.budgets.output.admit(events, Level.LARGE)
+        output = self.budgets.output
+        is_admitted = output.admit(events, Level.LARGE)
+        has_sent = False
         for handle in handles:
             registration = self._registrations.get(handle)
             if registration is None:
@@ -351,7 +353,17 @@ class Deliveries:
             reply = replies[fragment]
             if reply is None:
                 reply = replies[fragment] = self._build_reply(header, events, event_count, fragment=fragment)
-            registration.stream.on_history(registration, reply, served)
+            # Streams whose watch has the same ID share one copy. Each other copy must fit, except the first.
+            copy = reply.framed(next(iter(registration.watches))) if len(events) > SMALL_BYTES else b""
+            if copy and not has_sent:
+                output.charge(0, copy)  # it takes the place of `events`
+            has_sent = True
+            if output.admit(copy, Level.LIGHT):
+                registration.stream.on_history(registration, reply, served)
+            else:
+                registration.stream.wait_for_memory()
+        for reply in filter(None, replies):
+            reply.clear_framed()
 
     def _on_oversized(self, numbers: tuple[int, ...], revision: int) -> None:
         self.delivered_revision, *handles = numbers

@@ -205,13 +205,19 @@ class OutputBudget:
                 stalled_s >= backlog.max_stall_s
                 or (stalled_s >= backlog.stall_s and used_bytes >= max_bytes * Level.LARGE.value)
                 or (is_overrun and stalled_s >= OVERRUN_STALL_S and used_bytes > max_bytes)
-                or (is_overrun and used_bytes > 1.5 * max_bytes + shares.whole_response)
             ):
                 used_bytes -= _size_of(backlog)
                 self._drop(backlog)
             else:
                 remaining.append(backlog)
         self._backlogs = remaining
+        if is_overrun and used_bytes > (ceiling_bytes := 1.5 * max_bytes + shares.whole_response):
+            # No time is left to tell who reads, and a client that does has little unread.
+            for backlog in sorted(remaining, key=_size_of, reverse=True):
+                if used_bytes > ceiling_bytes:
+                    used_bytes -= _size_of(backlog)
+                    self._drop(backlog)
+                    remaining.remove(backlog)
 
     def _stalled_s(self, backlog: Backlog) -> float:
         return self._measured_at - self._progress[backlog.owner][1]

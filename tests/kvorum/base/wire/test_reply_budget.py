@@ -5,7 +5,7 @@ from collections.abc import Hashable
 import pytest
 
 from kvorum.base.runtime.memory import shares
-from kvorum.base.wire.budgets.output import IDLE_SWEEP_S, STALL_S, Level
+from kvorum.base.wire.budgets.output import IDLE_SWEEP_S, STALL_S, SWEEP_S, Level
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.reply_budget import (
     CLIENT_BYTES,
@@ -115,6 +115,17 @@ def test_stalled_responses_are_reset_only_as_needed_to_free_the_memory_budget(ha
     assert first.status(first.drain()[-1]) == RESPONSE_NOT_READ
     assert first.core.queued_bytes == 0
     assert all(peer.core.queued_bytes for peer in others)
+
+
+def test_sudden_overrun_drops_the_largest_backlogs_and_spares_a_reader(harness: BudgetHarness) -> None:
+    reader = unread_reply()
+    read(reader, REPLY_BYTES - MIB)
+    count = int(1.5 * shares.responses + shares.whole_response) // REPLY_BYTES + 2
+    others = [unread_reply() for _ in range(count)]
+    for peer in (reader, *others):
+        harness.budget.output.track(Output(peer))
+    harness.clock.advance(SWEEP_S)
+    assert reader.core.queued_bytes and 0 < sum(not peer.core.queued_bytes for peer in others) <= 3
 
 
 def test_slow_but_progressing_clients_keep_their_large_responses(harness: BudgetHarness) -> None:
