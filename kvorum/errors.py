@@ -80,6 +80,9 @@ LEARNER_NOT_READY: Final = Status(
 TOO_MANY_LEARNERS: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: too many learner members in cluster")
 CLUSTER_ID_MISMATCH: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: cluster ID mismatch")
 REQUEST_TOO_LARGE: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: request is too large")
+CERTIFICATE_REVOKED: Final = Status(Code.PERMISSION_DENIED, "kvorum: the client certificate is revoked")
+TENANT_AT_MEMBER: Final = Status(Code.PERMISSION_DENIED, "kvorum: a tenant's certificate is valid only at a proxy")
+NOT_A_PROXY: Final = Status(Code.PERMISSION_DENIED, "kvorum: this call requires the credential of a proxy")
 REQUEST_TOO_MANY_REQUESTS: Final = Status(
     Code.UNKNOWN, "etcdserver: too many requests"
 )  # etcd sends UNKNOWN on the wire, not the code of its own table

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from kvorum import __version__
-from kvorum.node.links.requests import AUTHENTICATED, IN_KEYSPACE, Op
+from kvorum.node.links.requests import AUTHENTICATED, HAS_FORWARDED_USER, IN_KEYSPACE, Op
 
 
 class Capability(NamedTuple):
@@ -56,9 +56,11 @@ JOIN: Final = _capability("join")
 ORIGIN: Final = _capability("origin")
 """No operation needs it: the member stores the origin ID that members propose when they publish their attributes."""
 
+IDENTITIES: Final = _capability("identities", HAS_FORWARDED_USER, store_format=8)
+
 CAPABILITIES: Final = (
     *(AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS, REPLICATION, KEYSPACES),
-    *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE, TENANTS, PARKING, JOIN, ORIGIN),
+    *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE, TENANTS, PARKING, JOIN, ORIGIN, IDENTITIES),
 )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
+from kvorum.base.protocol.identities import FORWARDED_TOKEN
 from kvorum.base.protocol.methods import AUTHENTICATE, WATCH
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_connection import ServerConnection
@@ -18,15 +19,18 @@ from kvorum.server.audit.records import Call
 
 
 class ProxyAuditor(Auditor):
-    """A user is known if it logged in through this worker, or if `tokens` has checked it to find its tenant."""
+    """A user is known if its certificate names it, if it logged in through this worker, or if `tokens` has checked it
+    to find its tenant."""
 
-    def __init__(self, log: AuditLog, callers: Callers, tokens: Tokens | None) -> None:
+    def __init__(self, log: AuditLog, callers: Callers, tokens: Tokens | None, proxy_name: str = "") -> None:
         super().__init__(log)
+        self._proxy_name = proxy_name
         self._callers = callers
         self._tokens = tokens
         self._users: OrderedDict[tuple[str, str], str] = OrderedDict()  # by keyspace and token
 
     def identify(self, call: Call, connection: ServerConnection, head: Head) -> None:
+        call.proxy = self._proxy_name
         if not self._resolve(call, connection, head):
             call.unresolved = connection, head
 
@@ -42,7 +46,9 @@ class ProxyAuditor(Auditor):
             call.tenant, call.keyspace = caller.tenant.name, caller.keyspace
         if caller.namespace is not None and call.path != WATCH:  # a watch reports the keys of the cluster
             call.interval = caller.namespace.interval
-        if token := strip_bearer(caller.token):
+        if caller.token.startswith(FORWARDED_TOKEN):
+            call.user = caller.token.removeprefix(FORWARDED_TOKEN)
+        elif token := strip_bearer(caller.token):
             user = self._users.get((caller.keyspace, token))
             if user is None and self._tokens is not None and not caller.keyspace:
                 user = self._tokens.user_of(token)

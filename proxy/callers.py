@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, cast
 
+from kvorum.base.protocol.identities import FORWARDED_TOKEN, FORWARDED_USER
 from kvorum.base.protocol.methods import AUTHENTICATE
 from kvorum.base.upstream.upstream import encode_metadata
 from kvorum.base.wire.grpc import codec
@@ -18,7 +19,7 @@ from kvorum.errors import ApiError, Status
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, rewrite_request
 from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, Credentials, Tenant
-from kvorum.proxy.tenants.tenants import REASSIGNED, Tenants
+from kvorum.proxy.tenants.tenants import NO_TENANT, REASSIGNED, Tenants
 from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens, jwt_username, strip_bearer
 
 FORWARDED_METADATA: Final = ("token", "authorization", "hasleader", "client-api-version")
@@ -45,6 +46,7 @@ class Caller:
         credentials: Credentials | None = None,
     ) -> None:
         self.token = token
+        """A forwarded name counts as one, with the prefix FORWARDED_TOKEN."""
         self.hasleader = hasleader
         self.metadata = metadata
         """For the upstream: token, hasleader, version."""
@@ -85,9 +87,18 @@ class _CachedCaller:
 
 
 class Callers:
-    def __init__(self, prefix: bytes = b"", tenants: Tenants | None = None, tokens: Tokens | None = None) -> None:
-        """`prefix` is the namespace of all callers, if any. With `tenants`, each caller gets its tenant's namespace,
-        and `tokens` maps tokens to users."""
+    def __init__(
+        self,
+        prefix: bytes = b"",
+        tenants: Tenants | None = None,
+        tokens: Tokens | None = None,
+        *,
+        has_credentials: bool = False,
+    ) -> None:
+        """`prefix` is the namespace of all callers without a tenant, if any. With `tenants`, each caller gets its
+        tenant's namespace, and `tokens` maps tokens to users. With `has_credentials`, certificates name users, and
+        callers without a tenant get the default keyspace."""
+        self._has_credentials = has_credentials
         assert (tenants is None) == (tokens is None)
         self._namespace = Namespace(prefix) if prefix else None
         self._tenants = tenants
@@ -117,8 +128,12 @@ class Callers:
             caller: Caller = cached.caller
             return caller
         caller = self._find(connection, head)
-        if caller.tenant is not None or self._tenants is None:  # otherwise it is valid only for public methods
+        if caller.tenant is not None or self._tenants is None or head.path not in PUBLIC_METHODS:
             connection.context = _CachedCaller(head.metadata, head.authority, self.generation, caller)
+            session = connection.peer.session
+            session.keyspace = caller.keyspace
+            if session.user is None and caller.token[:1] not in ("", FORWARDED_TOKEN):
+                session.user = ""  # only a member knows it, unless the client has logged in on this connection
         return caller
 
     def tenant_of(self, connection: ServerConnection) -> Hashable:
@@ -126,14 +141,16 @@ class Callers:
         tenants, name = self._tenants, connection.peer.common_name
         if connection.context is not None and (tenant := connection.context.caller.tenant) is not None:
             return cast(Tenant, tenant)
+        if self._has_credentials and connection.context is not None:
+            return ""  # the agents of a fleet are one tenant, as they are at a member
         if tenants is not None and name is not None:
             with suppress(ApiError):  # its calls will fail with that
                 # A revoked certificate must not use the tenant's connections.
-                credentials = Credentials(name, connection.peer.certificate, "")
+                credentials = Credentials(name, connection.peer.certificate, "", connection.peer.tenant)
                 owner = tenants.find_keyspace_tenant(credentials) or tenants.find(None, name, "")
                 if owner is not None and owner is not tenants.find(None, None, ""):
                     return owner
-        return name or ""
+        return "" if self._has_credentials else name or ""
 
     def for_keyspace(self, keyspace: str) -> Callers:
         """A view that admits only the callers of this keyspace; "" is the default one."""
@@ -150,30 +167,37 @@ class Callers:
             for name in FORWARDED_METADATA
             if name in metadata
         }
-        fields = encode_metadata(forwarded)
-        token = next((forwarded[name][0] for name in FORWARDED_METADATA[:2] if name in forwarded), "")
+        fields, peer, tenants = encode_metadata(forwarded), connection.peer, self._tenants
+        token = next((forwarded[name][0] for name in FORWARDED_METADATA[:2] if name in forwarded), None)
         hasleader = "true" in forwarded.get("hasleader", ())
-        if self._tenants is not None:
-            credentials = Credentials(connection.peer.common_name, connection.peer.certificate, head.authority)
-            owner = self._tenants.find_keyspace_tenant(credentials)
+        user = peer.auth_name if self._has_credentials and token is None else None
+        if tenants is not None:
+            credentials = Credentials(peer.common_name, peer.certificate, head.authority, peer.tenant)
+            owner = tenants.find_keyspace_tenant(credentials)
             if owner is not None:  # its users and tokens mean nothing in the default keyspace
+                # A name that selects the keyspace, or comes with its authority, is not one of that keyspace's users.
+                token, fields = _with_user(token, fields, user if peer.tenant is not None else None)
                 return Caller(token, hasleader, fields, None, owner, credentials)
-            if head.path in PUBLIC_METHODS and (head.path != AUTHENTICATE or self._tenants.serves_default_keyspace):
-                return Caller(token, hasleader, fields, None, None)
-        key = (fields, head.authority, connection.peer.common_name)
-        caller = self._callers.get(key)
+            may_log_in = tenants.serves_default_keyspace or self._has_credentials
+            if head.path in PUBLIC_METHODS and (head.path != AUTHENTICATE or may_log_in):
+                return Caller(token or "", hasleader, fields, None, None)
+        elif peer.tenant is not None:
+            raise ApiError(NO_TENANT)
+        key = (fields, head.authority, peer.common_name)
+        caller = None if user else self._callers.get(key)  # a fleet has too many names to share callers
         if caller is None:
             namespace, tenant, shared_credentials = self._namespace, None, None
-            if self._tenants is not None:
-                tenant = self._find_tenant(connection, head, token, fields)
-                namespace = tenant.namespace
-                shared_credentials = Credentials(connection.peer.common_name, None, head.authority)
-            if len(self._callers) >= MAX_CALLERS:
-                self._callers.clear()
-            caller = self._callers[key] = Caller(token, hasleader, fields, namespace, tenant, shared_credentials)
+            if tenants is not None and (tenant := self._find_tenant(connection, head, token or "", fields)):
+                namespace, shared_credentials = tenant.namespace, Credentials(peer.common_name, None, head.authority)
+            token, fields = _with_user(token, fields, user)
+            caller = Caller(token, hasleader, fields, namespace, tenant, shared_credentials)
+            if not user:
+                if len(self._callers) >= MAX_CALLERS:
+                    self._callers.clear()
+                self._callers[key] = caller
         return caller
 
-    def _find_tenant(self, connection: ServerConnection, head: Head, token: str, fields: Fields) -> Tenant:
+    def _find_tenant(self, connection: ServerConnection, head: Head, token: str, fields: Fields) -> Tenant | None:
         tenants, tokens = self._tenants, self._tokens
         assert tenants is not None
         assert tokens is not None
@@ -187,9 +211,16 @@ class Callers:
                     raise AdmissionPending(partial(tokens.probe_users, bare_token, tenants.users, fields))
                 raise AdmissionPending(partial(tokens.verify_user, bare_token, claimed_user, fields))
         tenant = tenants.find(user, connection.peer.common_name, head.authority)
-        if tenant is None:
+        if tenant is None and not (self._has_credentials and tenants.is_loaded):
             raise ApiError(tenants.unknown_caller_error)
         return tenant
+
+
+def _with_user(token: str | None, fields: Fields, user: str | None) -> tuple[str, Fields]:
+    """The token and the metadata of a caller whose certificate may name a user."""
+    if not user:
+        return token or "", fields
+    return FORWARDED_TOKEN + user, fields + encode_metadata({FORWARDED_USER: user.encode()})
 
 
 class _KeyspaceCallers(Callers):

@@ -13,6 +13,8 @@ from kvorum.base.cli.flags import STRINGS, UINT, UINT32, BadFlag, Flag, ParsedFl
 from kvorum.base.cli.security_settings import EMPTY_SETTING, empty_security_flags
 from kvorum.base.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, seconds_or_infinity
 from kvorum.base.net.ciphers import openssl_ciphers
+from kvorum.base.net.urls import parse_host_port
+from kvorum.base.quoting import quoted
 from kvorum.base.runtime.exit import StartFailed, exit_by_signal
 from kvorum.base.runtime.memory import FLAG_HELP, proxy_plan
 from kvorum.base.runtime.pinned_code import pin_code
@@ -29,6 +31,7 @@ from kvorum.proxy.config import (
     read_endpoints,
     read_metrics_addr,
 )
+from kvorum.proxy.credentials import find_files
 from kvorum.server.audit.settings import AuditSettings
 
 TLS_VERSIONS: Final = ("TLS1.2", "TLS1.3")
@@ -41,7 +44,22 @@ DEFAULT_DIAL_TIMEOUT_S: Final = 20.0
 USER_VARIABLE: Final = "KVORUM_OPERATOR_USER"
 PASSWORD_VARIABLE: Final = "KVORUM_OPERATOR_PASSWORD"
 
+MEMBER_PORT: Final = 2379
+PROXY_PORT: Final = 23790
+JOIN_SYNC_NS: Final = 5 * 10**9
+
+_SET_BY_CREDENTIALS: Final = ("cacert", "cert", "key", "trusted-ca-file", "insecure-skip-tls-verify", "auto-tls")
+
 FLAGS: Final = (
+    text(
+        "address", f"This proxy's HOST or HOST:PORT, for --listen-addr and --advertise-client-url; port {PROXY_PORT}."
+    ),
+    Flag("join", STRINGS, (), "Addresses of members, as HOST or HOST:CLIENT_PORT. The proxy follows the member list."),
+    text(
+        "credentials",
+        "Directory from `kvorumctl secret issue --proxy`. The proxy then requires mTLS, serves tenants and the default "
+        "keyspace, and forwards the user names of certificates.",
+    ),
     Flag("endpoints", STRINGS, ("127.0.0.1:2379",), "Comma-separated client endpoints of the members."),
     duration("endpoints-auto-sync-interval", "Interval for updating the endpoints from the member list; 0 disables."),
     text("discovery-srv", "Domain for DNS SRV discovery of the members, instead of --endpoints."),
@@ -135,6 +153,8 @@ def start(call: Invocation) -> int:
 
 def read_config(flags: ParsedFlags) -> ProxyConfig:
     """Convert flags to a configuration. Raises StartFailed."""
+    _expand_addresses(flags)
+    tenant_ca_file = _expand_credentials(flags)
     dial_s, dial_timeout_s = flags["dial-keepalive-time"] / 1e9, flags["dial-keepalive-timeout"] / 1e9
     operator_user, operator_password = _operator_login(flags)
     return ProxyConfig(
@@ -159,8 +179,9 @@ def read_config(flags: ParsedFlags) -> ProxyConfig:
             key_file=flags["key"],
             ca_file=flags["cacert"],
             skip_verify=flags["insecure-skip-tls-verify"],
+            is_credential=bool(flags["credentials"]),
         ),
-        listen_tls=_listen_tls(flags),
+        listen_tls=_listen_tls(flags, tenant_ca_file),
         auto_tls=flags["auto-tls"] and not (flags["cert-file"] or flags["key-file"]),
         self_signed_cert_validity_years=flags["self-signed-cert-validity"],
         keepalive=Keepalive(
@@ -187,6 +208,58 @@ def read_config(flags: ParsedFlags) -> ProxyConfig:
         audit=_audit_settings(flags),
         memory_limit_bytes=_memory_limit(flags),
     )
+
+
+def _reject_conflicts(flags: ParsedFlags, name: str, others: Sequence[str]) -> None:
+    if name in flags.changed and not flags[name]:  # an unset shell variable must not start a proxy without mTLS
+        raise StartFailed(f"--{name} must not be empty")
+    for other in others if flags[name] else ():
+        if other in flags.changed:
+            raise StartFailed(f"--{name} and --{other} cannot be used together")
+
+
+def _expand_addresses(flags: ParsedFlags) -> None:
+    """Sets the flags for which --address and --join stand."""
+    _reject_conflicts(flags, "address", ())
+    _reject_conflicts(flags, "join", ("endpoints", "discovery-srv"))
+    if flags["address"]:
+        address = _with_port("--address", flags["address"], PROXY_PORT)
+        if address.startswith(("0.0.0.0:", "[::]:")):
+            raise StartFailed(
+                "--address must be one at which clients reach this proxy; --listen-addr may be a wildcard"
+            )
+        flags.set_defaults({"listen-addr": address, "advertise-client-url": address})
+    if flags["join"]:
+        # With the scheme they equal the members' own URLs, so the first sync changes no connection.
+        uses_tls = any(flags[name] for name in ("credentials", "cacert", "cert", "insecure-skip-tls-verify"))
+        scheme = "https://" if uses_tls else "http://"
+        endpoints = [scheme + _with_port("--join", item, MEMBER_PORT) for item in strip_items(flags["join"])]
+        flags.set_defaults({"endpoints": endpoints, "endpoints-auto-sync-interval": JOIN_SYNC_NS})
+
+
+def _with_port(flag: str, text: str, default_port: int) -> str:
+    try:
+        host, port = parse_host_port(text, default_port)
+    except ValueError:
+        raise StartFailed(f"{flag}: {quoted(text)} is not HOST or HOST:PORT, with a port from 1 to 65534") from None
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _expand_credentials(flags: ParsedFlags) -> str:
+    """Sets the flags for which --credentials stands. Returns the file of the tenant CA, if any."""
+    _reject_conflicts(flags, "credentials", _SET_BY_CREDENTIALS)
+    if not flags["credentials"]:
+        return ""
+    if "serve-keyspaces" in flags.changed and not flags["serve-keyspaces"]:
+        raise StartFailed("--credentials and --serve-keyspaces=false cannot be used together")
+    files = find_files(flags["credentials"])
+    flags.set_defaults({"cacert": files.ca, "cert": files.certificate, "key": files.key, "trusted-ca-file": files.ca})
+    flags.set_defaults({"serve-keyspaces": True})
+    if not flags.changed & {"cert-file", "key-file"}:
+        flags.set_defaults({"cert-file": files.certificate, "key-file": files.key})
+    elif not flags["cert-file"]:
+        raise StartFailed("--key-file needs --cert-file, and neither may be empty with --credentials")
+    return files.tenant_ca
 
 
 def _memory_limit(flags: ParsedFlags) -> int | None:
@@ -232,7 +305,7 @@ def _operator_login(flags: ParsedFlags) -> tuple[str, str]:
     return (user, password) if login else ("", "")
 
 
-def _listen_tls(flags: ParsedFlags) -> ListenTls | None:
+def _listen_tls(flags: ParsedFlags, tenant_ca_file: str) -> ListenTls | None:
     cert_file, key_file = flags["cert-file"], flags["key-file"]
     suites = strip_items(flags["listen-cipher-suites"])
     if not (cert_file or key_file):
@@ -265,6 +338,7 @@ def _listen_tls(flags: ParsedFlags) -> ListenTls | None:
         ciphers=ciphers,
         min_version=min_version or TLS_VERSIONS[0],
         max_version=max_version,
+        tenant_ca_file=tenant_ca_file,
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -20,6 +21,8 @@ class UpstreamTls:
     key_file: str
     ca_file: str
     skip_verify: bool
+    is_credential: bool = False
+    """Whether the certificate must be marked as a proxy's."""
 
     @property
     def is_enabled(self) -> bool:
@@ -39,6 +42,7 @@ class ListenTls:
     """OpenSSL's names, TLS 1.2."""
     min_version: str
     max_version: str
+    tenant_ca_file: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,6 +100,17 @@ class ProxyConfig:
     """0 means no limit, and None that of the cgroup."""
 
     @property
+    def has_credentials(self) -> bool:
+        """With --credentials, it also serves the default keyspace, forwards its clients' names and reports."""
+        return self.upstream_tls.is_credential
+
+    @property
+    def address(self) -> str:
+        """Where it listens, with this machine's name for a wildcard. Several proxies may advertise one URL."""
+        host, port = split_host_port(self.listen_addr) or ("", self.listen_addr)
+        return f"{socket.gethostname()}:{port}" if host in ("", "0.0.0.0", "::") else self.listen_addr
+
+    @property
     def memory_plan(self) -> MemoryPlan:
         return proxy_plan(self.workers, has_audit=self.audit is not None)
 
@@ -148,8 +163,10 @@ def check_config(config: ProxyConfig) -> None:
 
 
 def _check_keyspace_flags(config: ProxyConfig) -> None:
+    if config.has_credentials and any(endpoint.secure is False for endpoint in config.endpoints):
+        raise StartFailed("--credentials requires members with TLS, not http:// endpoints")
     if config.serve_keyspaces:
-        if config.namespace or config.leasing_prefix:
+        if (config.namespace or config.leasing_prefix) and not config.has_credentials:
             flag = "--namespace" if config.namespace else "--experimental-leasing-prefix"
             raise StartFailed(f"{flag} and --serve-keyspaces cannot be used together")
         if not config.advertise_client_url:

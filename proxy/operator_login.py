@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from kvorum.base.protocol.identities import OWN_CALL
 from kvorum.base.protocol.methods import MEMBER_LIST
 from kvorum.base.telemetry.log_interface import Log
 from kvorum.base.timers import CallLater
@@ -16,6 +17,9 @@ from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import CallHandler, Fields, UnaryDone, ignore
 from kvorum.proxy.config import ProxyConfig
 from kvorum.proxy.namespaces_file import Account, NamespacesFile
+
+OWN_CALL_FIELDS: Final[Fields] = ((OWN_CALL.encode(), b"1"),)
+"""With these, a proxy's credential takes the place of the operator's token for a few methods."""
 
 WRONG_PASSWORD_PAUSE_S: Final = 5.0
 """Each attempt costs the member a password hash and a log line."""

@@ -9,6 +9,7 @@ from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.wire.budgets.clients import ClientBudgets, usage_metrics
 from kvorum.proxy.forwarding import WINDOW_BYTES
+from kvorum.server.clients.renewals import Renewals
 
 
 class Pool:
@@ -78,6 +79,7 @@ class RelaySlots:
 class Pools:
     def __init__(self, budgets: ClientBudgets) -> None:
         self.budgets = budgets
+        self.renewals = Renewals()
         self.relays = RelaySlots()
         self.events = Pool(shares.events)
         self.lists = Pool(shares.lists)

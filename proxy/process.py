@@ -13,12 +13,13 @@ from typing import Any, Final, Protocol
 
 import uvloop
 
+from kvorum import __version__
 from kvorum.base.protocol.methods import RANGE
 from kvorum.base.runtime import malloc
 from kvorum.base.runtime.collector import YOUNG_INTERVAL_S, Collector, collector_metrics
 from kvorum.base.runtime.memory import shares
 from kvorum.base.runtime.side_thread import SideThread
-from kvorum.base.telemetry.log import Logger
+from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.base.telemetry.log_output import dropped_lines
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.tenancy.time_slices import TimeSlices
@@ -27,18 +28,22 @@ from kvorum.base.upstream.endpoints import Endpoint, Endpoints
 from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.grpc.calls import Fields, UnaryDone
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.base.wire.server import CLOSED_FOR_VIOLATION, Server
 from kvorum.base.wire.tls import HTTP1_ALPN, Reloadable
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls, descriptor_limit
+from kvorum.pb.clients_pb2 import ServerProcess
 from kvorum.proxy import metrics
 from kvorum.proxy.config import ProxyConfig
+from kvorum.proxy.credentials import read_credential
 from kvorum.proxy.dialing import dial_options
 from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
 from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
 from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.listeners import BoundSocket
+from kvorum.proxy.operator_login import OWN_CALL_FIELDS
 from kvorum.proxy.readiness import READY_WORKERS, Readiness
 from kvorum.proxy.services import Services
 from kvorum.proxy.shedding import shed_while_unreachable
@@ -53,6 +58,9 @@ DRAIN_S: Final = 5.0
 
 MAX_TENANT_CONNECTIONS: Final = 10_000
 """Of a tenant with a keyspace, per worker. It also leaves half of the descriptors to others."""
+
+_MUTED: Final = Logger((), Level.FATAL, LogFormat.JSON)
+"""The TLS contexts already log each reload."""
 
 
 class Proxy:
@@ -74,12 +82,16 @@ class Proxy:
 
         self.upstream = Upstream(Endpoints(config.endpoints, random.choice), dial_options(config, logger), logger)
         self._prober = HealthProber(self.upstream)
-        self.services = Services(worker, self.upstream, self.spawn, logger)
+        cert_file = config.upstream_tls.cert_file
+        self._credential = Reloadable([cert_file], partial(read_credential, cert_file), _MUTED)
+        if config.has_credentials:
+            self._credential.current()  # from now on, it has a value even while the file is being replaced
+        status = self._status if config.has_credentials else None
+        self.services = Services(worker, self.upstream, self.spawn, logger, status)
         self._sync: EndpointSync | None = None
         if config.endpoints_auto_sync_interval_s > 0:
-            self._sync = EndpointSync(
-                self.upstream, config.endpoints_auto_sync_interval_s, logger, self.services.operator.call
-            )
+            call = self._call_as_proxy if config.has_credentials else self.services.operator.call
+            self._sync = EndpointSync(self.upstream, config.endpoints_auto_sync_interval_s, logger, call)
 
         self._worker_metrics = WorkerMetrics(worker.run_dir, worker.index, config.workers, self.metrics)
         self._profiles = None
@@ -122,6 +134,10 @@ class Proxy:
             slices = TimeSlices(self._loop.call_soon, time.monotonic)
             self.server.tenant_input = TenantInput(slices, self.services.callers.tenant_of, max_connections)
         self._metrics_server = Server(unary={}, streams={}, limits=limits, http1=operator_pages, http2=operator_pages)
+        self.services.scanner.servers = [self.server]
+        if keyspaces is not None:
+            self.server.denial_of = self._metrics_server.denial_of = keyspaces.denial_of
+            keyspaces.on_revoked = self._check_clients
 
     # Lifecycle.
 
@@ -196,6 +212,28 @@ class Proxy:
         return sum_metrics(parts)
 
     # Internals.
+
+    def _check_clients(self) -> None:
+        self.server.check_clients()
+        self._metrics_server.check_clients()
+
+    def _call_as_proxy(
+        self, path: str, message: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None
+    ) -> None:
+        self.upstream.call(path, message, done, metadata + OWN_CALL_FIELDS, timeout_s)
+
+    def _status(self) -> ServerProcess:
+        credential, config = self._credential.current(), self._config
+        return ServerProcess(
+            name=credential.name,
+            address=config.address,
+            client_url=url if "://" in (url := config.advertise_client_url) else f"https://{url}",
+            index=self._worker.index,
+            count=config.workers,
+            release=__version__,
+            certificate_expires_s=credential.expires_s,
+            problem="draining" if self._pages[0].is_draining else "" if self._can_serve() else "not ready",
+        )
 
     def _probers(self) -> list[HealthProber]:
         keyspaces = self.services.keyspaces

@@ -15,35 +15,54 @@ from functools import partial
 from pathlib import Path
 
 from kvorum import errors
-from kvorum.base.protocol.methods import LEASE_REVOKE
+from kvorum.base.protocol.methods import AUTHENTICATE, LEASE_GRANT, LEASE_REVOKE
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.grpc.head import Head
+from kvorum.base.wire.grpc.interceptors import ObservedSink
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
+from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.routes import UnaryHandler
 from kvorum.client.leasing.guards import LeasingKeys
 from kvorum.client.leasing.transport import LeasingTransport
+from kvorum.pb.clients_pb2 import ServerProcess
+from kvorum.pb.rpc_pb2 import AuthenticateRequest
 from kvorum.proxy.backend import Backend
 from kvorum.proxy.cache.range_cache import CachePool, RangeCache
 from kvorum.proxy.cache.shared import open_shared
 from kvorum.proxy.call_log import CallLog
 from kvorum.proxy.callers import Callers
+from kvorum.proxy.credentials import read_credential
 from kvorum.proxy.keyspaces.service import KeyspaceService, Spawn
 from kvorum.proxy.metrics import Measure
 from kvorum.proxy.namespaces_file import NamespacesFile
 from kvorum.proxy.operator_login import LeasingLog, OperatorTransport, endpoints_operator
 from kvorum.proxy.pools import Pools
 from kvorum.proxy.registration import MemberList, Registration, Registry, encode_registration
+from kvorum.proxy.reports import ProxyWatches, Reporter
 from kvorum.proxy.tenants.prefix.tracking import UsageTracker
 from kvorum.proxy.tenants.service import TenantService
 from kvorum.proxy.tenants.shared_usage import SharedUsage
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
+from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.worker_context import WorkerContext, requires_client_cert
+from kvorum.server.clients.renewals import GrantSink
+from kvorum.server.clients.scan import ClientScanner
 
 
 class Services:
-    def __init__(self, worker: WorkerContext, upstream: Upstream, spawn: Spawn, logger: Logger) -> None:
+    def __init__(
+        self,
+        worker: WorkerContext,
+        upstream: Upstream,
+        spawn: Spawn,
+        logger: Logger,
+        status: Callable[[], ServerProcess] | None = None,
+    ) -> None:
+        """With `status`, the worker reports to the clusters."""
         config = worker.config
         loop = asyncio.get_running_loop()
         self._worker = worker
@@ -62,7 +81,7 @@ class Services:
                 Tenants(loop.time, self._shared_usage, serves_catalog=config.serve_keyspaces),
                 Tokens(upstream),
             )
-        self.callers = Callers(os.fsencode(config.namespace), tenants, tokens)
+        self.callers = Callers(os.fsencode(config.namespace), tenants, tokens, has_credentials=config.has_credentials)
 
         # Layers in front of the upstream.
         shared = None
@@ -107,11 +126,15 @@ class Services:
             backend.unary.update(member_list.unary(upstream, callers))
 
         self.keyspaces: KeyspaceService | None = None
+        self.scanner = ClientScanner(pools.renewals, partial(self._watch_source, backend.watches.hub))
+        self._stop_callbacks.append(self.scanner.close)
         if tenants is not None and tokens is not None and pool is not None:
             assert worker.namespaces is not None
             keyspaces = self.keyspaces = KeyspaceService(
                 worker, self.callers, pool, pools, spawn, logger, member_list, tenants
             )
+            if status is not None:
+                keyspaces.new_reporter = lambda cluster: Reporter(cluster, self.scanner, status, logger)
             tracker = UsageTracker(upstream, call_later=loop.call_later, now=loop.time, logger=logger)
             upstream.add_change_listener(tracker.reconnect)
 
@@ -142,6 +165,9 @@ class Services:
             self._reload_callbacks.append(tenancy.reload)
             self._metric_sources += [tenancy.metrics, keyspaces.metrics]
 
+        if config.has_credentials:
+            self.unary[AUTHENTICATE] = partial(_note_login, self.unary[AUTHENTICATE])
+            self.unary[LEASE_GRANT] = partial(_note_grant, self.unary[LEASE_GRANT])
         if self.leasing is not None:
             self._metric_sources.append(self.leasing.metrics)
         self._audit_log = None
@@ -150,7 +176,12 @@ class Services:
             from kvorum.server.audit.log import open_audit_log  # these are loaded only with the flag
 
             self._audit_log = open_audit_log(config.audit, "proxy", socket.gethostname(), logger)
-            auditor = ProxyAuditor(self._audit_log, self.callers, tokens)
+            auditor = ProxyAuditor(
+                self._audit_log,
+                self.callers,
+                tokens,
+                read_credential(config.upstream_tls.cert_file).name if config.has_credentials else "",
+            )
             self.unary, self.streams = auditor.wrap_unary(self.unary), auditor.wrap_streams(self.streams)
             self._metric_sources.append(self._audit_log.metrics)
         if config.log_calls:
@@ -204,6 +235,9 @@ class Services:
     def metrics(self) -> MetricValues:
         return sum_metrics([measure() for measure in self._metric_sources])
 
+    def _watch_source(self, default_hub: WatchHub) -> ProxyWatches:
+        return ProxyWatches([("", default_hub), *(() if self.keyspaces is None else self.keyspaces.hubs)])
+
     def _member_list(self) -> MemberList:
         """Builds the MemberList handler. The first worker registers on behalf of all workers."""
         config = self._worker.config
@@ -225,3 +259,17 @@ class Services:
                 registry.on_deleted = registration.on_deleted
                 self._upstream.add_change_listener(registration.reconnect)
         return MemberList(config.advertise_client_url, name, self._registry, uses_tls=config.listen_tls is not None)
+
+
+def _note_grant(handler: UnaryHandler, sink: ServerConnection, token: int, head: Head, message: bytes) -> None:
+    handler(GrantSink(sink), token, head, message)  # type: ignore[arg-type]  # it forwards all attributes
+
+
+def _note_login(handler: UnaryHandler, sink: ServerConnection, token: int, head: Head, message: bytes) -> None:
+    """Remembers the user of a successful login, for the list of clients."""
+
+    def on_end(code: int, _text: str) -> None:
+        if not code:
+            sink.peer.session.user = AuthenticateRequest.FromString(message).name
+
+    handler(ObservedSink(sink, on_end), token, head, message)  # type: ignore[arg-type]  # it forwards all attributes

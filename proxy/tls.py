@@ -12,6 +12,7 @@ from kvorum.base.wire.tls import Reloadable, ReloadingContext, UnusableFile
 from kvorum.base.wire.tls.files import read_revoked_serials
 from kvorum.base.wire.tls.guard import PeerPolicy
 from kvorum.proxy.config import ListenTls, ProxyConfig, UpstreamTls
+from kvorum.proxy.credentials import read_credential
 
 
 def upstream_context(tls: UpstreamTls, alpn: tuple[str, ...] = ("h2",)) -> ssl.SSLContext:
@@ -26,6 +27,8 @@ def upstream_context(tls: UpstreamTls, alpn: tuple[str, ...] = ("h2",)) -> ssl.S
         verify=not tls.skip_verify,
         alpn=alpn,
     )
+    if tls.is_credential:
+        read_credential(tls.cert_file)
     if tls.cert_file:
         name = common_name(tls.cert_file)
         if name:
@@ -40,6 +43,7 @@ def listen_context(tls: ListenTls) -> ssl.SSLContext:
         Path(tls.cert_file),
         Path(tls.key_file),
         client_ca=Path(tls.trusted_ca_file) if tls.trusted_ca_file else None,
+        tenant_ca=Path(tls.tenant_ca_file) if tls.tenant_ca_file else None,
         ciphers=":".join(tls.ciphers) or None,
         versions=(tls.min_version, tls.max_version or None),
         guard=PeerPolicy(revoked=revoked),
@@ -54,7 +58,7 @@ def reloading_upstream_context(tls: UpstreamTls, log: Logger, alpn: tuple[str, .
 
 def reloading_listen_context(tls: ListenTls, log: Logger) -> Reloadable[ssl.SSLContext]:
     """`listen_context`, reloaded when the files change."""
-    files = (tls.cert_file, tls.key_file, tls.trusted_ca_file, tls.crl_file)
+    files = (tls.cert_file, tls.key_file, tls.trusted_ca_file, tls.tenant_ca_file, tls.crl_file)
     return Reloadable(files, lambda: listen_context(tls), log)
 
 

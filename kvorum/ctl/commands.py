@@ -6,6 +6,7 @@ from kvorum.base.cli import completion
 from kvorum.base.cli.commands import Command
 from kvorum.base.cli.flags import INT, STRINGS, Flag, duration, number, switch, text
 from kvorum.ctl.backup_commands import BACKUP, FROM_URL, KEY_FILE, TO_REVISION, TO_TIME
+from kvorum.ctl.client_commands import CERTIFICATE, CLIENT
 from kvorum.ctl.cluster_commands import CLUSTER
 from kvorum.ctl.keyspace_commands import YES
 from kvorum.ctl.operator_commands import KEYSPACE, MIGRATE, REPLICA
@@ -182,9 +183,11 @@ _RESTORE_FLAGS: Final = (
 _INTERACTIVE: Final = switch(
     "interactive", "Prompt for the password; if false, read it from standard input.", default=True
 )
+_PER_USER: Final = switch("per-user", "Replace {user} in the key or prefix with the name of each caller.")
 _NEW_USER_FLAGS: Final = (
     text("new-user-password", "Password of the new user; the argument is then only the name."),
     switch("no-password", "Create a user without a password, for certificate authentication only."),
+    switch("pattern", "Create a pattern such as 'agent-*', whose roles apply to certificates that name no user."),
     _INTERACTIVE,
 )
 
@@ -352,7 +355,7 @@ ROOT: Final = Command(
                 "Grant a role permission to read or write keys.",
                 f"{_USERS}:role_grant",
                 "ROLE read|write|readwrite KEY [END]",
-                (_PREFIX, _FROM_KEY),
+                (_PREFIX, _FROM_KEY, _PER_USER),
                 formats=_KV_FORMATS,
             ),
             Command(
@@ -360,7 +363,7 @@ ROOT: Final = Command(
                 "Revoke a permission from a role; the range must match the grant exactly.",
                 f"{_USERS}:role_revoke",
                 "ROLE KEY [END]",
-                (_PREFIX, _FROM_KEY),
+                (_PREFIX, _FROM_KEY, _PER_USER),
                 formats=_KV_FORMATS,
             ),
         ),
@@ -573,6 +576,8 @@ ROOT: Final = Command(
             formats=("simple", "json", "table"),
         ),
         CLUSTER,
+        CLIENT,
+        CERTIFICATE,
         SECRET,
         Command("version", "Print the tool and API versions.", "kvorum.base.cli.about:version"),
         Command("options", "List the global flags.", f"{_MAINTENANCE}:options"),

@@ -20,19 +20,23 @@ SECRET: Final = Command(
         ),
         Command(
             "issue",
-            "Issue the certificate of a client or a proxy from a cluster secret.",
+            "Issue the certificate of a client, a proxy or a tenant from a cluster secret.",
             f"{_MODULE}:issue",
             "FILE NAME",
             (
                 text("out", "Directory for ca.pem, NAME.pem, NAME.key and env (required)."),
                 text("validity", "Period for which the certificate is valid, such as 12h or 30d.", "365d"),
                 Flag("host", STRINGS, (), "Issue a proxy's certificate for this host name or IP address; repeatable."),
+                switch("proxy", "With --host, issue the credential for a proxy's --credentials."),
+                text("tenant", "Issue a certificate that works only at proxies, and only in this keyspace."),
                 switch("no-common-name", "Issue a certificate that names no user, for a browser or the JSON API."),
             ),
             long_help=(
                 "NAME is the certificate's common name, which is its user when authentication is enabled. A proxy's "
                 "certificate has none, and is also valid for a server. `. DIR/env` makes kvorumctl and etcdctl use "
-                "the certificate, and the --endpoints of this command. Files of an earlier run are replaced."
+                "the certificate, and the --endpoints of this command. Files of an earlier run are replaced. The "
+                "holder of a --proxy credential can act as any tenant and any user but root. --tenant reads the "
+                "keyspace from the cluster, as its operator."
             ),
         ),
         Command(

@@ -84,12 +84,42 @@ class Settings(_message.Message):
     def __init__(self, quota_bytes: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., retention_revisions: _Optional[int] = ..., weight: _Optional[int] = ..., common_names: _Optional[_Iterable[str]] = ..., authorities: _Optional[_Iterable[str]] = ..., revoked_certificates: _Optional[_Iterable[_Union[RevokedCertificate, _Mapping[str, object]]]] = ..., requests_per_second: _Optional[float] = ..., write_bytes_per_second: _Optional[int] = ..., read_bytes_per_second: _Optional[int] = ..., watches: _Optional[int] = ...) -> None: ...
 
 class RevokedCertificate(_message.Message):
-    __slots__ = ("digest", "serial_number")
+    __slots__ = ("digest", "serial_number", "expires_s", "name")
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     SERIAL_NUMBER_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_S_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
     digest: bytes
     serial_number: str
-    def __init__(self, digest: _Optional[bytes] = ..., serial_number: _Optional[str] = ...) -> None: ...
+    expires_s: int
+    name: str
+    def __init__(self, digest: _Optional[bytes] = ..., serial_number: _Optional[str] = ..., expires_s: _Optional[int] = ..., name: _Optional[str] = ...) -> None: ...
+
+class RevokeRequest(_message.Message):
+    __slots__ = ("certificates", "now_s")
+    CERTIFICATES_FIELD_NUMBER: _ClassVar[int]
+    NOW_S_FIELD_NUMBER: _ClassVar[int]
+    certificates: _containers.RepeatedCompositeFieldContainer[RevokedCertificate]
+    now_s: int
+    def __init__(self, certificates: _Optional[_Iterable[_Union[RevokedCertificate, _Mapping[str, object]]]] = ..., now_s: _Optional[int] = ...) -> None: ...
+
+class EnableIdentitiesRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class IdentitiesResponse(_message.Message):
+    __slots__ = ("header",)
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    header: _rpc_pb2.ResponseHeader
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ...) -> None: ...
+
+class Identities(_message.Message):
+    __slots__ = ("enabled", "revoked_certificates")
+    ENABLED_FIELD_NUMBER: _ClassVar[int]
+    REVOKED_CERTIFICATES_FIELD_NUMBER: _ClassVar[int]
+    enabled: bool
+    revoked_certificates: _containers.RepeatedCompositeFieldContainer[RevokedCertificate]
+    def __init__(self, enabled: _Optional[bool] = ..., revoked_certificates: _Optional[_Iterable[_Union[RevokedCertificate, _Mapping[str, object]]]] = ...) -> None: ...
 
 class RateReport(_message.Message):
     __slots__ = ("keyspace_id", "rate", "used", "demand", "rejected_calls", "current_share")
@@ -158,23 +188,25 @@ class ReportBackupResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class ListRequest(_message.Message):
-    __slots__ = ("names", "after_id", "known_digest", "usage", "changes_only", "changed_since")
+    __slots__ = ("names", "after_id", "known_digest", "usage", "changes_only", "changed_since", "known_identities")
     NAMES_FIELD_NUMBER: _ClassVar[int]
     AFTER_ID_FIELD_NUMBER: _ClassVar[int]
     KNOWN_DIGEST_FIELD_NUMBER: _ClassVar[int]
     USAGE_FIELD_NUMBER: _ClassVar[int]
     CHANGES_ONLY_FIELD_NUMBER: _ClassVar[int]
     CHANGED_SINCE_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_IDENTITIES_FIELD_NUMBER: _ClassVar[int]
     names: _containers.RepeatedScalarFieldContainer[str]
     after_id: int
     known_digest: int
     usage: bool
     changes_only: bool
     changed_since: int
-    def __init__(self, names: _Optional[_Iterable[str]] = ..., after_id: _Optional[int] = ..., known_digest: _Optional[int] = ..., usage: _Optional[bool] = ..., changes_only: _Optional[bool] = ..., changed_since: _Optional[int] = ...) -> None: ...
+    known_identities: int
+    def __init__(self, names: _Optional[_Iterable[str]] = ..., after_id: _Optional[int] = ..., known_digest: _Optional[int] = ..., usage: _Optional[bool] = ..., changes_only: _Optional[bool] = ..., changed_since: _Optional[int] = ..., known_identities: _Optional[int] = ...) -> None: ...
 
 class Catalog(_message.Message):
-    __slots__ = ("header", "digest", "keyspaces", "more", "free_bytes", "changed_names", "index", "partial", "total")
+    __slots__ = ("header", "digest", "keyspaces", "more", "free_bytes", "changed_names", "index", "partial", "total", "identities", "identities_digest")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     KEYSPACES_FIELD_NUMBER: _ClassVar[int]
@@ -184,6 +216,8 @@ class Catalog(_message.Message):
     INDEX_FIELD_NUMBER: _ClassVar[int]
     PARTIAL_FIELD_NUMBER: _ClassVar[int]
     TOTAL_FIELD_NUMBER: _ClassVar[int]
+    IDENTITIES_FIELD_NUMBER: _ClassVar[int]
+    IDENTITIES_DIGEST_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     digest: int
     keyspaces: _containers.RepeatedCompositeFieldContainer[Description]
@@ -193,7 +227,9 @@ class Catalog(_message.Message):
     index: int
     partial: bool
     total: int
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., digest: _Optional[int] = ..., keyspaces: _Optional[_Iterable[_Union[Description, _Mapping[str, object]]]] = ..., more: _Optional[bool] = ..., free_bytes: _Optional[int] = ..., changed_names: _Optional[_Iterable[str]] = ..., index: _Optional[int] = ..., partial: _Optional[bool] = ..., total: _Optional[int] = ...) -> None: ...
+    identities: Identities
+    identities_digest: int
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., digest: _Optional[int] = ..., keyspaces: _Optional[_Iterable[_Union[Description, _Mapping[str, object]]]] = ..., more: _Optional[bool] = ..., free_bytes: _Optional[int] = ..., changed_names: _Optional[_Iterable[str]] = ..., index: _Optional[int] = ..., partial: _Optional[bool] = ..., total: _Optional[int] = ..., identities: _Optional[_Union[Identities, _Mapping[str, object]]] = ..., identities_digest: _Optional[int] = ...) -> None: ...
 
 class CreateRequest(_message.Message):
     __slots__ = ("name", "nonce", "lineage", "settings", "importing", "replaces")
@@ -356,16 +392,18 @@ class V2Summary(_message.Message):
     def __init__(self, nodes: _Optional[int] = ..., more: _Optional[bool] = ..., accounts: _Optional[int] = ..., auth_enabled: _Optional[bool] = ..., all_members_stop: _Optional[bool] = ...) -> None: ...
 
 class Users(_message.Message):
-    __slots__ = ("revision", "enabled", "users", "roles")
+    __slots__ = ("revision", "enabled", "users", "roles", "identities")
     REVISION_FIELD_NUMBER: _ClassVar[int]
     ENABLED_FIELD_NUMBER: _ClassVar[int]
     USERS_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
+    IDENTITIES_FIELD_NUMBER: _ClassVar[int]
     revision: int
     enabled: bool
     users: _containers.RepeatedCompositeFieldContainer[_auth_pb2.User]
     roles: _containers.RepeatedCompositeFieldContainer[_auth_pb2.Role]
-    def __init__(self, revision: _Optional[int] = ..., enabled: _Optional[bool] = ..., users: _Optional[_Iterable[_Union[_auth_pb2.User, _Mapping[str, object]]]] = ..., roles: _Optional[_Iterable[_Union[_auth_pb2.Role, _Mapping[str, object]]]] = ...) -> None: ...
+    identities: Identities
+    def __init__(self, revision: _Optional[int] = ..., enabled: _Optional[bool] = ..., users: _Optional[_Iterable[_Union[_auth_pb2.User, _Mapping[str, object]]]] = ..., roles: _Optional[_Iterable[_Union[_auth_pb2.Role, _Mapping[str, object]]]] = ..., identities: _Optional[_Union[Identities, _Mapping[str, object]]] = ...) -> None: ...
 
 class ChangeRequest(_message.Message):
     __slots__ = ("action", "id", "version", "new_id", "lineage", "epoch", "replicator", "attempt", "revision", "lease_count", "bump_revision", "keep_leases", "settings", "compact_revision", "replaces")

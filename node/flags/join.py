@@ -1,10 +1,9 @@
 """Expands --join, --address and --cluster-secret into the settings of etcd that they stand for."""
 
-import re
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from kvorum.base.net.urls import Url, ip_text, parse_url, quote, split_host_port
+from kvorum.base.net.urls import Url, ip_text, parse_host_port, parse_url, quote
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.startup_log import DeferredLog, warning
 
@@ -14,7 +13,6 @@ CLIENT_PORT: Final = 2379
 CORRUPT_CHECK_NS: Final = 3600 * 1_000_000_000
 """The default of --corrupt-check-time. A check reads every member's whole store."""
 
-_HOST_NAME: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_.])?")
 
 _BOOTSTRAP_FLAGS: Final = (
     *("initial-cluster", "initial-cluster-state", "initial-cluster-token"),
@@ -112,11 +110,12 @@ def listed_peer_urls(entries: Sequence[str], is_secure: bool) -> tuple[str, ...]
 
 def _parse_address(flag: str, text: str) -> tuple[str, int]:
     """The host and client port of `HOST` or `HOST:CLIENT_PORT`. Raises CheckFailed."""
-    host, port = split_host_port(text) or (text.removeprefix("[").removesuffix("]"), str(CLIENT_PORT))
-    is_valid_port = port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) < 65535
-    if not (is_valid_port and (ip_text(host) or _HOST_NAME.fullmatch(host))):
-        raise CheckFailed(f"{flag}: {quote(text)} is not HOST or HOST:CLIENT_PORT, with a port from 1 to 65534")
-    return ip_text(host) or host.lower(), int(port)
+    try:
+        return parse_host_port(text, CLIENT_PORT)
+    except ValueError:
+        raise CheckFailed(
+            f"{flag}: {quote(text)} is not HOST or HOST:CLIENT_PORT, with a port from 1 to 65534"
+        ) from None
 
 
 def _url(host: str, port: int, is_secure: bool) -> Url:

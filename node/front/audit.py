@@ -36,6 +36,7 @@ class MemberAuditor(Auditor):
         self.name_of: Callable[[int, int], str] = lambda _keyspace_id, _epoch: ""
 
     def identify(self, call: Call, connection: ServerConnection, head: Head) -> None:
+        call.proxy = connection.peer.proxy_name
         if head.path.startswith(_IN_KEYSPACE):
             call.keyspace = head.path  # until the router admits it
         else:
@@ -72,7 +73,7 @@ def _find_user(member: Member, call: Call, sink: Sink, head: Head) -> None:
         if cached is not None and cached.epoch == member.tokens.epoch:
             call.user = cached.caller.user[_NAME_AT:].decode()
         else:
-            resolve_user(member, with_credentials(ANONYMOUS, head, sink), partial(_set_user, call))
+            resolve_user(member, with_credentials(member, ANONYMOUS, head, sink), partial(_set_user, call))
 
 
 def _set_user(call: Call, user: bytes) -> None:

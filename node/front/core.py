@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import ceil
-from typing import Final
+from typing import Any, Final
 
 from kvorum import API_VERSION, errors
 from kvorum.base.protocol import methods
@@ -38,12 +38,22 @@ from kvorum.node.front.runtime import FrontRuntime, Transport
 from kvorum.node.front.services import cluster, health, lease, table
 from kvorum.node.front.services.locks import RECIPES, ObserveStream
 from kvorum.node.front.services.snapshots import SnapshotService
-from kvorum.node.links.frames import DEFRAGMENTING, HEADER_BYTES, LEADERSHIP, SERVING, Frame, Kind, Process
+from kvorum.node.links.frames import (
+    DEFRAGMENTING,
+    HEADER_BYTES,
+    LEADERSHIP,
+    SERVING,
+    STATE_REQUEST,
+    Frame,
+    Kind,
+    Process,
+)
 from kvorum.node.links.link import Streams
 from kvorum.node.links.state import StateQueries, States, state_response
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.slow_log import SlowLog
 from kvorum.pb.internal_pb2 import MembershipState, Publish
+from kvorum.server.clients.renewals import Renewals
 
 _INLETS: Final = (
     (Process.RAFT, Kind.REPLIES),
@@ -70,6 +80,8 @@ class Front:
         self.membership_hooks: list[Callable[[MembershipState], None]] = []
         self.rejection_hooks: list[Callable[[], None]] = []
         """They run when the default keyspace begins to reject clients."""
+        self.on_client_query: Callable[[bytes, Callable[[dict[str, Any]], None]], None]
+        """Set by `ClientsService`, which also sends these queries."""
         self._leader_history = LeaderHistory(child.member_id, config.election_timeout_s)
         self._leader_change_term = 0
         self._outages = Outages(runtime.now)
@@ -128,6 +140,8 @@ class Front:
             Limits(config.max_request_bytes, config.max_txn_ops, min_lease_ttl_s, config.request_timeout_s),
             KeyspaceCalls(self.calls),
             client_cert_auth=config.client_tls is not None and config.client_tls.client_cert_auth,
+            accepts_proxies=config.client_tls is not None and config.client_tls.client_cert_auth,
+            renewals=Renewals(self.runtime.now),
             hold_renewal=lease.RenewalBatch(self.runtime.call_later).add,
             had_outage=self._outages.is_recent,
         )
@@ -189,8 +203,11 @@ class Front:
             match frame.kind:
                 case Kind.STATE:
                     self.shared.states.on_state(frame)
+                case Kind.STATE_REQUEST if len(frame.data) > HEADER_BYTES + STATE_REQUEST.size:
+                    respond = partial(self._respond_to_state_request, frame)
+                    self.on_client_query(frame.data[HEADER_BYTES + STATE_REQUEST.size :], respond)
                 case Kind.STATE_REQUEST:
-                    self.links.send_control(frame.sender, Kind.STATE, state_response(frame, self._state_report()))
+                    self._respond_to_state_request(frame, self._state_report())
                 case Kind.LEADERSHIP:
                     self._on_leadership(frame)
                 case Kind.MEMBERS:
@@ -205,6 +222,9 @@ class Front:
                     self.calls.notices.on_serving(Access(*SERVING.unpack_from(frame.data, HEADER_BYTES)[1:]))
                     self._publisher.on_caught_up()
         self._transport.flush()
+
+    def _respond_to_state_request(self, frame: Frame, state: dict[str, Any]) -> None:
+        self.links.send_control(frame.sender, Kind.STATE, state_response(frame, state))
 
     def tick(self) -> None:
         """Call it twice a second."""

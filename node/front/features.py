@@ -9,10 +9,12 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvorum.base.protocol.methods import WATCH
+from kvorum.base.protocol.methods import CLIENTS_LIST, CLIENTS_REPORT, WATCH
 from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.limits import GRPC_OVERHEAD_BYTES
 from kvorum.node.config import MetricsDetail
+from kvorum.node.front.clients import ClientsService
+from kvorum.node.front.console.clients import ClientsPage
 from kvorum.node.front.console.keyspace_api import KeyspaceApi
 from kvorum.node.front.console.routes import Console
 from kvorum.node.front.console.service import ConsoleService
@@ -43,6 +45,7 @@ class Features:
         self.after_drain: list[Callable[[], Awaitable[None] | None]] = []
         self.view = LocalMemberView(front.child, front.member, front.shared.states)
         self._routes = self._add_health_and_metrics()
+        self.clients = self._add_client_list()
         # The order matters: a feature that serves calls itself uses the handlers as the earlier ones have wrapped them.
         unaudited = front.handlers.unary
         self.v2 = self._add_v2(unaudited, self._add_audit())
@@ -68,6 +71,13 @@ class Features:
         routes = HttpRoutes(self.view, checks, self._runtime.run_in_thread, is_operator, self.view.tls_files())
         self._front.metric_sources.append(routes.metrics)
         return routes
+
+    def _add_client_list(self) -> ClientsService:
+        clients = ClientsService(self._front)
+        self._front.handlers.unary[CLIENTS_LIST] = clients.list_handler()
+        self._front.handlers.streams[CLIENTS_REPORT] = clients.proxies.open
+        self.after_drain.append(clients.close)
+        return clients
 
     def _add_audit(self) -> AuditLog | None:
         if self._config.audit is None:
@@ -143,6 +153,7 @@ class Features:
         console = ConsoleService(self._config, self._front.member, self.view, self._runtime.call_later)
         self._front.handlers.unary.update(console.unary)
         pages = console.pages
+        pages.serve_clients = ClientsPage(self._front.member, self.clients, console).serve
         pages.json_api = self._gateway.dispatch
         pages.keyspace_api = KeyspaceApi(self._new_gateway, handlers.named_unary, handlers.named_streams[WATCH]).serve
         return pages

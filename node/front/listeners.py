@@ -59,6 +59,10 @@ class Listeners:
     def servers(self) -> list[Server]:
         return list(self._servers.values())
 
+    @property
+    def client_servers(self) -> list[Server]:
+        return [server for (serves, _), server in self._servers.items() if serves is not ListenerKind.METRICS]
+
     def open(self, *, for_metrics: bool) -> None:
         listeners = [item for item in self._child.listeners if (item.serves is ListenerKind.METRICS) is for_metrics]
         for fd in dict.fromkeys(listener.fd for listener in listeners):

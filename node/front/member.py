@@ -4,20 +4,36 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvorum import errors
+from kvorum.base.protocol import methods
+from kvorum.base.protocol.identities import FORWARDED_USER, OWN_CALL
+from kvorum.base.protocol.relayed_renewals import PER_RENEWAL_TOKEN
 from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.base.wire.routes import CancelReason, ReplyStream, Sink
 from kvorum.node.front.auth.tokens import CallbackSink, RejectAllTokens, TokenResolver
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
-from kvorum.node.links.requests import MAX_NAME_BYTES, AuthMethod, Op, pack_rejected_user, pack_user
+from kvorum.node.links.requests import (
+    INTERNAL_USER,
+    MAX_NAME_BYTES,
+    USER,
+    AuthMethod,
+    Op,
+    pack_rejected_user,
+    pack_user,
+)
+from kvorum.server.clients.renewals import Renewals
 
 
 class CallHeaders(Protocol):
     """A call's decoded headers, from gRPC or the JSON gateway."""
+
+    @property
+    def path(self) -> str: ...
 
     @property
     def metadata(self) -> Mapping[str, tuple[str | bytes, ...]]: ...
@@ -33,6 +49,8 @@ class Caller(NamedTuple):
     token: str | None = None
     common_name: str | None = None
     """The client certificate's CN. Streams resolve these credentials for each message: see `resolve_user`."""
+    forwarded_name: bytes = b""
+    """The CN of the certificate that a proxy's client has presented."""
 
 
 ANONYMOUS: Final = Caller()
@@ -113,12 +131,16 @@ class Member:
     tokens: TokenResolver = field(default_factory=RejectAllTokens)
     client_cert_auth: bool = False
     """Whether a client certificate's CN authenticates a user (A55)."""
+    accepts_proxies: bool = False
+    """Whether a certificate's mark makes it a proxy's. Unlike the above, it also holds in named keyspaces."""
     hold_renewal: Callable[[Callable[[], None]], None] = operator.call
     """Runs a lease renewal shortly, together with others: see `RenewalBatch`."""
     had_outage: Callable[[], bool] = bool
     """See `Outages`."""
     time_share: TimeShare | None = None
     """The keyspace's share of the front's time for long work; None while it is the only keyspace."""
+    renewals: Renewals = field(default_factory=Renewals)
+    """Shared by all keyspaces."""
     streams: dict[Stoppable, None] = field(default_factory=dict)
     """Open streams to close at shutdown. The Watch service tracks its own."""
     leader_streams: dict[Stoppable, None] = field(default_factory=dict)
@@ -203,22 +225,30 @@ def with_admission(
         if type(caller) is not Caller:
             sink.fail(token, *caller)
         elif member.calls.auth_enabled:
-            caller = with_credentials(caller, head, sink)
+            caller = with_credentials(member, caller, head, sink)
             user = cached_user_of(member, caller)
             if user is None:
                 TokenLookupCall(member, handler, sink, token, caller, message)
             else:
                 authenticated = cached_caller(user, caller.needs_leader)
-                if user:
+                if user and not caller.user:
                     _cache_caller(member, head, sink, authenticated)
+                    _note_user(sink, caller, user)
                 handler(sink, token, authenticated, message)
         else:
             metadata = head.metadata
-            if (member.client_cert_auth and sink.peer.auth_name) or "token" in metadata or "authorization" in metadata:
+            has_certificate = (member.client_cert_auth and sink.peer.auth_name) or sink.peer.proxy_name
+            if has_certificate or "token" in metadata or "authorization" in metadata:
                 sink = AuthRetrySink(member, sink, new_handler, head, message)
             handler(sink, token, caller, message)
 
     return handle
+
+
+def _note_user(sink: Sink | ReplyStream, caller: Caller, user: bytes) -> None:
+    """Remembers the user of a token, for the list of clients."""
+    if caller.token is not None and user and user[0] != AuthMethod.REJECTED:
+        sink.peer.session.user = user[USER.size :].decode()
 
 
 def _cache_caller(member: Member, head: CallHeaders, sink: Sink, caller: Caller) -> None:
@@ -237,7 +267,10 @@ def admit_stream(member: Member, stream: ReplyStream, head: CallHeaders) -> Call
     """The admission checks for a stream; learners serve none. Returns None after rejecting the stream."""
     caller = errors.NOT_SUPPORTED_FOR_LEARNER if member.is_learner else check_metadata(member, head, "stream")
     if isinstance(caller, Caller):
-        return with_credentials(caller, head, stream)
+        caller = with_credentials(member, caller, head, stream)
+        if caller.token not in (None, PER_RENEWAL_TOKEN) and stream.peer.session.user is None:
+            resolve_user(member, caller, partial(_note_user, stream, caller))
+        return caller
     stream.end(*caller)
     return None
 
@@ -260,12 +293,25 @@ def register_stream(member: Member, handler: StreamHandler, stream: ReplyStream,
 BEARER: Final = "Bearer "
 
 
-def with_credentials(caller: Caller, head: CallHeaders, sink: Sink | ReplyStream) -> Caller:
+_OWN_CALLS: Final = (methods.OPERATOR_LIST, methods.OPERATOR_SHARE_RATES, methods.MEMBER_LIST)
+"""The unary methods that a proxy may call as itself."""
+
+
+def is_proxy(member: Member, sink: Sink | ReplyStream) -> bool:
+    return bool(sink.peer.proxy_name) and member.accepts_proxies
+
+
+def with_credentials(member: Member, caller: Caller, head: CallHeaders, sink: Sink | ReplyStream) -> Caller:
     """Adds the caller's credentials (A15)."""
     values = head.metadata.get("token") or head.metadata.get("authorization")
     if values:
         text = values[0] if isinstance(values[0], str) else values[0].decode("latin-1")
         return Caller(caller.needs_leader, b"", text.removeprefix(BEARER))
+    if is_proxy(member, sink):
+        if OWN_CALL in head.metadata and head.path in _OWN_CALLS:
+            return Caller(caller.needs_leader, INTERNAL_USER)
+        forwarded = head.metadata.get(FORWARDED_USER, ("",))[0]
+        return Caller(caller.needs_leader, b"", None, None, forwarded) if isinstance(forwarded, bytes) else caller
     name = sink.peer.auth_name
     return Caller(caller.needs_leader, b"", None, name) if name else caller
 
@@ -277,7 +323,12 @@ def cached_user_of(member: Member, caller: Caller) -> bytes | None:
     name = caller.common_name
     if name and member.client_cert_auth and len(name.encode()) <= MAX_NAME_BYTES:
         return pack_user(name, 0, AuthMethod.CERTIFICATE)
-    return b""
+    if 0 < len(caller.forwarded_name) <= MAX_NAME_BYTES:
+        # A tenant's root is a user like any other there: a proxy can reach its keyspace anyway.
+        method = AuthMethod.CERTIFICATE if member.calls.keyspace_id else AuthMethod.FORWARDED
+        with suppress(UnicodeDecodeError):
+            return pack_user(caller.forwarded_name.decode(), 0, method)
+    return caller.user
 
 
 def resolve_user(member: Member, caller: Caller, on_done: Callable[[bytes], None]) -> None:
@@ -339,6 +390,7 @@ class TokenLookupCall:
 
     def _resume(self, user: bytes) -> None:
         if self._handler is not None:
+            _note_user(self._sink, self._caller, user)
             self._handler(self._sink, self._token, Caller(self._caller.needs_leader, user), self._message)
 
 

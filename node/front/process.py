@@ -34,6 +34,7 @@ from kvorum.node.front.features import Features
 from kvorum.node.front.http.member_probes import LocalMemberView
 from kvorum.node.front.keyspaces.corruption import KeyspaceChecker
 from kvorum.node.front.listeners import Listeners
+from kvorum.node.front.revocations import Revocations
 from kvorum.node.front.runtime import FrontRuntime
 from kvorum.node.links.frames import OUTVOTED, Kind, Process
 from kvorum.node.links.link_zmq import Links
@@ -72,7 +73,9 @@ class FrontProcess:
         self._features = Features(self._front)
         self._listeners = Listeners(self._front, self._features.http_for)
         self._servers = self._listeners.servers
+        self._features.clients.set_servers(self._listeners.client_servers)
         config = child.config
+        self._revocations = None if config.client_tls is None else Revocations(self._front, self._servers)
         if child.index == 0 and (config.corrupt_check_time_s > 0 or COMPACT_HASH_CHECK in config.feature_gates):
             _start_corruption_checks(self._front, self._features.view, loop)
         # Metrics listeners are served before the member is ready, to show what it is waiting for (HT23).
@@ -100,6 +103,12 @@ class FrontProcess:
             server.flush()
 
     def start_serving(self) -> None:
+        if self._revocations is None:
+            self._open_listeners()
+        else:
+            self._revocations.start(self._open_listeners)
+
+    def _open_listeners(self) -> None:
         self._listeners.open(for_metrics=False)
         self._child.lifeline.report_ready()
 

@@ -66,6 +66,10 @@ def _user_change(number: int, rpc: str, etcd_name: str, traits: int = 0, *, hold
     return OpSpec(number, CHANGES_USERS | IMPORTED | traits, rpc, etcd_name, "auth", AUTH_REVISION | holds)
 
 
+def _identity_change(number: int, rpc: str, traits: int = 0, *, holds: int = 0) -> OpSpec:
+    return OpSpec(number, CHANGES_USERS | traits, rpc, "", "identities", AUTH_REVISION | holds)
+
+
 def _member_change(number: int, rpc: str = "", etcd_name: str = "") -> OpSpec:
     return OpSpec(number, ANY_STATE | SHARED, rpc, etcd_name, waits_for=0)
 
@@ -132,6 +136,11 @@ class Op(IntEnum):
     # with tenant settings; bodies: a CreateRequest; an ADDRESS, then a ChangeRequest with the action UPDATE
     KEYSPACE_PROVISION = _catalog_change(50, methods.OPERATOR_PROVISION, "tenants", CALLER | ENTRY)
     KEYSPACE_CONFIGURE = _catalog_change(51, methods.OPERATOR_CONFIGURE, "tenants", CALLER | ENTRY | REPLICATION)
+    USER_ADD_PATTERN = _identity_change(52, methods.USER_ADD_PATTERN, GROWS_USERS, holds=ACCOUNT)
+    ROLE_GRANT_PER_USER = _identity_change(53, methods.ROLE_GRANT_PER_USER, GROWS_USERS)
+    ROLE_REVOKE_PER_USER = _identity_change(54, methods.ROLE_REVOKE_PER_USER)
+    REVOKE_CERTIFICATES = _identity_change(55, methods.OPERATOR_REVOKE)
+    ENABLE_IDENTITIES = _identity_change(56, methods.OPERATOR_ENABLE_IDENTITIES, ANY_STATE)
 
     # served by apply, never logged
     RANGE = OpSpec(64, NO_TIMEOUT, methods.RANGE, "Range")

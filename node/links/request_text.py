@@ -11,6 +11,8 @@ from google.protobuf.text_encoding import CEscape
 
 from kvorum.node.links.requests import Op
 from kvorum.pb import rpc_pb2
+from kvorum.pb.identity_pb2 import AddPatternRequest, GrantPerUserRequest, RevokePerUserRequest
+from kvorum.pb.operator_pb2 import EnableIdentitiesRequest, RevokeRequest
 from kvorum.pb.pool import is_repeated
 from kvorum.pb.varint import read_varint
 
@@ -19,6 +21,14 @@ MAX_TEXT_CHARS: Final = 2000
 
 MAX_KEY_BYTES: Final = 300
 """Keys are truncated to this length."""
+
+_OWN_REQUESTS: Final[dict[Op, type[Message]]] = {
+    Op.USER_ADD_PATTERN: AddPatternRequest,
+    Op.ROLE_GRANT_PER_USER: GrantPerUserRequest,
+    Op.ROLE_REVOKE_PER_USER: RevokePerUserRequest,
+    Op.REVOKE_CERTIFICATES: RevokeRequest,
+    Op.ENABLE_IDENTITIES: EnableIdentitiesRequest,
+}
 
 
 def format_serialized_request(message: type[Message], body: bytes) -> str:
@@ -88,6 +98,6 @@ def range_count(reply: bytes) -> int:
 
 
 def request_type(op: Op) -> type[Message]:
-    """The API message of an operation that has one named after its `etcd_name`."""
-    message_type: type[Message] = getattr(rpc_pb2, f"{op.spec.etcd_name}Request")
+    """The API message of a user change, or of an operation that has one named after its `etcd_name`."""
+    message_type: type[Message] = _OWN_REQUESTS.get(op) or getattr(rpc_pb2, f"{op.spec.etcd_name}Request")
     return message_type

@@ -31,6 +31,8 @@ class AuthMethod(IntEnum):
     """The member itself, which has full access (A58)."""
     REJECTED = 5
     """An invalid token. The revision and name fields hold the error code and text."""
+    FORWARDED = 6
+    """A proxy has verified a certificate with this name. Only in the default keyspace, whose root role it never has."""
 
 
 FORMAT_VERSION: Final = 1
@@ -93,6 +95,9 @@ AUTHENTICATED: Final = 1
 
 IN_KEYSPACE: Final = 4
 """Flag of a RECORD or READ for a named keyspace: its user field starts with an ADDRESS."""
+
+HAS_FORWARDED_USER: Final = 16
+"""RECORD flag: its user is FORWARDED. An earlier release stops at such a record, instead of granting the root role."""
 
 PROBE: Final = 8
 """Flag of a READ whose data is discarded, such as a health check. It does not wait for parked requests."""
@@ -196,12 +201,13 @@ def is_valid_user(data: bytes) -> bool:
 
 INTERNAL_USER: Final = pack_user("", 0, AuthMethod.MEMBER)
 
+_FORWARDED: Final = int(AuthMethod.FORWARDED)
 _pack_record_head: Final = RECORD.pack
 _pack_read_head: Final = READ.pack
 
 
 def pack_record(op: int, body: bytes, user: bytes = b"", address: bytes = b"") -> bytes:
-    flags = AUTHENTICATED if user else 0
+    flags = (AUTHENTICATED | HAS_FORWARDED_USER if user[0] == _FORWARDED else AUTHENTICATED) if user else 0
     if address:
         flags, user = flags | IN_KEYSPACE, address + user
     return _pack_record_head(len(user) + len(body), op, flags, len(user)) + user + body

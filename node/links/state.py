@@ -31,14 +31,19 @@ class StateQueries:
         self._next_shared: dict[frozenset[int], list[Callable[[States], None]]] = {}
         self._pending: dict[int, tuple[set[int], States, Callable[[States], None], Any]] = {}
 
-    def query(self, processes: set[int], on_done: Callable[[States], None]) -> None:
-        """Calls `on_done` once: with all responses, or with those received within `TIMEOUT_S`."""
+    def query(
+        self, processes: set[int], on_done: Callable[[States], None], client_query: bytes = b"", timeout_s: float = 0
+    ) -> None:
+        """Calls `on_done` once: with all responses, or with those received within the timeout, by default TIMEOUT_S.
+
+        With a ClientQuery, fronts respond with their clients instead of their state.
+        """
         request_id = self._next_request_id
         self._next_request_id += 1
-        timer = self._call_later(TIMEOUT_S, lambda: self._finish(request_id))
+        timer = self._call_later(timeout_s or TIMEOUT_S, lambda: self._finish(request_id))
         self._pending[request_id] = (set(processes), {}, on_done, timer)
         for process in processes:
-            self._send_control(process, Kind.STATE_REQUEST, STATE_REQUEST.pack(request_id))
+            self._send_control(process, Kind.STATE_REQUEST, STATE_REQUEST.pack(request_id) + client_query)
 
     def query_shared(self, processes: set[int], on_done: Callable[[States], None]) -> None:
         """As `query`, for clients: those that arrive during a query share the next one, so a flood costs little."""

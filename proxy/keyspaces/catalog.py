@@ -52,7 +52,8 @@ class CatalogTenants:
             timer.cancel()
 
     def is_tenant(self, exchange: Exchange) -> bool:
-        return self._tenants.is_tenant_certificate(exchange.peer.common_name or "")
+        peer = exchange.peer
+        return peer.tenant is not None or self._tenants.is_tenant_certificate(peer.common_name or "")
 
     def metrics(self) -> MetricValues:
         conflicts = self._directory.conflicts if self._reports else {}

@@ -34,6 +34,7 @@ from kvorum.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse
 from kvorum.proxy.config import ProxyConfig
 from kvorum.proxy.dialing import dial_options
 from kvorum.proxy.namespaces_file import Account, ClusterEntry
+from kvorum.proxy.operator_login import OWN_CALL_FIELDS
 from kvorum.proxy.tenants.routing import Copy, Route
 from kvorum.proxy.tenants.shares import URGENT_REPORT_S, SharePool
 
@@ -48,6 +49,7 @@ SWITCH_S: Final = 5.0
 
 _LOGIN_ERRORS: Final = (Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED)
 _NO_OPERATOR: Final = "no operator login is set by --operator-user or the namespaces file"
+_NO_SUPPORT: Final = "a proxy's credential requires members of release 0.21.0 or later, with --client-cert-auth"
 
 
 def _is_rejection(error: RpcError) -> bool:
@@ -80,6 +82,7 @@ class Cluster:
         logger: Logger,
         output: OutputBudget,
         on_change: Callable[[Collection[str] | None], None],
+        on_revoked: Callable[[], None] = lambda: None,
     ) -> None:
         loop = self._loop = asyncio.get_running_loop()
         self.entry = entry
@@ -102,7 +105,12 @@ class Cluster:
         """Why the cluster rejects the configured operator. An earlier one may still be logged in."""
         self._account: Account | None = None  # whose token is in use
         self._switch_at = 0.0
-        self._token: Fields = ()
+        self._token: Fields = OWN_CALL_FIELDS if config.has_credentials else ()
+        self._no_login_text = _NO_SUPPORT if config.has_credentials else _NO_OPERATOR
+        self.revoked: frozenset[bytes] = frozenset()
+        """The digests of the certificates that the cluster has revoked."""
+        self._identities_digest = 0
+        self._on_revoked = on_revoked
         self._digest: int | None = None
         self._all_polled_at = 0.0
         self._polled_at: dict[str, float] = {}  # the names polled since then
@@ -209,7 +217,7 @@ class Cluster:
                 if error.code not in _LOGIN_ERRORS:
                     raise
                 if self.entry.operator is None:
-                    self.login_error = f"{error.text}; {_NO_OPERATOR}"
+                    self.login_error = f"{error.text}; {self._no_login_text}"
                     return self.login_error
                 await self._log_in_again(self.entry.operator)
                 await self._read_catalog(names)
@@ -274,7 +282,12 @@ class Cluster:
     async def _read_catalog(self, names: set[str]) -> None:
         """Reads the entries with these names, or all."""
         request = ListRequest(names=names) if names else ListRequest(known_digest=self._digest, changes_only=True)
+        request.known_identities = self._identities_digest
         page = first = Catalog.FromString(await self._call(methods.OPERATOR_LIST, request))
+        if first.HasField("identities"):
+            self.revoked = frozenset(entry.digest for entry in first.identities.revoked_certificates)
+            self._identities_digest = first.identities_digest
+            self._on_revoked()
         if not names and first.digest == self._digest:
             return
         is_complete, names = not names, names or set(first.changed_names)

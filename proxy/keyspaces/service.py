@@ -18,10 +18,12 @@ from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.upstream.endpoints import Endpoint
 from kvorum.base.upstream.prober import HealthProber
+from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.held_stream import HeldStream
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import StreamHandler, StreamOpen, UnaryHandler
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.rpc_pb2 import AuthenticateRequest
@@ -41,8 +43,10 @@ from kvorum.proxy.namespaces_file import ClusterEntry, NamespacesFile
 from kvorum.proxy.operator_login import default_operator
 from kvorum.proxy.pools import Pools
 from kvorum.proxy.registration import MemberList
+from kvorum.proxy.reports import Reporter
 from kvorum.proxy.tenants.routing import Route, choose_route
 from kvorum.proxy.tenants.tenants import NOT_LOADED, REASSIGNED, Tenants
+from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.worker_context import WorkerContext
 
 FIRST_POLL_S: Final = 1.0
@@ -122,6 +126,10 @@ class KeyspaceService:
         self._counts = Counter[str]()
         """Includes the counters of dropped backends and caches."""
         self.is_used = False
+        self.on_revoked: Callable[[], None] = lambda: None
+        self.new_reporter: Callable[[Upstream], Reporter] | None = None
+        """Set before the first `apply` if the worker reports to the clusters."""
+        self._reporters: dict[str, Reporter] = {}
         self.catalog = CatalogTenants(
             tenants,
             self._clusters,
@@ -138,6 +146,17 @@ class KeyspaceService:
     @property
     def probers(self) -> list[HealthProber]:
         return [cluster.prober for cluster in self._clusters.values()]
+
+    @property
+    def hubs(self) -> list[tuple[str, WatchHub]]:
+        return [(name, item.backend.watches.hub) for name, item in self._keyspaces.items() if item.backend is not None]
+
+    def denial_of(self, peer: Peer) -> Status | None:
+        is_revoked = any(peer.certificate in cluster.revoked for cluster in self._clusters.values())
+        return errors.CERTIFICATE_REVOKED if is_revoked else None
+
+    def _on_revoked(self) -> None:
+        self.on_revoked()
 
     def apply(self, file: NamespacesFile) -> None:
         """Applies a new configuration. A cluster with unchanged endpoints and TLS settings keeps its connection."""
@@ -194,6 +213,8 @@ class KeyspaceService:
                 cluster.entry = new
             else:
                 del self._clusters[name]
+                if name in self._reporters:
+                    self._reporters.pop(name).close()
                 # Calls in flight may finish.
                 self._loop.call_later(hold_timeout_s(None), self._pollers.pop(name).cancel)
         if desired and not self._clusters:
@@ -201,7 +222,12 @@ class KeyspaceService:
             self._loop.call_later(FIRST_POLL_S, self._end_first_poll)
         for name in desired.keys() - self._clusters.keys():
             cluster = self._clusters[name] = Cluster(
-                desired[name], self._worker.config, self._logger, self._pools.budgets.output, self._on_polled
+                desired[name],
+                self._worker.config,
+                self._logger,
+                self._pools.budgets.output,
+                self._on_polled,
+                self._on_revoked,
             )
             for keyspace, copies in polled:  # or an older or unrelated copy would win until the first poll
                 route = copies[0].route
@@ -211,6 +237,8 @@ class KeyspaceService:
                     ]
             cluster.upstream.add_change_listener(partial(self._move_watches, name))
             self._pollers[name] = self._spawn(cluster.run())
+            if self.new_reporter is not None:
+                self._reporters[name] = self.new_reporter(cluster.upstream)
         self.catalog.on_clusters_changed()
         self._on_polled(None)
 
@@ -251,6 +279,8 @@ class KeyspaceService:
 
     def stop(self) -> None:
         """Closes long-lived streams at shutdown."""
+        for reporter in self._reporters.values():
+            reporter.close()
         for keyspace in (*self._keyspaces.values(), self._unidentified):
             keyspace.held.release(errors.STOPPED)
             if keyspace.backend is not None:
@@ -356,7 +386,8 @@ class KeyspaceService:
                 return False
             # Any client may log in to the default keyspace, but a failure there is final.
             user = AuthenticateRequest.FromString(message).name
-            return self._tenants.find(user, connection.peer.common_name, head.authority) is None
+            peer = connection.peer
+            return peer.tenant is None and self._tenants.find(user, peer.common_name, head.authority) is None
         except ApiError as error:
             return error.status in (NOT_LOADED, REASSIGNED)
         except AdmissionPending:

@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.backoff import Backoff
+from kvorum.base.protocol.identities import FORWARDED_USER
 from kvorum.base.protocol.methods import KEEP_ALIVE, LEASE_REVOKE
 from kvorum.base.protocol.relayed_renewals import MAX_TOKEN_BYTES, PER_RENEWAL_TOKEN
 from kvorum.base.timers import CallLater, CallSoon, Timer
@@ -74,7 +75,7 @@ least MIN_REMAINING_S left."""
 RELAY_RETRY_S: Final = 600.0
 """For this long after a member has rejected relayed renewals, new streams do not try them."""
 
-_TOKEN_FIELDS: Final = (b"token", b"authorization")
+_TOKEN_FIELDS: Final = (b"token", b"authorization", FORWARDED_USER.encode())
 
 _TRANSPORT_CODES: Final = frozenset((Code.OK, Code.CANCELLED, Code.UNAVAILABLE, Code.INTERNAL, Code.RESOURCE_EXHAUSTED))
 """Status codes that indicate a transport failure, unless the message is an API error."""
@@ -207,6 +208,7 @@ class KeepAliveStream:
         while not self._is_closed and responses and (response := responses[0]) is not None and self._stream.writable:
             del responses[0], self._lease_ids[0]
             self._first_token += 1
+            self._shared.service.pools.renewals.record(self._caller.keyspace, self._stream.peer.session, response)
             self._stream.send(response)
         if full and len(responses) < MAX_PENDING and not self._is_closed:
             self._stream.resume_reading()

@@ -1,8 +1,8 @@
 """Rewrites the key ranges of role permissions for a proxy namespace, in place."""
 
 from kvorum.pb.auth_pb2 import Permission
+from kvorum.pb.identity_pb2 import RoleGetResponse
 from kvorum.pb.rpc_pb2 import (
-    AuthRoleGetResponse,
     AuthRoleGrantPermissionRequest,
     AuthRoleRevokePermissionRequest,
 )
@@ -19,12 +19,13 @@ def prefix_revoke(namespace: Namespace, request: AuthRoleRevokePermissionRequest
     request.key, request.range_end = namespace.interval(request.key, request.range_end)
 
 
-def strip_role(namespace: Namespace, response: AuthRoleGetResponse) -> None:
+def strip_role(namespace: Namespace, response: RoleGetResponse) -> None:
     """Clips the role's permissions to the namespace."""
-    inside = []
-    for perm in response.perm:
-        interval = namespace.strip_interval(perm.key, perm.range_end)
-        if interval is not None:
-            inside.append(Permission(permType=perm.permType, key=interval[0], range_end=interval[1]))
-    del response.perm[:]
-    response.perm.extend(inside)
+    for permissions in (response.perm, response.per_user):
+        inside = []
+        for perm in permissions:
+            interval = namespace.strip_interval(perm.key, perm.range_end)
+            if interval is not None:
+                inside.append(Permission(permType=perm.permType, key=interval[0], range_end=interval[1]))
+        del permissions[:]
+        permissions.extend(inside)

@@ -21,10 +21,10 @@ from kvorum.pb.election_pb2 import (
     ProclaimRequest,
     ResignRequest,
 )
+from kvorum.pb.identity_pb2 import RoleGetResponse
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest
 from kvorum.pb.rpc_pb2 import (
     AuthRoleGetRequest,
-    AuthRoleGetResponse,
     AuthRoleGrantPermissionRequest,
     AuthRoleRevokePermissionRequest,
     DeleteRangeRequest,
@@ -129,7 +129,9 @@ UNARY: Final[dict[str, MethodRewrite]] = {
     ),
     paths.ROLE_GRANT_PERMISSION: _rewriter(AuthRoleGrantPermissionRequest, auth.prefix_grant),
     paths.ROLE_REVOKE_PERMISSION: _rewriter(AuthRoleRevokePermissionRequest, auth.prefix_revoke),
-    paths.ROLE_GET: _rewriter(AuthRoleGetRequest, _prefix_nothing, _stripper(AuthRoleGetResponse, auth.strip_role)),
+    paths.ROLE_GRANT_PER_USER: _rewriter(AuthRoleGrantPermissionRequest, auth.prefix_grant),
+    paths.ROLE_REVOKE_PER_USER: _rewriter(AuthRoleRevokePermissionRequest, auth.prefix_revoke),
+    paths.ROLE_GET: _rewriter(AuthRoleGetRequest, _prefix_nothing, _stripper(RoleGetResponse, auth.strip_role)),
     paths.LOCK: _rewriter(LockRequest, locks.prefix_name, _stripper(LockResponse, locks.strip_lock)),
     paths.UNLOCK: _rewriter(UnlockRequest, locks.prefix_unlock),
     paths.CAMPAIGN: _rewriter(CampaignRequest, locks.prefix_name, _stripper(CampaignResponse, locks.strip_campaign)),

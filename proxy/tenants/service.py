@@ -159,7 +159,9 @@ class TenantService:
             try:
                 caller = self._callers.resolve_or_wait(connection, head)
                 tenant, namespace = caller.tenant, caller.namespace
-                assert tenant is not None
+                if tenant is None:
+                    revoke(connection, stream_id, head, message)
+                    return
                 assert namespace is not None
                 tenant.take_token()  # for the key lookup; the revoke itself is charged separately
                 lease_id = LeaseRevokeRequest.FromString(message).ID

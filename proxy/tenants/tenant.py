@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, Final, NamedTuple
 
 from kvorum.base.protocol import methods as paths
+from kvorum.base.protocol.identities import TenantMark
 from kvorum.base.tenancy.limit_errors import over_limit_text
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.operator_pb2 import RateReport
@@ -68,6 +69,8 @@ class Credentials(NamedTuple):
     common_name: str | None
     certificate: bytes | None
     authority: str
+    mark: TenantMark | None = None
+    """With one, the common name and the authority do not matter."""
 
 
 class Tenant(ABC):

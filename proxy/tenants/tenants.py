@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
 from typing import Final
 
+from kvorum.base.protocol.identities import MALFORMED_MARK, TenantMark
 from kvorum.base.tenancy.tenant_settings import AUTHORITY, COMMON_NAME, Identity, host_of, rate_limit
-from kvorum.errors import ApiError, Code, Status
+from kvorum.errors import CERTIFICATE_REVOKED, ApiError, Code, Status
 from kvorum.pb.operator_pb2 import RateReport
 from kvorum.proxy.namespaces_file import Account, Limits, NamespacesFile, TenantEntry
 from kvorum.proxy.tenants.directory import Directory, Listing
@@ -21,7 +22,10 @@ NO_TENANT: Final = Status(Code.PERMISSION_DENIED, "no namespace is served to thi
 REASSIGNED: Final = Status(Code.UNAVAILABLE, "the tenant of this caller has changed")
 OTHER_KEYSPACE: Final = Status(Code.PERMISSION_DENIED, "kvorum: the caller now belongs to another keyspace")
 """Final, or the client would resume its watches there, at revisions of the previous keyspace."""
-REVOKED: Final = Status(Code.PERMISSION_DENIED, "kvorum: the client certificate is revoked")
+REVOKED: Final = CERTIFICATE_REVOKED
+OTHER_LINEAGE: Final = Status(
+    Code.PERMISSION_DENIED, "kvorum: the client certificate was issued for another keyspace of this name"
+)
 NOT_LOADED: Final = Status(
     Code.UNAVAILABLE, "kvorum: the caller is unknown, and the proxy has not read the catalog of every cluster"
 )
@@ -59,6 +63,7 @@ class Tenants:
         self._by_authority: dict[str, Tenant] = {}
         self._default: Tenant | None = None
         self._from_catalog: dict[str, KeyspaceTenant] = {}  # those that have had a client
+        self._unlisted: dict[str, KeyspaceTenant] = {}  # the same, for marks whose keyspace no catalog has
         self._checked_claims = 0
         self.reader: Account | None = None
 
@@ -113,6 +118,8 @@ class Tenants:
                     for rate in tenant.shared_rates:
                         rate.pool, rate.keyspace_id = pool, listing.route.id
                 self._check_streams(tenant)
+            if listing is not None and (unlisted := self._unlisted.pop(name, None)) is not None:
+                self._check_streams(unlisted)
             if name in self._by_keyspace:
                 self._check_streams(self._by_keyspace[name])
         if self.serves_catalog and self._checked_claims != self.directory.claims:
@@ -158,13 +165,34 @@ class Tenants:
 
     def find_keyspace_tenant(self, credentials: Credentials) -> Tenant | None:
         """The client's tenant, if that has a keyspace. Raises ApiError if the client must not be served at all."""
-        tenant = self.find(None, credentials.common_name, credentials.authority)
+        mark = credentials.mark
+        tenant = self._find_marked(mark) if mark else self.find(None, credentials.common_name, credentials.authority)
         if tenant is None or not tenant.keyspace:
             return None
         listing = self.directory.listings.get(tenant.keyspace)
         if listing is not None and credentials.certificate in listing.revoked:
             raise ApiError(REVOKED)
         return tenant
+
+    def _find_marked(self, mark: TenantMark) -> Tenant:
+        """Raises ApiError. It never falls back to another tenant."""
+        if mark == MALFORMED_MARK:
+            raise ApiError(NO_TENANT)
+        name, listing = mark.keyspace, self.directory.listings.get(mark.keyspace)
+        if listing is not None and listing.is_ambiguous:
+            raise ApiError(Status(Code.FAILED_PRECONDITION, f'kvorum: several clusters serve the keyspace "{name}"'))
+        if listing is not None and listing.route.lineage != mark.lineage:
+            raise ApiError(OTHER_LINEAGE)
+        if name in self._by_keyspace:
+            return self._by_keyspace[name]
+        if not self.serves_catalog or self.is_overridden(name):
+            raise ApiError(NO_TENANT)
+        if listing is not None:
+            return self._catalog_tenant(name, listing)
+        # The keyspace may just have been created. Its calls wait for a route, and then resolve their tenant again.
+        if name not in self._unlisted:
+            self._unlisted[name] = KeyspaceTenant(TenantEntry(name=name, keyspace=name), self._now)
+        return self._unlisted[name]
 
     def find(self, user: str | None, common_name: str | None, authority: str) -> Tenant | None:
         """Matches by user, then certificate common name, then authority, then falls back to the default tenant.
@@ -192,6 +220,9 @@ class Tenants:
             raise ApiError(Status(Code.FAILED_PRECONDITION, f"kvorum: several clusters claim the {identity}"))
         if self.is_overridden(name):
             raise ApiError(NO_TENANT)  # and not the default tenant, which its owner does not expect
+        return self._catalog_tenant(name, listing)
+
+    def _catalog_tenant(self, name: str, listing: Listing) -> Tenant:
         if name not in self._from_catalog:
             pool = self.share_pools.get(listing.route.cluster)
             if pool is None:  # its cluster has just been removed

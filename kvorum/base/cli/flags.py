@@ -81,6 +81,10 @@ class ParsedFlags:
     def __getitem__(self, name: str) -> Any:
         return self._values[name]
 
+    def set_defaults(self, values: Mapping[str, Any]) -> None:
+        """Replaces the values of those of these flags that have not been set."""
+        self._values.update({name: value for name, value in values.items() if name not in self.changed})
+
     def set_value(self, flag: Flag, value: str) -> None:
         """Parse and set a flag's value. Raises ValueError."""
         parsed_value = parse_value(flag.kind, value)

@@ -11,6 +11,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from kvorum.base.protocol.identities import TenantMark, read_marks
+
 _DNS_NAME: Final = re.compile(r"(\*\.)?[\w-]{1,63}(\.[\w-]{1,63})*", re.ASCII)
 
 
@@ -35,14 +37,21 @@ class KeyPair(NamedTuple):
 
 
 def new_key_pair(
-    issuer: KeyPair | None, common_name: str, hosts: Sequence[str], start_s: float, expiry_s: float
+    issuer: KeyPair | None,
+    common_name: str,
+    hosts: Sequence[str],
+    start_s: float,
+    expiry_s: float,
+    *,
+    mark: str = "",
+    key: ec.EllipticCurvePrivateKey | None = None,
 ) -> KeyPair:
     """A new key with its certificate, which is a self-signed CA if there is no issuer.
 
     An issued certificate is valid for a server only if it has hosts. Otherwise a client could pose as the server that
-    its common name spells.
+    its common name spells. `mark` is a URI for its alternative names, and `key` replaces the new key.
     """
-    key = ec.generate_private_key(ec.SECP256R1())
+    key = key or ec.generate_private_key(ec.SECP256R1())
     attributes = [x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, "kvorum")]
     if common_name:
         attributes.append(x509.NameAttribute(x509.NameOID.COMMON_NAME, common_name))
@@ -76,9 +85,15 @@ def new_key_pair(
     if not is_ca:
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if hosts else [])]
         builder = builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-    if hosts:
-        builder = builder.add_extension(x509.SubjectAlternativeName(map(_alternative_name, hosts)), critical=False)
+    if names := [*map(_alternative_name, hosts), *([x509.UniformResourceIdentifier(mark)] if mark else [])]:
+        builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
     return KeyPair(builder.sign(signing_key, hashes.SHA256()), key)
+
+
+def marks_of(certificate: x509.Certificate) -> tuple[str, TenantMark | None]:
+    """See `read_marks`. Raises ValueError and the library's errors for malformed extensions."""
+    names = [item.value for item in certificate.extensions if isinstance(item.value, x509.SubjectAlternativeName)]
+    return read_marks(names[0].get_values_for_type(x509.UniformResourceIdentifier) if names else ())
 
 
 def is_valid_host(host: str) -> bool:

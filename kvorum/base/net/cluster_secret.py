@@ -15,8 +15,9 @@ from typing import Final, NamedTuple, Self
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
-from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from kvorum.base.net.certificates import KeyPair, is_valid_host, new_key_pair
 
@@ -27,6 +28,7 @@ BACKDATE_S: Final = 86400
 _HEADING: Final = "A kvorum cluster secret. Its holder has full access to the cluster: give it only to members.\n"
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----([^-]*)-----END \1-----")
 _CA_NAME: Final = re.compile(r"CN=(client|peer) CA (\d{1,9}) [0-9a-f]{16},O=kvorum")
+_P256_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 _DAMAGED: Final = "it is truncated or damaged; copy it again"
 
 
@@ -81,6 +83,11 @@ class ClusterSecret(NamedTuple):
         return _HEADING + "".join(ca.certificate_pem + ca.key_pem for ca in (*self.client_cas, *self.peer_cas))
 
     @property
+    def tenant_cas(self) -> tuple[KeyPair, ...]:
+        """The CAs of tenants, which only proxies trust. They are derived from the client CAs, and rotate with them."""
+        return tuple(map(_derive_tenant_ca, self.client_cas))
+
+    @property
     def versions(self) -> list[int]:
         """The versions of the CAs, the signer's first. Each rotation adds one."""
         return [_port_and_version(ca)[1] for ca in self.client_cas]
@@ -101,7 +108,9 @@ class ClusterSecret(NamedTuple):
         return ClusterSecret(self.client_cas[:1], self.peer_cas[:1])
 
 
-def issue(cas: Sequence[KeyPair], common_name: str, hosts: Sequence[str], now_s: float, validity_s: float) -> KeyPair:
+def issue(
+    cas: Sequence[KeyPair], common_name: str, hosts: Sequence[str], now_s: float, validity_s: float, mark: str = ""
+) -> KeyPair:
     """A certificate for the port of these CAs, which expires with its CA at the latest. Raises BadSecret."""
     signer = cas[0]
     if now_s >= signer.expiry_s:
@@ -109,7 +118,8 @@ def issue(cas: Sequence[KeyPair], common_name: str, hosts: Sequence[str], now_s:
             f"it expired on {signer.certificate.not_valid_after_utc:%Y-%m-%d}; "
             "check the clock, or renew it with `kvorumctl secret rotate`"
         )
-    return new_key_pair(signer, common_name, hosts, now_s - BACKDATE_S, min(now_s + validity_s, signer.expiry_s))
+    expiry_s = min(now_s + validity_s, signer.expiry_s)
+    return new_key_pair(signer, common_name, hosts, now_s - BACKDATE_S, expiry_s, mark=mark)
 
 
 def ca_bundle(cas: Sequence[KeyPair]) -> str:
@@ -131,6 +141,15 @@ def member_files(data: bytes, hosts: Sequence[str], now_s: float, validity_s: fl
         pair = issue(cas, "", hosts, now_s, validity_s)
         files |= {f"{port}-ca.pem": ca_bundle(cas), f"{port}.pem": pair.certificate_pem + pair.key_pem}
     return files
+
+
+def _derive_tenant_ca(client_ca: KeyPair) -> KeyPair:
+    """Every call gives the same name and key, which is all that a verifier needs of a CA. This must never change."""
+    secret = client_ca.key.private_numbers().private_value.to_bytes(32)
+    derived = HKDF(hashes.SHA256(), length=48, salt=None, info=b"kvorum tenant CA").derive(secret)
+    key = ec.derive_private_key(int.from_bytes(derived) % (_P256_ORDER - 1) + 1, ec.SECP256R1())  # FIPS 186-5, A.2.1
+    name = str(client_ca.certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[0].value)
+    return new_key_pair(None, name.replace("client", "tenant"), (), 0, client_ca.expiry_s, key=key)
 
 
 def _checked_ca(certificate: x509.Certificate, key_der: bytes) -> KeyPair:

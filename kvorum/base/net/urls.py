@@ -127,3 +127,15 @@ def is_authority(text: str) -> bool:
     if match is None or int(match[3] or 0) > 65535:
         return False
     return not is_mistyped_ip(match[1]) if match[1] else bool(ip_text(match[2]))
+
+
+_HOST_NAME: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_.])?")
+
+
+def parse_host_port(text: str, default_port: int) -> tuple[str, int]:
+    """The host and port of `HOST` or `HOST:PORT`. Raises ValueError, also if there is no port above this one."""
+    host, port = split_host_port(text) or (text.removeprefix("[").removesuffix("]"), str(default_port))
+    is_valid_port = port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) < 65535
+    if not (is_valid_port and (ip_text(host) or _HOST_NAME.fullmatch(host))):
+        raise ValueError(text)
+    return ip_text(host) or host.lower(), int(port)

@@ -11,7 +11,7 @@ OPERATOR_TOKEN: Final = "kvorum-operator-token"
 ANY_EPOCH: Final = 0
 """Only for the operator service."""
 
-_SERVICES: Final = ("KV", "Watch", "Lease", "Auth", "Lock", "Election", "Storage")
+_SERVICES: Final = ("KV", "Watch", "Lease", "Auth", "Identity", "Lock", "Election", "Storage")
 
 METHODS: Final = frozenset(
     {

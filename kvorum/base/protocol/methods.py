@@ -92,6 +92,13 @@ HEALTH_WATCH: Final = _rpc("/grpc.health.v1.Health/Watch", streaming=True)
 
 USAGE: Final = _rpc("/kvorum.Storage/Usage", idempotent=True)
 
+USER_ADD_PATTERN: Final = _rpc("/kvorum.Identity/UserAddPattern")
+ROLE_GRANT_PER_USER: Final = _rpc("/kvorum.Identity/RoleGrantPerUser")
+ROLE_REVOKE_PER_USER: Final = _rpc("/kvorum.Identity/RoleRevokePerUser")
+
+CLIENTS_LIST: Final = _rpc("/kvorum.Clients/List", idempotent=True, forwarded=False)
+CLIENTS_REPORT: Final = _rpc("/kvorum.Clients/Report", streaming=True, forwarded=False)
+
 OPERATOR_DESCRIBE: Final = _rpc("/kvorum.Operator/Describe", forwarded=False)
 OPERATOR_CHANGE: Final = _rpc("/kvorum.Operator/Change", forwarded=False)
 OPERATOR_REPLICATE: Final = _rpc("/kvorum.Operator/Replicate", forwarded=False)
@@ -104,6 +111,8 @@ OPERATOR_PROVISION: Final = _rpc("/kvorum.Operator/Provision", forwarded=False)
 OPERATOR_CONFIGURE: Final = _rpc("/kvorum.Operator/Configure", forwarded=False)
 OPERATOR_SHARE_RATES: Final = _rpc("/kvorum.Operator/ShareRates", forwarded=False)
 OPERATOR_REPORT_BACKUP: Final = _rpc("/kvorum.Operator/ReportBackup", forwarded=False)
+OPERATOR_REVOKE: Final = _rpc("/kvorum.Operator/Revoke", forwarded=False)
+OPERATOR_ENABLE_IDENTITIES: Final = _rpc("/kvorum.Operator/EnableIdentities", forwarded=False)
 
 JOIN_INIT: Final = _rpc("/kvorum.Join/Init", forwarded=False)
 """Only a member that waits with --join serves it."""
@@ -113,5 +122,5 @@ JOIN_RELEASE: Final = _rpc("/kvorum.Join/Release", forwarded=False)
 AT_MOST_ONCE: Final = frozenset(UNARY) - IDEMPOTENT - {LOCK, CAMPAIGN}
 """RPCs that a retry could apply twice. A repeated Lock or Campaign finds its key, and a failed one deletes it."""
 
-PERMISSION_CHANGES: Final = [path for path in BY_SERVICE["Auth"] if path not in IDEMPOTENT]
+PERMISSION_CHANGES: Final = [path for path in (*BY_SERVICE["Auth"], *BY_SERVICE["Identity"]) if path not in IDEMPOTENT]
 """RPCs that can change a user's access to keys."""

@@ -126,7 +126,8 @@ class Channel:
 
     @property
     def received_at(self) -> float:
-        return 0 if self._protocol is None else self._protocol.connection.now
+        """0 after a GOAWAY: a server that rejects each new connection, as it does a revoked proxy's, serves nothing."""
+        return 0 if self._protocol is None or self._protocol.connection.goaway_text else self._protocol.connection.now
 
     @property
     def message_mark(self) -> int:

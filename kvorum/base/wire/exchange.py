@@ -8,6 +8,7 @@ from typing import Any, Final, Protocol
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from kvorum.base.wire.peer import Peer
+from kvorum.errors import Status
 
 Fields = Sequence[tuple[bytes, bytes]]
 
@@ -157,6 +158,11 @@ class Request:
             return True
         self.text(405, "Method Not Allowed\n", (b"Allow", ",".join(methods).encode()))
         return False
+
+
+def respond_denied(exchange: Exchange, status: Status) -> None:
+    """Rejects any request of a client whose certificate is not accepted, in the format of the JSON API."""
+    exchange.respond(403, (JSON,), b'{"code":%d,"message":"%b"}' % (status.code, status.message.encode()))
 
 
 def field_value(fields: Fields, name: bytes) -> str | None:

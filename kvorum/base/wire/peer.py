@@ -1,28 +1,72 @@
 """The record of a call's client, which every sink, stream and HTTP exchange has as `peer`."""
 
+from collections.abc import Iterable
 from typing import Final
+
+from kvorum.base.protocol.identities import TenantMark
+from kvorum.errors import Status
+
+MAX_USER_AGENT_CHARS: Final = 128
+
+
+class Session:
+    """What a server learns about a client while it is connected. It also identifies the connection."""
+
+    __slots__ = ("denial", "granted_leases", "keyspace", "user", "user_agent")
+
+    def __init__(self) -> None:
+        self.denial: Status | None = None
+        """The error for all further calls."""
+        self.user: str | None = None
+        """The user of its last token; empty if that is unknown, and None if it has sent no token."""
+        self.keyspace = self.user_agent = ""
+        self.granted_leases: tuple[int, ...] = ()
+        """The last few, which it may hold without having renewed them yet."""
 
 
 class Peer:
-    """It never changes, so all calls of a connection share it."""
+    """Only its session changes, so all calls of a connection share it."""
 
-    __slots__ = ("address", "auth_name", "certificate", "common_name")
+    __slots__ = ("address", "auth_name", "certificate", "common_name", "not_after", "proxy_name", "session", "tenant")
 
     def __init__(
-        self, address: str, common_name: str | None = None, certificate: bytes | None = None, *, is_grpc: bool = False
+        self,
+        address: str,
+        common_name: str | None = None,
+        certificate: bytes | None = None,
+        *,
+        is_grpc: bool = False,
+        not_after: str = "",
+        proxy_name: str = "",
+        tenant: TenantMark | None = None,
+        session: Session | None = None,
     ) -> None:
         self.address = address
         """`host:port`, or the path of a unix socket."""
-        self.common_name = common_name
-        """The CN of the verified client certificate. It selects a proxy's tenant and a v2 user, and is audited."""
+        self.common_name = None if proxy_name else common_name
+        """The CN of the verified client certificate. It selects a proxy's tenant and a v2 user, and is audited. A proxy
+        has none, or its anonymous clients would be that user."""
         self.certificate = certificate
         """The digest of that certificate."""
-        self.auth_name = common_name if is_grpc else None
+        self.not_after = not_after
+        """Its expiry, for `ssl.cert_time_to_seconds`."""
+        self.auth_name = self.common_name if is_grpc else None
         """The name that may authenticate a v3 call without a token. A JSON or console call never has one (A55)."""
+        self.proxy_name = proxy_name if is_grpc else ""
+        self.tenant = tenant
+        """These two are from the certificate's mark."""
+        self.session = session or Session()
 
     def for_http(self) -> "Peer":
         """The same client, for a plain HTTP request on its gRPC connection."""
-        return Peer(self.address, self.common_name, self.certificate)
+        return Peer(self.address, self.common_name, self.certificate, tenant=self.tenant, session=self.session)
+
+
+def user_agent_of(fields: Iterable[tuple[bytes, bytes]]) -> str:
+    for name, value in fields:
+        if name == b"user-agent":
+            return value[:MAX_USER_AGENT_CHARS].decode(errors="replace")
+    return ""
 
 
 NO_PEER: Final = Peer("")

@@ -61,6 +61,7 @@ class CancelReason(Enum):
     BAD_MESSAGE = "a message that cannot be read"
     OVERFLOW = "the client is not reading responses"
     RETIRED = "the server is closing this connection"
+    DENIED = "the client's certificate is no longer accepted"
 
 
 class StreamHandler(Protocol):

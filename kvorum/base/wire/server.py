@@ -19,6 +19,7 @@ from typing import cast
 
 from kvorum.base.net import ping
 from kvorum.base.net.listeners import format_socket_address
+from kvorum.base.protocol.identities import read_marks
 from kvorum.base.wire.budgets.clients import ClientBudgets
 from kvorum.base.wire.budgets.output import STALL_S, Backlog
 from kvorum.base.wire.grpc.server_connection import ServerConnection
@@ -32,7 +33,7 @@ from kvorum.base.wire.routes import RequestContext, Route, ServerShared, StreamO
 from kvorum.base.wire.tls import guard
 from kvorum.base.wire.transport.linger import Linger, undelivered_bytes
 from kvorum.base.wire.transport.sockets import set_tcp_options
-from kvorum.errors import RESPONSE_NOT_READ
+from kvorum.errors import RESPONSE_NOT_READ, Status
 
 CLOSED_FOR_VIOLATION = "closed a connection that violated HTTP/2 or a transport limit"
 
@@ -89,6 +90,8 @@ class Server:
         """Whether new gRPC connections are rejected; see `shed`."""
         self.ping_connections: set[ServedProtocol] = set()
         self.on_violation = on_violation
+        self.denial_of: Callable[[Peer], Status | None] = lambda _peer: None
+        """Why a client's certificate is not accepted. Call `check_clients` when its result may have changed."""
         self.http1 = http1
         self.tenant_input: TenantInput | None = None
         """Set it to share the time for HTTP/2 input among tenants."""
@@ -124,6 +127,18 @@ class Server:
     @property
     def connections_open(self) -> int:
         return len(self._protocols) - len(self.ping_connections)
+
+    @property
+    def clients(self) -> list["ClientProtocol"]:
+        return [protocol for protocol in self._protocols if not isinstance(protocol, AcceptedProtocol)]
+
+    def check_clients(self) -> None:
+        for protocol in self.clients:
+            self.check_client(protocol)
+
+    def check_client(self, protocol: "ClientProtocol") -> None:
+        if protocol.peer.session.denial is None and (status := self.denial_of(protocol.peer)) is not None:
+            protocol.deny(status)
 
     # Output.
 
@@ -344,6 +359,7 @@ class AcceptedProtocol(asyncio.Protocol):
             return
         server.replace(self, protocol)
         transport.set_protocol(protocol)
+        server.check_client(protocol)
         protocol.data_received(first_bytes)
 
     def _respond_to_ping(self, transport: asyncio.Transport) -> None:
@@ -561,6 +577,31 @@ class GrpcProtocol(asyncio.Protocol):
     def abort(self) -> None:
         self._transport.abort()
 
+    def deny(self, status: Status) -> None:
+        """A proxy would pass the error on to its clients. It loses its connection instead, so that it connects again
+        with a renewed certificate, or else its clients fail over."""
+        self._server.unpark(self)
+        if self.peer.proxy_name:
+            self.peer.session.denial = status
+            self.connection.reject(status.message)
+        else:
+            self.connection.deny(status, self._time())
+        self.write()
+
+    # For the list of clients.
+
+    @property
+    def peer(self) -> Peer:
+        return self.connection.peer
+
+    @property
+    def calls(self) -> int:
+        return (self.connection.last_stream_id + 1) // 2
+
+    @property
+    def transport(self) -> asyncio.Transport:
+        return self._transport
+
     # For the output budget.
 
     @property
@@ -615,7 +656,8 @@ class GrpcProtocol(asyncio.Protocol):
                 self._transport.close()
 
 
-ServedProtocol = AcceptedProtocol | GrpcProtocol | Http1Connection
+ClientProtocol = GrpcProtocol | Http1Connection
+ServedProtocol = AcceptedProtocol | ClientProtocol
 
 
 def _has_request(first_bytes: bytes) -> bool:
@@ -633,4 +675,14 @@ def peer_of(transport: asyncio.BaseTransport, *, is_grpc: bool = False) -> Peer:
     session: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
     if session is None or not (der := session.getpeercert(binary_form=True)):
         return Peer(address)
-    return Peer(address, guard.common_name(session.getpeercert() or {}), guard.certificate_digest(der), is_grpc=is_grpc)
+    fields: guard.Certificate = session.getpeercert() or {}
+    proxy_name, tenant = read_marks(guard.alternative_names(fields, "URI"))
+    return Peer(
+        address,
+        guard.common_name(fields),
+        guard.certificate_digest(der),
+        is_grpc=is_grpc,
+        not_after=fields.get("notAfter", ""),
+        proxy_name=proxy_name,
+        tenant=tenant,
+    )

@@ -159,7 +159,7 @@ def _run_step(
     call: Call, finish: Finish, path: str, handler: Handler, sink: Sink, token: int, caller: object, message: bytes
 ) -> None:
     step = Call(path, message, call.client, call.certificate, logs_reads=False)
-    step.keyspace, step.user, step.operator = call.keyspace, call.user, call.operator
+    step.keyspace, step.user, step.operator, step.proxy = call.keyspace, call.user, call.operator, call.proxy
     step.recipe = "" if path == methods.LEASE_GRANT else call.path
     call.is_logged_in_steps = True
     handler(AuditedSink(sink, step, finish), token, caller, message)

@@ -39,7 +39,7 @@ OTHER_SKEW_S: Final = 2.0
 """The same limit for calls without a revision of their own, which only their time tells apart."""
 
 _SUBJECT: Final = ("lease", "name", "role", "member", "action", "compact_revision")
-_CALLER: Final = ("user", "operator", "tenant", "certificate", "client", "via")
+_CALLER: Final = ("user", "operator", "tenant", "certificate", "client", "proxy", "via")
 
 
 @dataclass(frozen=True)

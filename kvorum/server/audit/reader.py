@@ -24,6 +24,7 @@ MAX_LINE_CHARS: Final = 1 << 20
 _LINE_START: Final = '{"time"'
 _TYPES: Final = {
     **dict.fromkeys(("source", "server", "keyspace", "user", "operator", "tenant", "certificate", "client"), str),
+    "proxy": str,
     **dict.fromkeys(("method", "result", "error", "cluster", "lease", "name", "role", "op", "key", "range_end"), str),
     **dict.fromkeys(("member", "action"), str),
     **dict.fromkeys(("revision", "compact_revision", "request_bytes", "response_bytes", "part", "deleted"), int),

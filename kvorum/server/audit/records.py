@@ -54,13 +54,15 @@ READS: Final = frozenset(
         *methods.IDEMPOTENT.difference(_ADMINISTRATIVE_READS),
         *(methods.RANGE_STREAM, methods.WATCH, methods.OBSERVE, methods.KEEP_ALIVE),
         *(methods.OPERATOR_DESCRIBE, methods.OPERATOR_HASH_KV, methods.OPERATOR_WATCH, methods.OPERATOR_SHARE_RATES),
-        methods.OPERATOR_REPORT_BACKUP,
+        *(methods.OPERATOR_REPORT_BACKUP, methods.CLIENTS_REPORT),
     }
 )
 """The methods that are logged only if they are denied, or if reads are to be logged."""
 
 _HAS_NO_EFFECT: Final = READS | {*_ADMINISTRATIVE_READS, methods.SNAPSHOT, methods.OPERATOR_SNAPSHOT}
-_HAS_NO_HEADER: Final = frozenset({methods.OPERATOR_SHARE_RATES, methods.RANGE_STREAM})
+_HAS_NO_HEADER: Final = frozenset(
+    {methods.OPERATOR_SHARE_RATES, methods.RANGE_STREAM, methods.CLIENTS_LIST, methods.CLIENTS_REPORT}
+)
 _DENIALS: Final = frozenset(
     status.message
     for status in (
@@ -123,9 +125,12 @@ def split_ops(line: Line, ops: Iterable[Line]) -> Iterator[Line]:
 
 
 @lru_cache(1024)
-def caller_fields(keyspace: str, user: str, operator: str, tenant: str, certificate: str | None, client: str) -> Line:
+def caller_fields(
+    keyspace: str, user: str, operator: str, tenant: str, certificate: str | None, client: str, proxy: str = ""
+) -> Line:
     """Returns the fields that identify a caller. The result is cached, so copy it before modifying it."""
     names = {"user": user, "operator": operator, "tenant": tenant, "certificate": certificate, "client": client}
+    names["proxy"] = proxy
     return {"keyspace": keyspace} | {field: name_text(name) for field, name in names.items() if name}
 
 
@@ -139,7 +144,7 @@ class Call:
     # Defaults in the class cost a request nothing.
     time_s = 0.0
     is_essential = True
-    keyspace = user = operator = tenant = ""
+    keyspace = user = operator = tenant = proxy = ""
     interval: Interval | None = None
     """In a proxy with a namespace, the function that maps the client's keys to the cluster's."""
     recipe = ""
@@ -165,7 +170,8 @@ class Call:
     def lines(self) -> Iterable[Line]:
         """Returns the call's lines, or none if its request shows that it is not to be logged."""
         result = result_of(self.path, self.code, self.text)
-        line = caller_fields(self.keyspace, self.user, self.operator, self.tenant, self.certificate, self.client).copy()
+        caller = self.keyspace, self.user, self.operator, self.tenant, self.certificate, self.client, self.proxy
+        line = caller_fields(*caller).copy()
         line["method"] = (self.recipe or self.path).rpartition("/")[2]
         line["result"] = result
         if self.code:
@@ -345,7 +351,7 @@ def _login(call: Call, request: rpc.AuthenticateRequest, line: Line) -> tuple[()
 
 
 def _permission(call: Call, request: Any, line: Line) -> tuple[()]:
-    is_grant = call.path == methods.ROLE_GRANT_PERMISSION
+    is_grant = call.path in (methods.ROLE_GRANT_PERMISSION, methods.ROLE_GRANT_PER_USER)
     line["role"] = name_text(request.name if is_grant else request.role)
     keys = request.perm if is_grant else request
     access = _enum_name(Permission.Type, keys.permType) if is_grant else "none"
@@ -418,6 +424,13 @@ _DESCRIBERS: Final[dict[str, tuple[Any, _Describer]]] = {
     methods.ROLE_DELETE: (rpc.AuthRoleDeleteRequest, _ROLE),
     methods.ROLE_GRANT_PERMISSION: (rpc.AuthRoleGrantPermissionRequest, _permission),
     methods.ROLE_REVOKE_PERMISSION: (rpc.AuthRoleRevokePermissionRequest, _permission),
+    methods.USER_ADD_PATTERN: (rpc.AuthUserAddRequest, _NAME),
+    methods.ROLE_GRANT_PER_USER: (rpc.AuthRoleGrantPermissionRequest, _permission),
+    methods.ROLE_REVOKE_PER_USER: (rpc.AuthRoleRevokePermissionRequest, _permission),
+    methods.OPERATOR_REVOKE: (
+        operator_pb2.RevokeRequest,
+        _details(name=lambda request: ",".join(f"{item.name}:{item.serial_number}" for item in request.certificates)),
+    ),
     methods.MEMBER_ADD: (rpc.MemberAddRequest, _details(peer_urls=lambda request: ",".join(request.peerURLs))),
     methods.MEMBER_UPDATE: (
         rpc.MemberUpdateRequest,

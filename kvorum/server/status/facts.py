@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from kvorum.errors import MEMBER_WAITING, NO_LEADER
+from kvorum.pb.clients_pb2 import ServerProcess
 
 REPORT: Final = "/kvorum.Console/Report"
 """The RPC for a member's report to the console. The request is the time of the last known sample, as JSON."""
@@ -113,6 +114,8 @@ class Facts:
     condition_names: dict[str, list[str]] = field(default_factory=dict)
     """The names of the first few, if the caller may list keyspaces."""
     keyspaces_caught_up_at: float = 0.0
+    processes: Sequence[ServerProcess] = ()
+    """Its fronts, and the proxy workers that it knows."""
 
     @property
     def label(self) -> str:

@@ -9,6 +9,8 @@ from typing import Any, Final
 
 from kvorum.base.cli.tables import format_size
 from kvorum.errors import MEMBER_WAITING
+from kvorum.server.audit.text import escape
+from kvorum.server.clients.merge import HEALTHY, UNREACHABLE, summarize_proxies
 from kvorum.server.status.facts import Facts
 
 MAX_LAG_ENTRIES: Final = 1000
@@ -69,7 +71,7 @@ _CONDITIONS: Final = {
 """The text and next step for each condition of named keyspaces."""
 
 NOTICES: Final = frozenset(
-    {"keyspaces_no_space", "keyspaces_incomplete", "keyspaces_retired", "even_voters", "mixed_releases"}
+    {"keyspaces_no_space", "keyspaces_incomplete", "keyspaces_retired", "even_voters", "mixed_releases", "proxy"}
 )
 """The kinds that are shown, but leave the cluster healthy: they are a tenant's doing, or may be intended."""
 
@@ -104,6 +106,7 @@ class Cluster:
         # Replicated facts come from the most up-to-date member, so that one that is cut off cannot revive old ones.
         self._newest = max(responding, key=lambda member: member.applied, default=Facts())
         self._healthy_voters = [voter for voter in self._voters if self._fault(voter) is None]
+        self._proxies = summarize_proxies(process for member in responding for process in member.processes)
         reports = [member.backup for member in responding if member.backup]
         self._backup = min(reports, key=lambda report: report["reported_s_ago"], default=None)
 
@@ -122,6 +125,7 @@ class Cluster:
             "healthy_voters": len(self._healthy_voters) if is_known else None,
             "failures_tolerated": max(0, spare_voters) if is_known else None,
             "members": [self._member_summary(member) for member in self._members],
+            "proxies": self._proxies,
             "repairs": [{"peer_url": url, "step": step} for url, step in sorted(self._newest.repairs.items())],
             "alarms": [alarm._asdict() for alarm in sorted(self._newest.alarms)],
             "certificates_expire_in_s": round(min(expiries) - self._now_unix_s) if expiries else None,
@@ -248,6 +252,7 @@ class Cluster:
             yield from self._membership_problems()
         yield from self._replication_problems()
         yield from self._keyspace_problems()
+        yield from self._proxy_problems()
         if len(releases := sorted({member.release for member in self._responding if member.release})) > 1:
             step = "Finish the rolling upgrade. New features wait until every member has them."
             yield Problem("mixed_releases", f"the members run different releases: {', '.join(releases)}", step)
@@ -316,6 +321,19 @@ class Cluster:
                 if is_renewed:
                     step = "The member has failed to renew it. Read its log, and check --cluster-secret."
                 yield Problem("certificate", f"{path} of {member.label} {state}", step, member.id)
+
+    def _proxy_problems(self) -> Iterator[Problem]:
+        for proxy in self._proxies:
+            label = escape("the proxy {name} at {address}".format(**proxy).encode())
+            if proxy["health"] != HEALTHY:
+                step = "Check that it runs, and read its log. A proxy that was killed is listed for ten minutes."
+                text = ": ".join(filter(None, (proxy["health"], proxy["detail"])))
+                yield Problem("proxy", f"{label} is {escape(text.encode())}", step)
+            left_s = proxy["certificate_expires_at"] - self._now_unix_s
+            if left_s < EXPIRY_WARNING_S and proxy["health"] != UNREACHABLE:
+                state = f"expires in {format_age(left_s)}" if left_s > 0 else "has expired"
+                step = "Run `kvorumctl secret issue --proxy` again, and replace its files. No restart is needed."
+                yield Problem("certificate", f"the certificate of {label} {state}", step)
 
     def _replication_problems(self) -> Iterator[Problem]:
         newest, backup = self._newest, self._backup

@@ -23,6 +23,7 @@ from kvorum.base.etcd_files.contents import (
 )
 from kvorum.base.etcd_files.layout import CatalogRows, KeyspaceRows, cluster_file, keyspace_file
 from kvorum.base.etcd_files.writer import write_database
+from kvorum.base.protocol.identities import IDENTITIES_KEY
 from kvorum.base.runtime.durable_files import durable_file
 from kvorum.pb.etcd_log_pb2 import StoredLease
 from kvorum.tools.backup import layout
@@ -158,6 +159,8 @@ def _history_rows(moment: Moment, on_progress: Callable[[], object]) -> Iterator
 def _keyspace_rows(moment: Moment, on_progress: Callable[[], object]) -> KeyspaceRows:
     state, users = moment.state, moment.state.users
     auth_state = [(b"authEnabled", bytes([users.enabled])), (b"authRevision", users.revision.to_bytes(8))]
+    if users.identities.enabled:
+        auth_state.append((IDENTITIES_KEY, users.identities.SerializeToString()))
     return KeyspaceRows(
         history=_history_rows(moment, on_progress),
         leases=_lease_rows(moment),

@@ -145,6 +145,8 @@ class Claim:
         if self.entry.name and any(len(name) > MAX_NAME_BYTES for name in names):
             # A cluster snapshot stores the names as keys, whose size is limited.
             raise ReplicationError(f"the user and role names of a keyspace are limited to {MAX_NAME_BYTES} bytes")
+        if changes.users.identities.enabled:
+            await self.target.enable_identities()
         await self.write(changes.SerializeToString())
 
     async def write(self, data: bytes, last: int = 0, previous: Awaitable[None] | None = None) -> None:

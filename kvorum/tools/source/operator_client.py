@@ -25,6 +25,8 @@ from kvorum.pb.operator_pb2 import (
     ChangeRequest,
     DescribeRequest,
     Description,
+    EnableIdentitiesRequest,
+    IdentitiesResponse,
     ReplicateRequest,
     Users,
 )
@@ -34,6 +36,7 @@ from kvorum.tools.source.interfaces import Connection, Fenced, Host, Replication
 
 DESCRIBE: Final = Method(methods.OPERATOR_DESCRIBE, DescribeRequest, Description)
 CHANGE: Final = Method(methods.OPERATOR_CHANGE, ChangeRequest, Description)
+ENABLE_IDENTITIES: Final = Method(methods.OPERATOR_ENABLE_IDENTITIES, EnableIdentitiesRequest, IdentitiesResponse)
 CONFIGURE: Final = Method(methods.OPERATOR_CONFIGURE, ChangeRequest, Description)
 REPLICATE: Final = Method(methods.OPERATOR_REPLICATE, ReplicateRequest, Description)
 HASH_KV: Final = Method(methods.OPERATOR_HASH_KV, HashKVRequest, HashKVResponse)
@@ -131,6 +134,16 @@ class OperatorClient:
         if not is_applied(current.entry):
             raise Fenced("another replica command has changed the cluster's state")
         return current
+
+    async def enable_identities(self) -> None:
+        """Fails unless every member supports user patterns, per-user permissions and revocations."""
+        try:
+            await with_retries(lambda: self._connection.call(ENABLE_IDENTITIES, EnableIdentitiesRequest()))
+        except ReplicationError as error:
+            if error.status is None or error.status.code != errors.Code.UNIMPLEMENTED:
+                raise
+            text = "user patterns, per-user permissions and revoked certificates require release 0.21.0 at the target"
+            raise ReplicationError(text, error.status) from None
 
     async def replicate(self, request: ReplicateRequest) -> Description:
         return await self._connection.call(REPLICATE, request)

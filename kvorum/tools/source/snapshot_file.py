@@ -26,9 +26,10 @@ from kvorum.base.etcd_files.contents import (
 from kvorum.base.etcd_files.hashing import compacted_revision
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.etcd_files.reader import BackupDatabase
+from kvorum.base.protocol.identities import IDENTITIES_KEY
 from kvorum.pb.auth_pb2 import Role, User
 from kvorum.pb.etcd_log_pb2 import StoredLease
-from kvorum.pb.operator_pb2 import CatalogEntry, Users
+from kvorum.pb.operator_pb2 import CatalogEntry, Identities, Users
 from kvorum.pb.rpc_pb2 import LeaseGrantRequest
 from kvorum.tools.source.interfaces import ReplicationError
 
@@ -55,6 +56,7 @@ def read_users(file: Buckets) -> Users:
         enabled=state.get(b"authEnabled") == b"\1",
         users=[User.FromString(row) for _, row in file.rows(b"authUsers")],
         roles=[Role.FromString(row) for _, row in file.rows(b"authRoles")],
+        identities=Identities.FromString(state[IDENTITIES_KEY]) if IDENTITIES_KEY in state else None,
     )
 
 

@@ -40,7 +40,7 @@ class ClusterState:
         self.may_park = self._supports_parking()
         self.v2: V2Machine | None = None
         """None until the store has v2 data or a client requests some."""
-        if self._store.database.format >= V2_FORMAT:
+        if self._store.database.has_v2_rows:
             self.load_v2()
         handlers: Handlers = {
             Op.PUBLISH: self._publish,

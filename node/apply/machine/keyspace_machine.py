@@ -20,7 +20,7 @@ from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, CHECKPOINT_TABLE, L
 from kvorum.node.apply.machine.parking import WriteQueue
 from kvorum.node.apply.machine.replica import Replica
 from kvorum.node.apply.mvcc import steps
-from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, USERS_FORMAT
+from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, IDENTITIES_FORMAT, USERS_FORMAT
 from kvorum.node.apply.mvcc.steps import Reply
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.mvcc.txn import REVOKE_ROWS
@@ -37,12 +37,14 @@ from kvorum.node.links.requests import (
     Op,
     pack_user,
 )
+from kvorum.pb.identity_pb2 import UserDeleteResponse
 from kvorum.pb.internal_pb2 import Login
 from kvorum.pb.operator_pb2 import Description
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
     AuthenticateResponse,
+    AuthUserDeleteRequest,
     LeaseCheckpointRequest,
     LeaseGrantRequest,
     LeaseGrantResponse,
@@ -87,7 +89,7 @@ class KeyspaceMachine(Account):
         self.users = AuthStore(table(auth_rows.TABLE))
         self.writes = self.reads = 0
         self.replica = Replica(store, lessor, self.users, self.alarms)
-        self._notified_access = self.access
+        self._notified = self.access, self.users.identities_digest
         self._permissions_for = self.users.permissions_for
         self.may_grow: Callable[[TxnRequest], bool] = has_put
         """Whether NOSPACE rejects a transaction. A replay of etcd's WAL replaces this and `authorizer`."""
@@ -253,9 +255,15 @@ class KeyspaceMachine(Account):
         return self.store.header() + AlarmResponse(alarms=listed).SerializeToString()
 
     def _change_users(self, request: type[Message], body: bytes) -> bytes:
-        self.add_rows(self.users.execute(request.FromString(body)))
-        self._context.require_format(USERS_FORMAT)
+        parsed = request.FromString(body)
+        self.add_rows(self.users.execute(parsed))
+        self._context.require_format(IDENTITIES_FORMAT if self.users.identities.enabled else USERS_FORMAT)
         self._notify_access_change()
+        if isinstance(parsed, AuthUserDeleteRequest) and not parsed.name.endswith("*"):
+            return (
+                self.store.header()
+                + UserDeleteResponse(pattern=self.users.pattern_for(parsed.name)).SerializeToString()
+            )
         return self.store.header()
 
     def retire(self) -> bytes:
@@ -269,9 +277,10 @@ class KeyspaceMachine(Account):
         return reply
 
     def _notify_access_change(self) -> None:
-        if self._notified_access != self.access:
-            self._notified_access = self.access
-            self._context.notify_fronts(ACCESS.pack(*self._notified_access) + self.address)
+        """A notice also makes the fronts read the revoked certificates."""
+        if self._notified != (current := (self.access, self.users.identities_digest)):
+            self._notified = current
+            self._context.notify_fronts(ACCESS.pack(*self.access) + self.address)
 
     def _authenticate(self, body: bytes) -> bytes:
         """Issues a token after a verified login; its suffix is the entry's index (A10)."""

@@ -365,7 +365,10 @@ class Keyspaces:
     def list_page(self, body: bytes, free_bytes: int) -> bytes:
         request = ListRequest.FromString(body)
         response = Catalog(digest=self._digest, free_bytes=free_bytes, index=self.context.dispatched_index)
-        response.total = len(self.named)
+        response.total, users = len(self.named), self.default.users
+        if request.HasField("known_identities") and request.known_identities != users.identities_digest:
+            response.identities.CopyFrom(users.identities)
+            response.identities_digest = users.identities_digest
         if not request.HasField("known_digest") or request.known_digest != self._digest:
             if request.changes_only and request.HasField("known_digest") and not request.names:
                 response.changed_names.extend(self._names_changed_since(request.known_digest))

@@ -22,6 +22,7 @@ from kvorum.node.apply.mvcc.rows import MARK_BYTES
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.links import ops
 from kvorum.node.links.requests import REJECTIONS
+from kvorum.pb.identity_pb2 import StoredRole, StoredUser
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.operator_pb2 import (
     CatalogEntry,
@@ -247,7 +248,10 @@ def _is_one_large_revision(changes: Changes) -> bool:
 
 
 def _check_users(users: Users) -> None:
-    """Raises ApiError and UnicodeDecodeError."""
+    """Raises ApiError, DecodeError and UnicodeDecodeError."""
     require(users.revision < catalog.MAX_NUMBER, "the auth revision is too large")
+    for kind, messages in ((StoredUser, users.users), (StoredRole, users.roles)):
+        for message in messages:
+            kind.FromString(message.SerializeToString())  # it has further fields, which may be malformed
     names = [*(user.name for user in users.users), *(role.name for role in users.roles)]
     require(all(name.decode() for name in names), "a user or role has no name")

@@ -31,6 +31,7 @@ from kvorum.node.links import ops
 from kvorum.node.links.frames import ENTRY_HEADER, HEADER_BYTES, Process
 from kvorum.node.links.requests import (
     AUTHENTICATED,
+    HAS_FORWARDED_USER,
     IN_KEYSPACE,
     INTERNAL_USER,
     MORE,
@@ -53,6 +54,8 @@ APPLY: Final = int(Process.APPLY)
 """Plain ints, because they are compared for every request or batch."""
 
 WRITES_V2: Final = ops.having(ops.WRITES_V2)
+_FORWARDED_FLAGS: Final = AUTHENTICATED | HAS_FORWARDED_USER
+
 GENERAL_OPS: Final = ops.having(ops.CHANGES_CHECKS | ops.CHANGES_CATALOG) | {Op.COMPACT, Op.PUBLISH}
 """These need more than the fast path does."""
 
@@ -238,7 +241,7 @@ class StateMachine:
         outcome: Reply | Status
         while offset < end and cost <= SLICE_BYTES:
             length, op, flags, user_bytes = _unpack_record(data, offset)
-            if flags > AUTHENTICATED or op in GENERAL_OPS:
+            if (flags > AUTHENTICATED and flags != _FORWARDED_FLAGS) or op in GENERAL_OPS:
                 break
             offset += _RECORD_BYTES
             caller = INTERNAL_USER if is_internal else data[offset : offset + user_bytes] if user_bytes else b""
@@ -300,7 +303,7 @@ class StateMachine:
         try:
             if request.progress:
                 return self.context.timed(op, partial(keyspace.resume, op, progress=request.progress))(body)
-            if flags > AUTHENTICATED:
+            if flags > AUTHENTICATED and flags != _FORWARDED_FLAGS:
                 assert flags & ~AUTHENTICATED == IN_KEYSPACE, (
                     f"a record has flags {flags}, which this release does not know"
                 )

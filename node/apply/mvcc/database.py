@@ -36,7 +36,7 @@ from kvorum.node.apply.mvcc.blob_index import BlobIndex
 from kvorum.node.apply.mvcc.engine import MIB, check_space, listed_blob_files, margin_bytes, open_rocksdb
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.iterators import Seeker, overlay
-from kvorum.node.apply.mvcc.rows import BASE_FORMAT, CURSOR
+from kvorum.node.apply.mvcc.rows import BASE_FORMAT, CURSOR, V2, V2_END
 
 ROWS_END: Final = b"\xff"
 """Greater than every row of every table."""
@@ -47,7 +47,8 @@ CATALOG_FORMAT: Final = 4
 KEYSPACES_FORMAT: Final = 5
 V2_FORMAT: Final = 6
 PARKED_FORMAT: Final = 7
-FORMAT: Final = PARKED_FORMAT
+IDENTITIES_FORMAT: Final = 8
+FORMAT: Final = IDENTITIES_FORMAT
 """The newest supported store format. 1: keys, leases, members, alarms; 2: adds users and roles; 3: stores large values
 once, in blob files; 4: adds the catalog entry of a replicated keyspace; 5: adds named keyspaces; 6: adds the v2
 tree; 7: holds parked requests, and returns to its earlier format when they are complete.
@@ -206,6 +207,11 @@ class Database:
         """Raises the format with the pending batch. After the commit, earlier releases cannot open the store."""
         assert number <= FORMAT
         self.format = max(self.format, number)
+
+    @property
+    def has_v2_rows(self) -> bool:
+        """A later format than that of the v2 tree does not imply one."""
+        return self.format >= V2_FORMAT and any(self.scan_committed(V2, V2_END))
 
     # --- reading -----------------------------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.lessor import CHECKPOINT_TABLE, LEASE_TABLE
 from kvorum.node.apply.machine.named import CREATED, LIVE, keyspace_row, stored_ids
 from kvorum.node.apply.mvcc.compaction import Compaction
-from kvorum.node.apply.mvcc.database import V2_FORMAT, Database
+from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase
 from kvorum.node.apply.mvcc.rows import HISTORY, V2, V2_END, history_lower_bound
 from kvorum.node.datadir import FILE_MODE
@@ -81,7 +81,7 @@ def cluster_buckets(database: Database, term: int = 0) -> Iterator[Bucket]:
             database.get(CREATED) or b"", database.get(catalog.ROW) or b"", complete, database.get(origin.ROW) or b""
         ),
         lambda keyspace_id: _keyspace_rows(views[keyspace_id]),
-        _v2_rows(database) if database.format >= V2_FORMAT else None,
+        _v2_rows(database) if database.has_v2_rows else None,
     )
 
 

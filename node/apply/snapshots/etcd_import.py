@@ -30,6 +30,7 @@ from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, CHECKPOINT_TABLE, L
 from kvorum.node.apply.machine.named import CREATED, LIVE, keyspace_row
 from kvorum.node.apply.mvcc.database import (
     CATALOG_FORMAT,
+    IDENTITIES_FORMAT,
     KEYSPACES_FORMAT,
     POINTERS_FORMAT,
     Cursor,
@@ -111,6 +112,7 @@ class EtcdImport:
             if part._catalog_entry().id != keyspace_id:
                 raise CorruptFile(f"keyspace {keyspace_id:x} has no catalog entry")
             part._import(0, (), Cursor())
+            database.require_format(part._database.format)
             database.pending[keyspace_row(keyspace_id)] = LIVE
 
     @cached_property
@@ -156,6 +158,8 @@ class EtcdImport:
         for key, lease_id in self._attached.items():
             pending[ATTACHED_TABLE + lease_id.to_bytes(8, "big", signed=True) + key] = b""
         pending.update(self._read_users())
+        if auth_rows.IDENTITIES in pending:
+            database.require_format(IDENTITIES_FORMAT)
         pending.update(extra_rows)
         database.commit(Position(cursor, self._revision, self._row_bytes))
 

@@ -17,11 +17,11 @@ _BATCH_BYTES = 1 << 20
 
 def restore_tree(rows: Iterable[tuple[bytes, bytes]], database: Database, bump: int) -> None:
     """Writes a bucket's rows, and adds `bump` to the index, as to the v3 revision. Raises CorruptFile."""
-    batch, size_bytes = [], 0
+    batch, size_bytes, has_rows = [], 0, False
     try:
         for key, value in rows:
             database.require_format(V2_FORMAT)
-            row = V2 + key
+            row, has_rows = V2 + key, True
             if row.startswith(NODES):
                 unpack_node(value)
             batch.append((row, value))
@@ -29,7 +29,7 @@ def restore_tree(rows: Iterable[tuple[bytes, bytes]], database: Database, bump: 
             if size_bytes >= _BATCH_BYTES:
                 database.write_unbatched(batch)
                 batch, size_bytes = [], 0
-        if database.format >= V2_FORMAT:
+        if has_rows:
             database.write_unbatched(batch)
             if database.get(STATE) is None:
                 raise CorruptFile("the v2 tree has no index")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import ssl
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -16,12 +16,13 @@ from kvorum.base.upstream.endpoints import Endpoints, parse_endpoint
 from kvorum.base.upstream.upstream import DialOptions, Upstream, encode_metadata
 from kvorum.base.wire import tls
 from kvorum.base.wire.limits import ClientLimits
+from kvorum.errors import Code, Status
 from kvorum.node.config import Config
 from kvorum.node.front.console.cluster import REPORT, ReportDone, parse_report_response
 
 TIMEOUT_S: Final = 1.5
-MAX_REPORT_BYTES: Final = 1 << 20
-"""Maximum report size. Thirty minutes of samples take 40 KiB."""
+MAX_REPORT_BYTES: Final = 4 << 20
+"""Thirty minutes of samples take 40 KiB, and the clients of a front or proxy worker 20 KiB."""
 
 NULL_LOGGER: Final = Logger((), Level.FATAL, LogFormat.JSON)
 """Raft already logs unreachable members, and an open console would repeat that."""
@@ -35,6 +36,24 @@ class MemberClients:
         self._closing: set[asyncio.Task[None]] = set()
 
     def request_report(self, urls: Sequence[str], since: float, token: str, on_done: ReportDone) -> None:
+        def parse(result: bytes | Status) -> None:
+            on_done(
+                parse_report_response(*result, b"")
+                if isinstance(result, Status)
+                else parse_report_response(0, "", result)
+            )
+
+        self.call(urls, REPORT, orjson.dumps(since), token, TIMEOUT_S, parse)
+
+    def call(
+        self,
+        urls: Sequence[str],
+        path: str,
+        request: bytes,
+        token: str,
+        timeout_s: float,
+        on_done: Callable[[bytes | Status], None],
+    ) -> None:
         key = tuple(urls)
         upstream = self._upstreams.get(key)
         if upstream is None:
@@ -42,15 +61,15 @@ class MemberClients:
                 endpoints = Endpoints([parse_endpoint(url) for url in urls], random.choice)
                 upstream = Upstream(endpoints, self._dial_options(), NULL_LOGGER)
             except (ValueError, tls.UnusableFile) as error:
-                on_done(str(error))
+                on_done(Status(Code.UNKNOWN, str(error)))
                 return
             self._upstreams[key] = upstream
         upstream.call(
-            REPORT,
-            orjson.dumps(since),
-            lambda code, text, message: on_done(parse_report_response(code, text, message)),
+            path,
+            request,
+            lambda code, text, message: on_done(Status(code, text) if code else message),
             encode_metadata({"authorization": (token,)}) if token else None,
-            TIMEOUT_S,
+            timeout_s,
         )
 
     def close_except(self, keep: Sequence[Sequence[str]]) -> None:

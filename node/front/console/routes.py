@@ -29,6 +29,7 @@ class Console:
         self._cluster = cluster
         self._authorize = authorize
         self.json_api: Callable[[Request], None] = Request.not_found
+        self.serve_clients: Callable[[Request], None] = Request.not_found
         self.keyspace_api: Callable[[Request], None] = Request.not_found
 
     def serve(self, request: Request) -> None:
@@ -46,6 +47,8 @@ class Console:
             pass
         elif request.path == f"{API}/cluster":
             self._serve_cluster(request)
+        elif request.path == f"{API}/clients":
+            self.serve_clients(request)
         elif request.path == f"{API}/keyspaces":
             self._serve_keyspaces(request)
         else:

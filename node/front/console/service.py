@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import orjson
 
@@ -36,6 +36,9 @@ from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.pb.rpc_pb2 import Member as MemberMessage
 from kvorum.pb.rpc_pb2 import MemberListResponse
 
+if TYPE_CHECKING:
+    from kvorum.node.front.console.member_clients import MemberClients
+
 
 class ConsoleService:
     """A member's console backend. `pages` serves browsers, and `unary` serves other members."""
@@ -46,11 +49,9 @@ class ConsoleService:
         expiries = CertificateExpiries(view.tls_files(), SideThread(asyncio.get_running_loop()).run, member.calls.now)
         self._reporter = Reporter(member.member_id, config.name, view.gather_states, expiries.latest)
         self._config = config
-        self._member_clients: Any = None
+        self._member_clients: MemberClients | None = None
         self.pages = Console(
-            ClusterView(
-                member.member_id, self._list_members, self._reporter.report, self, member.calls.now, call_later
-            ),
+            ClusterView(member.member_id, self.list_members, self._reporter.report, self, member.calls.now, call_later),
             self._authorize,
             lambda request: serve_keyspaces(member, view, request),
         )
@@ -70,7 +71,7 @@ class ConsoleService:
         self._reporter.sample(time.time())
         self._call_later(INTERVAL_S, self._sample_periodically)
 
-    def _list_members(self, on_done: Callable[[Sequence[MemberMessage] | None], None]) -> None:
+    def list_members(self, on_done: Callable[[Sequence[MemberMessage] | None], None]) -> None:
         def on_result(result: bytes | Status) -> None:
             on_done(None if isinstance(result, Status) else MemberListResponse.FromString(result).members)
 
@@ -93,12 +94,16 @@ class ConsoleService:
 
     # MemberTransport. The client is imported only when the console is first opened.
 
-    def request_report(self, urls: Sequence[str], since: float, token: str, on_done: ReportDone) -> None:
+    @property
+    def member_clients(self) -> MemberClients:
         if self._member_clients is None:
             from kvorum.node.front.console.member_clients import MemberClients
 
             self._member_clients = MemberClients(self._config)
-        self._member_clients.request_report(urls, since, token, on_done)
+        return self._member_clients
+
+    def request_report(self, urls: Sequence[str], since: float, token: str, on_done: ReportDone) -> None:
+        self.member_clients.request_report(urls, since, token, on_done)
 
     def close_except(self, keep: Sequence[Sequence[str]]) -> None:
         if self._member_clients is not None:

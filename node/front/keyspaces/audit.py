@@ -33,7 +33,8 @@ _ACTIONS: Final = {
     ChangeRequest.REPLACE: "restore",
     ChangeRequest.FORCE: "promote",
 }
-_AUDITED_UNARY: Final = (methods.OPERATOR_CHANGE, methods.OPERATOR_CONFIGURE, methods.USER_CHANGE_PASSWORD)
+_READS: Final = {methods.USAGE: "disk usage", methods.RANGE: "read"}
+_AUDITED_UNARY: Final = (methods.OPERATOR_CHANGE, methods.OPERATOR_CONFIGURE, methods.USER_CHANGE_PASSWORD, *_READS)
 
 
 class OperatorLog:
@@ -100,6 +101,8 @@ class OperatorLog:
 
 def _audit_fields(method: str, message: bytes) -> dict[str, str]:
     """Empty for a request that is not logged."""
+    if method in _READS:
+        return {"request": _READS[method]}
     try:
         if method == methods.USER_CHANGE_PASSWORD:
             user = AuthUserChangePasswordRequest.FromString(message).name

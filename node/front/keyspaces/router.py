@@ -18,7 +18,7 @@ from kvorum.errors import Code, Status
 from kvorum.node.front.keyspaces.operators import CallSource, OperatorAuth, credential_of
 from kvorum.node.front.keyspaces.scope import OPERATOR_STREAMS, OPERATOR_UNARY, Scope
 from kvorum.node.front.keyspaces.scopes import Scopes
-from kvorum.node.front.member import Member
+from kvorum.node.front.member import Member, is_proxy
 from kvorum.server.json_api.call import JsonHead
 
 UNARY: Final = tuple(dict.fromkeys((*methods.UNARY, *OPERATOR_UNARY)))
@@ -69,12 +69,16 @@ class KeyspaceRouter:
         if cached is None:
             return None
         scope, handler = cached
-        if self._member.calls.auth_enabled and not self._operator_auth.is_cached_valid(
-            credential_of(sink, head, scope.is_operator)
-        ):
+        if not self._is_admitted(sink, head, scope.is_operator):
             return None
-        scope.was_used = True
+        scope.was_used, sink.peer.session.keyspace = True, scope.name
         return handler
+
+    def _is_admitted(self, sink: CallSource, head: Head, is_operator: bool) -> bool:
+        """Whether the caller needs no check now. A proxy may relay tenants' calls, but is no operator."""
+        if not self._member.calls.auth_enabled or (not is_operator and is_proxy(self._member, sink)):
+            return True
+        return self._operator_auth.is_cached_valid(credential_of(sink, head, is_operator))
 
     def _resolve(self, sink: CallSource, head: Head, size_bytes: int, on_done: HandlerCallback) -> None:
         keyspace_id, epoch, method = keyspaces.split_path(head.path) or (0, 0, "")
@@ -83,6 +87,8 @@ class KeyspaceRouter:
 
         def on_scope(scope: Scope | Status) -> None:
             self._held_bytes -= size_bytes
+            if isinstance(scope, Scope):
+                sink.peer.session.keyspace = scope.name
             on_done(scope if isinstance(scope, Status) else self._scopes.handler(scope, head.path, method))
 
         def on_checked(status: Status | None) -> None:
@@ -98,8 +104,7 @@ class KeyspaceRouter:
             on_done(errors.REQUEST_TOO_MANY_REQUESTS)
         else:
             self._held_bytes += size_bytes
-            credential = credential_of(sink, head, is_operator)
-            if self._member.calls.auth_enabled and not self._operator_auth.is_cached_valid(credential):
-                self._operator_auth.check(credential, on_checked)
-            else:
+            if self._is_admitted(sink, head, is_operator):
                 on_checked(None)
+            else:
+                self._operator_auth.check(credential_of(sink, head, is_operator), on_checked)

@@ -30,7 +30,10 @@ OPERATOR_UNARY: Final = (
     methods.OPERATOR_CONFIGURE,
     methods.OPERATOR_REPLICATE,
     methods.OPERATOR_HASH_KV,
+    methods.OPERATOR_ENABLE_IDENTITIES,
     methods.USER_CHANGE_PASSWORD,
+    methods.USAGE,
+    methods.RANGE,
 )
 OPERATOR_STREAMS: Final = (methods.OPERATOR_WATCH, methods.OPERATOR_SNAPSHOT)
 

@@ -27,7 +27,9 @@ from kvorum.node.front.member import (
     with_admission,
 )
 from kvorum.node.front.services.kv import parsing, read_handler
+from kvorum.node.links.request_text import request_type
 from kvorum.node.links.requests import LINEARIZABLE, MAX_NAME_BYTES, Op
+from kvorum.pb.identity_pb2 import AddPatternRequest
 from kvorum.pb.rpc_pb2 import (
     AuthDisableRequest,
     AuthEnableRequest,
@@ -117,6 +119,12 @@ def unary_handlers(member: Member, passwords: PasswordHasher) -> dict[str, Unary
         else:
             hash_and_propose(request, Op.USER_ADD, sink, token, caller)
 
+    def add_pattern(sink: Sink, token: int, caller: Caller, message: bytes, request: AddPatternRequest) -> None:
+        if len(request.name.encode()) > MAX_NAME_BYTES:
+            sink.fail(token, *errors.REQUEST_TOO_LARGE)
+        else:
+            propose(Op.USER_ADD_PATTERN, sink, token, caller, message)
+
     def change_password(
         sink: Sink, token: int, caller: Caller, message: bytes, request: AuthUserChangePasswordRequest
     ) -> None:
@@ -134,7 +142,14 @@ def unary_handlers(member: Member, passwords: PasswordHasher) -> dict[str, Unary
         **{name: parsing(request, partial(propose, op)) for name, (request, op) in PROPOSED_METHODS.items()},
         **{name: read_handler(member, *spec) for name, spec in READ_METHODS.items()},
     }
-    return {f"/etcdserverpb.Auth/{name}": with_admission(member, handler) for name, handler in methods.items()}
+    handlers = {f"/etcdserverpb.Auth/{name}": handler for name, handler in methods.items()} | {
+        Op.USER_ADD_PATTERN.spec.rpc: parsing(AddPatternRequest, add_pattern),
+        **{
+            op.spec.rpc: parsing(request_type(op), partial(propose, op))
+            for op in (Op.ROLE_GRANT_PER_USER, Op.ROLE_REVOKE_PER_USER)
+        },
+    }
+    return {path: with_admission(member, handler) for path, handler in handlers.items()}
 
 
 class Authenticator:

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.protocol import methods
+from kvorum.base.protocol.identities import FORWARDED_TOKEN
 from kvorum.base.protocol.relayed_renewals import MAX_TOKEN_BYTES, PER_RENEWAL_TOKEN, encode_error, with_number
 from kvorum.base.timers import CallLater
 from kvorum.base.wire.routes import CancelReason, ReplyStream, Sink
@@ -24,6 +25,7 @@ from kvorum.node.front.member import (
     Handler,
     Member,
     UnaryHandler,
+    is_proxy,
     register_stream,
     resolve_user,
     with_admission,
@@ -39,6 +41,7 @@ from kvorum.pb.rpc_pb2 import (
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
 )
+from kvorum.server.clients.renewals import GrantSink
 
 MAX_TTL_S: Final = 9_000_000_000
 
@@ -80,7 +83,7 @@ def handlers(
             request.ID = random_lease_id()
         if request.TTL < member.limits.min_lease_ttl_s:
             request.TTL = member.limits.min_lease_ttl_s
-        calls.propose(sink, token, Op.LEASE_GRANT, request.SerializeToString(), caller.user)
+        calls.propose(cast(Sink, GrantSink(sink)), token, Op.LEASE_GRANT, request.SerializeToString(), caller.user)
 
     def forwarding_handler(message_type: Any, op: Op) -> Handler:
         def handle(sink: Sink, token: int, caller: Caller, message: bytes, _request: object) -> None:
@@ -200,9 +203,13 @@ class KeepAliveStream(Sink):
         self._relayed[token] = lease_id
         if len(auth_token) > MAX_TOKEN_BYTES:  # no header limit applies, and a lookup would retain it
             self.fail(token, *errors.INVALID_AUTH_TOKEN)
+            return
+        text = auth_token.decode("latin-1")
+        if text.startswith(FORWARDED_TOKEN) and is_proxy(self._member, self._stream):
+            caller = Caller(self.caller.needs_leader, forwarded_name=auth_token[len(FORWARDED_TOKEN) :])
         else:
-            caller = Caller(self.caller.needs_leader, token=auth_token.decode("latin-1").removeprefix(BEARER))
-            self._renew(caller, token, LeaseKeepAliveRequest(ID=lease_id).SerializeToString())
+            caller = Caller(self.caller.needs_leader, token=text.removeprefix(BEARER))
+        self._renew(caller, token, LeaseKeepAliveRequest(ID=lease_id).SerializeToString())
 
     def _may_hold(self, lease_id: int) -> bool:
         """Whether this request repeats the previous one, whose renewal has at least half its TTL left."""
@@ -239,6 +246,9 @@ class KeepAliveStream(Sink):
     def reply(self, token: int, message: bytes) -> None:
         if token < self._newest_served_token:
             self._newest_served_token = token
+        peer = self._stream.peer
+        if not peer.proxy_name:  # such a proxy lists its own clients
+            self._member.renewals.record(self._member.calls.keyspace_id, peer.session, message)
         self._respond(token, message)
 
     def fail(self, token: int, code: int, text: str) -> None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from kvorum import errors
 from kvorum.base.protocol import methods
@@ -19,15 +20,21 @@ from kvorum.pb.operator_pb2 import (
     ChangeRequest,
     CreateRequest,
     DescribeRequest,
+    EnableIdentitiesRequest,
     ListRequest,
     ReplicateRequest,
     ReportBackupRequest,
+    RevokeRequest,
     ShareRequest,
 )
 from kvorum.pb.rpc_pb2 import HashKVRequest
 
+_OWN_CERTIFICATE: Final = Status(
+    errors.Code.FAILED_PRECONDITION, "kvorum: this is the caller's own certificate; revoke it with another one"
+)
 
-def unary_handlers(member: Member) -> dict[str, UnaryHandler]:
+
+def unary_handlers(member: Member, unix_s: Callable[[], float]) -> dict[str, UnaryHandler]:
     """The unary methods of kvorum.Operator by path."""
     calls = member.calls
 
@@ -37,6 +44,13 @@ def unary_handlers(member: Member) -> dict[str, UnaryHandler]:
             calls.propose_addressed(sink, token, op, message)
         else:
             calls.propose(sink, token, op, message, caller.user)
+
+    def revoke(sink: Sink, token: int, caller: Caller, request: RevokeRequest) -> None:
+        if any(entry.digest == sink.peer.certificate for entry in request.certificates):
+            sink.fail(token, *_OWN_CERTIFICATE)
+        else:
+            request.now_s = min(request.now_s, int(unix_s()))  # one clock that is ahead must not delete entries
+            calls.propose(sink, token, Op.REVOKE_CERTIFICATES, request.SerializeToString(), caller.user)
 
     def handle(message_type: Any, op: Op, sink: Sink, token: int, caller: Caller, message: bytes) -> None:
         def read(barrier: bytes | Status = b"") -> None:
@@ -49,6 +63,8 @@ def unary_handlers(member: Member) -> dict[str, UnaryHandler]:
             sink.fail(token, *status)
         elif is_too_large(member.limits, message):
             sink.fail(token, *errors.REQUEST_TOO_LARGE)
+        elif op == Op.REVOKE_CERTIFICATES:
+            revoke(sink, token, caller, RevokeRequest.FromString(message))
         elif op < Op.RANGE:
             propose(op, sink, token, caller, message)
         elif op == Op.SHARE_RATES:
@@ -69,6 +85,8 @@ def unary_handlers(member: Member) -> dict[str, UnaryHandler]:
         methods.OPERATOR_CONFIGURE: (ChangeRequest, Op.CATALOG_CHANGE),
         methods.OPERATOR_SHARE_RATES: (ShareRequest, Op.SHARE_RATES),
         methods.OPERATOR_REPORT_BACKUP: (ReportBackupRequest, Op.REPORT_BACKUP),
+        methods.OPERATOR_REVOKE: (RevokeRequest, Op.REVOKE_CERTIFICATES),
+        methods.OPERATOR_ENABLE_IDENTITIES: (EnableIdentitiesRequest, Op.ENABLE_IDENTITIES),
     }
     return {path: with_admission(member, partial(handle, *row)) for path, row in table.items()}
 

@@ -52,8 +52,8 @@ _UNARY: Final[dict[tuple[str, ...], Callable[[Scope], Mapping[str, Callable[...,
     ("Lease",): _lease_handlers,
     ("Cluster",): lambda scope: {methods.MEMBER_LIST: cluster.member_list_handler(scope.member)},
     ("Maintenance",): lambda scope: maintenance.unary_handlers(scope.member, scope.shared.states),
-    ("Operator",): lambda scope: operator.unary_handlers(scope.member),
-    ("Auth",): _auth_handlers,
+    ("Operator",): lambda scope: operator.unary_handlers(scope.member, scope.shared.runtime.unix_s),
+    ("Auth", "Identity"): _auth_handlers,
     ("Lock", "Election"): lambda scope: scope.locks.unary_handlers(),
 }
 """By the names of gRPC services: the function that builds their unary handlers by path."""

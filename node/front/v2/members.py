@@ -28,6 +28,7 @@ _HEX_ID: Final = re.compile(rb"0*[0-9a-fA-F]{1,16}")
 
 class _Head(NamedTuple):
     metadata: Mapping[str, tuple[str | bytes, ...]]
+    path: str = ""
 
 
 _ANONYMOUS: Final = _Head({})

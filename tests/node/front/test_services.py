@@ -219,15 +219,18 @@ def test_timeout_of_a_numbered_renewal_closes_the_stream_unless_a_later_one_succ
     assert stream.sent[1:] == [with_number(encode_error(12, *errors.TIMEOUT), 2)] * is_overtaken
 
 
+FIRST, SECOND, THIRD, ANSWER, LATE = (LeaseKeepAliveResponse(ID=n).SerializeToString() for n in range(1, 6))
+
+
 def test_l7_l9_keep_alive_responses_keep_request_order() -> None:
     handler, stream = keep_alive(Front())
     for _ in range(3):
         handler.on_message(PING)
-    handler.reply(2, b"third")
-    handler.reply(1, b"second")
+    handler.reply(2, THIRD)
+    handler.reply(1, SECOND)
     assert stream.sent == []
-    handler.reply(0, b"first")
-    assert stream.sent == [b"first", b"second", b"third"]
+    handler.reply(0, FIRST)
+    assert stream.sent == [FIRST, SECOND, THIRD]
 
 
 @pytest.mark.parametrize(
@@ -265,8 +268,8 @@ def test_l10_half_closed_keep_alive_stream_closes_ok_after_last_response() -> No
     handler.on_message(PING)
     handler.on_half_close()
     assert not stream.end_status
-    handler.reply(0, b"answer")
-    assert stream.sent == [b"answer"]
+    handler.reply(0, ANSWER)
+    assert stream.sent == [ANSWER]
     assert stream.end_status == (0, "")
 
 
@@ -275,7 +278,7 @@ def test_keep_alive_stream_pauses_reading_at_pending_limit() -> None:
     for _ in range(MAX_PENDING_KEEP_ALIVES):
         handler.on_message(PING)
     assert not stream.reading
-    handler.reply(0, b"answer")
+    handler.reply(0, ANSWER)
     assert stream.reading
 
 
@@ -283,11 +286,11 @@ def test_keep_alive_responses_are_held_until_stream_is_writable() -> None:
     handler, stream = keep_alive(Front())
     stream.writable = False
     handler.on_message(PING)
-    handler.reply(0, b"answer")
+    handler.reply(0, ANSWER)
     assert stream.sent == []
     stream.writable = True
     handler.on_writable()
-    assert stream.sent == [b"answer"]
+    assert stream.sent == [ANSWER]
 
 
 class LeaderLost:
@@ -312,7 +315,7 @@ def test_wp11_hasleader_streams_close_when_leader_is_lost() -> None:
     assert alive.end_status == ranged.end_status == health_watch.end_status == tuple(errors.NO_LEADER)
     assert world.front.member.leader_streams == world.front.member.streams == {}
     handler.on_message(PING)
-    handler.reply(0, b"late")
+    handler.reply(0, LATE)
     assert alive.sent == []
 
 
@@ -462,6 +465,6 @@ def test_p16_shutdown_closes_each_stream_once() -> None:
         open_stream.stop(errors.STOPPED)
     assert stream.end_status == watching.end_status == tuple(errors.STOPPED)
     handler.on_message(PING)
-    handler.reply(0, b"late")
+    handler.reply(0, LATE)
     assert stream.sent == []
     assert front.member.streams == {}

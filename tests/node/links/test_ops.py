@@ -32,7 +32,7 @@ SETS = {
         """
     ALARM PUBLISH CLUSTER_VERSION MEMBER_ADD MEMBER_REMOVE MEMBER_UPDATE MEMBER_PROMOTE AUTHENTICATE DOWNGRADE
     CATALOG_CHANGE REPLICATE RETIRE_ALL KEYSPACE_CREATE V2_WRITE V2_OVERWRITE KEYSPACE_STAGE KEYSPACE_REPLACE
-    KEYSPACE_PROVISION KEYSPACE_CONFIGURE
+    KEYSPACE_PROVISION KEYSPACE_CONFIGURE ENABLE_IDENTITIES
     MEMBER_LIST HASH HASH_KV DEFRAGMENT AUTH_STATUS PASSWORD TOKEN MAY_READ IS_ROOT IS_USER STREAM_CREDIT
     DOWNGRADE_VALIDATE DESCRIBE LEADER_BARRIER KEYSPACE_LIST ACCESS COMPACTION_HASHES V2_READ SHARE_RATES
     REVISION_EVENTS REPORT_BACKUP
@@ -79,6 +79,7 @@ def test_operation_numbers_are_pinned():
     REVISION_EVENTS=102
     DOWNGRADE_VALIDATE=90 DESCRIBE=91 LEADER_BARRIER=92 KEYSPACE_LIST=93 ACCESS=94 COMPACTION_HASHES=95 V2_READ=96
     KEYSPACE_PROVISION=50 KEYSPACE_CONFIGURE=51 SHARE_RATES=100 USAGE=101 REPORT_BACKUP=110
+    USER_ADD_PATTERN=52 ROLE_GRANT_PER_USER=53 ROLE_REVOKE_PER_USER=54 REVOKE_CERTIFICATES=55 ENABLE_IDENTITIES=56
     """)
 
 
@@ -90,7 +91,8 @@ def test_capabilities_of_operations_are_pinned():
     AUTHENTICATE=auth DOWNGRADE=downgrade LEASE_CHECKPOINT=lease-checkpoint CATALOG_CHANGE=replication
     REPLICATE=replication RETIRE_ALL=replication KEYSPACE_CREATE=keyspaces V2_WRITE=v2 V2_OVERWRITE=v2-overwrite
     KEYSPACE_STAGE=keyspace-restore KEYSPACE_REPLACE=keyspace-restore
-    KEYSPACE_PROVISION=tenants KEYSPACE_CONFIGURE=tenants
+    KEYSPACE_PROVISION=tenants KEYSPACE_CONFIGURE=tenants USER_ADD_PATTERN=identities ROLE_GRANT_PER_USER=identities
+    ROLE_REVOKE_PER_USER=identities REVOKE_CERTIFICATES=identities ENABLE_IDENTITIES=identities
     """)
 
 
@@ -126,6 +128,9 @@ def test_slow_log_methods_are_pinned():
     USER_GET=Auth/UserGet USER_LIST=Auth/UserList ROLE_GET=Auth/RoleGet ROLE_LIST=Auth/RoleList
     DOWNGRADE_VALIDATE=Maintenance/Downgrade DESCRIBE=Operator/Describe KEYSPACE_LIST=Operator/List
     KEYSPACE_PROVISION=Operator/Provision KEYSPACE_CONFIGURE=Operator/Configure REPORT_BACKUP=Operator/ReportBackup
+    USER_ADD_PATTERN=Identity/UserAddPattern ROLE_GRANT_PER_USER=Identity/RoleGrantPerUser
+    ROLE_REVOKE_PER_USER=Identity/RoleRevokePerUser REVOKE_CERTIFICATES=Operator/Revoke
+    ENABLE_IDENTITIES=Operator/EnableIdentities
     USAGE=Storage/Usage
     """)
 
@@ -145,7 +150,9 @@ def test_user_changes_are_pinned():
     USER_DELETE=AuthUserDeleteRequest USER_CHANGE_PASSWORD=AuthUserChangePasswordRequest
     USER_GRANT_ROLE=AuthUserGrantRoleRequest USER_REVOKE_ROLE=AuthUserRevokeRoleRequest ROLE_ADD=AuthRoleAddRequest
     ROLE_DELETE=AuthRoleDeleteRequest ROLE_GRANT_PERMISSION=AuthRoleGrantPermissionRequest
-    ROLE_REVOKE_PERMISSION=AuthRoleRevokePermissionRequest
+    ROLE_REVOKE_PERMISSION=AuthRoleRevokePermissionRequest USER_ADD_PATTERN=AddPatternRequest
+    ROLE_GRANT_PER_USER=GrantPerUserRequest ROLE_REVOKE_PER_USER=RevokePerUserRequest
+    REVOKE_CERTIFICATES=RevokeRequest ENABLE_IDENTITIES=EnableIdentitiesRequest
     """)
 
 
@@ -163,7 +170,10 @@ def test_fields_of_etcd_wal_are_pinned():
 
 def test_requests_that_grow_users_are_pinned():
     found = [op for op, request in keyspace_machine.USER_CHANGES.items() if request in named._GROWS_USERS]
-    assert " ".join(names(found)) == "USER_ADD USER_CHANGE_PASSWORD USER_GRANT_ROLE ROLE_ADD ROLE_GRANT_PERMISSION"
+    assert " ".join(names(found)) == (
+        "USER_ADD USER_CHANGE_PASSWORD USER_GRANT_ROLE ROLE_ADD ROLE_GRANT_PERMISSION "
+        "USER_ADD_PATTERN ROLE_GRANT_PER_USER"
+    )
 
 
 def test_operator_rpcs_are_not_forwarded_and_have_no_json_route():

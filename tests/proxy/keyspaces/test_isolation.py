@@ -13,6 +13,7 @@ from kvorum import Client, errors
 from kvorum.base.protocol import keyspaces, methods
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.identity_pb2 import AddPatternRequest, GrantPerUserRequest, RevokePerUserRequest
 from kvorum.pb.operator_pb2 import CreateRequest, ListRequest
 from kvorum.pb.usage_pb2 import UsageRequest
 from kvorum.server.json_api.routes import METHODS
@@ -59,6 +60,9 @@ SPECIAL = {
     methods.WATCH: rpc.WatchRequest(create_request={"key": b"\0", "range_end": b"\0", "start_revision": 1}),
     methods.TXN: rpc.TxnRequest(success=[{"request_put": {"key": b"k", "prev_kv": True}}]),
     methods.USAGE: UsageRequest(key=b"\0", range_end=b"\0", prefix_bytes=100),
+    methods.USER_ADD_PATTERN: AddPatternRequest(name="k*"),
+    methods.ROLE_GRANT_PER_USER: GrantPerUserRequest(name="k", perm={"key": b"{user}"}),
+    methods.ROLE_REVOKE_PER_USER: RevokePerUserRequest(role="k", key=b"{user}"),
     methods.COMPACT: rpc.CompactionRequest(revision=3),
     methods.ALARM: rpc.AlarmRequest(action="ACTIVATE", memberID=1, alarm="CORRUPT"),
 }

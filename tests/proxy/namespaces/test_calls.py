@@ -7,7 +7,7 @@ import pytest
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 from kvorum.errors import ApiError, Code
-from kvorum.pb import election_pb2, lock_pb2, rpc_pb2, usage_pb2
+from kvorum.pb import election_pb2, identity_pb2, lock_pb2, rpc_pb2, usage_pb2
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.pb.election_pb2 import (
     CampaignRequest,
@@ -75,7 +75,7 @@ def fields_of(message: Descriptor, seen: set[str]) -> Iterator[FieldDescriptor]:
 def test_every_method_that_carries_keys_is_rewritten() -> None:
     """Keys and lock names are the API's bytes fields; a method that has one and is not rewritten would leak."""
     with_bytes = set()
-    for file in (rpc_pb2, lock_pb2, election_pb2, usage_pb2):
+    for file in (rpc_pb2, lock_pb2, election_pb2, usage_pb2, identity_pb2):
         for service in file.DESCRIPTOR.services_by_name.values():
             for method in service.methods:
                 fields = [*fields_of(method.input_type, set()), *fields_of(method.output_type, set())]

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.http2 import hpack
+from kvorum.base.wire.peer import user_agent_of
 from kvorum.errors import Code
 
 _FORBIDDEN: Final = frozenset(
@@ -63,12 +64,14 @@ class Head:
         "route",
         "timeout_s",
         "trailers",
+        "user_agent",
     )
 
     path: str
     """`/package.Service/Method`."""
     metadata: codec.Metadata
     authority: str
+    user_agent: str
     content_length: int | None
     timeout_s: float | None
     """grpc-timeout, from the arrival of the request."""
@@ -88,6 +91,7 @@ class Head:
         head.path = self.path
         head.metadata = self.metadata
         head.authority = self.authority
+        head.user_agent = self.user_agent
         head.content_length = self.content_length
         head.gzip = self.gzip
         head.route = self.route
@@ -125,7 +129,7 @@ def parse_request(fields: list[hpack.Field] | None, routes: Callable[[str], obje
     Errors are returned in the head: `malformed`, or `rejection` with the status that grpc-go uses.
     """
     head = Head.__new__(Head)
-    head.path = head.authority = ""
+    head.path = head.authority = head.user_agent = ""
     head.metadata = codec.NO_METADATA
     head.content_length = head.timeout_s = head.route = head.rejection = head.http = None
     head.gzip = head.malformed = head.trailers = False
@@ -146,6 +150,7 @@ def parse_request(fields: list[hpack.Field] | None, routes: Callable[[str], obje
     if not pseudo:
         head.trailers = not head.malformed
         return head
+    head.user_agent = user_agent_of(regular)
     path = pseudo.get(b":path", b"")
     if head.malformed or b":method" not in pseudo or b":scheme" not in pseudo or not path:
         head.malformed = True

@@ -11,9 +11,10 @@ from kvorum.base.wire.budgets.output import Level
 from kvorum.base.wire.budgets.requests import SMALL_BYTES
 from kvorum.base.wire.budgets.shedding import MIN_CALLS
 from kvorum.base.wire.deadlines import NEAR_DEADLINE_S, SLOTS_PER_S
+from kvorum.base.wire.exchange import respond_denied
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.codec import DEADLINE_TEXT
-from kvorum.base.wire.grpc.head import Head
+from kvorum.base.wire.grpc.head import Head, Rejection
 from kvorum.base.wire.grpc.server_calls import ServerStream, UnaryCall
 from kvorum.base.wire.http2 import frames, hpack
 from kvorum.base.wire.http2.connection import Connection
@@ -34,7 +35,7 @@ from kvorum.base.wire.routes import (
     UnaryHandler,
     UnaryRoute,
 )
-from kvorum.errors import NO_MEMORY_FOR_STREAM, REQUEST_TOO_MANY_REQUESTS, TIMEOUT, Code, undelivered_response
+from kvorum.errors import NO_MEMORY_FOR_STREAM, REQUEST_TOO_MANY_REQUESTS, TIMEOUT, Code, Status, undelivered_response
 
 # Re-exports the types that handlers need.
 __all__ = ["CancelReason", "Route", "ServerConnection", "ServerStream", "StreamHandler", "StreamOpen", "UnaryHandler"]
@@ -65,6 +66,8 @@ limit would delay other tenants by over a slice."""
 
 RETIRE_GRACE_S: Final = 5.0
 """How long the endless streams of a retired connection wait for its other calls."""
+
+DENIED_S: Final = 5.0
 
 OpenStream = UnaryCall | ServerStream | Http2Exchange | DiscardedRequest
 """The kinds of stream that a server's connection has."""
@@ -145,6 +148,26 @@ class ServerConnection(Connection, Sink):
     def reject(self, text: str) -> None:
         """Closes the connection for exceeding a limit."""
         self._fail(ProtocolViolation(ErrorCode.ENHANCE_YOUR_CALM, text))
+
+    def deny(self, status: Status, now: float) -> None:
+        """Fails the open calls and all further ones. A write that may have been applied still gets its response.
+
+        The connection stays open for a while, so that a client that retries needs no handshake for each attempt.
+        """
+        self.peer.session.denial = status
+        self.keepalive.retire_at = min(self.keepalive.retire_at, now + DENIED_S)
+        for stream in list(self.streams.values()):
+            if isinstance(stream, Http2Exchange):
+                stream.abort()
+            elif isinstance(stream, DiscardedRequest):
+                continue
+            elif stream.queued_bytes or stream.tail == b"":
+                self.abort_response(stream, *status)
+            elif isinstance(stream, ServerStream):
+                stream.cancel(*status, CancelReason.DENIED)
+            elif not (stream.route.is_write and stream.remote_closed and stream.id not in self.windows.waiting):
+                self.fail(stream.id, *status)
+                stream.notify_cancelled()
 
     def reply(self, stream_id: int, message: bytes) -> bool:
         """Completes a unary call with OK and this message; False if the call is already closed."""
@@ -491,12 +514,15 @@ class ServerConnection(Connection, Sink):
         if stream_id <= self.last_stream_id or not stream_id & 1:
             self._on_trailers(stream_id, head, end_stream)
             return end
+        session = self.peer.session
+        if not self.last_stream_id:
+            session.user_agent = head.user_agent
         self.last_stream_id = stream_id
         if head.content_length is not None:
             self._bodies.remaining_bytes[stream_id] = head.content_length
             if not self._matches_length(stream_id, 0, end_stream):
                 return end
-        route = head.route
+        route = None if session.denial else head.route
         if route is None or len(self.streams) >= self.shared.max_streams or self.keepalive.final_stream_id is not None:
             self._on_unrouted_request(stream_id, head, end_stream)
         elif self.queued_bytes and self._has_too_much_unread():
@@ -601,6 +627,7 @@ class ServerConnection(Connection, Sink):
         if len(self.streams) >= self.shared.max_streams:
             self._reject_stream(stream_id)
             return
+        denial = self.peer.session.denial
         if head.http is not None and self.shared.http is not None:
             budgets = self.shared.budgets
             is_busy = len(self.streams) > BUSY_STREAMS
@@ -612,9 +639,12 @@ class ServerConnection(Connection, Sink):
             exchange = Http2Exchange(self, stream_id, head.http)
             exchange.remote_closed = end_stream
             self.streams[stream_id] = exchange
-            self.shared.http.handle(exchange)
+            if denial is None:
+                self.shared.http.handle(exchange)
+            else:
+                respond_denied(exchange, denial)
             return
-        rejection = head.rejection
+        rejection = head.rejection or (denial and Rejection(*denial))
         assert rejection is not None
         block = self._take_first_block() + hpack.encode_stateless(
             [

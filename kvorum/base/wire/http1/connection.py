@@ -13,13 +13,15 @@ from typing import Protocol
 import h11
 
 from kvorum.base.wire.dates import http_date
+from kvorum.base.wire.exchange import respond_denied
 from kvorum.base.wire.http1 import simple
 from kvorum.base.wire.http1.exchange import Http1Exchange as Http1Exchange
 from kvorum.base.wire.http1.simple import REASONS, Headers
 from kvorum.base.wire.limits import ServerLimits
-from kvorum.base.wire.peer import Peer
+from kvorum.base.wire.peer import Peer, user_agent_of
 from kvorum.base.wire.transport.linger import Linger
 from kvorum.base.wire.transport.socket_transport import SocketTransport
+from kvorum.errors import Status
 
 _WRITE_HIGH = 32 * 1024  # small, because each of many stalled watches keeps this much; the kernel buffers more
 _WRITE_LOW = 8 * 1024
@@ -66,7 +68,7 @@ class Http1Connection(asyncio.Protocol):
         self._time = self._loop.time
         self._waiting_since = accepted_at
         """The time of the client's last activity, while the server is waiting for it."""
-        self._is_first_request = True
+        self.calls = 0
         self._out: list[bytes] = []
         self._out_bytes = 0
         self._flush_scheduled = False
@@ -88,10 +90,8 @@ class Http1Connection(asyncio.Protocol):
         if is_idle and len(data) <= self._limits.http1_body_bytes:
             request = simple.parse(data, self._limits.http1_header_bytes)
             if request is not None:
-                self._is_first_request = False
                 self._is_simple, self._simple_body = True, request.body
-                self._exchange = Http1Exchange(self, *request)
-                self._handler.handle(self._exchange)
+                self._handle(Http1Exchange(self, *request))
                 return
         self._is_h11_idle = False
         if self._waits_for_body():
@@ -147,7 +147,7 @@ class Http1Connection(asyncio.Protocol):
         if self._exchange is not None and not self._waits_for_body():
             return
         limits = self._limits
-        timeout_s = limits.preface_timeout_s if self._is_first_request else limits.http1_idle_timeout_s
+        timeout_s = limits.http1_idle_timeout_s if self.calls else limits.preface_timeout_s
         if now - self._waiting_since <= timeout_s:
             return
         if self._exchange is not None or self._linger.is_over(self._transport, now):
@@ -167,6 +167,19 @@ class Http1Connection(asyncio.Protocol):
 
     def abort(self) -> None:
         self._transport.abort()
+
+    def deny(self, status: Status) -> None:
+        """Rejects all further requests. An open response cannot change its status, so it is aborted."""
+        self.peer.session.denial = status
+        if self._exchange is not None or self._upgraded_protocol is not None:
+            self.abort()
+
+    @property
+    def transport(self) -> asyncio.Transport:
+        return self._transport
+
+    unsent_bytes = 0
+    """Besides those in the transport."""
 
     # From the exchange.
 
@@ -277,6 +290,16 @@ class Http1Connection(asyncio.Protocol):
 
     # Internals.
 
+    def _handle(self, exchange: Http1Exchange) -> None:
+        self._exchange, session = exchange, self.peer.session
+        if not self.calls:
+            session.user_agent = user_agent_of(exchange.headers)
+        self.calls += 1
+        if session.denial is None:
+            self._handler.handle(exchange)
+        else:
+            respond_denied(exchange, session.denial)
+
     def _is_body_incomplete(self) -> bool:
         return self._h11.their_state is h11.SEND_BODY
 
@@ -348,11 +371,10 @@ class Http1Connection(asyncio.Protocol):
             return False  # h11 would reject any input after the last request, and so interrupt its response
         event = connection.next_event()
         if isinstance(event, h11.Request):
-            self._is_first_request = False
             self._waiting_since = self._time()
-            self._exchange = Http1Exchange(self, event.method, event.target, event.headers)
-            self._unread_bytes = int(self._exchange.header(b"content-length") or 0)  # h11 has validated it
-            self._handler.handle(self._exchange)
+            exchange = Http1Exchange(self, event.method, event.target, event.headers)
+            self._unread_bytes = int(exchange.header(b"content-length") or 0)  # h11 has validated it
+            self._handle(exchange)
         elif isinstance(event, h11.Data):
             self._unread_bytes -= len(event.data)
             if exchange is None:

@@ -138,13 +138,14 @@ def server_context(
     key: Path,
     *,
     client_ca: Path | None = None,
+    tenant_ca: Path | None = None,
     client_auth: bool = False,
     ciphers: str | None = None,
     versions: tuple[str, str | None] = ("TLS1.2", None),
     guard: PeerPolicy = ALLOW_ALL,
 ) -> ssl.SSLContext:
     """A context for a listener. `client_ca` requires client certificates from that CA; `client_auth` without it uses
-    the system CA bundle. `guard` then checks the certificate. `versions` is (minimum, maximum).
+    the system CA bundle. `tenant_ca` adds CAs. `guard` then checks the certificate. `versions` is (minimum, maximum).
 
     Raises UnusableFile, or ssl.SSLError if `ciphers` (OpenSSL syntax, TLS 1.2) selects no cipher.
     """
@@ -154,6 +155,8 @@ def server_context(
         context.verify_mode = ssl.CERT_REQUIRED
     if client_ca is not None:
         load_ca_bundle(context, client_ca)
+        if tenant_ca is not None:
+            load_ca_bundle(context, tenant_ca)
     elif client_auth:
         context.load_default_certs(ssl.Purpose.CLIENT_AUTH)
     _apply_ciphers_and_versions(context, ciphers, versions)

@@ -2,16 +2,28 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any, Final
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
+from kvorum.base.protocol import methods
+from kvorum.base.protocol.identities import pattern_error, template_error
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.base.quoting import quoted
+from kvorum.client import api
 from kvorum.ctl.session import Session, argument_bytes
 from kvorum.ctl.text.printers import fields_header, format_bool
 from kvorum.ctl.text.stdin import prompt_password, read_line
 from kvorum.errors import ROOT_ROLE_NOT_EXIST, USER_EMPTY
 from kvorum.pb.auth_pb2 import Permission, UserAddOptions
+from kvorum.pb.identity_pb2 import (
+    AddPatternRequest,
+    GrantPerUserRequest,
+    RevokePerUserRequest,
+    RoleGetResponse,
+    UserDeleteResponse,
+    UserGetResponse,
+)
 from kvorum.pb.rpc_pb2 import (
     AuthDisableRequest,
     AuthEnableRequest,
@@ -20,12 +32,15 @@ from kvorum.pb.rpc_pb2 import (
     AuthRoleGetRequest,
     AuthRoleGetResponse,
     AuthRoleGrantPermissionRequest,
+    AuthRoleGrantPermissionResponse,
     AuthRoleListRequest,
     AuthRoleListResponse,
     AuthRoleRevokePermissionRequest,
+    AuthRoleRevokePermissionResponse,
     AuthStatusRequest,
     AuthStatusResponse,
     AuthUserAddRequest,
+    AuthUserAddResponse,
     AuthUserChangePasswordRequest,
     AuthUserDeleteRequest,
     AuthUserGetRequest,
@@ -39,10 +54,28 @@ from kvorum.pb.rpc_pb2 import (
 _KINDS: Final = {"read": Permission.READ, "write": Permission.WRITE, "readwrite": Permission.READWRITE}
 
 
-def _send_and_print(invocation: Invocation, request: Any, success_text: str) -> None:
+_IDENTITY_METHODS: Final[dict[type, Any]] = {
+    AddPatternRequest: api.Method(methods.USER_ADD_PATTERN, AddPatternRequest, AuthUserAddResponse),
+    GrantPerUserRequest: api.Method(methods.ROLE_GRANT_PER_USER, GrantPerUserRequest, AuthRoleGrantPermissionResponse),
+    RevokePerUserRequest: api.Method(
+        methods.ROLE_REVOKE_PER_USER, RevokePerUserRequest, AuthRoleRevokePermissionResponse
+    ),
+}
+
+
+def _send_and_print(invocation: Invocation, request: Any, success_text: str) -> Any:
+    """Returns the response."""
     session = Session(invocation)
-    reply = session.call(request)
+    try:
+        reply = session.call(request, method=_IDENTITY_METHODS.get(type(request)))
+    except CommandFailed as error:
+        if "unknown service kvorum.Identity" in error.text:
+            raise CommandFailed(
+                "--pattern and --per-user require members and proxies of kvorum 0.21.0 or later"
+            ) from None
+        raise
     session.show(reply, lambda: success_text + "\n")
+    return reply
 
 
 # Users.
@@ -62,6 +95,13 @@ def read_new_password(invocation: Invocation, name: str) -> str:
 
 def user_add(invocation: Invocation) -> None:
     (name,) = invocation.require_arguments(1, "user add command requires user name as its argument")
+    if invocation.flags["pattern"]:
+        if invocation.flags["new-user-password"]:
+            raise CommandFailed("a pattern has no password", EXIT_BAD_ARGUMENTS)
+        if error := pattern_error(name):
+            raise CommandFailed(error, EXIT_BAD_ARGUMENTS)
+        _send_and_print(invocation, AddPatternRequest(name=name), f"Pattern {name} created")
+        return
     password = ""
     options = UserAddOptions(no_password=invocation.flags["no-password"])
     if invocation.flags["new-user-password"]:
@@ -79,7 +119,10 @@ def user_add(invocation: Invocation) -> None:
 
 def user_delete(invocation: Invocation) -> None:
     (name,) = invocation.require_arguments(1, "user delete command requires user name as its argument")
-    _send_and_print(invocation, AuthUserDeleteRequest(name=name), f"User {name} deleted")
+    reply = _send_and_print(invocation, AuthUserDeleteRequest(name=name), f"User {name} deleted")
+    if pattern := UserDeleteResponse.FromString(reply.SerializeToString()).pattern:
+        text = f"the pattern {quoted(pattern)} still admits a certificate with the name {quoted(name)}"
+        print(f"Warning: {text}. To cut it off, run `kvorumctl certificate revoke`.", file=sys.stderr)
 
 
 def user_password(invocation: Invocation) -> None:
@@ -115,10 +158,13 @@ def user_get(invocation: Invocation) -> None:
     (name,) = invocation.require_arguments(1, "user get command requires user name as its argument")
     session = Session(invocation)
     reply: AuthUserGetResponse = session.call(AuthUserGetRequest(name=name))
+    is_pattern = UserGetResponse.FromString(reply.SerializeToString()).is_pattern
+    heading = f"{'Pattern' if is_pattern else 'User'}: {name}\n"
     if not invocation.flags["detail"]:
-        session.show(reply, lambda: f"User: {name}\nRoles:{''.join(f' {role}' for role in reply.roles)}\n")
+        text = f"{heading}Roles:{''.join(f' {role}' for role in reply.roles)}\n"
+        session.show(reply, lambda: text, json=UserGetResponse.FromString(reply.SerializeToString()))
         return
-    session.write(f"User: {name}\n")
+    session.write(heading)
     for role in reply.roles:
         session.write("\n")
         _show_role(session, role, session.call(AuthRoleGetRequest(role=role)))
@@ -151,10 +197,17 @@ def role_get(invocation: Invocation) -> None:
 
 
 def _show_role(session: Session, role: str, reply: AuthRoleGetResponse) -> None:
+    extended = RoleGetResponse.FromString(reply.SerializeToString())
+
     def simple() -> bytes:
         lines = [b"Role " + argument_bytes(role)]
         for heading, excluded in ((b"KV Read:", Permission.WRITE), (b"KV Write:", Permission.READ)):
             lines += [heading, *(_format_permission_range(item) for item in reply.perm if item.permType != excluded)]
+            lines += [
+                _format_permission_range(item) + b" (per user)"
+                for item in extended.per_user
+                if item.permType != excluded
+            ]
         return b"\n".join(lines) + b"\n"
 
     def fields() -> str:
@@ -164,7 +217,7 @@ def _show_role(session: Session, role: str, reply: AuthRoleGetResponse) -> None:
             for permission in reply.perm
         )
 
-    session.show(reply, simple, fields=fields)
+    session.show(reply, simple, fields=fields, json=extended)
 
 
 def _format_permission_range(permission: Permission) -> bytes:
@@ -213,7 +266,10 @@ def role_grant(invocation: Invocation) -> None:
     if kind.lower() not in _KINDS:
         raise CommandFailed(f"invalid permission type: {kind}", EXIT_BAD_ARGUMENTS)
     permission = Permission(permType=_KINDS[kind.lower()], key=key, range_end=end)
-    _send_and_print(invocation, AuthRoleGrantPermissionRequest(name=role, perm=permission), f"Role {role} updated")
+    request_type = GrantPerUserRequest if invocation.flags["per-user"] else AuthRoleGrantPermissionRequest
+    if invocation.flags["per-user"] and (error := template_error(key, end)):
+        raise CommandFailed(error, EXIT_BAD_ARGUMENTS)
+    _send_and_print(invocation, request_type(name=role, perm=permission), f"Role {role} updated")
 
 
 def role_revoke(invocation: Invocation) -> None:
@@ -228,7 +284,8 @@ def role_revoke(invocation: Invocation) -> None:
         subject = f"range [{key_text}, <open ended>"
     else:
         subject = f"range [{key_text}, {end_text})"
-    request = AuthRoleRevokePermissionRequest(role=role, key=key, range_end=end)
+    request_type = RevokePerUserRequest if invocation.flags["per-user"] else AuthRoleRevokePermissionRequest
+    request = request_type(role=role, key=key, range_end=end)
     _send_and_print(invocation, request, f"Permission of {subject} is revoked from role {role}")
 
 

@@ -14,10 +14,12 @@ from kvorum.base.cli.tables import format_size
 from kvorum.base.cli.terminal import format_columns
 from kvorum.ctl.session import Session
 from kvorum.ctl.subcommands.cluster.survey import MISSING_METRICS, Survey, survey
+from kvorum.server.audit.text import escape
 from kvorum.server.status.facts import Facts
 from kvorum.server.status.summary import Cluster, format_age
 
 HEADINGS: Final = ("member", "ID", "endpoint", "role", "lag", "release", "fsync", "quota use")
+PROXY_HEADINGS: Final = ("proxy", "address", "release", "clients", "certificate expires", "health")
 
 
 def status(invocation: Invocation) -> int:
@@ -55,6 +57,8 @@ def _find_member(found: Survey, name: str) -> Facts:
 
 def format_summary(summary: dict[str, Any], width: int, session: Session) -> str:
     table = format_columns(HEADINGS, [_row(member) for member in summary["members"]], width, session.style.colours)
+    if proxies := summary.get("proxies"):
+        table += "\n" + format_columns(PROXY_HEADINGS, list(map(_proxy_row, proxies)), width, session.style.colours)
     lines = [summary["headline"]]
     if summary["state"]:  # otherwise no member has responded
         expiry_s, backup = summary["certificates_expire_in_s"], summary["backup"]
@@ -82,6 +86,18 @@ def _row(member: dict[str, Any]) -> tuple[str, ...]:
         "" if member["fsync_ms"] is None else f"{member['fsync_ms']:.1f} ms",
         "" if used is None else f"{used / quota:.0%} of {format_size(quota)}" if quota else format_size(used),
     )
+
+
+def _proxy_row(proxy: dict[str, Any]) -> list[str]:
+    clients = "" if proxy["clients"] is None else str(proxy["clients"])
+    expiry = format_time_left(proxy["certificate_expires_at"])
+    cells = proxy["name"], proxy["address"], proxy["release"], clients, expiry, proxy["health"]
+    return [escape(cell.encode()) for cell in cells]
+
+
+def format_time_left(expires_at: int) -> str:
+    left_s = expires_at - time.time()
+    return f"in {format_age(left_s)}" if left_s > 0 else "expired"
 
 
 def _format_expiry(expiry_s: float) -> str:

@@ -13,15 +13,19 @@ import orjson
 
 from kvorum import AsyncClient, EtcdError, LoginFailed
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
+from kvorum.base.protocol.methods import CLIENTS_LIST
 from kvorum.base.upstream.endpoints import parse_endpoint
 from kvorum.client import api
 from kvorum.ctl.methods import PlainMethod
 from kvorum.ctl.session import LoginRejected, Session, create_client
 from kvorum.ctl.tls_hints import tls_hint
 from kvorum.errors import PERMISSION_DENIED, USER_EMPTY, Code
+from kvorum.pb.clients_pb2 import ClientList, ClientQuery, ServerProcess
 from kvorum.pb.rpc_pb2 import Member, MemberListRequest, StatusRequest, StatusResponse
 from kvorum.server.status.facts import REPORT, Facts
 from kvorum.tools.scrape import Sample, http_context, read_metrics
+
+LIST_CLIENTS: Final = api.Method(CLIENTS_LIST, ClientQuery, ClientList)
 
 DEFAULT_TIMEOUT_S: Final = 5.0
 MAX_URLS: Final = 64
@@ -47,6 +51,7 @@ class Responses:
     read_error: str = ""
     samples: Sequence[Sample] | str = ""
     report: dict[str, Any] = field(default_factory=dict)
+    processes: Sequence[ServerProcess] = ()
 
     @property
     def is_proxy(self) -> bool:
@@ -76,7 +81,7 @@ class Responses:
         facts.is_learner = status.isLearner
         facts.read_error = "" if status.isLearner else self.read_error  # a learner rejects such reads
         facts.release = facts.release or self.report.get("release", "")
-        facts.backup = self.report.get("backup")
+        facts.backup, facts.processes = self.report.get("backup"), self.processes
         facts.add_errors(status.errors)
         return facts
 
@@ -197,6 +202,7 @@ class _Poll:
                 self._get_status(endpoint),
                 self._get_members(endpoint),
                 self._get_report(endpoint),
+                self._get_proxies(endpoint),
             )
         ]
         try:
@@ -245,6 +251,12 @@ class _Poll:
                         self._add(url)
 
         await asyncio.gather(get(False), get(True))
+
+    async def _get_proxies(self, endpoint: Responses) -> None:
+        """etcd and earlier releases know no proxies."""
+        response = await self._call(endpoint, LIST_CLIENTS, ClientQuery(servers_only=True))
+        if isinstance(response, ClientList):
+            endpoint.processes = response.servers
 
     async def _get_report(self, endpoint: Responses) -> None:
         """etcd, and a member without the console, have no report."""

@@ -21,9 +21,10 @@ from kvorum.client import api
 from kvorum.ctl.long_jobs import OUTAGE_S, USAGE, call, read_range
 from kvorum.ctl.session import Session, argument_bytes, create_client, to_command_error
 from kvorum.ctl.subcommands.data.tree import display_name
-from kvorum.errors import Code
+from kvorum.ctl.subcommands.tenants.as_operator import operator_method
+from kvorum.errors import USER_EMPTY, Code
 from kvorum.pb.rpc_pb2 import RangeRequest
-from kvorum.pb.usage_pb2 import UsageRequest
+from kvorum.pb.usage_pb2 import UsageRequest, UsageResponse
 from kvorum.server.audit.text import escape
 
 FIELDS: Final = ("keys", "live_bytes", "history_versions", "history_bytes")
@@ -62,6 +63,18 @@ class Usage:
 
 
 async def _measure(session: Session, usage: Usage) -> None:
+    try:
+        await _measure_as_user(session, usage)
+    except EtcdError as error:
+        if error.message != USER_EMPTY.message or not session.keyspace or session.flags["keyspace-user"]:
+            raise
+        async with create_client(AsyncClient, session.cluster_client_kwargs) as client:  # the operator needs no login
+            await session.log_in(client)
+            with ProgressBar("counting", 0) as progress:
+                await _query_member(client, usage, progress, await operator_method(client, session.keyspace, USAGE))
+
+
+async def _measure_as_user(session: Session, usage: Usage) -> None:
     async with create_client(AsyncClient, session.client_kwargs) as client:
         await session.log_in(client)
         with ProgressBar("counting", 0) as progress:
@@ -70,7 +83,9 @@ async def _measure(session: Session, usage: Usage) -> None:
                 await _read_live_keys(client, user, usage, progress)
 
 
-async def _query_member(client: AsyncClient, usage: Usage, progress: ProgressBar) -> bool:
+async def _query_member(
+    client: AsyncClient, usage: Usage, progress: ProgressBar, method: api.Method[UsageRequest, UsageResponse] = USAGE
+) -> bool:
     """Returns False if the server lacks the method."""
     key, end = usage.range
     request = UsageRequest(
@@ -79,7 +94,7 @@ async def _query_member(client: AsyncClient, usage: Usage, progress: ProgressBar
     is_first = True
     while request.key:
         try:
-            page = await call(client, USAGE, request, 0 if is_first else OUTAGE_S)
+            page = await call(client, method, request, 0 if is_first else OUTAGE_S)
         except EtcdError as error:
             if error.code == Code.UNIMPLEMENTED and is_first:
                 return False

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 from collections.abc import Callable, MutableSequence, Sequence
-from pathlib import Path
 from typing import Any, Final
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.net.urls import is_authority
 from kvorum.base.tenancy.tenant_settings import MAX_WEIGHT, settings_error
-from kvorum.base.wire.tls.guard import certificate_digest
 from kvorum.ctl.subcommands.copying.operator import OperatorContext
 from kvorum.pb.operator_pb2 import RevokedCertificate, Settings
 
 LIMITS: Final = ("requests_per_second", "write_bytes_per_second", "read_bytes_per_second", "watches")
-
-MAX_CERTIFICATE_FILE_BYTES: Final = 1 << 20
 
 
 def settings_from_flags(context: OperatorContext, base: Settings | None = None) -> Settings:
@@ -56,7 +51,8 @@ def settings_from_flags(context: OperatorContext, base: Settings | None = None) 
         for item in matches:
             revoked.remove(item)
     for path in values("revoke-certificate"):
-        if (certificate := read_certificate(path, common_names, context.host.log)) not in revoked:
+        certificate = read_certificate(path, common_names, context.host.log)
+        if all(item.digest != certificate.digest for item in revoked):
             revoked.append(certificate)
     if (error := settings_error(settings)) is not None:
         raise _bad_argument(error)
@@ -79,43 +75,15 @@ def _edit(identities: MutableSequence[str], kind: str, added: Sequence[str], rem
 
 
 def read_certificate(path: str, common_names: Sequence[str], log: Callable[[str], None]) -> RevokedCertificate:
-    """The client certificate in a DER or PEM file. The latter may also hold its key and its CAs."""
-    from cryptography import x509  # a large import
-    from cryptography.hazmat.primitives.serialization import Encoding
+    from kvorum.ctl.certificate_files import read_client_certificate  # a large import
 
-    def common_name(certificate: x509.Certificate) -> str | bytes:
-        attributes = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-        return attributes[-1].value if attributes else ""
-
-    def is_client(certificate: x509.Certificate) -> bool:
-        """`openssl req -x509` marks every certificate as a CA's, and clients can still use it."""
-        return common_name(certificate) in common_names or not any(
-            isinstance(item.value, x509.BasicConstraints) and item.value.ca for item in certificate.extensions
+    entry, mark = read_client_certificate(path, common_names, "--revoke-certificate: ")
+    if entry.name and entry.name not in common_names and mark is None:
+        log(
+            f"Warning: the keyspace does not have the common name {entry.name!r} of {path}. "
+            "Other keyspaces still accept it."
         )
-
-    try:
-        with Path(path).open("rb") as file:
-            data = file.read(MAX_CERTIFICATE_FILE_BYTES)
-        if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # as Windows PowerShell redirects output
-            data = data.decode("utf-16").encode()
-        if b"-----BEGIN" in data:
-            chain = x509.load_pem_x509_certificates(b"\n".join(filter(None, map(bytes.strip, data.splitlines()))))
-        else:
-            chain = [x509.load_der_x509_certificate(data)]
-        leaves = set(filter(is_client, chain))
-    except OSError as error:
-        raise _bad_argument(f"--revoke-certificate: {path}: {error.strerror}") from None
-    except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
-        raise _bad_argument(f"--revoke-certificate: {path} is not a certificate (PEM or DER)") from None
-    if len(leaves) != 1:
-        raise _bad_argument(
-            f"--revoke-certificate: {path} must hold one certificate that is not a CA's, not {len(leaves)}"
-        )
-    (leaf,) = leaves
-    if (name := common_name(leaf)) and name not in common_names:
-        log(f"Warning: the keyspace does not have the common name {name!r} of {path}. Other keyspaces still accept it.")
-    digest = certificate_digest(leaf.public_bytes(Encoding.DER))
-    return RevokedCertificate(digest=digest, serial_number=f"{abs(leaf.serial_number):X}")
+    return RevokedCertificate(digest=entry.digest, serial_number=entry.serial_number)
 
 
 def _bad_argument(text: str) -> CommandFailed:

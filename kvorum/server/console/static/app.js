@@ -9,7 +9,7 @@ const KEYS = [
   ["leases", "Leases"],
 ];
 const PAGES = {
-  member: [["cluster", "Cluster"], ...KEYS, ["users", "Users"], ["catalog", "Keyspaces"]],
+  member: [["cluster", "Cluster"], ...KEYS, ["users", "Users"], ["catalog", "Keyspaces"], ["clients", "Clients"]],
   proxy: [["use", "Proxy"], ...KEYS, ["users", "Users"]],
   tenants: [["use", "Usage"], ...KEYS],
 }[document.documentElement.dataset.served];
@@ -48,7 +48,7 @@ async function route() {
   const { signal } = (leaving = new AbortController());
   if (!knowsTenant) await addUsersPage(signal);
   if (signal.aborted) return;
-  if (name === "cluster" || name === "catalog") api.leaveKeyspace();
+  if (name === "cluster" || name === "catalog" || name === "clients") api.leaveKeyspace();
   const offered = api.keyspace() ? IN_KEYSPACE : pages;
   const page = offered.find(([one]) => one === name) ?? offered[0];
   showScope();

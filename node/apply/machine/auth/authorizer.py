@@ -41,6 +41,13 @@ ROOT_ONLY: Final = (
     *(Op.CATALOG_CHANGE, Op.REPLICATE, Op.RETIRE_ALL, Op.DESCRIBE, Op.LEADER_BARRIER),
     *(Op.KEYSPACE_CREATE, Op.KEYSPACE_STAGE, Op.KEYSPACE_REPLACE, Op.KEYSPACE_LIST, Op.COMPACTION_HASHES),
     *(Op.KEYSPACE_PROVISION, Op.KEYSPACE_CONFIGURE, Op.SHARE_RATES, Op.REPORT_BACKUP),
+    *(
+        Op.USER_ADD_PATTERN,
+        Op.ROLE_GRANT_PER_USER,
+        Op.ROLE_REVOKE_PER_USER,
+        Op.REVOKE_CERTIFICATES,
+        Op.ENABLE_IDENTITIES,
+    ),
 )
 ANY_USER: Final = (Op.LEASE_GRANT, Op.MEMBER_LIST, Op.IS_USER)
 UNCHECKED: Final = (
@@ -217,7 +224,7 @@ class Authorizer:
             self._users.check_root(caller)
 
     def _check_role_get(self, caller: bytes, body: bytes) -> None:
-        if not self._users.has_role(self._users.check_user(caller), AuthRoleGetRequest.FromString(body).role):
+        if not self._users.caller_has_role(caller, AuthRoleGetRequest.FromString(body).role):
             self._users.check_root(caller)
 
 

@@ -8,33 +8,43 @@ from __future__ import annotations
 
 from base64 import b64decode
 from bisect import insort
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
-from typing import Final
+from hashlib import blake2b
+from typing import Any, Final
 
 from google.protobuf.message import Message
 
 from kvorum import errors
+from kvorum.base.protocol.identities import expand_template, pattern_error, template_error
 from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.errors import ApiError, Status
 from kvorum.node.apply.machine.auth.permissions import Permissions
-from kvorum.node.apply.machine.auth.rows import ROLES, STATE, STATE_ROW, USERS, VALID_SINCE
+from kvorum.node.apply.machine.auth.revocations import with_revocations
+from kvorum.node.apply.machine.auth.rows import IDENTITIES, ROLES, STATE, STATE_ROW, USERS, VALID_SINCE
 from kvorum.node.links.requests import MAX_NAME_BYTES, USER, AuthMethod
 from kvorum.pb.auth_pb2 import Permission, Role, User
-from kvorum.pb.operator_pb2 import Users
+from kvorum.pb.identity_pb2 import (
+    AddPatternRequest,
+    GrantPerUserRequest,
+    RevokePerUserRequest,
+    RoleGetResponse,
+    StoredRole,
+    StoredUser,
+    UserGetResponse,
+)
+from kvorum.pb.operator_pb2 import EnableIdentitiesRequest, Identities, RevokeRequest, Users
 from kvorum.pb.rpc_pb2 import (
     AuthDisableRequest,
     AuthEnableRequest,
     AuthRoleAddRequest,
     AuthRoleDeleteRequest,
-    AuthRoleGetResponse,
     AuthRoleGrantPermissionRequest,
     AuthRoleListResponse,
     AuthRoleRevokePermissionRequest,
     AuthUserAddRequest,
     AuthUserChangePasswordRequest,
     AuthUserDeleteRequest,
-    AuthUserGetResponse,
     AuthUserGrantRoleRequest,
     AuthUserListResponse,
     AuthUserRevokeRoleRequest,
@@ -50,11 +60,17 @@ _OBJECT_BYTES: Final = 512
 NO_PASSWORD: Final = Status(errors.Code.UNKNOWN, "auth: authentication failed, password was given for no password user")
 """The login error for a user created without a password (A8)."""
 
+_BY_CERTIFICATE: Final = (AuthMethod.CERTIFICATE, AuthMethod.FORWARDED)
+
 Change = tuple[bytes, bytes | None]
 
 
 class AuthStore:
-    """All users and roles. `revision` grows with each change (A4)."""
+    """All users and roles. `revision` grows with each change (A4).
+
+    Patterns and per-user permissions are fields that earlier releases store without knowing them, as in a replica. They
+    take effect only with `identities`, which only a request that every member supports can set.
+    """
 
     def __init__(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
         self.enabled = False
@@ -62,9 +78,12 @@ class AuthStore:
         """Whether permissions may have an empty key range, as in etcd up to 3.5 (X27)."""
         self.revision = 1
         self._tokens_valid_since = 1  # earlier tokens are invalid
-        self._users: dict[str, User] = {}
+        self._users: dict[str, StoredUser] = {}
         self._user_tokens_valid_since: dict[str, int] = {}  # the same for each user
-        self._roles: dict[str, Role] = {}
+        self._roles: dict[str, StoredRole] = {}
+        self.identities = Identities()
+        self.identities_digest = 0
+        self._pattern_lengths: list[int] | None = None  # of their prefixes, the longest first; None if outdated
         self.permissions_for = lru_cache(MAX_CACHED)(self._compute_permissions)
         """Returns the key permissions of a caller (`pack_user`; empty: anonymous).
 
@@ -78,12 +97,14 @@ class AuthStore:
             if key == STATE:
                 self.revision, self._tokens_valid_since, self.enabled = STATE_ROW.unpack(value)
             elif key.startswith(USERS):
-                user = User.FromString(value[VALID_SINCE.size :])
+                user = StoredUser.FromString(value[VALID_SINCE.size :])
                 name = user.name.decode()
                 self._users[name] = user
                 (self._user_tokens_valid_since[name],) = VALID_SINCE.unpack_from(value)
+            elif key == IDENTITIES:
+                self._store_identities(Identities.FromString(value))
             else:
-                role = Role.FromString(value)
+                role = StoredRole.FromString(value)
                 self._roles[role.name.decode()] = role
         self._change_handlers: dict[type[Message], Callable[..., list[Change]]] = {
             AuthEnableRequest: self._enable,
@@ -97,6 +118,11 @@ class AuthStore:
             AuthRoleDeleteRequest: self._delete_role,
             AuthRoleGrantPermissionRequest: self._grant_permission,
             AuthRoleRevokePermissionRequest: self._revoke_permission,
+            AddPatternRequest: self._add_pattern,
+            GrantPerUserRequest: self._grant_per_user,
+            RevokePerUserRequest: self._revoke_per_user,
+            RevokeRequest: self._revoke_certificates,
+            EnableIdentitiesRequest: lambda _request: self._enable_identities(),
         }
 
     def close(self) -> None:
@@ -112,14 +138,48 @@ class AuthStore:
             return Permissions(True, ())
         if method == AuthMethod.CLAIM and revision < self.revision:
             raise ApiError(errors.AUTH_OLD_REVISION)
-        user = self._users.get(name)
-        if user is None:
+        role_names = self._role_names(name, method)
+        if role_names is None:
             raise ApiError(errors.PERMISSION_DENIED)
-        roles = [self._roles[role] for role in user.roles if role in self._roles]
-        permissions = (permission for role in roles for permission in role.keyPermission)
-        return Permissions(
-            ROOT in user.roles, permissions, has_future_revision=method == AuthMethod.CLAIM and revision > self.revision
-        )
+        roles = [self._roles[role] for role in role_names if role in self._roles]
+        permissions = [permission for role in roles for permission in role.keyPermission]
+        permissions += [
+            Permission(permType=template.permType, key=key_range[0], range_end=key_range[1])
+            for role in roles
+            for template in self._per_user_of(role)
+            if (key_range := expand_template(template.key, template.range_end, caller[USER.size :]))
+        ]
+        has_future_revision = method == AuthMethod.CLAIM and revision > self.revision
+        return Permissions(ROOT in role_names, permissions, has_future_revision=has_future_revision)
+
+    def _role_names(self, name: str, method: int) -> Sequence[str] | None:
+        """The roles of a caller; None if its name has no user and matches no pattern."""
+        user = self._users.get(name)
+        if user is not None and not self._is_pattern(user):
+            return [role for role in user.roles if role != ROOT] if method == AuthMethod.FORWARDED else user.roles
+        if method in _BY_CERTIFICATE and (pattern := self.pattern_for(name)):
+            return [role for role in self._users[pattern].pattern_roles if role != ROOT]
+        return None
+
+    def pattern_for(self, name: str) -> str:
+        """The pattern with the longest prefix of this name, or ""."""
+        if self._pattern_lengths is None:
+            lengths = {len(pattern) - 1 for pattern, user in self._users.items() if self._is_pattern(user)}
+            self._pattern_lengths = sorted(lengths, reverse=True)
+        for length in self._pattern_lengths:
+            user = self._users.get(pattern := name[:length] + "*") if length <= len(name) else None
+            if user is not None and user.is_pattern:
+                return pattern
+        return ""
+
+    def _is_pattern(self, user: StoredUser) -> bool:
+        return user.is_pattern and self.identities.enabled
+
+    def _roles_field(self, user: StoredUser) -> Any:
+        return user.pattern_roles if self._is_pattern(user) else user.roles
+
+    def _per_user_of(self, role: StoredRole) -> Sequence[Permission]:
+        return role.per_user if self.identities.enabled else ()
 
     def check_user(self, caller: bytes) -> str:
         """Returns the caller's name. Raises UserEmpty (A17), InvalidAuthToken (A16), or the token's own error."""
@@ -136,8 +196,15 @@ class AuthStore:
     def check_root(self, caller: bytes) -> None:
         """Raises as `check_user`; UserNotFound; PermissionDenied for all but holders of the role root (A37)."""
         name = self.check_user(caller)
-        if caller[0] != AuthMethod.MEMBER and ROOT not in self._require_user(name).roles:
-            raise ApiError(errors.PERMISSION_DENIED)
+        if caller[0] == AuthMethod.MEMBER:
+            return
+        role_names = self._role_names(name, caller[0])
+        if role_names is None or ROOT not in role_names:
+            raise ApiError(errors.USER_NOT_FOUND if role_names is None else errors.PERMISSION_DENIED)
+
+    def caller_has_role(self, caller: bytes, role: str) -> bool:
+        """Raises as `check_user`."""
+        return role in (self._role_names(self.check_user(caller), caller[0]) or ())
 
     def _is_token_valid(self, name: str, revision: int) -> bool:
         return name in self._users and revision >= max(self._tokens_valid_since, self._user_tokens_valid_since[name])
@@ -158,8 +225,9 @@ class AuthStore:
         if not hashed or self.password_hash(name) != hashed:
             raise ApiError(errors.AUTH_FAILED)
 
-    def roles_of(self, name: str) -> AuthUserGetResponse:
-        return AuthUserGetResponse(roles=self._require_user(name).roles)
+    def roles_of(self, name: str) -> UserGetResponse:
+        user = self._require_user(name)
+        return UserGetResponse(roles=self._roles_field(user), is_pattern=self._is_pattern(user))
 
     def has_user(self, name: str) -> bool:
         return name in self._users
@@ -167,12 +235,12 @@ class AuthStore:
     def has_role(self, name: str, role: str) -> bool:
         return name in self._users and role in self._users[name].roles
 
-    def role_permissions(self, role: str) -> AuthRoleGetResponse:
+    def role_permissions(self, role: str) -> RoleGetResponse:
         """Raises RoleNotFound. The root role, once created, has one permission that covers all keys (A45)."""
         found = self._require_role(role)
         if role == ROOT:
-            return AuthRoleGetResponse(perm=[Permission(permType=Permission.READWRITE, range_end=FROM_KEY)])
-        return AuthRoleGetResponse(perm=found.keyPermission)
+            return RoleGetResponse(perm=[Permission(permType=Permission.READWRITE, range_end=FROM_KEY)])
+        return RoleGetResponse(perm=found.keyPermission, per_user=self._per_user_of(found))
 
     def user_names(self) -> AuthUserListResponse:
         return AuthUserListResponse(users=sorted(self._users, key=str.encode))
@@ -198,9 +266,10 @@ class AuthStore:
         return rows
 
     def export(self) -> Users:
-        users = [self._users[name] for name in sorted(self._users)]
-        roles = [self._roles[name] for name in sorted(self._roles)]
-        return Users(revision=self.revision, enabled=self.enabled, users=users, roles=roles)
+        users = [User.FromString(self._users[name].SerializeToString()) for name in sorted(self._users)]
+        roles = [Role.FromString(self._roles[name].SerializeToString()) for name in sorted(self._roles)]
+        identities = self.identities if self.identities.enabled else None
+        return Users(revision=self.revision, enabled=self.enabled, users=users, roles=roles, identities=identities)
 
     def replace(self, source: Users) -> list[Change]:
         """Takes over the source's users and roles, unless they are older. Tokens survive if the password does."""
@@ -213,8 +282,8 @@ class AuthStore:
             self._tokens_valid_since = source.revision
         self.revision, self.enabled = source.revision, source.enabled
         # Copies: a part of a parsed message would keep all of it in memory.
-        self._users = {user.name.decode(): User.FromString(user.SerializeToString()) for user in source.users}
-        self._roles = {role.name.decode(): Role.FromString(role.SerializeToString()) for role in source.roles}
+        self._users = {user.name.decode(): StoredUser.FromString(user.SerializeToString()) for user in source.users}
+        self._roles = {role.name.decode(): StoredRole.FromString(role.SerializeToString()) for role in source.roles}
         self._user_tokens_valid_since = {
             name: valid_since[name]
             if name in old_users and old_users[name].password == user.password
@@ -223,6 +292,9 @@ class AuthStore:
         }
         rows.update(map(self._user_row, self._users.values()))
         rows.update((ROLES + role.name, role.SerializeToString(deterministic=True)) for role in self._roles.values())
+        if self.identities.enabled and source.identities.enabled:
+            rows.update([self._store_identities(Identities.FromString(source.identities.SerializeToString()))])
+        self._pattern_lengths = None
         self.permissions_for.cache_clear()
         return self._track_sizes([*rows.items(), self._state_row()])
 
@@ -249,7 +321,7 @@ class AuthStore:
             raise ApiError(errors.USER_EMPTY)
         if request.name in self._users:
             raise ApiError(errors.USER_ALREADY_EXIST)
-        user = User(name=request.name.encode(), options=request.options)
+        user = StoredUser(name=request.name.encode(), options=request.options)
         user.options.SetInParent()
         if not request.options.no_password:
             user.password = _decode_password_hash(request.hashedPassword)
@@ -264,7 +336,8 @@ class AuthStore:
         return self._bump_revision((USERS + request.name.encode(), None))
 
     def _change_password(self, request: AuthUserChangePasswordRequest) -> list[Change]:
-        user = User.FromString(self._require_user(request.name).SerializeToString())
+        user = StoredUser.FromString(self._require_user(request.name).SerializeToString())
+        _require_valid("a pattern has no password" if self._is_pattern(user) else None)
         if not user.options.no_password:
             user.password = _decode_password_hash(request.hashedPassword)
         self._user_tokens_valid_since[request.name] = self.revision + 1
@@ -274,9 +347,11 @@ class AuthStore:
         user = self._require_user(request.user)
         if request.role != ROOT:
             self._require_role(request.role)
-        if request.role in user.roles:
+        elif self._is_pattern(user):
+            _require_valid("a pattern cannot have the root role")
+        roles = list(self._roles_field(user))
+        if request.role in roles:
             return []
-        roles = list(user.roles)
         insort(roles, request.role, key=str.encode)
         return self._store_user_roles(user, roles)
 
@@ -284,16 +359,16 @@ class AuthStore:
         if self.enabled and request.name == ROOT and request.role == ROOT:
             raise ApiError(errors.INVALID_AUTH_MGMT)
         user = self._require_user(request.name)
-        if request.role not in user.roles:
+        if request.role not in self._roles_field(user):
             raise ApiError(errors.ROLE_NOT_GRANTED)
-        return self._store_user_roles(user, [role for role in user.roles if role != request.role])
+        return self._store_user_roles(user, [role for role in self._roles_field(user) if role != request.role])
 
     def _add_role(self, request: AuthRoleAddRequest) -> list[Change]:
         if not request.name:
             raise ApiError(errors.ROLE_EMPTY)
         if request.name in self._roles:
             raise ApiError(errors.ROLE_ALREADY_EXIST)
-        return self._store_role(Role(name=request.name.encode()))
+        return self._store_role(StoredRole(name=request.name.encode()))
 
     def _delete_role(self, request: AuthRoleDeleteRequest) -> list[Change]:
         """Also revokes the role from all users (A44)."""
@@ -303,9 +378,9 @@ class AuthStore:
         del self._roles[request.role]
         rows: list[Change] = [(ROLES + request.role.encode(), None)]
         for name, user in self._users.items():
-            if request.role in user.roles:
-                updated = User.FromString(user.SerializeToString())
-                updated.roles.remove(request.role)
+            if request.role in self._roles_field(user):
+                updated = StoredUser.FromString(user.SerializeToString())
+                self._roles_field(updated).remove(request.role)
                 self._users[name] = updated
                 rows.append(self._user_row(updated))
         return self._bump_revision(*rows)
@@ -318,46 +393,79 @@ class AuthStore:
         if is_empty and not self.allows_empty_ranges:
             raise ApiError(errors.INVALID_AUTH_MGMT)
         role = self._require_role(request.name)
-        key_range = (granted.key, granted.range_end)
-        others = [held for held in role.keyPermission if (held.key, held.range_end) != key_range]
-        insort(others, granted, key=lambda permission: permission.key)
-        return self._store_role(Role(name=role.name, keyPermission=others))
+        permissions = _with_permission(role.keyPermission, granted)
+        return self._store_role(StoredRole(name=role.name, keyPermission=permissions, per_user=self._per_user_of(role)))
 
     def _revoke_permission(self, request: AuthRoleRevokePermissionRequest) -> list[Change]:
         role = self._require_role(request.role)
-        key_range = (request.key, request.range_end)
-        remaining = [held for held in role.keyPermission if (held.key, held.range_end) != key_range]
-        if len(remaining) == len(role.keyPermission):
-            raise ApiError(errors.PERMISSION_NOT_GRANTED)
-        return self._store_role(Role(name=role.name, keyPermission=remaining))
+        remaining = _without_permission(role.keyPermission, request.key, request.range_end)
+        return self._store_role(StoredRole(name=role.name, keyPermission=remaining, per_user=self._per_user_of(role)))
+
+    def _add_pattern(self, request: AddPatternRequest) -> list[Change]:
+        _require_valid(pattern_error(request.name))
+        if request.name in self._users:
+            raise ApiError(errors.USER_ALREADY_EXIST)
+        self._user_tokens_valid_since[request.name] = self.revision + 1
+        self._pattern_lengths = None
+        pattern = StoredUser(name=request.name.encode(), options={"no_password": True}, is_pattern=True)
+        return self._enable_identities() + self._store_user(pattern)
+
+    def _grant_per_user(self, request: GrantPerUserRequest) -> list[Change]:
+        _require_valid(template_error(request.perm.key, request.perm.range_end))
+        role = self._require_role(request.name)
+        return self._store_per_user(role, _with_permission(role.per_user, request.perm))
+
+    def _revoke_per_user(self, request: RevokePerUserRequest) -> list[Change]:
+        role = self._require_role(request.role)
+        return self._store_per_user(role, _without_permission(role.per_user, request.key, request.range_end))
+
+    def _store_per_user(self, role: StoredRole, per_user: list[Permission]) -> list[Change]:
+        changed = StoredRole(name=role.name, keyPermission=role.keyPermission, per_user=per_user)
+        return self._enable_identities() + self._store_role(changed)
+
+    def _revoke_certificates(self, request: RevokeRequest) -> list[Change]:
+        """Replicators and backups copy the list when they see a new auth revision."""
+        after = with_revocations(self.identities, request)
+        return [] if after == self.identities else self._bump_revision(self._store_identities(after))
+
+    def _enable_identities(self) -> list[Change]:
+        """It leaves the auth revision alone, because that of a replica must stay its source's."""
+        if self.identities.enabled:
+            return []
+        return [self._store_identities(Identities(enabled=True)), self._state_row()]
 
     # rows
 
-    def _require_user(self, name: str) -> User:
+    def _require_user(self, name: str) -> StoredUser:
         user = self._users.get(name)
         if user is None:
             raise ApiError(errors.USER_NOT_FOUND)
         return user
 
-    def _require_role(self, name: str) -> Role:
+    def _require_role(self, name: str) -> StoredRole:
         role = self._roles.get(name)
         if role is None:
             raise ApiError(errors.ROLE_NOT_FOUND)
         return role
 
-    def _store_user_roles(self, user: User, roles: list[str]) -> list[Change]:
-        changed = User.FromString(user.SerializeToString())
-        del changed.roles[:]
-        changed.roles.extend(roles)
+    def _store_user_roles(self, user: StoredUser, roles: list[str]) -> list[Change]:
+        changed = StoredUser.FromString(user.SerializeToString())
+        self._roles_field(changed)[:] = roles
         return self._store_user(changed)
 
-    def _store_user(self, user: User) -> list[Change]:
+    def _store_user(self, user: StoredUser) -> list[Change]:
         self._users[user.name.decode()] = user
         return self._bump_revision(self._user_row(user))
 
-    def _store_role(self, role: Role) -> list[Change]:
+    def _store_role(self, role: StoredRole) -> list[Change]:
         self._roles[role.name.decode()] = role
         return self._bump_revision((ROLES + role.name, role.SerializeToString(deterministic=True)))
+
+    def _store_identities(self, identities: Identities) -> Change:
+        row = identities.SerializeToString(deterministic=True)
+        self.identities, self._pattern_lengths = identities, None
+        self.identities_digest = int.from_bytes(blake2b(row, digest_size=8).digest())
+        return IDENTITIES, row
 
     def _bump_revision(self, *rows: Change) -> list[Change]:
         self.revision += 1
@@ -366,9 +474,28 @@ class AuthStore:
     def _state_row(self) -> Change:
         return STATE, STATE_ROW.pack(self.revision, self._tokens_valid_since, self.enabled)
 
-    def _user_row(self, user: User) -> Change:
+    def _user_row(self, user: StoredUser) -> Change:
         valid_since = VALID_SINCE.pack(self._user_tokens_valid_since[user.name.decode()])
         return USERS + user.name, valid_since + user.SerializeToString(deterministic=True)
+
+
+def _require_valid(error: str | None) -> None:
+    if error is not None:
+        raise ApiError(Status(errors.Code.INVALID_ARGUMENT, f"kvorum: {error}"))
+
+
+def _with_permission(permissions: Sequence[Permission], granted: Permission) -> list[Permission]:
+    others = [held for held in permissions if (held.key, held.range_end) != (granted.key, granted.range_end)]
+    insort(others, granted, key=lambda permission: permission.key)
+    return others
+
+
+def _without_permission(permissions: Sequence[Permission], key: bytes, range_end: bytes) -> list[Permission]:
+    """Raises PermissionNotGranted."""
+    remaining = [held for held in permissions if (held.key, held.range_end) != (key, range_end)]
+    if len(remaining) == len(permissions):
+        raise ApiError(errors.PERMISSION_NOT_GRANTED)
+    return remaining
 
 
 def _decode_password_hash(text: str) -> bytes:

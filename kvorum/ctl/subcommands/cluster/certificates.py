@@ -1,0 +1,106 @@
+"""`kvorumctl certificate`: revokes a certificate in the cluster, or a tenant's in its keyspace, with which it moves."""
+
+from __future__ import annotations
+
+import json
+import time
+from typing import Any, Final
+
+from kvorum.base.cli.commands import CommandFailed, Invocation
+from kvorum.base.protocol import methods
+from kvorum.base.protocol.identities import EXPIRY_MARGIN_S, TenantMark
+from kvorum.base.tenancy.tenant_settings import settings_error
+from kvorum.client import api
+from kvorum.client.keyspace import LIST
+from kvorum.ctl.certificate_files import read_client_certificate
+from kvorum.ctl.session import Session
+from kvorum.ctl.subcommands.cluster.status import format_time_left
+from kvorum.ctl.subcommands.copying.operator import OperatorContext, operator_command
+from kvorum.pb.operator_pb2 import (
+    Catalog,
+    CatalogEntry,
+    ChangeRequest,
+    IdentitiesResponse,
+    ListRequest,
+    RevokedCertificate,
+    RevokeRequest,
+    Settings,
+)
+from kvorum.server.audit.text import escape
+
+REVOKE: Final = api.Method(methods.OPERATOR_REVOKE, RevokeRequest, IdentitiesResponse)
+
+HEADINGS: Final = ("name", "keyspace", "serial number", "expires")
+
+
+def revoke(invocation: Invocation) -> None:
+    (path,) = invocation.require_arguments(1, "certificate revoke needs one argument: FILE")
+    entry, mark = read_client_certificate(path)
+    if mark is not None:
+        operator_command(lambda context: _revoke_in_keyspace(context, entry, mark))(invocation)
+        return
+    session = _cluster_session(invocation)
+    session.call(RevokeRequest(certificates=[entry], now_s=int(time.time())), method=REVOKE)
+    session.write(json.dumps(_fields(entry, "")) + "\n" if session.format == "json" else _revoked_text(entry))
+
+
+def _cluster_session(invocation: Invocation) -> Session:
+    session = Session(invocation)
+    if session.keyspace:
+        raise CommandFailed("this command concerns the whole cluster: omit --keyspace")
+    return session
+
+
+async def _revoke_in_keyspace(context: OperatorContext, certificate: RevokedCertificate, mark: TenantMark) -> None:
+    copies = await context.keyspaces.copies(mark.keyspace, CatalogEntry.ACTIVE, CatalogEntry.FROZEN)
+    entry = next((copy for copy in copies if copy.lineage == mark.lineage), None)
+    if entry is None or entry.state == CatalogEntry.FROZEN:
+        hint = "Revoke it in the cluster that serves the keyspace, after any move has finished."
+        raise CommandFailed(f'the keyspace "{mark.keyspace}" of this certificate is not active here', hint=hint)
+    settings, cutoff_s = Settings(), time.time() - EXPIRY_MARGIN_S
+    settings.CopyFrom(entry.settings)
+    others = [item for item in entry.settings.revoked_certificates if item.digest != certificate.digest]
+    del settings.revoked_certificates[:]
+    settings.revoked_certificates.extend([*(item for item in others if not 0 < item.expires_s < cutoff_s), certificate])
+    if (error := settings_error(settings)) is not None:
+        raise CommandFailed(error)
+    keyspace = context.keyspaces.open(entry)
+    await keyspace.change(entry, ChangeRequest.UPDATE, lambda current: current.settings == settings, settings=settings)
+    context.show(_revoked_text(certificate), _fields(certificate, mark.keyspace))
+
+
+def _revoked_text(entry: RevokedCertificate) -> str:
+    name = f" of {escape(entry.name.encode())}" if entry.name else ""
+    return f"Revoked the certificate{name} with the serial number {entry.serial_number}\n"
+
+
+def _fields(entry: RevokedCertificate, keyspace: str) -> dict[str, Any]:
+    return {
+        "name": entry.name,
+        "keyspace": keyspace,
+        "serial_number": entry.serial_number,
+        "expires_at": entry.expires_s or None,
+    }
+
+
+def list_revoked(invocation: Invocation) -> None:
+    invocation.require_arguments(0, "certificate list takes no arguments")
+    session = _cluster_session(invocation)
+    page: Catalog = session.call(ListRequest(known_identities=0), method=LIST)
+    entries = [_fields(entry, "") for entry in page.identities.revoked_certificates]
+    while True:
+        for keyspace in (item.entry for item in page.keyspaces):
+            entries += [_fields(entry, keyspace.name) for entry in keyspace.settings.revoked_certificates]
+        if not page.more:
+            break
+        page = session.call(ListRequest(after_id=page.keyspaces[-1].entry.id), method=LIST)
+    entries = [entry for entry in entries if not 0 < (entry["expires_at"] or 0) < time.time()]
+    rows = [
+        [
+            *(escape(entry[name].encode()) for name in ("name", "keyspace", "serial_number")),
+            format_time_left(entry["expires_at"]) if entry["expires_at"] else "",
+        ]
+        for entry in entries
+    ]
+    lines = "".join(", ".join(row) + "\n" for row in rows)
+    session.show(None, lambda: lines, table=(HEADINGS, rows), json={"revoked_certificates": entries})

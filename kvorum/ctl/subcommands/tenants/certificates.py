@@ -1,0 +1,46 @@
+"""Reads from the cluster what `kvorumctl secret issue --tenant` needs."""
+
+from __future__ import annotations
+
+import sys
+from typing import Final
+
+from kvorum import EtcdError
+from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
+from kvorum.base.protocol.identities import TenantMark
+from kvorum.client import api
+from kvorum.client.keyspace import LIST
+from kvorum.ctl.session import Session
+from kvorum.ctl.subcommands.cluster.survey import LIST_CLIENTS
+from kvorum.pb.clients_pb2 import ClientQuery, ServerProcess
+from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ListRequest
+from kvorum.pb.rpc_pb2 import MemberListRequest
+from kvorum.server.clients.merge import UNREACHABLE, summarize_proxies
+
+PROXY_TIMEOUT_S: Final = 2.0
+
+
+def find_tenant(invocation: Invocation) -> tuple[TenantMark, list[str]]:
+    """The mark of the keyspace in --tenant, and the URLs of the running proxies. Raises CommandFailed."""
+    session, name = Session(invocation), invocation.flags["tenant"]
+    if session.keyspace:
+        raise CommandFailed("--tenant names the keyspace: omit --keyspace", EXIT_BAD_ARGUMENTS)
+    catalog: Catalog = session.call(ListRequest(names=[name]), method=LIST)
+    entries = [item.entry for item in catalog.keyspaces]
+    serving = [entry for entry in entries if entry.state in (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)]
+    if not serving:
+        problem = "is not active here" if entries else "does not exist"
+        raise CommandFailed(f'kvorum: keyspace "{name}" {problem}')
+    processes: list[ServerProcess] = []
+    for member in session.call(MemberListRequest(), method=api.MEMBER_LIST).members:
+        for url in member.clientURLs[:1]:
+            try:
+                query = ClientQuery(servers_only=True)
+                processes += session.client.call(LIST_CLIENTS, query, endpoint=url, timeout=PROXY_TIMEOUT_S).servers
+            except (EtcdError, ValueError) as error:
+                print(f"Warning: the endpoints lack the proxies that use {url}: {error}", file=sys.stderr)
+    running = {
+        (proxy["name"], proxy["address"]) for proxy in summarize_proxies(processes) if proxy["health"] != UNREACHABLE
+    }
+    urls = {process.client_url for process in processes if (process.name, process.address) in running}
+    return TenantMark(name, serving[0].lineage), sorted(filter(None, urls))

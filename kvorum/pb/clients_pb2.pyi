@@ -1,0 +1,152 @@
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class ClientQuery(_message.Message):
+    __slots__ = ("id", "order", "limit", "servers_only", "details", "address", "user", "keyspace", "server", "watched_key", "lease", "expires_before_s", "with_proxies")
+    class Order(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        CALLS: _ClassVar[ClientQuery.Order]
+        BYTES: _ClassVar[ClientQuery.Order]
+        LAG: _ClassVar[ClientQuery.Order]
+        UNSENT: _ClassVar[ClientQuery.Order]
+        WATCHES: _ClassVar[ClientQuery.Order]
+        LEASES: _ClassVar[ClientQuery.Order]
+        EXPIRY: _ClassVar[ClientQuery.Order]
+    CALLS: ClientQuery.Order
+    BYTES: ClientQuery.Order
+    LAG: ClientQuery.Order
+    UNSENT: ClientQuery.Order
+    WATCHES: ClientQuery.Order
+    LEASES: ClientQuery.Order
+    EXPIRY: ClientQuery.Order
+    ID_FIELD_NUMBER: _ClassVar[int]
+    ORDER_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    SERVERS_ONLY_FIELD_NUMBER: _ClassVar[int]
+    DETAILS_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    SERVER_FIELD_NUMBER: _ClassVar[int]
+    WATCHED_KEY_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_BEFORE_S_FIELD_NUMBER: _ClassVar[int]
+    WITH_PROXIES_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    order: ClientQuery.Order
+    limit: int
+    servers_only: bool
+    details: bool
+    address: str
+    user: str
+    keyspace: str
+    server: str
+    watched_key: bytes
+    lease: int
+    expires_before_s: int
+    with_proxies: bool
+    def __init__(self, id: _Optional[int] = ..., order: _Optional[_Union[ClientQuery.Order, str]] = ..., limit: _Optional[int] = ..., servers_only: _Optional[bool] = ..., details: _Optional[bool] = ..., address: _Optional[str] = ..., user: _Optional[str] = ..., keyspace: _Optional[str] = ..., server: _Optional[str] = ..., watched_key: _Optional[bytes] = ..., lease: _Optional[int] = ..., expires_before_s: _Optional[int] = ..., with_proxies: _Optional[bool] = ...) -> None: ...
+
+class ClientList(_message.Message):
+    __slots__ = ("servers", "clients")
+    SERVERS_FIELD_NUMBER: _ClassVar[int]
+    CLIENTS_FIELD_NUMBER: _ClassVar[int]
+    servers: _containers.RepeatedCompositeFieldContainer[ServerProcess]
+    clients: _containers.RepeatedCompositeFieldContainer[ClientInfo]
+    def __init__(self, servers: _Optional[_Iterable[_Union[ServerProcess, _Mapping[str, object]]]] = ..., clients: _Optional[_Iterable[_Union[ClientInfo, _Mapping[str, object]]]] = ...) -> None: ...
+
+class ServerProcess(_message.Message):
+    __slots__ = ("name", "address", "index", "count", "release", "connections", "matches", "certificate_expires_s", "problem", "error", "report_age_s", "has_stopped", "client_url")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
+    CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
+    MATCHES_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    REPORT_AGE_S_FIELD_NUMBER: _ClassVar[int]
+    HAS_STOPPED_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_URL_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    address: str
+    index: int
+    count: int
+    release: str
+    connections: int
+    matches: int
+    certificate_expires_s: int
+    problem: str
+    error: str
+    report_age_s: float
+    has_stopped: bool
+    client_url: str
+    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., index: _Optional[int] = ..., count: _Optional[int] = ..., release: _Optional[str] = ..., connections: _Optional[int] = ..., matches: _Optional[int] = ..., certificate_expires_s: _Optional[int] = ..., problem: _Optional[str] = ..., error: _Optional[str] = ..., report_age_s: _Optional[float] = ..., has_stopped: _Optional[bool] = ..., client_url: _Optional[str] = ...) -> None: ...
+
+class ClientInfo(_message.Message):
+    __slots__ = ("server", "server_address", "address", "user", "keyspace", "user_agent", "proxy", "certificate_expires_s", "calls_per_second", "bytes_per_second", "watches", "leases", "unsent_bytes", "lag", "watch_details", "lease_ids")
+    SERVER_FIELD_NUMBER: _ClassVar[int]
+    SERVER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    USER_AGENT_FIELD_NUMBER: _ClassVar[int]
+    PROXY_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _ClassVar[int]
+    CALLS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    WATCHES_FIELD_NUMBER: _ClassVar[int]
+    LEASES_FIELD_NUMBER: _ClassVar[int]
+    UNSENT_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LAG_FIELD_NUMBER: _ClassVar[int]
+    WATCH_DETAILS_FIELD_NUMBER: _ClassVar[int]
+    LEASE_IDS_FIELD_NUMBER: _ClassVar[int]
+    server: str
+    server_address: str
+    address: str
+    user: str
+    keyspace: str
+    user_agent: str
+    proxy: str
+    certificate_expires_s: int
+    calls_per_second: float
+    bytes_per_second: float
+    watches: int
+    leases: int
+    unsent_bytes: int
+    lag: int
+    watch_details: _containers.RepeatedCompositeFieldContainer[WatchInfo]
+    lease_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, server: _Optional[str] = ..., server_address: _Optional[str] = ..., address: _Optional[str] = ..., user: _Optional[str] = ..., keyspace: _Optional[str] = ..., user_agent: _Optional[str] = ..., proxy: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., calls_per_second: _Optional[float] = ..., bytes_per_second: _Optional[float] = ..., watches: _Optional[int] = ..., leases: _Optional[int] = ..., unsent_bytes: _Optional[int] = ..., lag: _Optional[int] = ..., watch_details: _Optional[_Iterable[_Union[WatchInfo, _Mapping[str, object]]]] = ..., lease_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class WatchInfo(_message.Message):
+    __slots__ = ("keyspace", "key", "range_end", "count", "lag")
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    RANGE_END_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    LAG_FIELD_NUMBER: _ClassVar[int]
+    keyspace: str
+    key: bytes
+    range_end: bytes
+    count: int
+    lag: int
+    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ..., count: _Optional[int] = ..., lag: _Optional[int] = ...) -> None: ...
+
+class ProxyReport(_message.Message):
+    __slots__ = ("status", "query_id", "clients")
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    QUERY_ID_FIELD_NUMBER: _ClassVar[int]
+    CLIENTS_FIELD_NUMBER: _ClassVar[int]
+    status: ServerProcess
+    query_id: int
+    clients: _containers.RepeatedCompositeFieldContainer[ClientInfo]
+    def __init__(self, status: _Optional[_Union[ServerProcess, _Mapping[str, object]]] = ..., query_id: _Optional[int] = ..., clients: _Optional[_Iterable[_Union[ClientInfo, _Mapping[str, object]]]] = ...) -> None: ...

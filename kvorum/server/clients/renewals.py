@@ -1,0 +1,62 @@
+"""Remembers which connection has last renewed each lease. It has one entry per lease, however many clients renew it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Hashable, Iterator
+from typing import Final
+
+from kvorum.base.wire.grpc.interceptors import ObservedSink
+from kvorum.base.wire.peer import Session
+from kvorum.base.wire.routes import Sink
+from kvorum.pb.rpc_pb2 import LeaseGrantResponse, LeaseKeepAliveResponse
+
+MAX_ENTRIES: Final = 100_000
+"""Per process, about 20 MiB. Beyond it, the leases that were renewed least recently are not listed."""
+
+MAX_GRANTS: Final = 8
+
+_parse: Final = LeaseKeepAliveResponse.FromString
+
+
+class GrantSink(ObservedSink):
+    """Remembers the lease of a LeaseGrant call in the client's session."""
+
+    __slots__ = ()
+
+    def __init__(self, sink: Sink) -> None:
+        super().__init__(sink, lambda _code, _text: None)
+
+    def reply(self, token: int, message: bytes) -> object:
+        session = self.peer.session
+        session.granted_leases = (LeaseGrantResponse.FromString(message).ID, *session.granted_leases[: MAX_GRANTS - 1])
+        return super().reply(token, message)
+
+
+class Renewals:
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self._now = now
+        self._recent: dict[tuple[Hashable, int], tuple[Session, float]] = {}  # with the end of the TTL
+        self._older: dict[tuple[Hashable, int], tuple[Session, float]] = {}
+        self._older_expire_at = self._recent_expire_at = 0.0
+
+    def record(self, keyspace: Hashable, session: Session, response: bytes) -> None:
+        """Takes a LeaseKeepAliveResponse. Whole generations are dropped once expired, so nothing is ever swept."""
+        renewal, now = _parse(response), self._now()
+        if now >= self._older_expire_at or len(self._recent) >= MAX_ENTRIES // 2:
+            self._older, self._older_expire_at = self._recent, self._recent_expire_at
+            self._recent, self._recent_expire_at = {}, now
+        key, ttl_s = (keyspace, renewal.ID), renewal.TTL
+        self._older.pop(key, None)
+        if ttl_s <= 0:
+            self._recent.pop(key, None)
+            return
+        self._recent[key] = session, now + ttl_s
+        if now + ttl_s > self._recent_expire_at:
+            self._recent_expire_at = now + ttl_s
+
+    def current(self) -> Iterator[tuple[Session, int]]:
+        """The lease IDs that were renewed within their TTL. Renewals may be recorded during the iteration."""
+        now = self._now()
+        for entries in (self._older.copy(), self._recent.copy()):
+            yield from ((session, key[1]) for key, (session, expires_at) in entries.items() if expires_at > now)

@@ -1,0 +1,68 @@
+"""The console's list of proxies and clients, which this member merges from all members."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+import orjson
+from google.protobuf.message import DecodeError
+
+from kvorum.base.protocol.methods import CLIENTS_LIST
+from kvorum.base.wire.exchange import JSON, Request
+from kvorum.errors import Status
+from kvorum.node.front.clients import ClientsService
+from kvorum.node.front.console.service import ConsoleService
+from kvorum.node.front.member import ANONYMOUS, BEARER, Caller, Member, authorize, resolve_user
+from kvorum.node.links.requests import Op
+from kvorum.pb.clients_pb2 import ClientList, ClientQuery
+from kvorum.pb.rpc_pb2 import Member as MemberMessage
+from kvorum.server.clients.merge import ORDERS, QUERY_TIMEOUT_S, merge
+from kvorum.server.console.files import NO_STORE, SECURITY_HEADERS
+from kvorum.server.json_api.call import respond_with_error
+
+ROWS: Final = 100
+
+
+class ClientsPage:
+    def __init__(self, member: Member, clients: ClientsService, console: ConsoleService) -> None:
+        self._member, self._clients, self._console = member, clients, console
+
+    def serve(self, request: Request) -> None:
+        """Takes the parameters `sort`, `user` and `key`. Only a token with the root role authorizes it."""
+        sort, user, key = (request.query.get(name, [""])[0] for name in ("sort", "user", "key"))
+        if sort and sort not in ORDERS:
+            request.text(400, f"sort must be one of {', '.join(ORDERS)}\n")
+            return
+        query = ClientQuery(order=sort.upper() or None, limit=ROWS, user=user, watched_key=key.encode() or None)
+        token = request.header(b"authorization") or ""
+        on_allowed = partial(self._console.list_members, partial(self._query, request, query, token))
+        resolve_user(
+            self._member,
+            Caller(token=token.removeprefix(BEARER)) if token else ANONYMOUS,
+            lambda packed: authorize(
+                self._member, packed, Op.IS_ROOT, b"", on_allowed, partial(respond_with_error, request)
+            ),
+        )
+
+    def _query(self, request: Request, query: ClientQuery, token: str, members: Sequence[MemberMessage] | None) -> None:
+        others = [member for member in members or () if member.ID != self._member.member_id and member.clientURLs]
+        results: list[tuple[str, ClientList | str]] = []
+
+        def add(name: str, result: bytes | Status) -> None:
+            try:
+                results.append((name, result.message if isinstance(result, Status) else ClientList.FromString(result)))
+            except DecodeError:
+                results.append((name, "its response is malformed"))
+            if len(results) > len(others):
+                missing = {} if members else {"list": "this member cannot list the others"}
+                page = merge(query, dict(results) | missing)
+                request.respond(200, (JSON, NO_STORE, *SECURITY_HEADERS), orjson.dumps(page))
+
+        for member in others:
+            on_done = partial(add, f"{member.name} ({member.ID:x})")
+            self._console.member_clients.call(
+                member.clientURLs, CLIENTS_LIST, query.SerializeToString(), token, QUERY_TIMEOUT_S + 0.5, on_done
+            )
+        self._clients.query(query, partial(add, f"{self._member.member_id:x}"))

@@ -1,0 +1,302 @@
+"""`kvorumctl certificate`, and credentials across reissues, rotations, moves, cutovers, restores and upgrades."""
+
+import contextlib
+import json
+import queue
+import sys
+from pathlib import Path
+
+import grpc
+import pytest
+
+from kvorum import EtcdError, PermissionDenied, errors
+from kvorum.base.protocol import methods
+from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.lock_pb2 import LockRequest
+from tests import commands
+from tests.calls import status_of
+from tests.identities.site import HOST, OK, Site, grpc_call, grpc_channel
+from tests.servers import FAST_ELECTIONS
+from tests.upgrade.releases import WITH_JOIN, export_source_tree, use_source_tree
+from tests.waiting import DEADLINE_S, wait_for
+
+pytestmark = pytest.mark.live
+
+KEY = "/agents/agent-1/k"
+
+
+@pytest.fixture
+def site(tmp_path):
+    with Site(tmp_path) as site:
+        yield site
+
+
+def put(server, tls, key=KEY):
+    with grpc_channel(server.address, tls) as channel:
+        return grpc_call(channel, methods.PUT, rpc.PutRequest(key=key.encode()))[0]
+
+
+@contextlib.contextmanager
+def open_streams(server, tls):
+    """A watch, a keep-alive stream and a waiting lock. Yields a function that waits for their errors."""
+    requests = queue.Queue()
+    with grpc_channel(server.address, tls) as channel:
+
+        def stream(path, request):
+            def send():
+                yield request.SerializeToString()
+                requests.get()
+
+            responses = channel.stream_stream(path)(send(), timeout=DEADLINE_S)
+            next(responses)
+            return responses
+
+        holder, waiter = (
+            rpc.LeaseGrantResponse.FromString(
+                grpc_call(channel, methods.LEASE_GRANT, rpc.LeaseGrantRequest(TTL=600))[1]
+            ).ID
+            for _ in range(2)
+        )
+        name = f"{KEY}/lock{holder}".encode()
+        assert grpc_call(channel, methods.LOCK, LockRequest(name=name, lease=holder))[0] == OK
+        lock = channel.unary_unary(methods.LOCK).future(
+            LockRequest(name=name, lease=waiter).SerializeToString(), DEADLINE_S
+        )
+        watch = stream(methods.WATCH, rpc.WatchRequest(create_request={"key": f"{KEY}/quiet".encode()}))
+        keep_alive = stream(methods.KEEP_ALIVE, rpc.LeaseKeepAliveRequest(ID=holder))
+
+        def wait_for_errors():
+            for responses in (watch, keep_alive):
+                with pytest.raises(grpc.RpcError):
+                    next(responses)
+            return {status_of(call) for call in (watch, keep_alive, lock.exception())}
+
+        try:
+            yield wait_for_errors
+        finally:
+            for _ in range(2):
+                requests.put(None)
+
+
+def test_revocation_closes_streams_at_every_server_and_outlasts_restarts(site):
+    cluster = site.start_cluster(size=3, flags={"front-workers": "2"})
+    site.add_agents()
+    site.ctl("keyspace create shop")
+    proxy = site.start_proxy(flags={"workers": "2"})
+    agent, other, tenant = site.issue("agent-1"), site.issue("agent-1", out="other"), site.issue("app", "--tenant shop")
+    servers = [*cluster.members, proxy]
+    with contextlib.ExitStack() as stack:
+        cut = [stack.enter_context(open_streams(server, agent)) for server in servers]
+        cut.append(stack.enter_context(open_streams(proxy, tenant)))
+        survivor = site.client(proxy, other)
+        watch = stack.enter_context(survivor.watch(KEY))
+        for tls in (agent, tenant, agent):
+            site.ctl(f"certificate revoke {tls.certificate}")
+        assert all(wait_for_errors() == {errors.CERTIFICATE_REVOKED} for wait_for_errors in cut)
+        survivor.put(KEY, "still served")
+        assert next(iter(watch)).events[0].value == b"still served"
+    listed = site.json("certificate list")["revoked_certificates"]
+    assert [(entry["name"], entry["keyspace"]) for entry in listed] == [("agent-1", ""), ("app", "shop")]
+    for server in (cluster.members[2], proxy):
+        server.restart()
+        assert put(server, agent) == errors.CERTIFICATE_REVOKED
+
+
+def test_revocation_needs_root_and_refuses_the_callers_own_certificate(site):
+    site.start_cluster()
+    site.add_agents()
+    site.ctl("keyspace create shop")
+    root, agent, tenant = site.tls("root"), site.issue("agent-1"), site.issue("app", "--tenant shop")
+    for path, caller, text in (
+        (root.certificate, root, "the caller's own certificate"),
+        (root.certificate, agent, "permission denied"),
+        (tenant.certificate, agent, "permission denied"),
+        (root.ca, root, "must hold one certificate that is not a CA's"),
+        (root.key, root, "is not a certificate"),
+    ):
+        status, _, message = site.run(f"certificate revoke {path}", tls=caller)
+        assert status and text in message
+    assert site.json("certificate list") == {"revoked_certificates": []}
+
+
+def test_revoked_proxy_is_cut_off_until_its_files_are_reissued(site):
+    site.start_cluster()
+    site.add_agents()
+    proxy, agent = site.start_proxy(flags={"shed-after": "2s"}), site.issue("agent-1")
+    with open_streams(proxy, agent) as wait_for_errors:
+        site.ctl(f"certificate revoke {site.tls('proxy0').certificate}")
+        assert {status.code for status in wait_for_errors()} == {errors.Code.UNAVAILABLE}
+    assert proxy.log_records("the client certificate is revoked")
+    site.issue("proxy0", f"--proxy --host {HOST}")
+    wait_for(lambda: put(proxy, agent) == OK)
+
+
+def test_credentials_work_through_every_stage_of_a_rotation(site):
+    site.start_cluster()
+    site.add_agents()
+    site.ctl("keyspace create shop")
+    proxy, first = site.start_proxy(), site.issue("app", "--tenant shop", "first")
+    tenant, agent = site.issue("app", "--tenant shop"), site.issue("agent-1")
+    for _ in range(3):
+        site.ctl(f"secret rotate {site.secret_file}")
+        site.write_member_files()
+        site.issue("root")
+        site.issue("proxy0", f"--proxy --host {HOST}")
+        for _ in range(2):  # with the files of the previous stage, and then with new ones
+            assert put(proxy, tenant) == put(proxy, agent) == OK
+            site.issue("app", "--tenant shop")
+            site.issue("agent-1")
+    Path(first.ca).write_text(Path(tenant.ca).read_text())
+    assert put(proxy, first).code == errors.Code.UNAVAILABLE
+    site.members[0].restart()
+    wait_for(lambda: put(proxy, agent) == OK)
+
+
+def other_cluster_flags(site, flag, cluster):
+    root = site.tls("root")
+    files = f"--{flag}-cacert={root.ca} --{flag}-cert={root.certificate} --{flag}-key={root.key}"
+    return f"--{flag}=https://{cluster.members[0].address} {files}"
+
+
+def test_tenants_certificate_patterns_and_revocations_follow_a_move_and_a_restore(site):
+    east, west = site.start_cluster(), site.start_cluster("west")
+    site.ctl("keyspace create shop")
+    site.add_agents("--keyspace=shop")
+    for line in ("user add root --no-password", "auth enable"):
+        site.ctl(f"--keyspace=shop {line}")
+    agent, revoked = site.issue("agent-1", "--tenant shop"), site.issue("agent-1", "--tenant shop", "revoked")
+    site.ctl(f"--keyspace=shop snapshot save {site.directory}/shop.db")
+    site.ctl(f"certificate revoke {revoked.certificate}")
+    proxy = site.start_proxy(members=[*east.members, *west.members])
+    site.ctl(f"keyspace move shop {other_cluster_flags(site, 'to', west)}")
+    for line in ("version", f"keyspace restore shop {site.directory}/shop.db --yes"):
+        site.ctl(line, server=west.members[0])
+        assert put(proxy, agent) == OK
+        assert put(proxy, agent, "/agents/agent-2/k") == errors.PERMISSION_DENIED
+        assert put(proxy, revoked) == errors.CERTIFICATE_REVOKED
+    assert "is not active here" in site.run(f"certificate revoke {agent.certificate}")[2]
+    usage = site.json("--keyspace=shop du", server=west.members[0])
+    assert usage["prefixes"][0]["keys"] == 1
+
+
+def restore(site, snapshot, name, *options):
+    cluster = site.new_cluster(name)
+    member = cluster.members[0]
+    flags = [
+        f"--{flag}={member.flags[flag]}"
+        for flag in ("initial-cluster", "initial-advertise-peer-urls", "initial-cluster-token")
+    ]
+    command = [
+        sys.executable,
+        "-m",
+        "kvorum.utl.command",
+        "snapshot",
+        "restore",
+        snapshot,
+        f"--data-dir={member.data_dir}",
+    ]
+    log = commands.run([*command, f"--name={member.name}", *flags, *options]).stderr
+    cluster.start()
+    return cluster, log
+
+
+def test_restore_keeps_identities_and_warns_that_later_revocations_are_lost(site):
+    site.start_cluster()
+    site.add_agents()
+    site.ctl("keyspace create shop")
+    site.add_agents("--keyspace=shop")
+    for line in ("user add root --no-password", "auth enable"):
+        site.ctl(f"--keyspace=shop {line}")
+    tenant = site.issue("agent-1", "--tenant shop", "tenant")
+    early, late = site.issue("agent-1", out="early"), site.issue("agent-1", out="late")
+    site.ctl(f"certificate revoke {early.certificate}")
+    site.ctl(f"snapshot save {site.directory}/all.db")
+    site.ctl(f"certificate revoke {late.certificate}")
+    restored, log = restore(site, f"{site.directory}/all.db", "restored")
+    assert "revoked after this snapshot are valid again" in log
+    site.ctl("replica promote --restored --force --yes", server=restored.members[0])
+    proxy = site.start_proxy(members=restored.members)
+    for server in (restored.members[0], proxy):
+        assert (put(server, early), put(server, late)) == (errors.CERTIFICATE_REVOKED, OK)
+    assert (put(proxy, tenant), put(proxy, tenant, "other")) == (OK, errors.PERMISSION_DENIED)
+
+
+def test_cutover_carries_identities_that_are_newer_than_the_standby(site):
+    east = site.start_cluster()
+    site.ctl(f"snapshot save {site.directory}/seed.db")
+    west, _ = restore(site, f"{site.directory}/seed.db", "west", "--replica")
+    proxy = site.start_proxy(members=[*east.members, *west.members])
+    site.add_agents()
+    agent, revoked = site.issue("agent-1"), site.issue("agent-1", out="revoked")
+    site.ctl(f"certificate revoke {revoked.certificate}")
+    assert put(proxy, agent) == OK
+    cutover = f"replica cutover {other_cluster_flags(site, 'source', east)}"
+    commands.run(commands.kvorumctl_command(*site.arguments(cutover, west.members[0])))
+    east.members[0].stop()
+    wait_for(lambda: put(proxy, revoked) != OK)
+    for server in (west.members[0], proxy):
+        assert (put(server, agent), put(server, revoked)) == (OK, errors.CERTIFICATE_REVOKED)
+
+
+@pytest.mark.full
+def test_identities_wait_for_the_last_member_of_a_rolling_upgrade(site, tmp_path):
+    tree = export_source_tree(WITH_JOIN, tmp_path)
+    cluster = site.start_cluster(size=3, flags=FAST_ELECTIONS, tree=tree)
+    for line in ("user add root --no-password", "auth enable"):
+        site.ctl(line)
+    for line in ("keyspace create shop", "user add alice --no-password", "role add all", "user grant-role alice all"):
+        site.ctl(line)
+    site.ctl("role grant-permission all readwrite / --prefix")
+    alice, tenant = site.issue("alice"), site.issue("app", "--tenant shop")
+    assert put(cluster.members[0], tenant).code == errors.Code.UNAVAILABLE
+    assert "0.21.0 or later" in site.run("user add a* --pattern")[2]
+
+    def upgrade(member):
+        use_source_tree(member, None)
+        member.restart()
+
+    for member in cluster.members[:2]:
+        upgrade(member)
+    proxy = site.start_proxy(members=cluster.members[:2], flags={"endpoints-auto-sync-interval": "0"})
+    for line in ("user add a* --pattern", f"certificate revoke {alice.certificate}"):
+        assert 'capability "identities" requires an upgrade' in site.run(line)[2]
+    assert 'capability "identities" requires an upgrade' in put(proxy, alice).message
+    listed = site.json("client list")
+    assert [item["server"] for item in listed["unreachable"]] == ["member m3"]
+    upgrade(cluster.members[2])
+    wait_for(lambda: put(proxy, alice) == put(proxy, tenant) == OK)
+    site.add_agents()
+    assert put(proxy, site.issue("agent-1")) == OK
+    use_source_tree(cluster.members[2], tree)
+    cluster.members[2].stop()
+    cluster.members[2].launch()
+    assert cluster.members[2].wait_exited() and "format 8" in cluster.members[2].log_path.read_text()
+
+
+def test_agent_cannot_touch_the_keys_or_leases_of_another_and_is_audited_with_its_proxy(site):
+    logs = [site.directory / name for name in ("member.audit", "proxy.audit")]
+    site.start_cluster(flags={"audit-log-path": str(logs[0])})
+    site.add_agents()
+    proxy = site.start_proxy(flags={"audit-log-path": str(logs[1])})
+    first, tenth = (site.client(proxy, site.issue(name)) for name in ("agent-1", "agent-10"))
+    lease = tenth.grant_lease(600)
+    tenth.put("/agents/agent-10/k", "", lease=lease)
+    first.put(KEY, "")
+    for attempt in (
+        lambda: first.put("/agents/agent-10/k", ""),
+        lambda: first.get("/agents/agent-10/k", serializable=True),
+        lambda: first.delete("/agents/agent-10/k"),
+        lambda: first.revoke_lease(lease),
+        lambda: first.put(KEY, "", lease=lease),
+    ):
+        assert tenth.get("/agents/agent-10/k", serializable=True) is not None  # which the cache must not keep
+        with pytest.raises(PermissionDenied):
+            attempt()
+    for log in logs:
+        wait_for(lambda log=log: log.read_text().count("LeaseRevoke"))
+        lines = [line for line in map(json.loads, log.read_text().splitlines()) if line["method"] == "LeaseRevoke"]
+        assert [(line["user"], line["proxy"], line["result"]) for line in lines] == [("agent-1", "proxy0", "denied")]
+    site.ctl("user add agent-1 --no-password")
+    with pytest.raises(EtcdError, match="permission denied"):
+        first.put(KEY, "")
+    assert 'the pattern "agent-*" still admits' in site.run("user delete agent-1")[2]
