@@ -37,6 +37,7 @@ from kvorum import TLS, Client, EtcdError
 from kvorum.base.net import cluster_secret
 from kvorum.base.net.certificates import is_valid_host
 from kvorum.base.net.cluster_secret import BadSecret, ClusterSecret
+from kvorum.base.protocol.identities import proxy_mark
 from kvorum.errors import MEMBER_WAITING
 from kvorum.node import datadir
 from kvorum.node.identity import read_identity
@@ -61,7 +62,9 @@ def run_tool(tool: str, *arguments: str) -> None:
 # certificates
 
 
-def write_secrets(release: Release, api: Kubernetes, proxy_hosts: Sequence[str], now_s: float) -> None:
+def write_secrets(
+    release: Release, api: Kubernetes, proxy_hosts: Sequence[str], now_s: float, *, proxy_credentials: bool = False
+) -> None:
     """Outdated certificates are issued again, so an upgrade also completes a stage of the secret's rotation."""
     if invalid := [host for host in proxy_hosts if not is_valid_host(host)]:
         raise Failed(f'a certificate cannot name "{invalid[0]}", which is not a host name or an IP address')
@@ -80,9 +83,12 @@ def write_secrets(release: Release, api: Kubernetes, proxy_hosts: Sequence[str],
         print(f"created the Secret {name}")
     cas = secret.client_cas
     for role, common_name, hosts in (("admin", "root", ()), ("client", "client", ()), ("proxy", "", proxy_hosts)):
+        mark = proxy_mark(f"{release.name}-proxy") if role == "proxy" and proxy_credentials else ""
         # Nothing renews them between upgrades, so they last as long as their CA.
-        pair = cluster_secret.issue(cas, common_name, hosts, now_s, cluster_secret.CA_VALIDITY_S)
+        pair = cluster_secret.issue(cas, common_name, hosts, now_s, cluster_secret.CA_VALIDITY_S, mark)
         files = {"ca.crt": cluster_secret.ca_bundle(cas), "tls.crt": pair.certificate_pem, "tls.key": pair.key_pem}
+        if mark:
+            files["tenant-ca.crt"] = cluster_secret.ca_bundle(secret.tenant_cas)
         _write_certificate(api, f"{release.name}-{role}", _encode(files))
 
 
@@ -106,7 +112,7 @@ def _write_certificate(api: Kubernetes, name: str, data: Mapping[str, str]) -> N
         api.create("secrets", {"metadata": with_common_metadata({"name": name}), "data": data})
         return
     updated = stored | {"metadata": with_common_metadata(stored["metadata"])}
-    if _certified(stored.get("data", {})) != _certified(data):
+    if _certified(stored.get("data", {})) != _certified(data) or not data.keys() <= stored["data"].keys():
         updated["data"] = stored.get("data", {}) | data
     if updated != stored:
         api.replace("secrets", updated)
@@ -314,6 +320,7 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     step["start-restore"].add_argument("--survivor", type=int, help="number of the pod whose data is restored")
     step["init"].add_argument("--once", action="store_true", help="the bootstrap record decides, not INIT_PERMITTED")
     step["secrets"].add_argument("--proxy-hosts", required=True, help="comma-separated names of the proxies' Service")
+    step["secrets"].add_argument("--proxy-credentials", action="store_true", help="mark the proxies' certificate")
     step["settle"].add_argument("--enable-auth", action="store_true")
     step["restore"].add_argument("--number", required=True, type=int, help="number of the pod whose volume is mounted")
     step["restore"].add_argument("--data-dir", required=True, type=Path)
@@ -345,7 +352,9 @@ def run_step(args: argparse.Namespace, run: Run = run_tool) -> None:
     with_client = partial(_with_client, release, args.timeout)
     match args.step:
         case "secrets":
-            write_secrets(release, api, args.proxy_hosts.split(","), time.time())
+            write_secrets(
+                release, api, args.proxy_hosts.split(","), time.time(), proxy_credentials=args.proxy_credentials
+            )
         case "claim":
             provide_snapshot_claim(release, api, args.claim)
         case "start-restore":

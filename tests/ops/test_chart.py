@@ -40,7 +40,7 @@ CUSTOM = (
 VARIANTS = {
     "custom": f"{OPTIONS},{CUSTOM},bootstrap.from=backup",
     "default": "replicas=3",
-    "backup": f"{OPTIONS},bootstrap.from=backup,bootstrap.time=14:02",
+    "backup": f"{OPTIONS},bootstrap.from=backup,bootstrap.time=14:02,proxy.credentials=true",
     "snapshot": "bootstrap.from=snapshot,tls.source=certManager",
     "survivor": "bootstrap.from=survivor,bootstrap.survivor=4,replicas=5,tls.source=existing,tls.secrets.peer=own",
 }

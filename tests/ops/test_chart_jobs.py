@@ -10,6 +10,7 @@ import pytest
 from cryptography import x509
 
 from kvorum import EtcdError, errors
+from kvorum.base.net.certificates import marks_of
 from kvorum.base.net.cluster_secret import ClusterSecret
 from kvorum.client.values import Member
 from kvorum.node.identity import MemberIdentity, read_identity, write_identity
@@ -45,6 +46,19 @@ def test_secret_is_created_once_and_signs_the_certificates_of_every_upgrade():
         certificate = certificate_in(api, f"db-{role}")
         certificate.verify_directly_issued_by(ca)
         assert [name.value for name in certificate.subject.get_attributes_for_oid(x509.OID_COMMON_NAME)] == names
+
+
+def test_proxies_certificate_is_marked_only_while_the_value_is_set():
+    api = FakeApi()
+    for is_set in (False, True, False):
+        chart_jobs.write_secrets(release(), api, ["db-proxy"], NOW_S, proxy_credentials=is_set)
+        assert marks_of(certificate_in(api, "db-proxy")) == ("db-proxy" if is_set else "", None)
+        assert marks_of(certificate_in(api, "db-admin")) == ("", None)
+        if is_set:
+            tenant_ca, before = certificate_in(api, "db-proxy", "tenant-ca.crt"), deepcopy(api.objects)
+            assert tenant_ca.subject != certificate_in(api, "db-proxy", "ca.crt").subject
+            chart_jobs.write_secrets(release(), api, ["db-proxy"], NOW_S, proxy_credentials=True)
+            assert api.objects == before
 
 
 @pytest.mark.parametrize(

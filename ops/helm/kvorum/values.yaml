@@ -46,10 +46,11 @@ tls:
     member: "" # the client port: server and client usage, no common name
     peer: "" # the peer port, from a CA of its own
     admin: "" # a client with the common name root
-    proxy: "" # server and client usage, no common name
+    proxy: "" # server and client usage, no common name; with proxy.credentials, the URI urn:kvorum:proxy:NAME
 
 proxy:
   replicas: 0
+  credentials: false # proxies serve tenants' certificates, forward user names, and report their clients
   args: []
   service:
     type: ClusterIP

@@ -51,6 +51,9 @@ spec:
   {{- $_ := set $names $field (append (get $names $field | default list) .) }}
   {{- end }}
   {{- toYaml $names | nindent 2 }}
+  {{- if and (eq $role "proxy") $.Values.proxy.credentials }}
+  uris: ["urn:kvorum:proxy:{{ $name }}-proxy"]
+  {{- end }}
   usages: [server auth, client auth]
   {{- else }}
   commonName: {{ ternary "root" $role (eq $role "admin") }}

@@ -30,7 +30,11 @@
 {{- end }}
 ---
 {{ include "kvorum.job" (list . "secrets" (include "kvorum.hook" (list "pre-install,pre-upgrade" 0))) }}
-          args: [{{ printf "--proxy-hosts=%s" (include "kvorum.hosts" (list . (printf "%s-proxy" $name))) | quote }}]
+          args:
+            - {{ printf "--proxy-hosts=%s" (include "kvorum.hosts" (list . (printf "%s-proxy" $name))) | quote }}
+            {{- if .Values.proxy.credentials }}
+            - --proxy-credentials
+            {{- end }}
           {{- include "kvorum.hookAccess" . }}
 {{- end }}
 ---

@@ -31,12 +31,16 @@ spec:
             # Without pings, a connection to a member whose node has lost power would stay open.
             - --dial-keepalive-time=10s
             - --dial-keepalive-timeout=5s
+            {{- if .Values.proxy.credentials }}
+            - --credentials=/proxy
+            {{- else }}
             - --cacert=/proxy/ca.crt
             - --cert=/proxy/tls.crt
             - --key=/proxy/tls.key
             - --trusted-ca-file=/proxy/ca.crt
             - --cert-file=/proxy/tls.crt
             - --key-file=/proxy/tls.key
+            {{- end }}
             {{- range .Values.proxy.args }}
             - {{ quote . }}
             {{- end }}
@@ -48,6 +52,15 @@ spec:
             periodSeconds: 3
             timeoutSeconds: 5
           volumeMounts: [{name: proxy, mountPath: /proxy}, {name: temporary, mountPath: /tmp}]
-      volumes: [{{ include "kvorum.certificate" (list . "proxy") }}, {name: temporary, emptyDir: {}}]
+      {{- $volume := include "kvorum.certificate" (list . "proxy") | fromYaml }}
+      {{- if .Values.proxy.credentials }}
+      {{- $items := list (dict "key" "ca.crt" "path" "ca.pem") (dict "key" "tls.crt" "path" "proxy.pem") }}
+      {{- $items = append $items (dict "key" "tls.key" "path" "proxy.key") }}
+      {{- if eq .Values.tls.source "clusterSecret" }}
+      {{- $items = append $items (dict "key" "tenant-ca.crt" "path" "tenant-ca.pem") }}
+      {{- end }}
+      {{- $_ := set $volume.secret "items" $items }}
+      {{- end }}
+      volumes: [{{ toJson $volume }}, {name: temporary, emptyDir: {}}]
 {{- end }}
 {{- end }}
