@@ -3,7 +3,7 @@
 import re
 
 from kvorum.base.net import listeners
-from kvorum.base.protocol import keyspaces, limits, usage
+from kvorum.base.protocol import identities, keyspaces, limits, usage
 from kvorum.base.runtime import memory
 from kvorum.base.tenancy import tenant_settings
 from kvorum.base.upstream import standby, upstream
@@ -15,6 +15,7 @@ from kvorum.node.apply.reads import shared_lists
 from kvorum.node.apply.v2 import accounts, listing, window
 from kvorum.node.flags import build, checks
 from kvorum.node.flags.table import FLAGS
+from kvorum.node.front import proxies
 from kvorum.node.front.auth import passwords
 from kvorum.node.front.dispatch import admission, lease_forwarding, proposals, reads
 from kvorum.node.front.services import snapshots
@@ -60,6 +61,8 @@ LIMITS = {
     "member: election timeout": checks.ELECTION_TIMEOUT_MAX_MS / 1000,
     "cluster: learners, `--max-learners`": int(FLAGS["max-learners"].default),
     "member: parked requests of all keyspaces": parking.MAX_STORED_BYTES,
+    "cluster: revoked certificates, without those of tenants": identities.MAX_REVOKED,
+    "member: proxy workers that report, per front": proxies.MAX_WORKERS,
     "cluster: named keyspaces": named.MAX_KEYSPACES,
     "keyspace: name": max(length for length in range(1000) if keyspaces.is_valid_name("a" * length)),
     "keyspace: common names; authorities": tenant_settings.MAX_IDENTITIES,
