@@ -187,7 +187,7 @@ class Callers:
         caller = None if user else self._callers.get(key)  # a fleet has too many names to share callers
         if caller is None:
             namespace, tenant, shared_credentials = self._namespace, None, None
-            if tenants is not None and (tenant := self._find_tenant(connection, head, token or "", fields)):
+            if tenants is not None and (tenant := self._find_tenant(connection, head, token or "", fields, user)):
                 namespace, shared_credentials = tenant.namespace, Credentials(peer.common_name, None, head.authority)
             token, fields = _with_user(token, fields, user)
             caller = Caller(token, hasleader, fields, namespace, tenant, shared_credentials)
@@ -197,11 +197,13 @@ class Callers:
                 self._callers[key] = caller
         return caller
 
-    def _find_tenant(self, connection: ServerConnection, head: Head, token: str, fields: Fields) -> Tenant | None:
+    def _find_tenant(
+        self, connection: ServerConnection, head: Head, token: str, fields: Fields, user: str | None
+    ) -> Tenant | None:
+        """`user` is the forwarded name, if any. None means the default keyspace, without a namespace."""
         tenants, tokens = self._tenants, self._tokens
         assert tenants is not None
         assert tokens is not None
-        user = None
         if token and tenants.has_user_tenants:
             bare_token = strip_bearer(token)
             user = tokens.user_of(bare_token)
@@ -211,7 +213,8 @@ class Callers:
                     raise AdmissionPending(partial(tokens.probe_users, bare_token, tenants.users, fields))
                 raise AdmissionPending(partial(tokens.verify_user, bare_token, claimed_user, fields))
         tenant = tenants.find(user, connection.peer.common_name, head.authority)
-        if tenant is None and not (self._has_credentials and tenants.is_loaded):
+        # The default keyspace holds the keys of all prefix tenants.
+        if tenant is None and not (self._has_credentials and tenants.is_loaded and not tenants.has_prefix_tenants):
             raise ApiError(tenants.unknown_caller_error)
         return tenant
 

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from kvorum.base.protocol.identities import CA_FILE, TENANT_CA_FILE
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.wire.tls import UnusableFile
+from kvorum.base.wire.tls.guard import ip_in, name_matches_host
 
 _REMEDY: Final = "`kvorumctl secret issue FILE NAME --proxy --host HOST --out DIR` writes a proxy's credentials"
 
@@ -23,6 +24,13 @@ class CredentialFiles(NamedTuple):
 class Credential(NamedTuple):
     name: str
     expires_s: int
+    hosts: tuple[str, ...]
+
+    def names(self, host: str) -> bool:
+        try:
+            return ip_in(host, self.hosts)
+        except ValueError:
+            return any(name_matches_host(name, host) for name in self.hosts)
 
 
 def find_files(directory: str) -> CredentialFiles:
@@ -53,4 +61,6 @@ def read_credential(cert_file: str) -> Credential:
         raise UnusableFile(f"cannot use {cert_file}: {error}") from None
     if not name:
         raise UnusableFile(f"cannot use {cert_file}: it is not marked as a proxy's certificate; {_REMEDY}")
-    return Credential(name, int(certificate.not_valid_after_utc.timestamp()))
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    hosts = (*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress)))
+    return Credential(name, int(certificate.not_valid_after_utc.timestamp()), hosts)

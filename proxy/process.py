@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from functools import partial
 from math import inf
 from typing import Any, Final, Protocol
+from urllib.parse import urlsplit
 
 import uvloop
 
@@ -37,7 +38,7 @@ from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls, des
 from kvorum.pb.clients_pb2 import ServerProcess
 from kvorum.proxy import metrics
 from kvorum.proxy.config import ProxyConfig
-from kvorum.proxy.credentials import read_credential
+from kvorum.proxy.credentials import Credential, read_credential
 from kvorum.proxy.dialing import dial_options
 from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
 from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
@@ -232,8 +233,18 @@ class Proxy:
             count=config.workers,
             release=__version__,
             certificate_expires_s=credential.expires_s,
-            problem="draining" if self._pages[0].is_draining else "" if self._can_serve() else "not ready",
+            problem=self._problem(credential),
         )
+
+    def _problem(self, credential: Credential) -> str:
+        config = self._config
+        host = urlsplit(f"//{config.advertise_client_url.rpartition('://')[2]}").hostname or ""
+        if self._pages[0].is_draining:
+            return "draining"
+        if not self._can_serve():
+            return "not ready"
+        is_presented = config.listen_tls is not None and config.listen_tls.cert_file == config.upstream_tls.cert_file
+        return f"without a certificate for {host}" if is_presented and not credential.names(host) else ""
 
     def _probers(self) -> list[HealthProber]:
         keyspaces = self.services.keyspaces

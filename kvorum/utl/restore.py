@@ -57,7 +57,6 @@ def _warn_of_omissions(file: BackupDatabase, replica: bool, log: Logger) -> None
             "a snapshot of etcd has no v2 keys or users: copy any keys from the running etcd with `kvorumctl migrate`"
         )
     if not replica:
-        log.warn("certificates that were revoked after this snapshot are valid again: revoke them again")
         return
     if named := named_keyspaces(file):
         log.warn(

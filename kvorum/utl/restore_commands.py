@@ -40,6 +40,7 @@ def restore(invocation: Invocation) -> None:
         else:
             options = restoring.RestoreOptions(flags["skip-hash-check"], flags["bump-revision"], flags["replica"])
             restoring.restore(flags.arguments[0], _new_member(invocation), options, Resolver(log), log)
+    log.warn("the restored data lacks any later revocation of a certificate: repeat `kvorumctl certificate revoke`")
 
 
 def migrate(invocation: Invocation) -> None:

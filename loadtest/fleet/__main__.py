@@ -1,7 +1,8 @@
 """Runs a fleet of Go agents with mTLS against temporary servers, and prints the cost of each step.
 
 `make bench ARGS='--case fleet'` compares the default fleet with etcd's. The exit status is 1 if an agent misses an
-event, gets one twice or loses its lease, or if a proxy or gateway fails over from a server that is only busy.
+event, gets one twice, loses its lease or can change another's, or if a proxy or gateway fails over from a server that
+is only busy.
 """
 
 import sys
@@ -40,6 +41,7 @@ def parse_arguments() -> tuple[Kind, Fleet]:
     )
     variant = parser.add_mutually_exclusive_group()
     variant.add_argument("--passwords", action="store_true", help="agents log in with a password")
+    variant.add_argument("--certificates", action="store_true", help="each agent is the user of its own certificate")
     variant.add_argument("--keyspace", action="store_true", help="agents are a tenant with a keyspace")
     parser.add_argument("--failover", action="store_true", help="three members; the leader is killed in every step")
     parser.add_argument("--gateway", action="store_true", help="three members; agents connect through a gateway")
@@ -52,8 +54,8 @@ def parse_arguments() -> tuple[Kind, Fleet]:
         parser.error("--keyspace, --failover and --workers need a proxy")
     if not etcd:
         return Kind.KVORUM, fleet
-    if fleet.keyspace or fleet.workers > 1:
-        parser.error("etcd has neither keyspaces nor proxy workers")
+    if fleet.keyspace or fleet.certificates or fleet.workers > 1:
+        parser.error("etcd has no keyspaces, user patterns or proxy workers")
     return Kind.ETCD, fleet
 
 

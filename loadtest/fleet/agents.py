@@ -48,6 +48,11 @@ class Agents:
         if behind := sum(result["behind"] for result in _execute(self._generators, f"await {self._written}")):
             raise go_load.LoadFailed(f"{behind:.0f} agents lack writes after {DEADLINE_S} s")
 
+    def intrude(self) -> float:
+        """Each agent tries to change its neighbour's key and lease. Returns the number of calls that were not
+        denied."""
+        return sum(result["admitted"] for result in _execute(self._generators, "intrude"))
+
     def count_registered(self) -> float:
         """The number of agents whose key, and thus lease, exists."""
         return _execute([self._writer], "count")[0]["registered"]

@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -13,12 +14,20 @@ from loadtest.fleet.agents import AGENTS_PER_PROCESS, Agents, running_agents
 from loadtest.generators.go_load import LoadFailed
 from loadtest.harness import processes
 from loadtest.harness.deployment import Deployment, tenant
-from loadtest.harness.launcher import Kind, Server, wait_until
+from loadtest.harness.launcher import Kind, Server, server_environment, wait_until
 from loadtest.harness.proxies import running_gateway
+from loadtest.harness.replicas import tool_path
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster, disposable_cluster
 from loadtest.suite.loads import Measured
 
 USER: Final = "agent"
+AGENT_COMMANDS: Final = (
+    "user add agent-* --pattern",
+    "role add agent",
+    "role grant-permission agent readwrite /agents/{user}/ --prefix --per-user",
+    "role grant-permission agent read /services/ --prefix",
+    "user grant-role agent-* agent",
+)
 FAILOVER_DELAY_S: Final = 0.2
 """The leader is killed this long after a step begins."""
 
@@ -49,6 +58,7 @@ class Fleet(NamedTuple):
     steady_writes: int = 30
     burst_writes: int = 100
     passwords: bool = False
+    certificates: bool = False
     keyspace: bool = False
     failover: bool = False
     """Three members, whose leader is killed during every step."""
@@ -73,10 +83,14 @@ def run_fleet(kind: Kind, fleet: Fleet) -> Iterator[tuple[str, Measured]]:
         if fleet.passwords:
             cluster.enable_auth({USER: "/"})
             flags |= {"user": USER, "password": PASSWORD}
+        if fleet.certificates:
+            flags |= _add_identities(cluster, fleet.agents)
         # Only a proxy maps a client to its keyspace, so the writer then gets one of its own.
-        proxies = [stack.enter_context(cluster.proxy(proxy_flags)) for _ in range(fleet.proxies + fleet.keyspace)]
-        for proxy in proxies:
-            stack.callback(proxy.kill)
+        proxies = []
+        for number in range(fleet.proxies + fleet.keyspace):
+            credentials = cluster.proxy_credentials(f"proxy{number}") if fleet.certificates else {}
+            proxies.append(stack.enter_context(cluster.proxy(proxy_flags | credentials)))
+            stack.callback(proxies[-1].kill)
         targets, writer_targets = (
             proxies[: fleet.proxies] or cluster.members,
             proxies[fleet.proxies :] or cluster.members,
@@ -85,6 +99,20 @@ def run_fleet(kind: Kind, fleet: Fleet) -> Iterator[tuple[str, Measured]]:
             targets = [stack.enter_context(running_gateway(kind, [target.address for target in targets]))]
         agents = stack.enter_context(running_agents(fleet.agents, _urls(targets), _urls(writer_targets), flags))
         yield from _Steps(fleet, cluster, proxies, targets if fleet.gateway else [], agents).run()
+
+
+def _add_identities(cluster: SecureCluster, agents: int) -> dict[str, str]:
+    """Enables authentication, with a certificate for the writer and for each agent. Returns the generators' flags."""
+    directory = cluster.directory / "agents"
+    directory.mkdir()
+    for name in ("root", *(f"agent-{number}" for number in range(agents))):
+        cluster.issue(directory / name, name)
+    tls_flags = [f"--{name}={value}" for name, value in cluster.client_flags.items()]
+    for line in AGENT_COMMANDS:
+        command = [tool_path("kvorumctl"), f"--endpoints=https://{cluster.addresses[0]}", *tls_flags, *line.split()]
+        subprocess.run(command, env=server_environment(), stdout=subprocess.DEVNULL, check=True)
+    cluster.enable_auth({})
+    return {"certificates": str(directory), "cert": f"{directory}/root.pem", "key": f"{directory}/root.key"}
 
 
 def check_events(kind: Kind, measured: Measured) -> None:
@@ -140,6 +168,8 @@ class _Steps:
         if not fleet.failover:  # otherwise a member's memory is missing
             joined["KiB per agent"] = (joined["MiB"] - empty_mib) * 1024 / fleet.agents
         yield "join", joined
+        if fleet.certificates and (admitted := agents.intrude()):
+            raise LoadFailed(f"{admitted:.0f} changes to another agent's key or lease were not denied")
         yield "idle", self._measure(lambda: time.sleep(fleet.idle_s))
         yield "steady", self._measure(lambda: agents.write(fleet.steady_writes, interval_s))
         yield "burst", self._measure(lambda: agents.write(fleet.burst_writes, 0))

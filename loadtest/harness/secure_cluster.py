@@ -2,12 +2,22 @@
 
 import contextlib
 import datetime
+import shutil
 import tempfile
+import time
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from cryptography.x509 import load_pem_x509_certificate
+
 from kvorum import TLS, Client
+from kvorum.base.net import cluster_secret
+from kvorum.base.net.certificates import KeyPair
+from kvorum.base.protocol.identities import CA_FILE, proxy_mark
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind, Server, etcd_tool
 from loadtest.harness.network import Host
@@ -55,6 +65,26 @@ class SecureCluster(Cluster):
                 "listen-peer-urls": f"https://{member.peer_address}",
             }
 
+    @cached_property
+    def _ca(self) -> KeyPair:
+        key = load_pem_private_key((self.directory / f"{CA_NAME}.key").read_bytes(), None)
+        assert isinstance(key, EllipticCurvePrivateKey)
+        return KeyPair(load_pem_x509_certificate((self.directory / f"{CA_NAME}.pem").read_bytes()), key)
+
+    def issue(self, stem: Path, common_name: str, hosts: Sequence[str] = (), mark: str = "") -> None:
+        """Writes STEM.pem and STEM.key."""
+        pair = cluster_secret.issue([self._ca], common_name, hosts, time.time(), 86400, mark)
+        stem.with_suffix(".pem").write_text(pair.certificate_pem)
+        stem.with_suffix(".key").write_text(pair.key_pem)
+
+    def proxy_credentials(self, name: str, hosts: Sequence[str] = ("127.0.0.1",)) -> dict[str, str]:
+        """The TLS flags of a proxy with a new credential."""
+        directory = self.directory / f"{name}-credentials"
+        directory.mkdir()
+        shutil.copy(self.directory / f"{CA_NAME}.pem", directory / CA_FILE)
+        self.issue(directory / name, "", hosts, proxy_mark(name))
+        return {"credentials": str(directory)}
+
     def enable_auth(self, prefixes: Mapping[str, str], **options: Any) -> None:
         """Adds root, and users that may each read and write one prefix. `options` are those of `Client`."""
         with Client(self.addresses, tls=self.tls, timeout=30, **options) as client:
@@ -76,7 +106,8 @@ class SecureCluster(Cluster):
 
     def proxy(self, flags: Mapping[str, str] | None = None) -> contextlib.AbstractContextManager[Server]:
         """A proxy for all members, with mTLS on both sides."""
-        return running_proxy(self.kind, self.addresses, {**self.client_flags, **self.server_flags, **(flags or {})})
+        tls_flags = {} if flags and "credentials" in flags else self.client_flags | self.server_flags
+        return running_proxy(self.kind, self.addresses, {**tls_flags, **(flags or {})})
 
 
 @contextlib.contextmanager

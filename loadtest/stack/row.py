@@ -19,7 +19,7 @@ from loadtest.harness.secure_cluster import PASSWORD
 from loadtest.stack.check import Journals, Stored, check, longest_pause_s, outstanding
 from loadtest.stack.client import event_rows
 from loadtest.stack.faults import FAULTS
-from loadtest.stack.servers import TENANTS, Stack
+from loadtest.stack.servers import TENANTS, WITH_PASSWORD, Stack
 
 LEASES = 5
 """Per client, besides those of its locks."""
@@ -53,7 +53,7 @@ def _running_clients(plan: Plan, stack: Stack, tenant: str) -> Iterator[dict[str
     programs = {f"{tenant}-{language}{n}": program for language, program in plan.programs.items() for n in (1, 2)}
     names, tls = list(programs), stack.deployment.tls(tenant)
     shared = {"endpoints": stack.gateway.address, "prefix": f"{tenant}/"}
-    if stack.kind is Kind.KVORUM:
+    if stack.kind is Kind.KVORUM and tenant == WITH_PASSWORD:
         shared |= {"user": tenant, "password": PASSWORD}
     with contextlib.ExitStack() as resources:
         clients = {}

@@ -7,6 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from kvorum import Client, EtcdError
+from kvorum.base.protocol.identities import TenantMark
+from kvorum.client.keyspace import LIST
+from kvorum.pb.operator_pb2 import ListRequest
 from loadtest.generators.go_load import LoadFailed
 from loadtest.harness.deployment import Deployment
 from loadtest.harness.launcher import Kind, Server
@@ -16,6 +19,9 @@ from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
 from ops.certificates import CertificateSpec, Validity, ensure_certificates
 
 TENANTS = ("alpha", "beta")
+WITH_PASSWORD = "beta"
+"""The other tenant's certificate names its user."""
+
 MEMBERS_NAME = "members.test"
 SAMPLE_S = 0.5
 MIN_SHARE = 0.2
@@ -44,10 +50,12 @@ class Stack:
         self.deployment = Deployment([cluster])
         addresses = [f"{MEMBERS_NAME}:{hosts[0].port}"] if one_name else cluster.addresses
         endpoints = [f"https://{address}" for address in addresses]
-        flags = cluster.client_flags | cluster.server_flags
-        if kind is Kind.KVORUM:
-            flags |= {"serve-keyspaces": "true", "operator-user": f"root:{PASSWORD}"}
-        self.proxies = [Proxy(kind, directory, endpoints, flags, f"proxy{n}", hosts[2 + n]) for n in (1, 2)]
+        self.proxies = []
+        for name, host in (("proxy1", hosts[3]), ("proxy2", hosts[4])):
+            flags = cluster.client_flags | cluster.server_flags
+            if kind is Kind.KVORUM:
+                flags = cluster.proxy_credentials(name, (host.ip, hosts[5].ip))
+            self.proxies.append(Proxy(kind, directory, endpoints, flags, name, host))
         self.gateway = Gateway(kind, directory, [proxy.address for proxy in self.proxies], host=hosts[5])
         self.servers = [*self.members, *self.proxies, self.gateway]
         for each in self.servers:
@@ -64,7 +72,11 @@ class Stack:
         self.gateway.start()
 
     def _add_keyspace(self, tenant: str) -> None:
-        self.deployment.run(0, "create", tenant, f"--common-name={tenant}")
+        self.deployment.run(0, "create", tenant, *([f"--common-name={tenant}"] if tenant == WITH_PASSWORD else []))
+        if tenant != WITH_PASSWORD:
+            (keyspace,) = self._root.call(LIST, ListRequest(names=[tenant])).keyspaces
+            mark = TenantMark(tenant, keyspace.entry.lineage)
+            self.cluster.issue(self.deployment.directory / tenant, tenant, mark=mark.uri)
         self.cluster.enable_auth({tenant: f"{tenant}/"}, keyspace=tenant, user="root", password=PASSWORD)
 
     def direct_client(self, tenant: str) -> Client:

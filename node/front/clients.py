@@ -53,8 +53,7 @@ class ClientsService:
                 else:
                     sink.reply(token, result)
 
-            op = Op.IS_USER if query.servers_only else Op.IS_ROOT
-            authorize_unary(member, caller, op, sink, token, partial(self.query, query, respond))
+            authorize_unary(member, caller, Op.IS_ROOT, sink, token, partial(self.query, query, respond))
 
         return with_admission(member, parsing(ClientQuery, handle), learner_serves=lambda _message: True)
 
@@ -83,9 +82,9 @@ class ClientsService:
 
     def _status(self, index: int, error: str = "") -> ServerProcess:
         config = self._front.child.config
-        return ServerProcess(
-            name=config.name, index=index, count=config.front_workers, release=__version__, error=error
-        )
+        status = ServerProcess(name=config.name, index=index, count=config.front_workers, release=__version__)
+        status.error, status.lacks_auth = error, not self._front.member.calls.auth_enabled
+        return status
 
     def _on_query(self, message: bytes, respond: Callable[[dict[str, Any]], None]) -> None:
         parts: list[bytes] = []

@@ -65,6 +65,7 @@ class Tenants:
         self._from_catalog: dict[str, KeyspaceTenant] = {}  # those that have had a client
         self._unlisted: dict[str, KeyspaceTenant] = {}  # the same, for marks whose keyspace no catalog has
         self._checked_claims = 0
+        self.has_prefix_tenants = False
         self.reader: Account | None = None
 
     def apply(self, file: NamespacesFile) -> None:
@@ -73,6 +74,7 @@ class Tenants:
         self._by_name, self._by_user, self._by_common_name, self._by_authority = {}, {}, {}, {}
         self._default = None
         self.reader = file.reader
+        self.has_prefix_tenants = any(not entry.keyspace for entry in file.tenants)
         for entry in file.tenants:
             tenant = self._by_name[entry.name] = self._tenant_for(entry, previous.get(entry.name))
             self._by_user.update(dict.fromkeys(entry.users, tenant))

@@ -52,8 +52,8 @@ class Site(contextlib.ExitStack):
         """Not started yet."""
         pair, ca = str(self.directory / "client.pem"), str(self.directory / "client-ca.pem")
         tls = {"cert-file": pair, "key-file": pair, "trusted-ca-file": ca, "client-cert-auth": "true"}
-        all_flags = COMMON_FLAGS | tls | {"initial-cluster-token": name} | dict(flags)
-        all_flags |= {} if tree else {"enable-auth": "true"}  # an earlier release lacks the flag
+        auth = {} if tree else {"enable-auth": "true"}  # an earlier release lacks the flag
+        all_flags = COMMON_FLAGS | tls | auth | {"initial-cluster-token": name} | dict(flags)
         cluster = Cluster(Kind.KVORUM, self.directory / name, size, all_flags)
         self.callback(cluster.close)
         for member in cluster.members:
@@ -76,7 +76,8 @@ class Site(contextlib.ExitStack):
         return self.enter_context(Proxy(Kind.KVORUM, self.directory, endpoints, flags, name))
 
     def issue(self, name, options="", out=None):
-        line = f"secret issue {self.secret_file} {shlex.quote(name)} --out {self.directory / (out or name)} {options}"
+        line = shlex.join(["secret", "issue", str(self.secret_file), name, f"--out={self.directory / (out or name)}"])
+        line += f" {options}"
         self.ctl(line, server=None if self.members else SimpleNamespace(address=f"{HOST}:1"))
         return self.tls(name, out)
 

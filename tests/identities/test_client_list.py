@@ -150,5 +150,10 @@ def test_unreachable_servers_are_named_and_a_stopped_proxy_is_not(site):
     assert status == 1 and "proxy killed" in warnings and "stopped" not in warnings
     wait_for(lambda: health() == {"killed": "unreachable", "proxy0": "healthy"})
     assert site.run("cluster status")[0] == 0
+    site.issue("misnamed", "--proxy --host other.test")
+    site.start_proxy("misnamed")
+    wait_for(lambda: health().get("misnamed") == f"without a certificate for {HOST}")
+    site.ctl("auth disable")
+    assert "no_auth" in [notice["kind"] for notice in site.json("cluster status")["notices"]]
     site.members[2].stop()
     assert "member m3" in [item["server"] for item in site.json("client list")["unreachable"]]

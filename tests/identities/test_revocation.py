@@ -3,6 +3,7 @@
 import contextlib
 import json
 import queue
+import subprocess
 import sys
 from pathlib import Path
 
@@ -10,9 +11,11 @@ import grpc
 import pytest
 
 from kvorum import EtcdError, PermissionDenied, errors
+from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.base.protocol import methods
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.lock_pb2 import LockRequest
+from kvorum.tools.source.snapshot_file import read_users
 from tests import commands
 from tests.calls import status_of
 from tests.identities.site import HOST, OK, Site, grpc_call, grpc_channel
@@ -117,6 +120,10 @@ def test_revocation_needs_root_and_refuses_the_callers_own_certificate(site):
         status, _, message = site.run(f"certificate revoke {path}", tls=caller)
         assert status and text in message
     assert site.json("certificate list") == {"revoked_certificates": []}
+    first = Path(agent.certificate).read_text()
+    site.issue("agent-1")
+    (copy,) = Path(agent.certificate).parent.glob("agent-1.pem.*")
+    assert copy.read_text() == first != Path(agent.certificate).read_text()
 
 
 def test_revoked_proxy_is_cut_off_until_its_files_are_reissued(site):
@@ -160,15 +167,18 @@ def other_cluster_flags(site, flag, cluster):
 
 def test_tenants_certificate_patterns_and_revocations_follow_a_move_and_a_restore(site):
     east, west = site.start_cluster(), site.start_cluster("west")
-    site.ctl("keyspace create shop")
+    site.ctl("keyspace create shop --common-name=by-name")
     site.add_agents("--keyspace=shop")
     for line in ("user add root --no-password", "auth enable"):
         site.ctl(f"--keyspace=shop {line}")
+    by_name = site.issue("by-name")
+    site.ctl(f"certificate revoke {by_name.certificate}")
     agent, revoked = site.issue("agent-1", "--tenant shop"), site.issue("agent-1", "--tenant shop", "revoked")
     site.ctl(f"--keyspace=shop snapshot save {site.directory}/shop.db")
     site.ctl(f"certificate revoke {revoked.certificate}")
     proxy = site.start_proxy(members=[*east.members, *west.members])
     site.ctl(f"keyspace move shop {other_cluster_flags(site, 'to', west)}")
+    assert put(site.start_proxy("proxy1", west.members), by_name) == errors.CERTIFICATE_REVOKED
     for line in ("version", f"keyspace restore shop {site.directory}/shop.db --yes"):
         site.ctl(line, server=west.members[0])
         assert put(proxy, agent) == OK
@@ -213,12 +223,47 @@ def test_restore_keeps_identities_and_warns_that_later_revocations_are_lost(site
     site.ctl(f"snapshot save {site.directory}/all.db")
     site.ctl(f"certificate revoke {late.certificate}")
     restored, log = restore(site, f"{site.directory}/all.db", "restored")
-    assert "revoked after this snapshot are valid again" in log
+    assert "lacks any later revocation" in log
     site.ctl("replica promote --restored --force --yes", server=restored.members[0])
     proxy = site.start_proxy(members=restored.members)
     for server in (restored.members[0], proxy):
         assert (put(server, early), put(server, late)) == (errors.CERTIFICATE_REVOKED, OK)
     assert (put(proxy, tenant), put(proxy, tenant, "other")) == (OK, errors.PERMISSION_DENIED)
+
+
+def test_export_of_a_continuous_backup_has_patterns_and_revocations(site):
+    site.start_cluster()
+    backup = site.directory / "backup"
+    with subprocess.Popen(commands.kvorumctl_command(*site.arguments(f"backup follow --to={backup}"))) as follower:
+        try:
+            site.add_agents()
+            agent, revoked = site.issue("agent-1"), site.issue("agent-1", out="revoked")
+            site.ctl(f"certificate revoke {revoked.certificate}")
+            auth_revision = site.json("auth status")["authRevision"]
+
+            def has_exported_users():
+                if site.run(f"backup export --from={backup} {site.directory}/all.db")[0]:
+                    return False
+                with (site.directory / "all.db").open("rb") as file:
+                    revision = read_users(BackupDatabase(file.fileno())).revision
+                if revision < auth_revision:
+                    (site.directory / "all.db").unlink()
+                return revision == auth_revision
+
+            wait_for(has_exported_users)
+        finally:
+            follower.terminate()
+    member = restore(site, f"{site.directory}/all.db", "restored")[0].members[0]
+    assert (put(member, agent), put(member, revoked)) == (OK, errors.CERTIFICATE_REVOKED)
+
+
+def test_proxy_learns_the_other_members_from_the_one_that_it_has_joined(site):
+    first, *_ = site.start_cluster(size=3, flags=FAST_ELECTIONS).members
+    site.add_agents()
+    proxy, agent = site.start_proxy(members=[first]), site.issue("agent-1")
+    wait_for(lambda: proxy.log_records("synced endpoints with the member list"))
+    first.stop()
+    wait_for(lambda: put(proxy, agent) == OK)
 
 
 def test_cutover_carries_identities_that_are_newer_than_the_standby(site):
@@ -300,3 +345,34 @@ def test_agent_cannot_touch_the_keys_or_leases_of_another_and_is_audited_with_it
     with pytest.raises(EtcdError, match="permission denied"):
         first.put(KEY, "")
     assert 'the pattern "agent-*" still admits' in site.run("user delete agent-1")[2]
+
+
+def test_prefix_tenants_stay_confined_behind_a_proxy_with_credentials(site):
+    site.start_cluster(flags={"enable-auth": "false"})
+    file = site.directory / "tenants.yaml"
+    file.write_text("tenants: [{name: alpha, namespace: alpha/, users: [alice]}]")
+    proxy, alice = site.start_proxy(flags={"namespaces-file": str(file)}), site.issue("alice")
+    assert put(proxy, alice, "k") == OK
+    assert site.ctl("get '' --prefix --keys-only").split() == ["alpha/k"]
+    assert put(proxy, site.issue("stranger")).code == errors.Code.PERMISSION_DENIED
+    site.ctl("role add some")
+    with grpc_channel(proxy.address, alice) as channel:
+        for path in methods.PERMISSION_CHANGES:
+            assert grpc_call(channel, path, rpc.AuthRoleAddRequest())[0].code == errors.Code.PERMISSION_DENIED, path
+
+
+def test_leasing_owns_no_key_that_a_forwarded_name_has_read(site):
+    site.start_cluster(flags={"enable-auth": "false"})
+    site.add_agents()
+    site.ctl("role grant-permission agent readwrite /leasing/ --prefix")
+    site.ctl("user add root --no-password")
+    proxy = site.start_proxy(flags={"experimental-leasing-prefix": "/leasing/"})
+    agent, anonymous = site.issue("agent-1"), site.issue("anonymous", "--no-common-name")
+
+    def get(tls, key):
+        with grpc_channel(proxy.address, tls) as channel:
+            return grpc_call(channel, methods.RANGE, rpc.RangeRequest(key=key.encode()))[0]
+
+    wait_for(lambda: get(anonymous, "/warm") == OK and site.ctl("get /leasing/ --prefix"))  # the proxy has a session
+    site.ctl("auth enable")
+    assert (get(agent, KEY), get(anonymous, KEY)) == (OK, errors.USER_EMPTY)

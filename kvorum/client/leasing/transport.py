@@ -12,6 +12,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
+from kvorum.base.protocol.identities import FORWARDED_USER
 from kvorum.base.protocol.methods import DELETE_RANGE, PUT, RANGE, TXN
 from kvorum.base.telemetry.log_interface import Log
 from kvorum.base.timers import CallLater, Timer
@@ -43,7 +44,7 @@ RELEASE_RETRY_S: Final = 0.5
 MAX_RELEASES_PER_TXN: Final = 100
 """A member allows 128 operations per transaction."""
 
-_BYPASS_HEADERS: Final = frozenset((b"token", b"authorization", b"hasleader"))
+_BYPASS_HEADERS: Final = frozenset((b"token", b"authorization", FORWARDED_USER.encode(), b"hasleader"))
 """Calls with these headers go to a member, which checks permissions and leadership."""
 
 

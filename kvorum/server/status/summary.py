@@ -71,7 +71,8 @@ _CONDITIONS: Final = {
 """The text and next step for each condition of named keyspaces."""
 
 NOTICES: Final = frozenset(
-    {"keyspaces_no_space", "keyspaces_incomplete", "keyspaces_retired", "even_voters", "mixed_releases", "proxy"}
+    {"keyspaces_no_space", "keyspaces_incomplete", "keyspaces_retired", "even_voters", "mixed_releases"}
+    | {"proxy", "no_auth"}
 )
 """The kinds that are shown, but leave the cluster healthy: they are a tenant's doing, or may be intended."""
 
@@ -107,6 +108,7 @@ class Cluster:
         self._newest = max(responding, key=lambda member: member.applied, default=Facts())
         self._healthy_voters = [voter for voter in self._voters if self._fault(voter) is None]
         self._proxies = summarize_proxies(process for member in responding for process in member.processes)
+        self._lacks_auth = any(process.lacks_auth for member in responding for process in member.processes)
         reports = [member.backup for member in responding if member.backup]
         self._backup = min(reports, key=lambda report: report["reported_s_ago"], default=None)
 
@@ -323,10 +325,13 @@ class Cluster:
                 yield Problem("certificate", f"{path} of {member.label} {state}", step, member.id)
 
     def _proxy_problems(self) -> Iterator[Problem]:
+        if self._proxies and self._lacks_auth:
+            text = "authentication is disabled, so any client with a certificate can reach every keyspace at a member"
+            yield Problem("no_auth", text, "Run `kvorumctl user add root --no-password` and `kvorumctl auth enable`.")
         for proxy in self._proxies:
             label = escape("the proxy {name} at {address}".format(**proxy).encode())
             if proxy["health"] != HEALTHY:
-                step = "Check that it runs, and read its log. A proxy that was killed is listed for ten minutes."
+                step = "Check that it runs, and read its log. A killed or revoked proxy is listed for ten minutes."
                 text = ": ".join(filter(None, (proxy["health"], proxy["detail"])))
                 yield Problem("proxy", f"{label} is {escape(text.encode())}", step)
             left_s = proxy["certificate_expires_at"] - self._now_unix_s

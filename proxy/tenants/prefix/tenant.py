@@ -47,7 +47,7 @@ ALLOWED: Final = frozenset(
         ALARM,  # listing only
         paths.AUTH_STATUS,
     }
-) - {paths.ROLE_GET, paths.ROLE_GRANT_PERMISSION, paths.ROLE_REVOKE_PERMISSION}
+) - {paths.ROLE_GET, *paths.PERMISSION_CHANGES}
 """Methods that prefix tenants may call. The others affect the whole cluster: compaction, membership, users and roles,
 whole-store operations, defragmentation and listing leases."""
 

@@ -24,6 +24,7 @@ from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.archives import unpack
 from tests.calls import Api
 from tests.keyspaces import create_keyspace
+from tests.kvorum.ctl.in_process import ctl
 from tests.kvorum.utl.commands import hash_kv, restore
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
@@ -128,6 +129,17 @@ def test_format_7_data_completes_its_parked_requests(tmp_path: Path) -> None:
         with member.client(keyspace="alpha") as db:
             assert [db.get(key).mod_revision for key in ("first", "second", "third")] == [62, 62, 63]
             assert (db.get("k59"), db.get("k59", revision=61).value, db.hash_keys().hash) == (None, b"v", 4080694248)
+
+
+def test_format_8_data_has_its_patterns_and_revocations(tmp_path: Path) -> None:
+    """The format 3 data, by 0.21.0. Everything that is named "logged" is only in the WAL."""
+    unpack(FORMAT_1.with_name("format_8.tar.xz"), tmp_path)
+    with Server(Kind.KVORUM, tmp_path) as member:
+        assert hash_kv(member.address) == (1977286950, 57, 25)
+        assert [line.split(",")[0] for line in ctl(member, "certificate list").out.splitlines()] == ["stored", "logged"]
+        for name in ("stored", "logged"):
+            assert ctl(member, f"user get {name}-*").out == f"Pattern: {name}-*\nRoles: {name}\n"
+            assert f"(prefix /{name}/{{user}}/) (per user)" in ctl(member, f"role get {name}").out
 
 
 @pytest.mark.parametrize("number", [1, 2, 3, 4])

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Iterator
+from functools import partial
 from typing import Any, Final
 
 from kvorum.base.cli.commands import CommandFailed, Invocation
@@ -32,16 +34,32 @@ REVOKE: Final = api.Method(methods.OPERATOR_REVOKE, RevokeRequest, IdentitiesRes
 
 HEADINGS: Final = ("name", "keyspace", "serial number", "expires")
 
+_SERVING: Final = (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)
+
 
 def revoke(invocation: Invocation) -> None:
     (path,) = invocation.require_arguments(1, "certificate revoke needs one argument: FILE")
     entry, mark = read_client_certificate(path)
-    if mark is not None:
-        operator_command(lambda context: _revoke_in_keyspace(context, entry, mark))(invocation)
-        return
-    session = _cluster_session(invocation)
-    session.call(RevokeRequest(certificates=[entry], now_s=int(time.time())), method=REVOKE)
-    session.write(json.dumps(_fields(entry, "")) + "\n" if session.format == "json" else _revoked_text(entry))
+    if mark is None:
+        session = _cluster_session(invocation)
+        session.call(RevokeRequest(certificates=[entry], now_s=int(time.time())), method=REVOKE)
+        # A keyspace that its common name selects needs the entry too, or it would admit it again after a move.
+        serving = (one for page in _catalog_pages(session) for one in page.keyspaces if one.entry.state in _SERVING)
+        owner = next((one.entry for one in serving if entry.name in one.entry.settings.common_names), None)
+        if owner is None:
+            session.write(json.dumps(_fields(entry, "")) + "\n" if session.format == "json" else _revoked_text(entry))
+            return
+        mark = TenantMark(owner.name, owner.lineage)
+    operator_command(partial(_revoke_in_keyspace, certificate=entry, mark=mark))(invocation)
+
+
+def _catalog_pages(session: Session) -> Iterator[Catalog]:
+    """The first has the cluster's revoked certificates."""
+    page: Catalog = session.call(ListRequest(known_identities=0), method=LIST)
+    yield page
+    while page.more:
+        page = session.call(ListRequest(after_id=page.keyspaces[-1].entry.id), method=LIST)
+        yield page
 
 
 def _cluster_session(invocation: Invocation) -> Session:
@@ -52,7 +70,7 @@ def _cluster_session(invocation: Invocation) -> Session:
 
 
 async def _revoke_in_keyspace(context: OperatorContext, certificate: RevokedCertificate, mark: TenantMark) -> None:
-    copies = await context.keyspaces.copies(mark.keyspace, CatalogEntry.ACTIVE, CatalogEntry.FROZEN)
+    copies = await context.keyspaces.copies(mark.keyspace, *_SERVING)
     entry = next((copy for copy in copies if copy.lineage == mark.lineage), None)
     if entry is None or entry.state == CatalogEntry.FROZEN:
         hint = "Revoke it in the cluster that serves the keyspace, after any move has finished."
@@ -86,14 +104,11 @@ def _fields(entry: RevokedCertificate, keyspace: str) -> dict[str, Any]:
 def list_revoked(invocation: Invocation) -> None:
     invocation.require_arguments(0, "certificate list takes no arguments")
     session = _cluster_session(invocation)
-    page: Catalog = session.call(ListRequest(known_identities=0), method=LIST)
-    entries = [_fields(entry, "") for entry in page.identities.revoked_certificates]
-    while True:
+    entries = []
+    for page in _catalog_pages(session):
+        entries += [_fields(entry, "") for entry in page.identities.revoked_certificates]
         for keyspace in (item.entry for item in page.keyspaces):
             entries += [_fields(entry, keyspace.name) for entry in keyspace.settings.revoked_certificates]
-        if not page.more:
-            break
-        page = session.call(ListRequest(after_id=page.keyspaces[-1].entry.id), method=LIST)
     entries = [entry for entry in entries if not 0 < (entry["expires_at"] or 0) < time.time()]
     rows = [
         [

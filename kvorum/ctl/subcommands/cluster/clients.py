@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import sys
 import time
 from collections.abc import Sequence
@@ -64,13 +65,15 @@ def show(invocation: Invocation) -> int:
         details=True,
         limit=SHOWN_CONNECTIONS,
         order=ClientQuery.LAG,
-        with_proxies=True,
+        with_proxies=re.fullmatch(r"([^:]*|\[.*\]):\d+", address) is not None,  # a host may also run a proxy
     )
     result = asyncio.run(_query(session, query))
     if session.format == "json":
         session.write(json.dumps(result) + "\n")
     else:
         session.write("\n".join(_format_details(session, client) for client in result["clients"]))
+        if len(result["clients"]) < result["matches"]:
+            session.write(f"\nShowing {len(result['clients'])} of {result['matches']} connections: add the port.\n")
     status = _report_unreachable(session, result)
     if not result["clients"]:
         raise CommandFailed(f"no client is connected from {address}")
@@ -86,9 +89,10 @@ def _text(name: str, value: str) -> str:
 
 def _query_from_flags(session: Session) -> ClientQuery:
     flags = session.flags
-    if flags["sort"] not in ORDERS or not 0 < flags["limit"] <= MAX_LIMIT:
-        text = f"--sort must be one of {', '.join(ORDERS)}, and --limit from 1 to {MAX_LIMIT}"
-        raise CommandFailed(text, EXIT_BAD_ARGUMENTS)
+    if flags["sort"] not in ORDERS:
+        raise CommandFailed(f"--sort must be one of {', '.join(ORDERS)}", EXIT_BAD_ARGUMENTS)
+    if not 0 < flags["limit"] <= MAX_LIMIT:
+        raise CommandFailed(f"--limit must be from 1 to {MAX_LIMIT}", EXIT_BAD_ARGUMENTS)
     query = ClientQuery(order=flags["sort"].upper(), limit=flags["limit"], keyspace=session.keyspace)
     query.with_proxies = flags["with-proxies"]
     for flag, field in (("name", "user"), ("address", "address"), ("server", "server")):

@@ -12,6 +12,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, format_os_error
 from kvorum.base.cli.flags import ParsedFlags
 from kvorum.base.net import cluster_secret
@@ -80,9 +83,12 @@ def issue(invocation: Invocation) -> None:
             )
         _check_directory(directory, files, path, key if flags["proxy"] or flags["tenant"] else None)
         make_directories(directory)
+        previous = _keep_previous(certificate)
         for target, text in files.items():
             _replace(target, text, 0o600 if target == key else 0o644)
     print(f"Issued {certificate}, valid until {pair.certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC.")
+    if previous is not None:
+        print(f"The previous certificate stays valid. To revoke it, use its copy {previous}.")
     if flags["proxy"]:
         print(f"Copy {directory} to the proxy, for its --credentials.")
         print("Its holder can act as any tenant, and as any user but root.")
@@ -93,6 +99,19 @@ def issue(invocation: Invocation) -> None:
         print(f"To use it in this shell: . {shlex.quote(str(env))}")
         if flags["tenant"] and not endpoints:
             print("No proxy reports to the cluster yet, so also set ETCDCTL_ENDPOINTS to the proxies.")
+
+
+def _keep_previous(path: Path) -> Path | None:
+    """Copies an unexpired certificate that is about to be replaced, because only its file can revoke it."""
+    try:
+        previous = x509.load_pem_x509_certificate(path.read_bytes())
+    except (FileNotFoundError, ValueError, x509.InvalidVersion):
+        return None
+    if previous.not_valid_after_utc.timestamp() < time.time():
+        return None
+    copy = path.with_name(f"{path.name}.{previous.serial_number:X}")
+    _replace(copy, previous.public_bytes(Encoding.PEM).decode(), 0o644)
+    return copy
 
 
 def _check_kind(flags: ParsedFlags, hosts: tuple[str, ...]) -> None:

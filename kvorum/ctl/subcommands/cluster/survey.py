@@ -253,7 +253,7 @@ class _Poll:
         await asyncio.gather(get(False), get(True))
 
     async def _get_proxies(self, endpoint: Responses) -> None:
-        """etcd and earlier releases know no proxies."""
+        """etcd and earlier releases know no proxies, and only root may list them."""
         response = await self._call(endpoint, LIST_CLIENTS, ClientQuery(servers_only=True))
         if isinstance(response, ClientList):
             endpoint.processes = response.servers

@@ -7,6 +7,7 @@
 //	disconnect        closes the agents' sockets
 //	probe             puts a key outside the prefix every 10 ms, until the next report
 //	await NUMBER      waits until every agent has seen the write with this number, or for the deadline
+//	intrude           each agent tries to change the next one's key and to revoke its lease
 //	count             counts the agents' keys, which their leases hold
 //	report            prints and resets the counters
 //
@@ -24,6 +25,7 @@ import (
 	"math/rand"
 	"net"
 	"os"
+	"path/filepath"
 	"runtime/debug"
 	"slices"
 	"strings"
@@ -32,6 +34,7 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/etcd/client/pkg/v3/transport"
 	v3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
@@ -50,6 +53,7 @@ var (
 	caFile    = flag.String("cacert", "", "CA bundle")
 	certFile  = flag.String("cert", "", "client certificate")
 	keyFile   = flag.String("key", "", "its key")
+	certDir   = flag.String("certificates", "", "directory with agent-N.pem and agent-N.key, instead of -cert and -key")
 	user      = flag.String("user", "", "user of the agents and the writer")
 	password  = flag.String("password", "", "its password")
 	first     = flag.Int("first", 0, "number of this process's first agent")
@@ -63,6 +67,7 @@ var (
 	ctx       = context.Background()
 	seen      []atomic.Int64 // by agent: the number of the last write that it has seen
 	sockets   []atomic.Pointer[net.Conn]
+	agents    []atomic.Pointer[registration]
 	tlsConfig *tls.Config
 	written   int64
 	probing   atomic.Bool
@@ -75,8 +80,14 @@ var (
 	slowestPut time.Duration
 )
 
-func loadTLS() *tls.Config {
-	config, err := transport.TLSInfo{CertFile: *certFile, KeyFile: *keyFile, TrustedCAFile: *caFile}.ClientConfig()
+type registration struct {
+	db    *v3.Client
+	key   string
+	lease v3.LeaseID
+}
+
+func loadTLS(certFile, keyFile string) *tls.Config {
+	config, err := transport.TLSInfo{CertFile: certFile, KeyFile: keyFile, TrustedCAFile: *caFile}.ClientConfig()
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -90,7 +101,7 @@ func loadTLS() *tls.Config {
 	return config
 }
 
-func connect(addresses []string, options ...grpc.DialOption) *v3.Client {
+func connect(addresses []string, tlsConfig *tls.Config, options ...grpc.DialOption) *v3.Client {
 	if *lean {
 		options = append(options, grpc.WithReadBufferSize(2048), grpc.WithWriteBufferSize(2048))
 	}
@@ -124,21 +135,27 @@ func stamp(value []byte) (number, sentAt int64) {
 
 func agent(i int) {
 	all := strings.Split(*endpoints, ",")
-	db := connect([]string{all[i%len(all)]}, grpc.WithContextDialer(func(c context.Context, address string) (net.Conn, error) {
+	name, ownTLS := fmt.Sprint("agent-", *first+i), tlsConfig
+	if *certDir != "" {
+		stem := filepath.Join(*certDir, name)
+		ownTLS = loadTLS(stem+".pem", stem+".key")
+	}
+	db := connect([]string{all[i%len(all)]}, ownTLS, grpc.WithContextDialer(func(c context.Context, address string) (net.Conn, error) {
 		socket, err := new(net.Dialer).DialContext(c, "tcp", address)
 		if err == nil {
 			sockets[i].Store(&socket)
 		}
 		return socket, err
 	}))
-	register(db, fmt.Sprint("/agents/", *first+i))
+	key := "/agents/" + name + "/state"
+	agents[i].Store(&registration{db, key, register(db, key)})
 	for ; ; relists.Add(1) {
 		listAndWatch(db, i)
 		time.Sleep(time.Duration(rand.Intn(1000)) * time.Millisecond)
 	}
 }
 
-func register(db *v3.Client, key string) {
+func register(db *v3.Client, key string) v3.LeaseID {
 	id := retry(func(c context.Context) (*v3.LeaseGrantResponse, error) { return db.Grant(c, *ttl) }).ID
 	retry(func(c context.Context) (*v3.PutResponse, error) {
 		response, err := db.Put(c, key, "up", v3.WithLease(id))
@@ -156,6 +173,23 @@ func register(db *v3.Client, key string) {
 		}
 		lostLeases.Add(1)
 	}()
+	return id
+}
+
+// intrude counts the calls that end with anything but a denial.
+func intrude() (admitted int) {
+	for i := range agents {
+		db, victim := agents[i].Load().db, agents[(i+1)%len(agents)].Load()
+		_, putErr := db.Put(ctx, victim.key, "forged")
+		_, deleteErr := db.Delete(ctx, victim.key)
+		_, revokeErr := db.Revoke(ctx, victim.lease)
+		for _, err := range []error{putErr, deleteErr, revokeErr} {
+			if len(agents) > 1 && err != rpctypes.ErrPermissionDenied {
+				admitted++
+			}
+		}
+	}
+	return
 }
 
 // renewUntilLost sends what the client's KeepAlive sends, without its timers, which wake three times a second.
@@ -217,10 +251,10 @@ func paced(count int, interval time.Duration, action func(n int)) {
 	}
 }
 
-func behind(number int64) (agents int) {
+func behind(number int64) (late int) {
 	for i := range seen {
 		if seen[i].Load() < number {
-			agents++
+			late++
 		}
 	}
 	return
@@ -276,6 +310,8 @@ func execute(writer *v3.Client, line string) map[string]float64 {
 			time.Sleep(20 * time.Millisecond)
 		}
 		return map[string]float64{"behind": float64(behind(int64(number)))}
+	case "intrude":
+		return map[string]float64{"admitted": float64(intrude())}
 	case "count":
 		response := retry(func(c context.Context) (*v3.GetResponse, error) {
 			return writer.Get(c, "/agents/", v3.WithPrefix(), v3.WithCountOnly())
@@ -291,14 +327,15 @@ func execute(writer *v3.Client, line string) map[string]float64 {
 
 func main() {
 	flag.Parse()
-	tlsConfig = loadTLS()
+	tlsConfig = loadTLS(*certFile, *keyFile)
 	if *lean {
 		debug.SetGCPercent(200)
 	}
 	seen, sockets = make([]atomic.Int64, *count), make([]atomic.Pointer[net.Conn], *count)
+	agents = make([]atomic.Pointer[registration], *count)
 	var writer *v3.Client
 	if *writerAt != "" {
-		writer = connect(strings.Split(*writerAt, ","))
+		writer = connect(strings.Split(*writerAt, ","), tlsConfig)
 	}
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		json.NewEncoder(os.Stdout).Encode(execute(writer, lines.Text()))

@@ -46,6 +46,17 @@ def test_s_still_abbreviates_snapshot() -> None:
     assert [find_command(ROOT, [word])[0][-1].name for word in ("s", "se")] == ["snapshot", "secret"]
 
 
+def test_client_and_certificate_take_no_abbreviation_of_an_older_command() -> None:
+    words = ("cl", "clu", "cli", "ce", "ch")
+    assert [find_command(ROOT, [word])[0][-1].name for word in words] == [
+        "cluster",
+        "cluster",
+        "client",
+        "certificate",
+        "check",
+    ]
+
+
 def test_created_secret_is_private_and_never_overwritten(capsys: pytest.CaptureFixture[str]) -> None:
     before = SECRET.read_bytes()
     assert secret("create cluster.pem") == 1

@@ -1,0 +1,47 @@
+"""The console's Clients page in a real Chromium, with mTLS, authentication and a proxy."""
+
+import pytest
+
+from tests.console.chromium import TIMEOUT_MS, needs_chromium
+from tests.identities.site import Site
+from tests.identities.test_client_list import watching
+
+pytestmark = [pytest.mark.live, needs_chromium]
+
+MARKUP = "agent-<img src=x>"
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with Site(tmp_path_factory.mktemp("clients")) as site:
+        site.start_cluster()
+        site.add_agents()
+        for line in ("user add admin:secret", "user grant-role admin root"):
+            site.ctl(line)
+        for arguments in ([MARKUP], ["agent-9"], ["browser", "--no-common-name"]):
+            site.issue(*arguments)
+        site.proxy = site.start_proxy()
+        yield site
+
+
+def test_browser_shows_proxies_and_clients_and_their_text_as_text(site, browser):
+    tls, origin = site.tls("browser"), f"https://{site.members[0].address}"
+    certificate = {"origin": origin, "certPath": tls.certificate, "keyPath": tls.key}
+    with (
+        browser.new_context(client_certificates=[certificate], ignore_https_errors=True) as window,
+        watching(site.proxy, site.tls(MARKUP), b"/config/"),
+        watching(site.members[0], site.tls("agent-9"), b"/agents/agent-9/"),
+    ):
+        page = window.new_page()
+        page.set_default_timeout(TIMEOUT_MS)
+        page.goto(f"{origin}/console/#/clients")
+        page.get_by_label("User", exact=True).fill("admin")
+        page.get_by_label("Password").fill("secret")
+        page.get_by_role("button", name="Log in").click()
+        page.locator("#proxies tr").filter(has_text="proxy0").filter(has_text="healthy").wait_for()
+        rows = page.locator("#clients tr")
+        rows.filter(has_text="agent-9").filter(has_text="m1").wait_for()
+        page.get_by_label("Watched key").fill("/config/x")
+        page.keyboard.press("Enter")
+        page.get_by_text("Showing 1 of 1.").wait_for()
+        assert MARKUP in rows.last.inner_text() and not page.locator("main img").count()
