@@ -214,6 +214,10 @@ class Proxy:
 
     # Internals.
 
+    def _has_tenants(self) -> bool:
+        keyspaces, tenants = self.services.keyspaces, self.server.tenant_input
+        return keyspaces is not None and keyspaces.is_used and (tenants is None or tenants.has_tenants)
+
     def _check_clients(self) -> None:
         self.server.check_clients()
         self._metrics_server.check_clients()
@@ -280,7 +284,7 @@ class Proxy:
             else Tls(contexts, server.protocol_factory, self._rejection_log, server.ping_protocol_factory),
             is_for_monitoring=not is_client_port,
             has_siblings=is_client_port and self._config.workers > 1,
-            has_tenants=lambda: self.services.keyspaces is not None and self.services.keyspaces.is_used,
+            has_tenants=self._has_tenants,
             budgets=self.services.budgets,
         )
         self._listeners[server] = acceptor

@@ -442,7 +442,7 @@ class GrpcProtocol(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         tenants = self._server.tenant_input
-        if tenants is None or (share := self._find_input_share(tenants)) is None:
+        if tenants is None or (share := self._find_input_share(tenants)) is None or not tenants.has_tenants:
             self._receive(data)
         elif len(data) <= STEP_BYTES and not share.time.must_wait:
             started = self._time()

@@ -5,15 +5,17 @@ from functools import lru_cache
 from struct import Struct
 from typing import Final
 
+from kvorum.base.protocol.identities import FORWARDED_USER
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientCall, Fields
 from kvorum.base.wire.http2 import frames, hpack
 
 _CACHED_BLOCKS: Final = 4096
 _KEYSPACE_PATH: Final = "/ks/"
-_PER_KEYSPACE_HEADERS: Final = (b":path", b"token", b"authorization")
-"""Not indexed under that path: a proxy has more of them than the HPACK table holds, and each change of the table
-invalidates the header caches at both ends."""
+_PER_CLIENT_HEADERS: Final = (FORWARDED_USER.encode(),)
+_PER_KEYSPACE_HEADERS: Final = (b":path", b"token", b"authorization", *_PER_CLIENT_HEADERS)
+"""These are not indexed, the latter under that path: a proxy has more of them than the HPACK table holds, and each
+change of the table invalidates the header caches at both ends."""
 _TIMEOUTS_IN_MS: Final = (0.1, 90_000)
 """The range of common timeouts, in seconds."""
 
@@ -51,7 +53,7 @@ class RequestEncoder:
         if version != encoder.version:
             version = encoder.version
             pseudo, regular = self._common_fields
-            literals = _PER_KEYSPACE_HEADERS if call.path.startswith(_KEYSPACE_PATH) else ()
+            literals = _PER_KEYSPACE_HEADERS if call.path.startswith(_KEYSPACE_PATH) else _PER_CLIENT_HEADERS
             block = encoder.encode([*pseudo, (b":path", call.path.encode()), *regular, *call.fields], literals)
             if version == encoder.version:
                 # The block added nothing to the HPACK table, so it is reusable until the table changes.

@@ -39,6 +39,11 @@ class TenantInput:
         self._max_connections = max_connections
         self._shares: dict[Hashable, InputShare] = {}
 
+    @property
+    def has_tenants(self) -> bool:
+        """False while only the clients without a tenant, "", are connected. Without steps, they form larger batches."""
+        return len(self._shares) > ("" in self._shares)
+
     def join(self, tenant: Hashable) -> InputShare | None:
         """Counts a connection. None: the tenant is at its limit."""
         share = self._shares.get(tenant)
