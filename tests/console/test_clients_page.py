@@ -3,8 +3,7 @@
 import pytest
 
 from tests.console.chromium import TIMEOUT_MS, needs_chromium
-from tests.identities.site import Site
-from tests.identities.test_client_list import watching
+from tests.identities.site import Site, watching
 
 pytestmark = [pytest.mark.live, needs_chromium]
 

@@ -15,7 +15,9 @@ import grpc
 from kvorum import TLS, Client
 from kvorum.base.net import cluster_secret
 from kvorum.base.net.cluster_secret import ClusterSecret
+from kvorum.base.protocol import methods
 from kvorum.errors import Status
+from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import Proxy
@@ -133,6 +135,16 @@ def grpc_call(channel, path, request, metadata=(), *, is_stream=False):
             return OK, next(responses, b"")
     except grpc.RpcError as error:
         return status_of(error), b""
+
+
+@contextlib.contextmanager
+def watching(server, tls, key):
+    """A watcher that reads nothing after `created`."""
+    with grpc_channel(server.address, tls) as channel:
+        request = rpc.WatchRequest(create_request={"key": key, "range_end": key[:-1] + b"0"}).SerializeToString()
+        responses = channel.stream_stream(methods.WATCH)(iter([request]), timeout=4 * DEADLINE_S)
+        next(responses)
+        yield channel
 
 
 def http_call(address, tls, path, body=None, headers=()):

@@ -10,8 +10,8 @@ import pytest
 
 from kvorum.base.protocol import methods
 from kvorum.pb import rpc_pb2 as rpc
-from tests.identities.site import HOST, Site, grpc_call, grpc_channel, http_call
-from tests.waiting import DEADLINE_S, wait_for
+from tests.identities.site import HOST, Site, grpc_call, grpc_channel, http_call, watching
+from tests.waiting import wait_for
 
 pytestmark = pytest.mark.live
 
@@ -30,16 +30,6 @@ def site(tmp_path_factory):
 
 def names(site, options):
     return [(client["server"], client["user"]) for client in site.json(f"client list {options}")["clients"]]
-
-
-@contextlib.contextmanager
-def watching(server, tls, key):
-    """A watcher that reads nothing after `created`."""
-    with grpc_channel(server.address, tls) as channel:
-        request = rpc.WatchRequest(create_request={"key": key, "range_end": key[:-1] + b"0"}).SerializeToString()
-        responses = channel.stream_stream(methods.WATCH)(iter([request]), timeout=4 * DEADLINE_S)
-        next(responses)
-        yield channel
 
 
 def test_list_finds_the_watchers_of_a_key_and_their_lag_at_members_and_proxies(site):

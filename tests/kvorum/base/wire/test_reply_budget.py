@@ -27,12 +27,13 @@ REPLY_BYTES = 2 * CLIENT_BYTES
 STREAM_BYTES = 8 * MIB
 
 
-def unread_reply(limits: ServerLimits | None = None) -> ServerPeer:
+def unread_reply(limits: ServerLimits | None = None, piece_bytes: int = REPLY_BYTES) -> ServerPeer:
     """A client that has not read the large response on stream 1."""
     peer = ServerPeer(unary={"/t.S/Echo": lambda *_: None}, streams={"/t.S/Stream": Echo}, limits=limits).started()
     peer.feed(peer.request(1))
     peer.core.begin_reply(1, REPLY_BYTES)
-    peer.core.reply_piece(1, memoryview(bytes(REPLY_BYTES)), True)
+    for end in range(piece_bytes, REPLY_BYTES + 1, piece_bytes):
+        peer.core.reply_piece(1, memoryview(bytes(piece_bytes)), end == REPLY_BYTES)
     peer.drain()
     return peer
 
@@ -117,8 +118,9 @@ def test_stalled_responses_are_reset_only_as_needed_to_free_the_memory_budget(ha
     assert all(peer.core.queued_bytes for peer in others)
 
 
-def test_sudden_overrun_drops_the_largest_backlogs_and_spares_a_reader(harness: BudgetHarness) -> None:
-    reader = unread_reply()
+def test_sudden_overrun_drops_the_largest_backlogs_and_spares_a_reader(harness, monkeypatch) -> None:
+    monkeypatch.setattr(shares, "whole_response", 8 * MIB)  # only a memory limit bounds it
+    reader = unread_reply(piece_bytes=MIB)  # so that reading frees memory
     read(reader, REPLY_BYTES - MIB)
     count = int(1.5 * shares.responses + shares.whole_response) // REPLY_BYTES + 2
     others = [unread_reply() for _ in range(count)]
