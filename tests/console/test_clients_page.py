@@ -5,7 +5,7 @@ import pytest
 from tests.console.chromium import TIMEOUT_MS, needs_chromium
 from tests.identities.site import Site, watching
 
-pytestmark = [pytest.mark.live, needs_chromium]
+pytestmark = [pytest.mark.live, pytest.mark.full, needs_chromium]
 
 MARKUP = "agent-<img src=x>"
 

@@ -126,6 +126,7 @@ def test_console_lists_the_proxies_and_the_clients_of_all_members_for_a_root_tok
     assert http_call(address, site.tls("root"), "/console/api/clients")[0] == 400  # its certificate is no login
 
 
+@pytest.mark.full
 def test_unreachable_servers_are_named_and_a_stopped_proxy_is_not(site):
     def health():
         return {proxy["name"]: proxy["health"] for proxy in site.json("cluster status")["proxies"]}

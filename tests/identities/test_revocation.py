@@ -231,6 +231,7 @@ def test_restore_keeps_identities_and_warns_that_later_revocations_are_lost(site
     assert (put(proxy, tenant), put(proxy, tenant, "other")) == (OK, errors.PERMISSION_DENIED)
 
 
+@pytest.mark.full
 def test_export_of_a_continuous_backup_has_patterns_and_revocations(site):
     site.start_cluster()
     backup = site.directory / "backup"
@@ -257,6 +258,7 @@ def test_export_of_a_continuous_backup_has_patterns_and_revocations(site):
     assert (put(member, agent), put(member, revoked)) == (OK, errors.CERTIFICATE_REVOKED)
 
 
+@pytest.mark.full
 def test_proxy_learns_the_other_members_from_the_one_that_it_has_joined(site):
     first, *_ = site.start_cluster(size=3, flags=FAST_ELECTIONS).members
     site.add_agents()
@@ -266,6 +268,7 @@ def test_proxy_learns_the_other_members_from_the_one_that_it_has_joined(site):
     wait_for(lambda: put(proxy, agent) == OK)
 
 
+@pytest.mark.full
 def test_cutover_carries_identities_that_are_newer_than_the_standby(site):
     east = site.start_cluster()
     site.ctl(f"snapshot save {site.directory}/seed.db")
