@@ -97,6 +97,19 @@ def test_flood_is_processed_in_slices_between_other_connections():
     serve(check)
 
 
+def test_default_keyspace_is_sliced_only_while_a_tenant_is_connected():
+    def check(server, state):
+        fleet, flood = Peer(server, ""), [b"x"] * 500
+        fleet.protocol._time = lambda: state.time
+        fleet.send(*flood)
+        assert len(state.handled) == 500 and not state.soon
+        Peer(server, "quiet")
+        fleet.send(*flood)
+        assert len(state.handled) < 600 and fleet.is_paused
+
+    serve(check)
+
+
 def test_stream_messages_of_one_frame_are_delivered_in_steps():
     def check(server, state):
         peer, messages = Peer(server, "a"), [b"%d" % number for number in range(1000)]
