@@ -9,7 +9,7 @@ from pathlib import Path
 
 from setuptools import setup
 
-for name in ("gateway", "node", "proxy"):
+for name in ("gateway", "node", "proxy", "systemd"):
     link = Path("kvorum", name)
     if link.is_file():
         target = link.read_text()
@@ -17,6 +17,6 @@ for name in ("gateway", "node", "proxy"):
         try:
             link.symlink_to(Path(target), target_is_directory=True)
         except OSError:  # on Windows, creating links is a privilege
-            shutil.copytree(name, link)
+            shutil.copytree(link.parent / target, link)
 
 setup()

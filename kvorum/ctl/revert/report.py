@@ -7,10 +7,10 @@ from collections import Counter
 from os.path import commonprefix
 from typing import Any, Final
 
+from kvorum.base.escapes import escape, quote
 from kvorum.ctl.revert.plan import Difference, Past, Write
 from kvorum.ctl.revert.writer import Skip
 from kvorum.ctl.session import Session
-from kvorum.server.audit.text import escape, quote
 
 ACTIONS: Final = ("create", "update", "delete")
 

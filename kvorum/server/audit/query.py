@@ -21,9 +21,9 @@ from typing import Final
 
 import orjson
 
+from kvorum.base.escapes import escape, unescape
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix, overlap
 from kvorum.server.audit.reader import Entry, Line
-from kvorum.server.audit.text import escape, unescape
 
 WINDOW_OPS: Final = 50_000
 """Selected lines wait for their counterparts until this many lines and operations have followed: some 60 MiB."""

@@ -20,6 +20,7 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
+from kvorum.base.escapes import escape
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.tenancy.limit_errors import names_limit
@@ -30,7 +31,6 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.server.audit.log import Line
 from kvorum.server.audit.outcome import DELETE, TXN, Outcome
-from kvorum.server.audit.text import escape
 
 MAX_KEY_BYTES: Final = 4096
 MAX_TEXT_BYTES: Final = 1024

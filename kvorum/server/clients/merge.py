@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 from typing import Any, Final
 
+from kvorum.base.escapes import escape
 from kvorum.pb.clients_pb2 import ClientInfo, ClientList, ClientQuery, ServerProcess
-from kvorum.server.audit.text import escape
 
 MAX_LIMIT: Final = 1000
 

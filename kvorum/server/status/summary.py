@@ -8,8 +8,8 @@ from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from kvorum.base.cli.tables import format_size
+from kvorum.base.escapes import escape
 from kvorum.errors import MEMBER_WAITING
-from kvorum.server.audit.text import escape
 from kvorum.server.clients.merge import HEALTHY, UNREACHABLE, summarize_proxies
 from kvorum.server.status.facts import Facts
 

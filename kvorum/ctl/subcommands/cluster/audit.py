@@ -28,13 +28,13 @@ from kvorum.base.cli.commands import (
 )
 from kvorum.base.cli.flags import ParsedFlags, parse
 from kvorum.base.cli.tables import format_size
+from kvorum.base.escapes import escape, printable, quote, unescape
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.base.times import format_time, parse_time_ms
 from kvorum.ctl.session import argument_bytes
 from kvorum.ctl.settings import apply_environment
 from kvorum.server.audit.query import Selection, client_name, rank, select, who
 from kvorum.server.audit.reader import Entry, Line, Unreadable, read_entries
-from kvorum.server.audit.text import escape, printable, quote, unescape
 
 HEADINGS: Final = ("TIME", "KEYSPACE", "REVISION", "USER", "CLIENT", "METHOD", "RESULT", "DETAILS")
 TOP_HEADINGS: Final = ("CALLS", "WRITES", "DENIED", "RECEIVED", "SENT")

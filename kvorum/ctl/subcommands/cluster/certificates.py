@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from kvorum.base.cli.commands import CommandFailed, Invocation
+from kvorum.base.escapes import escape
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.identities import EXPIRY_MARGIN_S, TenantMark
 from kvorum.base.tenancy.tenant_settings import settings_error
@@ -28,7 +29,6 @@ from kvorum.pb.operator_pb2 import (
     RevokeRequest,
     Settings,
 )
-from kvorum.server.audit.text import escape
 
 REVOKE: Final = api.Method(methods.OPERATOR_REVOKE, RevokeRequest, IdentitiesResponse)
 

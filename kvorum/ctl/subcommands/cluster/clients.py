@@ -15,6 +15,7 @@ from kvorum import AsyncClient, EtcdError
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, CommandFailed, Invocation
 from kvorum.base.cli.tables import format_size, format_table
 from kvorum.base.cli.terminal import format_columns
+from kvorum.base.escapes import escape
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.times import parse_period_ns
 from kvorum.client import api
@@ -25,7 +26,6 @@ from kvorum.ctl.subcommands.tenants.as_operator import operator_method
 from kvorum.errors import PERMISSION_DENIED, USER_EMPTY, USER_NOT_FOUND, Code
 from kvorum.pb.clients_pb2 import ClientList, ClientQuery
 from kvorum.pb.rpc_pb2 import MemberListRequest, RangeRequest
-from kvorum.server.audit.text import escape
 from kvorum.server.clients.merge import MAX_LIMIT, ORDERS, QUERY_TIMEOUT_S, merge
 
 HEADINGS: Final = (

@@ -12,9 +12,9 @@ from typing import Any, Final
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, CommandFailed, Invocation
 from kvorum.base.cli.tables import format_size
 from kvorum.base.cli.terminal import format_columns
+from kvorum.base.escapes import escape
 from kvorum.ctl.session import Session
 from kvorum.ctl.subcommands.cluster.survey import MISSING_METRICS, Survey, survey
-from kvorum.server.audit.text import escape
 from kvorum.server.status.facts import Facts
 from kvorum.server.status.summary import Cluster, format_age
 

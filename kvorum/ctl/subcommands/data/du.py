@@ -15,6 +15,7 @@ from kvorum import AsyncClient, EtcdError, PermissionDenied
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.tables import format_size
+from kvorum.base.escapes import escape
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.base.protocol.usage import MAX_DEPTH, MAX_SEPARATOR_BYTES, folder_of
 from kvorum.client import api
@@ -25,7 +26,6 @@ from kvorum.ctl.subcommands.tenants.as_operator import operator_method
 from kvorum.errors import USER_EMPTY, Code
 from kvorum.pb.rpc_pb2 import RangeRequest
 from kvorum.pb.usage_pb2 import UsageRequest, UsageResponse
-from kvorum.server.audit.text import escape
 
 FIELDS: Final = ("keys", "live_bytes", "history_versions", "history_bytes")
 HEADINGS: Final = ("keys", "size", "history versions", "history size", "prefix")

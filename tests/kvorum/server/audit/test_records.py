@@ -6,6 +6,7 @@ import pytest
 from google.protobuf.descriptor import FieldDescriptor
 
 from kvorum import errors
+from kvorum.base.escapes import escape, printable, unescape
 from kvorum.base.protocol import methods
 from kvorum.base.upstream.health import PROBE_REQUEST
 from kvorum.node.apply.machine.auth.users import NO_PASSWORD
@@ -13,7 +14,6 @@ from kvorum.node.apply.maintenance.audit import DeletionAudit
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.pool import is_repeated
 from kvorum.server.audit import records
-from kvorum.server.audit.text import escape, printable, unescape
 from tests.kvorum.server.audit.logs import Log
 
 HEADER = {"cluster_id": 0xC1, "revision": 7}
