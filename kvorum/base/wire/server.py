@@ -441,7 +441,10 @@ class GrpcProtocol(asyncio.Protocol):
             self.connection.out.append(self.connection.windows.grow())  # G14
 
     def data_received(self, data: bytes) -> None:
-        tenants = self._server.tenant_input
+        server = self._server
+        if server.shared.shedders:
+            self.connection.on_socket_read(len(data), self._time())
+        tenants = server.tenant_input
         if tenants is None or (share := self._find_input_share(tenants)) is None or not tenants.has_tenants:
             self._receive(data)
         elif len(data) <= STEP_BYTES and not share.time.must_wait:

@@ -3,9 +3,12 @@
 A queue's wait is its length divided by the rate at which it drains (Little's law). Shedding begins only when that
 predicts a miss, and the queue has been draining for a while. So a burst that fits in its deadline is not shed, nor are
 calls that wait for an election.
+
+If the server's own CPU is the bottleneck, the queue forms in the socket buffers instead, where it has no length that
+the server could count. `InputDelay` measures that part of the wait.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict, deque
 from collections.abc import Hashable, Iterable
 from math import frexp, inf
 from typing import Any, Final
@@ -26,6 +29,13 @@ RATE_WINDOW_S: Final = 1.0
 RELEASE_S: Final = 1.0
 """Shedding ends after this long without a rejection."""
 
+BACKLOG_READ_BYTES: Final = 64 << 10
+"""A server that finds this much input in one read is not keeping up with the connection."""
+
+DELAY_PING: Final = b"kv-delay"
+PING_INTERVAL_S: Final = 0.02
+MAX_PINGS: Final = 64
+
 
 class QueueEstimate:
     """One queue. Its owner keeps `length` current, and calls `sample` about every SAMPLE_S while calls arrive."""
@@ -40,50 +50,92 @@ class QueueEstimate:
     def sample(self, finished: int, now: float) -> None:
         """`finished` calls have left since the last sample. A standstill says nothing about the rate."""
         elapsed_s = now - self._drained_at
-        if now - self._rejected_at > RELEASE_S and (self.length < MIN_CALLS or elapsed_s > RATE_WINDOW_S):
+        is_idle = self.length < MIN_CALLS or elapsed_s > RATE_WINDOW_S
+        if elapsed_s == inf or (is_idle and not self.is_shedding(now)):
             self._drained_at, self._drained, self._window_s, self._observed_s = now, 0.0, 0.0, 0.0
         elif finished > 0:
             weight = max(0.0, 1 - elapsed_s / RATE_WINDOW_S)
             self._drained, self._window_s = self._drained * weight + finished, self._window_s * weight + elapsed_s
             self._drained_at, self._observed_s = now, self._observed_s + elapsed_s
 
-    def admits(self, timeout_s: float, now: float) -> bool:
-        if self.length < MIN_CALLS or self._observed_s <= MIN_OBSERVED * timeout_s:
-            return True
-        max_wait_s = timeout_s * (TARGET_WAIT if now - self._rejected_at <= RELEASE_S else ENGAGE_WAIT)
-        if self.length * self._window_s <= max_wait_s * self._drained:
+    def is_shedding(self, now: float) -> bool:
+        return now - self._rejected_at <= RELEASE_S
+
+    def admits(self, timeout_s: float, now: float, waited_s: float = 0.0) -> bool:
+        """`waited_s` is the part of the timeout that the call has used before it arrived here."""
+        wait_s = waited_s
+        if self.length >= MIN_CALLS and self._observed_s > MIN_OBSERVED * timeout_s:
+            wait_s += self.length * self._window_s / self._drained
+        if wait_s <= timeout_s * ENGAGE_WAIT and (wait_s <= timeout_s * TARGET_WAIT or not self.is_shedding(now)):
             return True
         self._rejected_at = now
         return False
 
 
-class CallShedder:
-    """For one connection with many open calls. Those of one method with similar timeouts form a queue, so that slow
-    lists cause no rejection of another client's calls, or of a quick get."""
+class InputDelay:
+    """Estimates how long ago a client wrote the input that the server is parsing.
 
-    __slots__ = ("_queues", "_sample_at")
+    The ACK of a PING queues behind the client's earlier requests, in its own buffers, a gateway's and the server's.
+    So the input that follows an ACK is no older than that PING. The estimate is 0 while the server keeps up, because
+    rejections would not shorten a delay that the network causes.
+    """
+
+    __slots__ = ("_pings", "_written_at")
 
     def __init__(self) -> None:
-        self._queues: dict[Hashable, QueueEstimate] = {}
+        self._pings: deque[float] = deque()
+        """The times of the PINGs that the client has not acknowledged."""
+        self._written_at = inf
+
+    def on_read(self, size_bytes: int, now: float) -> bool:
+        """Returns whether the connection must send DELAY_PING."""
+        if size_bytes < BACKLOG_READ_BYTES:
+            self._written_at = inf
+            return False
+        self._written_at = min(self._written_at, now)
+        if self._pings and (len(self._pings) == MAX_PINGS or now - self._pings[-1] < PING_INTERVAL_S):
+            return False
+        self._pings.append(now)
+        return True
+
+    def on_ack(self) -> None:
+        if self._pings:
+            self._written_at = max(self._written_at, self._pings.popleft())
+
+    def delay_s(self, now: float) -> float:
+        return now - self._written_at if now > self._written_at else 0.0
+
+
+class CallShedder:
+    """For one connection that has had many open calls. Those of one method with similar timeouts form a queue, so that
+    slow lists cause no rejection of another client's calls, or of a quick get."""
+
+    __slots__ = ("_queues", "_sample_at", "input")
+
+    def __init__(self) -> None:
+        self.input = InputDelay()
+        self._queues: defaultdict[Hashable, QueueEstimate] = defaultdict(QueueEstimate)
         self._sample_at = -inf
 
     def admits(self, route: Hashable, timeout_s: float, streams: Iterable[Any], now: float) -> bool:
-        """`streams` are the connection's. Those that have a deadline and no response yet have a `slot`."""
+        """`streams` are the connection's. Those that have a deadline and no response yet have a `slot`.
+
+        The connection must pass every further call, also while few are open. The rate is derived from their number.
+        """
         if now >= self._sample_at:
             self._sample(streams, now)
-        queue = self._queues.get((route, frexp(timeout_s)[1]))
-        if queue is None:
-            return True
-        is_admitted = queue.admits(timeout_s, now)
+        queue = self._queues[route, frexp(timeout_s)[1]]
+        is_admitted = queue.admits(timeout_s, now, self.input.delay_s(now))
         queue.length += is_admitted
         return is_admitted
 
     def _sample(self, streams: Iterable[Any], now: float) -> None:
         calls = [stream for stream in streams if stream.slot]
-        lengths = Counter([(call.route, frexp(call.head.timeout_s or 0.0)[1]) for call in calls])
-        self._queues = {key: self._queues.get(key) or QueueEstimate() for key in lengths}
-        for key, length in lengths.items():
+        lengths: Counter[Hashable] = Counter([(call.route, frexp(call.head.timeout_s or 0.0)[1]) for call in calls])
+        for key in lengths.keys() | self._queues.keys():
             queue = self._queues[key]
-            finished, queue.length = queue.length - length, length
+            finished, queue.length = queue.length - lengths[key], lengths[key]
             queue.sample(finished, now)
+            if not queue.length and not queue.is_shedding(now):
+                del self._queues[key]
         self._sample_at = now + max(SAMPLE_S, SCAN_S_PER_CALL * len(calls))

@@ -9,7 +9,7 @@ from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.base.wire.budgets.clients import BUSY_STREAMS, CALL_BYTES, COUNTED_REQUEST_BYTES, STREAM_BYTES
 from kvorum.base.wire.budgets.output import Level
 from kvorum.base.wire.budgets.requests import SMALL_BYTES
-from kvorum.base.wire.budgets.shedding import MIN_CALLS
+from kvorum.base.wire.budgets.shedding import DELAY_PING, MIN_CALLS
 from kvorum.base.wire.deadlines import NEAR_DEADLINE_S, SLOTS_PER_S
 from kvorum.base.wire.exchange import respond_denied
 from kvorum.base.wire.grpc import codec
@@ -403,6 +403,12 @@ class ServerConnection(Connection, Sink):
 
     # For the shell.
 
+    def on_socket_read(self, size_bytes: int, now: float) -> None:
+        """Precedes `receive`, which may get the input later and in parts."""
+        shedder = self.shared.shedders.get(self)
+        if shedder is not None and shedder.input.on_read(size_bytes, now):
+            self.send_control(frames.ping(DELAY_PING, ack=False))
+
     def tick(self, now: float) -> None:
         """Checks timeouts; called about once a second, but see `quiet_until`."""
         if self._bodies.has_discarded:
@@ -485,6 +491,8 @@ class ServerConnection(Connection, Sink):
     def _on_pong(self, payload: bytes) -> None:
         if self.keepalive.is_drain_ack(payload):
             self.finish_drain(self.now)
+        elif payload == DELAY_PING and (shedder := self.shared.shedders.get(self)) is not None:
+            shedder.input.on_ack()
 
     def _add_connection_window(self, increment: int) -> None:
         self.keepalive.on_window_update(self)
@@ -533,11 +541,12 @@ class ServerConnection(Connection, Sink):
             self.streams[stream_id] = call
             budgets = self.shared.budgets
             budgets.call_bytes += CALL_BYTES
-            if budgets.call_bytes > budgets.busy_call_bytes and not self._admit_call(call, end_stream):
-                return end
+            if budgets.call_bytes > budgets.busy_call_bytes and not self._has_memory_for(call):
+                return self._reject_call(call, end_stream, data, end)
             if head.timeout_s is not None:
-                if len(self.streams) > MIN_CALLS and self._shed(call, head.timeout_s, end_stream):
-                    return end
+                is_observed = len(self.streams) > MIN_CALLS or self in self.shared.shedders
+                if is_observed and self._would_time_out(route, head.timeout_s):
+                    return self._reject_call(call, end_stream, data, end)
                 call.slot = self.shared.deadlines.add(call, self, self.now, head.timeout_s + route.grace_s)
             if end_stream:
                 call.remote_closed = True
@@ -573,27 +582,37 @@ class ServerConnection(Connection, Sink):
             return self.backlog_bytes > self.limits.queued_bytes
         return self.backlog_bytes > self.limits.turn_bytes
 
-    def _admit_call(self, call: UnaryCall, end_stream: bool) -> bool:
-        """Rejects the call if open calls fill their share of memory: first those of busy clients, and those that may
-        stay open indefinitely."""
+    def _has_memory_for(self, call: UnaryCall) -> bool:
+        """When open calls fill their share of memory, the server first rejects those of busy clients, and those that
+        may stay open indefinitely."""
         is_busy = len(self.streams) > BUSY_STREAMS
         if call.route.is_essential and not is_busy:
             return True
-        if self.shared.budgets.admits_call(is_busy=call.route.is_blocking or (is_busy and not self.is_relay)):
-            return True
-        call.remote_closed = end_stream
-        self.end_stream(call, *REQUEST_TOO_MANY_REQUESTS, False)
-        return False
+        return self.shared.budgets.admits_call(is_busy=call.route.is_blocking or (is_busy and not self.is_relay))
 
-    def _shed(self, call: UnaryCall, timeout_s: float, end_stream: bool) -> bool:
-        """Rejects the call if it would miss its deadline. A proxy does that for each of its own clients."""
-        if self.is_relay or not call.route.is_sheddable:
+    def _would_time_out(self, route: UnaryRoute, timeout_s: float) -> bool:
+        """A proxy's calls are exempt, because it predicts that for each of its own clients."""
+        if self.is_relay or not route.is_sheddable:
             return False
-        if self.shared.shedders[self].admits(call.route, timeout_s, self.streams.values(), self.now):
-            return False
+        return not self.shared.shedders[self].admits(route, timeout_s, self.streams.values(), self.now)
+
+    def _reject_call(self, call: UnaryCall, end_stream: bool, data: bytes, end: int) -> int:
+        """Rejects a call under overload, and returns the offset up to which data was consumed.
+
+        It skips a request that follows in one frame. Otherwise both sides would reset the stream, and rejections take
+        the time that the admitted calls need.
+        """
+        if not end_stream and len(data) - end >= frames.HEADER_SIZE and call.head.content_length is None:
+            length, flags, stream_id = frames.unpack_head(data, end)
+            size, start = length >> 8, end + frames.HEADER_SIZE
+            if (length & 0xFF, flags, stream_id) == (frames.DATA, frames.END_STREAM, call.id) and size <= min(
+                frames.DEFAULT_FRAME_SIZE, self.windows.connection_window, len(data) - start
+            ):
+                self.windows.connection_window -= size
+                end, end_stream = start + size, True
         call.remote_closed = end_stream
         self.end_stream(call, *REQUEST_TOO_MANY_REQUESTS, False)
-        return True
+        return end
 
     def _open_stream(self, stream_id: int, head: Head, end_stream: bool) -> None:
         route = head.route

@@ -5,7 +5,9 @@ from collections import deque
 import pytest
 
 from kvorum.base.protocol.methods import LEASE_REVOKE, PUT
+from kvorum.base.wire.budgets.shedding import BACKLOG_READ_BYTES, DELAY_PING, MAX_PINGS, MIN_CALLS, InputDelay
 from kvorum.base.wire.http2 import frames, hpack
+from kvorum.errors import REQUEST_TOO_MANY_REQUESTS
 from tests.kvorum.base.wire.peer import ServerPeer, data, message, request_fields
 
 STEP_S = 0.02
@@ -55,3 +57,96 @@ def test_calls_that_can_meet_their_deadline_are_not_rejected(phases):
 @pytest.mark.parametrize("options", [{"path": LEASE_REVOKE}, {"settings": {frames.IS_RELAY: 1}}], ids=str)
 def test_revocations_and_a_proxys_calls_are_not_shed(options):
     assert run([(1.5, 3000, 1000)], **options)[0][1] == 0
+
+
+class Caller:
+    """Encodes puts with a timeout of 1 s. The server's handler appends their stream ids to `admitted`."""
+
+    def __init__(self):
+        self.admitted, self.stream_id = deque(), -1
+        self.peer = ServerPeer(unary={PUT: lambda _, stream_id, *__: self.admitted.append(stream_id)}).started()
+        self.peer.feed(frames.window_update(0, 1 << 30))
+        self.block = hpack.encode_stateless(request_fields(PUT, [(b"grpc-timeout", b"1S")]))
+
+    def put(self, size_bytes=0):
+        self.stream_id += 2
+        headers = frames.frame(frames.HEADERS, frames.END_HEADERS, self.stream_id, self.block)
+        return headers + data(self.stream_id, message(bytes(size_bytes)), end=True)
+
+    @property
+    def rejected(self):
+        return sum(self.peer.shared.routes[PUT].failed.values())
+
+
+@pytest.mark.parametrize("per_step", [1, 2, 5])
+@pytest.mark.parametrize("in_flight", range(MIN_CALLS - 1, MIN_CALLS + 6))
+def test_client_with_a_fixed_number_of_calls_in_flight_is_not_rejected(in_flight, per_step):
+    caller = Caller()
+    for _ in range(200):
+        caller.peer.now += per_step / 50  # a call waits for about 0.35 s
+        caller.peer.feed(*(caller.put() for _ in range(in_flight - len(caller.admitted))))
+        for _ in range(per_step):
+            caller.peer.core.reply(caller.admitted.popleft(), b"")
+    assert caller.rejected == 0
+
+
+def run_at_a_busy_server(rate, *, link_rate=None, backlog=0):
+    """For 6 s, a client writes puts at this rate into a socket. The server is the bottleneck: a call costs it 1 ms,
+    and a rejection 0.05 ms. Returns how many calls completed within their deadline, and how many were rejected."""
+    caller, socket, written_at, in_time = Caller(), deque(), {}, 0
+    peer, started = caller.peer, caller.peer.now
+    while peer.now < started + 6:
+        while len(written_at) < backlog + rate * (peer.now - started):
+            socket.append(caller.put(3000))
+            written_at[caller.stream_id] = max(started, started + (len(written_at) - backlog) / rate)
+        max_frames = 80 if link_rate is None else round(link_rate * STEP_S)
+        read = b"".join(socket.popleft() for _ in range(min(max_frames, len(socket))))
+        rejected = caller.rejected
+        peer.core.on_socket_read(len(read), peer.now)
+        socket += (frames.ping(DELAY_PING, ack=True) for frame in peer.feed(read) if frame.payload == DELAY_PING)
+        work_s = 0.001 * len(caller.admitted) + 0.00005 * (caller.rejected - rejected)
+        peer.now += max(work_s, 0.001 if link_rate is None else STEP_S)
+        while caller.admitted:
+            peer.core.reply(stream_id := caller.admitted.popleft(), b"")
+            in_time += peer.now - written_at[stream_id] <= 1
+    return in_time, caller.rejected
+
+
+@pytest.mark.parametrize("rate", [1500, 3000])
+def test_calls_that_queue_in_the_socket_are_rejected_so_that_the_others_complete_in_time(rate):
+    in_time, rejected = run_at_a_busy_server(rate)
+    assert in_time > 0.8 * 6000 and rejected
+
+
+def test_lasting_backlog_in_the_socket_that_fits_in_the_deadline_is_not_rejected():
+    in_time, rejected = run_at_a_busy_server(1000, backlog=500)
+    assert in_time > 0.95 * 6000 and not rejected
+
+
+def test_calls_that_a_slow_link_delays_are_not_rejected():
+    assert run_at_a_busy_server(1500, link_rate=900)[1] == 0
+
+
+def test_client_that_acknowledges_no_ping_gets_a_bounded_number_and_is_served_once_the_server_keeps_up():
+    delay = InputDelay()
+    assert sum(delay.on_read(BACKLOG_READ_BYTES, now) for now in range(2 * MAX_PINGS)) == MAX_PINGS
+    assert not delay.on_read(100, 1000) and delay.delay_s(1000) == 0
+    delay.on_read(BACKLOG_READ_BYTES, 1001)
+    delay.on_ack()
+    assert delay.delay_s(1001) == 0
+
+
+@pytest.mark.parametrize("cut", [0, 1, 3000, 3009, 3014])
+def test_rejected_request_is_skipped_if_it_is_complete_and_otherwise_reset(cut):
+    caller = Caller()
+    core = caller.peer.core
+    core.shared.shedders[core].input.on_read(BACKLOG_READ_BYTES, caller.peer.now - 1)
+    window, put = core.windows.connection_window, caller.put(3000)
+    trailers, *resets = caller.peer.feed(put[: len(put) - cut])
+    assert caller.peer.status(trailers) == REQUEST_TOO_MANY_REQUESTS
+    assert [frame.kind for frame in resets] == [frames.RST_STREAM] * bool(cut)
+    core.on_socket_read(cut, caller.peer.now)
+    assert caller.peer.feed(put[len(put) - cut :]) == []
+    assert (core.windows.connection_window, core.streams, core.shared.budgets.call_bytes) == (window - 3005, {}, 0)
+    caller.peer.feed(caller.put())
+    assert list(caller.admitted) == [3]
