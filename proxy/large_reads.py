@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from functools import partial
+from math import inf
 from typing import ClassVar, Final, Protocol
 
 from google.protobuf.message import DecodeError
@@ -178,7 +179,7 @@ class BudgetedCall(PieceReceiver):
             self._respond(code, text, reply)
             self._charge_reply(len(reply))
         else:
-            self.defer()
+            self.defer(len(reply))
 
     # Responses in pieces.
 
@@ -256,8 +257,8 @@ class BudgetedCall(PieceReceiver):
             known.clear()
         known.add(hash(self._request))
 
-    def defer(self) -> None:
-        if not self._reads.budget.add_waiter(self._client, self._connection, self._start):
+    def defer(self, dropped_bytes: float = inf) -> None:
+        if not self._reads.budget.add_waiter(self._client, self._connection, self._start, dropped_bytes):
             self._respond(*errors.REQUEST_TOO_MANY_REQUESTS, b"")
 
     def _start(self) -> bool:

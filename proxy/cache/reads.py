@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import Any, Final
 
 from kvorum.base.protocol.methods import CAMPAIGN, LOCK, RANGE, RANGE_STREAM, WATCH
@@ -275,8 +276,8 @@ class _RangeCall(BudgetedCall):
 
     # Forwarding.
 
-    def defer(self) -> None:
-        super().defer()
+    def defer(self, dropped_bytes: float = inf) -> None:
+        super().defer(dropped_bytes)
         if not self._has_slot:  # the others must not wait for this client's share of the budget
             self._share([])
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Hashable
 from functools import partial
+from math import inf
 
 from kvorum import errors
 from kvorum.base.runtime.memory import shares
@@ -64,7 +65,7 @@ class LargeReplies:
             call.sink.reply(call.token, reply)
             self._budget.track_reply(client, call.sink, call.token, len(reply))
         else:
-            self.defer(sequence, call)
+            self.defer(sequence, call, len(reply))
 
     def on_shared_body(self, body_id: int, body: bytes) -> None:
         if body:
@@ -86,12 +87,12 @@ class LargeReplies:
         elif self._budget.can_share(client, sink, token, body):
             self._budget.send_shared(client, sink, token, header, body)
         else:
-            self.defer(sequence, call)
+            self.defer(sequence, call, len(body))
 
-    def defer(self, sequence: int, call: Call) -> None:
+    def defer(self, sequence: int, call: Call, dropped_bytes: float = inf) -> None:
         self._deferred[sequence] = call
         client = self._client_of(call)
-        if not self._budget.add_waiter(client, call.sink, partial(self._start, sequence, client)):
+        if not self._budget.add_waiter(client, call.sink, partial(self._start, sequence, client), dropped_bytes):
             del self._deferred[sequence]
             call.sink.fail(call.token, *errors.REQUEST_TOO_MANY_REQUESTS)
 

@@ -6,6 +6,7 @@ there is no capacity is dropped, waits here without holding data, and is execute
 
 from collections import Counter, deque
 from collections.abc import Callable, Hashable
+from math import inf
 from typing import Any, Final
 
 from kvorum.base.timers import CallLater
@@ -19,7 +20,8 @@ LARGE_REPLY_BYTES: Final = 256 * KIB
 """Smaller replies wait only while the output budget is nearly full."""
 
 MEDIUM_REPLY_BYTES: Final = 2 * MIB
-"""A reply up to this size needs no slot. For a connection with nothing unsent, it has priority."""
+"""A reply up to this size needs no slot unless it has had to wait. For a connection with little unsent, it has
+priority."""
 
 SLOTS: Final = 2
 """Large replies that are built concurrently, one per client. More would only share the same core."""
@@ -54,16 +56,41 @@ def reply_shared(sink: Any, token: int, prefix: bytes, body: bytes) -> None:
         sink.reply(token, prefix + body)
 
 
+class _Waiters(dict[Hashable, dict[ServerConnection | None, deque[Start]]]):
+    """The waiting reads by client and connection. Both are served round-robin."""
+
+    def count(self, client: Hashable) -> int:
+        return sum(map(len, self.get(client, {}).values()))
+
+    def add(self, client: Hashable, connection: ServerConnection | None, start: Start) -> None:
+        self.setdefault(client, {}).setdefault(connection, deque()).append(start)
+
+    def take(
+        self, fits: Callable[[Hashable, ServerConnection | None], bool], busy: set[Hashable]
+    ) -> tuple[Hashable, Start] | None:
+        for client, waiting in self.items():
+            if client in busy:
+                continue
+            for connection, starts in waiting.items():
+                if fits(client, connection):
+                    start = starts.popleft()
+                    _move_to_end(waiting, connection)
+                    _move_to_end(self, client)
+                    return client, start
+        return None
+
+
 class ReplyBudget:
-    """A client is the unit of fairness: a connection, or a tenant. Waiting clients are served round-robin, and so
-    are the connections of each."""
+    """A client is the unit of fairness: a connection, or a tenant."""
 
     def __init__(self, call_later: CallLater, output: OutputBudget) -> None:
         self._call_later = call_later
         self.output = output
         self._pressure_bytes = int(output.max_bytes * Level.LIGHT.value)
         self._building: set[Hashable] = set()
-        self._waiting: dict[Hashable, dict[ServerConnection | None, deque[Start]]] = {}
+        self._large, self._medium = _Waiters(), _Waiters()
+        """The reads with a medium reply wait for no more capacity than new ones need, which would starve them."""
+        self._is_medium_next = True
         self._unsent: dict[tuple[Hashable, ServerConnection], dict[Stream, int]] = {}
         """The calls that have a large reply, with the bytes that each has reserved."""
         self._unsent_bytes: Counter[Hashable] = Counter()
@@ -77,15 +104,15 @@ class ReplyBudget:
 
     def has_capacity(self, client: Hashable, sink: Sink, size_bytes: int) -> bool:
         """Whether a reply that is already built may be sent."""
-        if self._waiting and not self._building:
+        if self._has_waiters and not self._building:
             self._admit()  # those that wait go first
         connection = sink.grpc_connection
-        if size_bytes <= MEDIUM_REPLY_BYTES and (
-            (client, connection) not in self._unsent or (connection is not None and connection.is_relay)
-        ):
-            is_backlogged = connection is not None and connection.queued_bytes > CLIENT_BYTES + MEDIUM_REPLY_BYTES
-            return not is_backlogged and self.output.fits(Level.LIGHT)
-        return self._fits(client, connection)
+        if size_bytes > MEDIUM_REPLY_BYTES:
+            return self._fits(client, connection)
+        # A proxy that reads slowly can keep the budget full indefinitely, so its new reads must not pass older ones.
+        if connection is not None and connection.is_relay and client in self._medium:
+            return False
+        return self._fits_medium(client, connection)
 
     def can_share(self, client: Hashable, sink: Sink, stream_id: int, body: bytes) -> bool:
         """`has_capacity` for a shared body. One that other calls are still sending takes no more memory, unless this
@@ -112,12 +139,14 @@ class ReplyBudget:
         self._building.add(client)
         return True
 
-    def add_waiter(self, client: Hashable, sink: Sink, start: Start) -> bool:
-        """Calls `start` when a slot is free, possibly now. False: too many reads of this client wait."""
-        waiting = self._waiting.setdefault(client, {})
-        if sum(map(len, waiting.values())) >= MAX_WAITING:
+    def add_waiter(self, client: Hashable, sink: Sink, start: Start, dropped_bytes: float = inf) -> bool:
+        """Calls `start` when a slot is free, possibly now. False: too many reads of this client wait.
+
+        `dropped_bytes` is the size of the reply that the read has had, if that is known.
+        """
+        if self._large.count(client) + self._medium.count(client) >= MAX_WAITING:
             return False
-        waiting.setdefault(sink.grpc_connection, deque()).append(start)
+        (self._medium if dropped_bytes <= MEDIUM_REPLY_BYTES else self._large).add(client, sink.grpc_connection, start)
         self._admit()
         return True
 
@@ -136,8 +165,22 @@ class ReplyBudget:
     def release(self, client: Hashable) -> None:
         """Frees the client's slot. Call `track_reply` first."""
         self._building.remove(client)
-        _move_to_end(self._waiting, client)
+        _move_to_end(self._large, client)
+        _move_to_end(self._medium, client)
         self._admit()
+
+    @property
+    def _has_waiters(self) -> bool:
+        return bool(self._large or self._medium)
+
+    def _fits_medium(self, client: Hashable, connection: ServerConnection | None) -> bool:
+        if connection is None:
+            return self.output.fits(Level.LIGHT)
+        if connection.is_relay or (client, connection) not in self._unsent:
+            return connection.queued_bytes <= CLIENT_BYTES + MEDIUM_REPLY_BYTES and self.output.fits(Level.LIGHT)
+        # A client with several reads in flight nearly always has a reply unsent, although it keeps up.
+        is_keeping_up = connection.queued_bytes < MEDIUM_REPLY_BYTES
+        return (is_keeping_up and self.output.fits(Level.LARGE, self._reserved_bytes)) or self._fits(client, connection)
 
     def _fits(self, client: Hashable, connection: ServerConnection | None) -> bool:
         """A connection with nothing unsent does not wait for the slow readers of its tenant."""
@@ -157,17 +200,15 @@ class ReplyBudget:
         if len(self._building) >= SLOTS:
             return None
         self._measure()
-        if not self.output.fits(Level.LARGE, self._reserved_bytes):
-            return None
-        for client, waiting in self._waiting.items():
-            if client in self._building:
-                continue
-            for connection, starts in waiting.items():
-                if self._fits(client, connection):
-                    start = starts.popleft()
-                    _move_to_end(waiting, connection)
-                    _move_to_end(self._waiting, client)
-                    return client, start
+        for is_medium in (self._is_medium_next, not self._is_medium_next):
+            taken = None
+            if is_medium and self.output.fits(Level.LIGHT):
+                taken = self._medium.take(self._fits_medium, self._building)
+            elif not is_medium and self.output.fits(Level.LARGE, self._reserved_bytes):
+                taken = self._large.take(self._fits, self._building)
+            if taken is not None:
+                self._is_medium_next = not is_medium
+                return taken
         return None
 
     def _admit(self) -> None:
@@ -179,7 +220,7 @@ class ReplyBudget:
         self._keep_polling()
 
     def _keep_polling(self) -> None:
-        if (self._waiting or self._unsent) and not self._is_polling:
+        if (self._has_waiters or self._unsent) and not self._is_polling:
             self._is_polling = True
             self._call_later(POLL_S * (1 + len(self._unsent) // 100), self._poll)
 
@@ -192,8 +233,9 @@ class ReplyBudget:
         is_reserved_out = self._reserved_bytes and not self.output.fits(Level.LARGE, self._reserved_bytes)
         for (client, connection), calls in self._unsent.items():
             is_shared = client is not connection or connection.is_relay
-            if (is_reserved_out and self._waiting) or (
-                is_shared and client in self._waiting and not self._fits(client, connection)
+            is_waiting = client in self._large or client in self._medium
+            if (is_reserved_out and self._has_waiters) or (
+                is_shared and is_waiting and not self._fits(client, connection)
             ):
                 self.output.drop_stalled(calls)
 

@@ -1,6 +1,7 @@
 """The memory budget for large responses, on real connections: which reads wait, and the effect on other calls."""
 
 from collections.abc import Hashable
+from math import inf
 
 import pytest
 
@@ -48,12 +49,13 @@ class BudgetHarness:
         self.budget = ReplyBudget(self.clock.call_later, budgets_on(self.clock).output)
         self.started: list[Hashable] = []
 
-    def request(self, client: Hashable, sink: object = None) -> bool:
+    def request(self, client: Hashable, sink: object = None, dropped_bytes: float = inf) -> bool:
         def start() -> bool:
             self.started.append(client)
             return True
 
-        return self.budget.add_waiter(client, sink or (Sink() if isinstance(client, str) else client), start)
+        sink = sink or (Sink() if isinstance(client, str) else client)
+        return self.budget.add_waiter(client, sink, start, dropped_bytes)
 
     def unread(self, tenant: str | None = None) -> ServerPeer:
         peer = unread_reply()
@@ -183,6 +185,44 @@ def test_slow_readers_do_not_block_reads_on_a_connection_without_unsent_data(
     harness.clock.advance(2 * POLL_S)
     harness.budget.release(tenant or idle)
     assert harness.started == [tenant or idle]
+
+
+def test_waiting_medium_read_starts_at_the_level_that_admits_new_ones(harness: BudgetHarness) -> None:
+    harness.budget.output.charge(int(shares.responses * Level.LARGE.value) + MIB)
+    assert harness.budget.has_capacity("new", Sink(), MEDIUM_REPLY_BYTES)
+    harness.request("large", dropped_bytes=MEDIUM_REPLY_BYTES + 1)
+    harness.request("medium", dropped_bytes=MEDIUM_REPLY_BYTES)
+    assert harness.started == ["medium"]
+
+
+def test_waiting_medium_and_large_reads_take_turns(harness: BudgetHarness) -> None:
+    for client in "abcd":
+        harness.request(client, dropped_bytes=MIB)
+    for client in "XY":
+        harness.request(client)
+    for number in range(4):
+        harness.budget.release(harness.started[number])
+    assert harness.started == list("abXcYd")
+
+
+def test_new_medium_reads_of_a_proxy_do_not_pass_the_waiting_ones_of_their_keyspace(harness: BudgetHarness) -> None:
+    proxy = ServerPeer().started({frames.IS_RELAY: 1}).core
+    for _ in range(2):
+        harness.request("shop", proxy, MIB)
+    assert not harness.budget.has_capacity("shop", proxy, MIB)
+    assert harness.budget.has_capacity("blog", proxy, MIB)
+    harness.budget.release("shop")
+    assert harness.budget.has_capacity("shop", proxy, MIB)
+
+
+def test_client_that_keeps_up_gets_further_medium_replies_before_one_that_does_not(harness: BudgetHarness) -> None:
+    quick, slow = unread_reply(piece_bytes=MIB), harness.unread()
+    read(quick, REPLY_BYTES - MIB)
+    harness.budget.track_reply(quick.core, quick.core, 1, MIB)
+    for level, expected in ((Level.HEAVY, True), (Level.LARGE, False)):
+        harness.budget.output.used_bytes = int(shares.responses * level.value) + 1
+        assert harness.budget.has_capacity(quick.core, quick.core, MIB) == expected
+        assert not harness.budget.has_capacity(slow.core, slow.core, MIB)
 
 
 def test_idle_open_streams_hold_memory_budget_until_they_end_and_are_not_reset(harness: BudgetHarness) -> None:
