@@ -40,11 +40,13 @@ from kvorum.client.exceptions import Timeout as TimedOut
 from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, Deadline, Timeout
 from kvorum.client.retry import CALL_BACKOFF, KVORUM_PROBE, MAX_LOGINS, PROBE_TIMEOUT_S, Action, classify
 from kvorum.client.settings import PythonLog, Settings
-from kvorum.errors import NO_SPACE, NOT_ACTIVE_MESSAGES, Code
+from kvorum.errors import NO_SPACE, NOT_ACTIVE_MESSAGES, REQUEST_TOO_MANY_REQUESTS, Code
 from kvorum.pb import rpc_pb2 as rpc
 
 Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
+
+_SHED_TEXT = REQUEST_TOO_MANY_REQUESTS.message
 
 
 class Core:
@@ -170,6 +172,8 @@ class Core:
                     await outcome
                 finally:
                     detector.in_flight -= 1
+                # Calls also time out at a hung member, which then sheds further ones.
+                if not outcome.code or not (outcome.code == Code.DEADLINE_EXCEEDED or outcome.text == _SHED_TEXT):
                     detector.saw_response = True
             else:
                 # No failure detection: this member may be busy for long, and the call cannot fail over.

@@ -82,7 +82,7 @@ class FailureDetector:
         self._loop = asyncio.get_running_loop()
         self.in_flight = 0
         self.saw_response = True
-        """Whether a call has completed since the last check, or none was in flight then."""
+        """Whether a member has served a call since the last check, or none was in flight then."""
         self._last_response_at = 0.0
         self.timer: asyncio.TimerHandle | None = None
         self._probing: set[Endpoint] = set()
@@ -95,9 +95,9 @@ class FailureDetector:
         if self.timer is None:
             self.schedule_check()
 
-    def __exit__(self, *error: object) -> None:
+    def __exit__(self, error_type: type[BaseException] | None = None, *_error: object) -> None:
         self.in_flight -= 1
-        self.saw_response = True
+        self.saw_response |= error_type is None
 
     def schedule_check(self) -> None:
         if not self._closed:

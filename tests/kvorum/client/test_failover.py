@@ -2,12 +2,12 @@
 
 import asyncio
 import time
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 import pytest
 
-from kvorum import AsyncClient, Client, Closed, Timeout, Unavailable, errors
+from kvorum import AsyncClient, Client, Closed, EtcdError, Timeout, Unavailable, errors
 from kvorum.base.protocol.methods import AUTHENTICATE, KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, RANGE, SNAPSHOT
 from kvorum.base.wire.server import Server
 from kvorum.client import api
@@ -168,6 +168,24 @@ def test_single_lease_renewal_fails_over_from_leaderless_or_hung_member(failure)
             vars(current).update(failure)
             assert await db.renew_lease(7) == 60
             assert (len(current.renewals), len(other.renewals)) == (1, 1)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("callers", [1, 64])
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["deadline", "cancellation"])
+def test_client_whose_calls_keep_timing_out_fails_over_from_a_hung_member(callers, is_cancelled):
+    async def read_until_served(db):
+        while True:
+            with suppress(EtcdError, TimeoutError):
+                async with asyncio.timeout(0.3 if is_cancelled else None):
+                    return await db.get("k", timeout=None if is_cancelled else 0.3)
+
+    async def scenario():
+        async with members(2) as started, AsyncClient([one.address for one in started]) as db:
+            current_first(db, started)[0].is_hung = True
+            async with asyncio.timeout(4):
+                assert await asyncio.gather(*(read_until_served(db) for _ in range(callers))) == [None] * callers
 
     run(scenario)
 
