@@ -39,6 +39,7 @@ def main() -> int:
     parser.add_argument("loads", nargs="*", metavar="LOAD", help=f"some of {', '.join(names)} (default all)")
     options.add_count(parser, "--member-mib", 512, "memory limit of a member; 0: none", 0)
     options.add_count(parser, "--proxy-mib", 256, "memory limit of the proxy; 0: none", 0)
+    options.add_count(parser, "--sync-delay-ms", 0, "added to every fsync of the members, as on a slow disk", 0)
     options.add_count(parser, "--mixes", 3, "number of random mixes")
     options.add_count(parser, "--seed", 1, "seed of the first mix", 0)
     parser.add_argument("--clients", type=options.positive_float, default=1.0, help="factor for the number of clients")
@@ -61,8 +62,8 @@ def main() -> int:
         for kind, target in product(
             [args.kind] if args.kind else Kind, [args.target] if args.target else ("member", "proxy")
         ):
-            limits_mib = (args.member_mib, args.proxy_mib) if kind is Kind.KVORUM else ()
-            settings = Settings(kind, target == "proxy", *limits_mib)
+            member_mib, proxy_mib = (args.member_mib, args.proxy_mib) if kind is Kind.KVORUM else (0, 0)
+            settings = Settings(kind, target == "proxy", member_mib, proxy_mib, args.sync_delay_ms / 1000)
             if load is None:
                 result = run_arrivals(ARRIVALS[name], settings, 10 * args.size)
             elif load.applies_to(is_kvorum=kind is Kind.KVORUM, through_proxy=settings.through_proxy):

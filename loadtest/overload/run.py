@@ -34,6 +34,7 @@ class Settings(NamedTuple):
     member_mib: int = 0
     proxy_mib: int = 0
     """kvorum's memory limits; 0: none."""
+    sync_delay_s: float = 0.0
 
 
 @dataclass
@@ -136,7 +137,7 @@ def _start_servers(
     """Returns the cluster, the server that gets the load, and the certificates of the load and of the quiet client."""
     is_kvorum = settings.kind is Kind.KVORUM
     flags = go_load.MEMBER_FLAGS | ({"memory-limit": f"{settings.member_mib}MiB"} if is_kvorum else {})
-    cluster = stack.enter_context(disposable_cluster(settings.kind, flags))
+    cluster = stack.enter_context(disposable_cluster(settings.kind, flags, sync_delay_s=settings.sync_delay_s))
     tls = quiet_tls = cluster.tls
     if not settings.through_proxy:
         return cluster, cluster.members[0], tls, quiet_tls
