@@ -20,8 +20,10 @@ from kvorum.base.wire.routes import CancelReason
 from kvorum.base.wire.server import GrpcProtocol, Server
 from tests import virtual_time
 
-LIMITS = ClientLimits(connect_timeout_s=5.0, backoff_first_s=0.01, backoff_max_s=0.05, max_stream_window_bytes=0)
-"""Windows do not grow with the first round trip, which takes any time on a busy machine."""
+LIMITS = ClientLimits(
+    connect_timeout_s=5.0, backoff_first_s=0.01, backoff_max_s=0.05, max_stream_window_bytes=0, is_relay=True
+)
+"""A relay, like every proxy. Windows do not grow with the first round trip, which takes any time on a busy machine."""
 
 
 class FakeMember:

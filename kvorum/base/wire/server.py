@@ -22,6 +22,7 @@ from kvorum.base.net.listeners import format_socket_address
 from kvorum.base.protocol.identities import read_marks
 from kvorum.base.wire.budgets.clients import ClientBudgets
 from kvorum.base.wire.budgets.output import STALL_S, Backlog
+from kvorum.base.wire.budgets.shedding import BACKLOG_READ_BYTES
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.grpc.tenant_input import STEP_BYTES, InputShare, TenantInput
 from kvorum.base.wire.http1.connection import Http1Connection, Http1Handler
@@ -31,7 +32,7 @@ from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import RequestContext, Route, ServerShared, StreamOpen, UnaryHandler
 from kvorum.base.wire.tls import guard
-from kvorum.base.wire.transport.linger import Linger, undelivered_bytes
+from kvorum.base.wire.transport.linger import Linger, undelivered_bytes, unread_bytes
 from kvorum.base.wire.transport.sockets import set_tcp_options
 from kvorum.errors import RESPONSE_NOT_READ, Status
 
@@ -442,8 +443,9 @@ class GrpcProtocol(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         server = self._server
-        if server.shared.shedders:
-            self.connection.on_socket_read(len(data), self._time())
+        if self.connection in server.shared.shedders:
+            has_backlog = len(data) >= BACKLOG_READ_BYTES and unread_bytes(self._transport) > 0
+            self.connection.on_socket_read(has_backlog, self._time())
         tenants = server.tenant_input
         if tenants is None or (share := self._find_input_share(tenants)) is None or not tenants.has_tenants:
             self._receive(data)

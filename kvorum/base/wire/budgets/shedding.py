@@ -30,7 +30,7 @@ RELEASE_S: Final = 1.0
 """Shedding ends after this long without a rejection."""
 
 BACKLOG_READ_BYTES: Final = 64 << 10
-"""A server that finds this much input in one read is not keeping up with the connection."""
+"""A server is not keeping up with a connection if it reads this much at once, and still leaves input unread."""
 
 DELAY_PING: Final = b"kv-delay"
 PING_INTERVAL_S: Final = 0.02
@@ -87,9 +87,10 @@ class InputDelay:
         """The times of the PINGs that the client has not acknowledged."""
         self._written_at = inf
 
-    def on_read(self, size_bytes: int, now: float) -> bool:
-        """Returns whether the connection must send DELAY_PING."""
-        if size_bytes < BACKLOG_READ_BYTES:
+    def on_read(self, has_backlog: bool, now: float) -> bool:
+        """Returns whether the connection must send DELAY_PING. A backlog is input that remains unread, so the time
+        until the next read is never a pause of the client."""
+        if not has_backlog:
             self._written_at = inf
             return False
         self._written_at = min(self._written_at, now)

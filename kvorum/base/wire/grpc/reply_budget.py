@@ -110,7 +110,9 @@ class ReplyBudget:
         if size_bytes > MEDIUM_REPLY_BYTES:
             return self._fits(client, connection)
         # A proxy that reads slowly can keep the budget full indefinitely, so its new reads must not pass older ones.
-        if connection is not None and connection.is_relay and client in self._medium:
+        # Once it keeps up they may, because a read that waits is executed twice.
+        is_behind_older = connection is not None and connection.is_relay and connection in self._medium.get(client, ())
+        if is_behind_older and not self._fits(client, connection):
             return False
         return self._fits_medium(client, connection)
 

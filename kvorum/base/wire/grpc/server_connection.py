@@ -403,10 +403,10 @@ class ServerConnection(Connection, Sink):
 
     # For the shell.
 
-    def on_socket_read(self, size_bytes: int, now: float) -> None:
+    def on_socket_read(self, has_backlog: bool, now: float) -> None:
         """Precedes `receive`, which may get the input later and in parts."""
         shedder = self.shared.shedders.get(self)
-        if shedder is not None and shedder.input.on_read(size_bytes, now):
+        if shedder is not None and shedder.input.on_read(has_backlog, now):
             self.send_control(frames.ping(DELAY_PING, ack=False))
 
     def tick(self, now: float) -> None:

@@ -1,4 +1,4 @@
-"""Keeps a connection open past a timeout for as long as its client goes on reading the last output."""
+"""Measures a socket's queues, and keeps a connection open past a timeout while its client reads the last output."""
 
 import asyncio
 import fcntl
@@ -12,11 +12,18 @@ STALL_S: Final = 120.0
 
 def undelivered_bytes(transport: asyncio.WriteTransport) -> int:
     """Includes the kernel's part, which a closed socket discards as soon as the client sends anything."""
-    size_bytes = transport.get_write_buffer_size()
+    return transport.get_write_buffer_size() + _queued_bytes(transport, termios.TIOCOUTQ)  # tcp(7), SIOCOUTQ
+
+
+def unread_bytes(transport: asyncio.BaseTransport) -> int:
+    return _queued_bytes(transport, termios.FIONREAD)
+
+
+def _queued_bytes(transport: asyncio.BaseTransport, request: int) -> int:
     sock = transport.get_extra_info("socket")
-    if sock is not None and sock.fileno() >= 0:
-        size_bytes += int.from_bytes(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)  # tcp(7), SIOCOUTQ
-    return size_bytes
+    if sock is None or sock.fileno() < 0:
+        return 0
+    return int.from_bytes(fcntl.ioctl(sock, request, bytes(4)), sys.byteorder)
 
 
 class Linger:

@@ -205,12 +205,15 @@ def test_waiting_medium_and_large_reads_take_turns(harness: BudgetHarness) -> No
     assert harness.started == list("abXcYd")
 
 
-def test_new_medium_reads_of_a_proxy_do_not_pass_the_waiting_ones_of_their_keyspace(harness: BudgetHarness) -> None:
-    proxy = ServerPeer().started({frames.IS_RELAY: 1}).core
+def test_new_medium_reads_of_a_proxy_pass_its_waiting_ones_only_with_ample_capacity(harness: BudgetHarness) -> None:
+    proxy, other_proxy = (ServerPeer().started({frames.IS_RELAY: 1}).core for _ in range(2))
     for _ in range(2):
         harness.request("shop", proxy, MIB)
+    assert harness.budget.has_capacity("shop", proxy, MIB)
+    harness.budget.output.charge(int(shares.responses * Level.LARGE.value) + MIB)
     assert not harness.budget.has_capacity("shop", proxy, MIB)
     assert harness.budget.has_capacity("blog", proxy, MIB)
+    assert harness.budget.has_capacity("shop", other_proxy, MIB)
     harness.budget.release("shop")
     assert harness.budget.has_capacity("shop", proxy, MIB)
 

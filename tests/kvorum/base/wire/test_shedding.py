@@ -1,13 +1,17 @@
 """Load shedding on a real connection, in front of a simulated server that completes 1,000 calls a second in order."""
 
+import socket
 from collections import deque
+from unittest.mock import Mock
 
 import pytest
 
 from kvorum.base.protocol.methods import LEASE_REVOKE, PUT
 from kvorum.base.wire.budgets.shedding import BACKLOG_READ_BYTES, DELAY_PING, MAX_PINGS, MIN_CALLS, InputDelay
 from kvorum.base.wire.http2 import frames, hpack
+from kvorum.base.wire.server import GrpcProtocol, Server
 from kvorum.errors import REQUEST_TOO_MANY_REQUESTS
+from tests import virtual_time
 from tests.kvorum.base.wire.peer import ServerPeer, data, message, request_fields
 
 STEP_S = 0.02
@@ -90,22 +94,21 @@ def test_client_with_a_fixed_number_of_calls_in_flight_is_not_rejected(in_flight
     assert caller.rejected == 0
 
 
-def run_at_a_busy_server(rate, *, link_rate=None, backlog=0):
+def run_at_a_busy_server(rate, *, backlog=0):
     """For 6 s, a client writes puts at this rate into a socket. The server is the bottleneck: a call costs it 1 ms,
     and a rejection 0.05 ms. Returns how many calls completed within their deadline, and how many were rejected."""
-    caller, socket, written_at, in_time = Caller(), deque(), {}, 0
+    caller, unread, written_at, in_time = Caller(), deque(), {}, 0
     peer, started = caller.peer, caller.peer.now
     while peer.now < started + 6:
         while len(written_at) < backlog + rate * (peer.now - started):
-            socket.append(caller.put(3000))
+            unread.append(caller.put(3000))
             written_at[caller.stream_id] = max(started, started + (len(written_at) - backlog) / rate)
-        max_frames = 80 if link_rate is None else round(link_rate * STEP_S)
-        read = b"".join(socket.popleft() for _ in range(min(max_frames, len(socket))))
+        read = b"".join(unread.popleft() for _ in range(min(80, len(unread))))
         rejected = caller.rejected
-        peer.core.on_socket_read(len(read), peer.now)
-        socket += (frames.ping(DELAY_PING, ack=True) for frame in peer.feed(read) if frame.payload == DELAY_PING)
+        peer.core.on_socket_read(len(read) >= BACKLOG_READ_BYTES and bool(unread), peer.now)
+        unread += (frames.ping(DELAY_PING, ack=True) for frame in peer.feed(read) if frame.payload == DELAY_PING)
         work_s = 0.001 * len(caller.admitted) + 0.00005 * (caller.rejected - rejected)
-        peer.now += max(work_s, 0.001 if link_rate is None else STEP_S)
+        peer.now += max(work_s, 0.001)
         while caller.admitted:
             peer.core.reply(stream_id := caller.admitted.popleft(), b"")
             in_time += peer.now - written_at[stream_id] <= 1
@@ -123,15 +126,30 @@ def test_lasting_backlog_in_the_socket_that_fits_in_the_deadline_is_not_rejected
     assert in_time > 0.95 * 6000 and not rejected
 
 
-def test_calls_that_a_slow_link_delays_are_not_rejected():
-    assert run_at_a_busy_server(1500, link_rate=900)[1] == 0
+@pytest.mark.parametrize("unread", [b"", b"x"])
+@pytest.mark.parametrize("size_bytes", [BACKLOG_READ_BYTES // 2, 2 * BACKLOG_READ_BYTES])
+def test_time_after_a_read_counts_as_delay_only_if_a_large_read_has_left_input_unread(size_bytes, unread):
+    async def test():
+        server = Server(unary={}, streams={})
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            transport = Mock(get_extra_info={"socket": ours}.get, get_write_buffer_size=int)
+            protocol = GrpcProtocol(server, transport, 0.0)
+            delay = server.shared.shedders[protocol.connection].input
+            theirs.sendall(unread)
+            padding = frames.frame(0xEE, 0, 0, bytes(8192)) * (size_bytes // 8192)
+            protocol.data_received(frames.PREFACE + frames.settings({}) + padding)
+            has_backlog = bool(unread) and size_bytes > BACKLOG_READ_BYTES
+            assert delay.delay_s(protocol.connection.now + 10) == pytest.approx(10 * has_backlog, abs=0.1)
+
+    virtual_time.run(test)
 
 
 def test_client_that_acknowledges_no_ping_gets_a_bounded_number_and_is_served_once_the_server_keeps_up():
     delay = InputDelay()
-    assert sum(delay.on_read(BACKLOG_READ_BYTES, now) for now in range(2 * MAX_PINGS)) == MAX_PINGS
-    assert not delay.on_read(100, 1000) and delay.delay_s(1000) == 0
-    delay.on_read(BACKLOG_READ_BYTES, 1001)
+    assert sum(delay.on_read(True, now) for now in range(2 * MAX_PINGS)) == MAX_PINGS
+    assert not delay.on_read(False, 1000) and delay.delay_s(1000) == 0
+    delay.on_read(True, 1001)
     delay.on_ack()
     assert delay.delay_s(1001) == 0
 
@@ -140,12 +158,12 @@ def test_client_that_acknowledges_no_ping_gets_a_bounded_number_and_is_served_on
 def test_rejected_request_is_skipped_if_it_is_complete_and_otherwise_reset(cut):
     caller = Caller()
     core = caller.peer.core
-    core.shared.shedders[core].input.on_read(BACKLOG_READ_BYTES, caller.peer.now - 1)
+    core.shared.shedders[core].input.on_read(True, caller.peer.now - 1)
     window, put = core.windows.connection_window, caller.put(3000)
     trailers, *resets = caller.peer.feed(put[: len(put) - cut])
     assert caller.peer.status(trailers) == REQUEST_TOO_MANY_REQUESTS
     assert [frame.kind for frame in resets] == [frames.RST_STREAM] * bool(cut)
-    core.on_socket_read(cut, caller.peer.now)
+    core.on_socket_read(False, caller.peer.now)
     assert caller.peer.feed(put[len(put) - cut :]) == []
     assert (core.windows.connection_window, core.streams, core.shared.budgets.call_bytes) == (window - 3005, {}, 0)
     caller.peer.feed(caller.put())
