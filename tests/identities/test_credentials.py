@@ -1,4 +1,4 @@
-"""Every cell of the table of credentials in docs/operations/security.md, over gRPC and JSON."""
+"""Every cell of the table of credentials in docs/operations/identities.md, over gRPC and JSON."""
 
 import base64
 import contextlib
