@@ -30,6 +30,7 @@ from kvorum.node.apply.mvcc.rows import (
     main_revision_of,
     versions_lower_bound,
     versions_prefix,
+    versions_prefixes,
 )
 from kvorum.node.apply.mvcc.state import MvccState
 
@@ -44,6 +45,8 @@ _PAGED_KEYS_PER_BUDGET: Final = 100  # further pages will share the delta, where
 _CHUNK_ROWS: Final = 100
 _CHUNK_BYTES: Final = 1 << 20
 _UNKNOWN_SIZE: Final = 4096
+_SCANNED_PER_KEY: Final = 4
+"""Scanning this many versions costs a quarter of one seek."""
 
 
 class Pinned(NamedTuple):
@@ -109,9 +112,10 @@ class PastScan:
 class PastVersions:
     """Looks up single keys at `revision`, in the view of its creation."""
 
-    __slots__ = ("_before", "_seeker", "_uncommitted", "view")
+    __slots__ = ("_before", "_database", "_seeker", "_uncommitted", "view")
 
     def __init__(self, database: Database, revision: int) -> None:
+        self._database = database
         self._seeker = database.seeker()
         self.view = HistoryView(database)
         self._before = (revision + 1).to_bytes(8, "big")
@@ -145,6 +149,25 @@ class PastVersions:
             return None
         size = 0 if key in self._uncommitted else int.from_bytes(self._seeker.value())
         return encode_pointer(row, size, b"") if size >= engine.LARGE_VALUE_BYTES else self.view.get(row)
+
+    def stored_many(self, keys: list[bytes]) -> Iterator[bytes | None]:
+        """As `stored` for each key, but small KeyValues may be pointers too. No write may intervene.
+
+        One scan finds the versions of neighbouring keys. The keys that it does not reach are looked up.
+        """
+        if not keys:
+            return
+        prefixes, before, max_rows = list(versions_prefixes(keys)), self._before, _SCANNED_PER_KEY * len(keys)
+        end = max(prefixes) + before
+        versions = list(islice(self._database.scan(min(prefixes), end), max_rows))
+        reached = versions[-1][0][:-MARK_BYTES] if len(versions) == max_rows else end
+        visible = {row[:-MARK_BYTES]: (mark, size) for row, size in versions if (mark := row[-MARK_BYTES:]) < before}
+        for key, prefix in zip(keys, prefixes, strict=True):
+            mark, size = visible.get(prefix, (b"", TOMBSTONE))
+            if prefix >= reached or not size:  # versions from before format 3 have no size
+                yield self.stored(key)
+            else:
+                yield None if size == TOMBSTONE else encode_pointer(HISTORY + mark, int.from_bytes(size), b"")
 
 
 def values_of(database: Database, rows: list[bytes], sizes: Sequence[int]) -> Iterator[bytes]:

@@ -38,7 +38,7 @@ from kvorum.node.apply.outbox import Outbox, Requester
 from kvorum.node.apply.read_index import PendingReads, ReadIndex
 from kvorum.node.apply.reads import queries
 from kvorum.node.apply.reads.backup_age import BackupAge
-from kvorum.node.apply.reads.events import EventsRead
+from kvorum.node.apply.reads.events import EventsRead, SharedEvents
 from kvorum.node.apply.reads.leases import LeaseReads
 from kvorum.node.apply.reads.records import ReplyBatch, is_valid_forward, iter_reads, range_error, status_of
 from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, MIN_BYTES
@@ -121,6 +121,7 @@ class ReadDispatcher(SlicedReads):
         super().__init__(machine, outbox, metrics, now, run_in_thread, timer, max_request_bytes, on_defragment)
         self._leadership = leadership
         self._tokens = tokens
+        self._events = SharedEvents()
         self._request_timeout_s = request_timeout_s
         self.read_index = ReadIndex(request_timeout_s)
         self.leases = LeaseReads(outbox, metrics, now, leadership, self.read_index, request_timeout_s)
@@ -443,7 +444,7 @@ class ReadDispatcher(SlicedReads):
 
     def _revision_events(self, read: ReadRequest) -> None:
         store = read.keyspace.store
-        self._queue_long_read(read, lambda: EventsRead(store.mvcc, read.body, store.header()))
+        self._queue_long_read(read, lambda: EventsRead(self._events, store.mvcc, read.body, store.header()))
 
     def _usage(self, read: ReadRequest) -> None:
         self._queue_long_read(read, lambda: steps.ReadInSteps(read_usage(read.keyspace, read.caller, read.body)))

@@ -1,0 +1,96 @@
+"""Reading the events of an oversized revision, compared with the events that the write produced."""
+
+from itertools import zip_longest
+from random import Random
+
+import pytest
+
+from kvorum.node.apply.mvcc.database import POINTERS_FORMAT
+from kvorum.node.apply.mvcc.spans import Span
+from kvorum.node.apply.reads import events
+from kvorum.node.apply.reads.events import EventsRead, SharedEvents
+from kvorum.node.links.events import encode_event_field
+from kvorum.node.links.requests import REVISION_EVENTS
+from kvorum.node.links.watches import NODELETE, NOPUT, PREV
+from kvorum.pb.rpc_pb2 import RequestOp
+from tests.node.apply.mvcc.store import StoreUnderTest
+
+
+@pytest.fixture
+def db(tmp_path, monkeypatch):
+    monkeypatch.setattr(events, "CHUNK_ROWS", 10)
+    monkeypatch.setattr(events, "PIECE_BYTES", 5000)
+    monkeypatch.setattr(events, "RECENT_BYTES", 20_000)
+    db = StoreUnderTest(tmp_path)
+    yield db
+    db.store.close()
+
+
+def open_span(shared, db, revision, flags=PREV, key=b"k", range_end=b"l"):
+    read = EventsRead(shared, db.store.mvcc, REVISION_EVENTS.pack(revision, flags, len(key)) + key + range_end, b"")
+    read.hold_at_most(-1)
+    while (pieces := read.step_in_pieces(1)) is None:
+        pass
+    assert isinstance(pieces[1], Span)
+    return pieces[1]
+
+
+def write_history(db, random, keys):
+    """Keys with no, one and many versions, from before and after the store had pointers."""
+    for number in range(300):
+        if number == 100:
+            db.database.require_format(POINTERS_FORMAT)
+        key = random.choice(keys[:3] if random.random() < 0.4 else keys)
+        if random.random() < 0.15:
+            db.delete(key)
+        else:
+            db.put(key, random.randbytes(random.choice((0, 20, 20, 3000))))
+        if random.random() < 0.02:
+            db.commit()
+
+
+@pytest.mark.parametrize("seed", range(24))
+def test_interleaved_readers_get_the_events_of_the_write(db, monkeypatch, seed):
+    random = Random(seed)
+    monkeypatch.setattr(events, "MAX_VERSIONS", random.choice((10, 20_000)))
+    keys = list(dict.fromkeys(b"k" + bytes(random.choices(b"\0\x01a\xff", k=random.randrange(5))) for _ in range(200)))
+    write_history(db, random, keys)
+    puts = [RequestOp(request_put={"key": key, "value": b"new"}) for key in random.sample(keys, 30)]
+    deletion = RequestOp(request_delete_range={"key": b"k", "range_end": random.choice((b"ka", b"l"))})
+    db.store.take_events()
+    db.txn(random.choice(([deletion], [*puts, deletion], [deletion, *puts])))
+    written = db.store.take_events()
+    db.store.load_previous(written)
+    ((revision, changes),) = written
+    write_history(db, random, keys)
+
+    shared, readers = SharedEvents(), []
+    for flags in random.choices((PREV, PREV, PREV, 0, PREV | NOPUT, PREV | NODELETE), k=6):
+        key = random.choice((b"k", b"k", b"k\x01"))
+        selected = [change for change in changes if change[1] >= key and not flags & (NOPUT, NODELETE)[change[0]]]
+        expected = b"".join(encode_event_field(change, bool(flags & PREV)) for change in selected)
+        span = open_span(shared, db, revision, flags, key)
+        assert len(span) == len(expected)
+        readers.append((span.read(), bytearray(), expected))
+    while readers:
+        reader = source, received, expected = random.choice(readers)
+        for _ in range(random.choice((1, 1, 8))):
+            if (data := next(source, None)) is None:
+                assert received == expected
+                readers.remove(reader)
+                break
+            received += data
+
+
+def test_watchers_that_keep_pace_share_one_read_and_release_its_pin(db, monkeypatch):
+    db.txn([RequestOp(request_put={"key": b"k%03d" % number, "value": b"v" * 100}) for number in range(500)])
+    revision = db.delete(b"k", b"l").header.revision
+    positions, select = [], events._Events._select
+    monkeypatch.setattr(events._Events, "_select", lambda *args: positions.append(args[1]) or select(*args))
+    shared = SharedEvents()
+    sources = [open_span(shared, db, revision).read() for _ in range(10)]
+    received = [b"".join(pieces) for pieces in zip(*zip_longest(*sources, fillvalue=b""), strict=True)]
+    assert len(set(received)) == 1
+    assert len(positions) == 2 * len(set(positions))  # one pass for the size, and one for the data
+    assert not db.store.mvcc.pins
+    assert shared._recent_bytes <= events.RECENT_BYTES
