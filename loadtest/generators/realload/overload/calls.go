@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"runtime/debug"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -174,6 +175,22 @@ func repeatedCall(all []*v3.Client) func(int) error {
 // arrivals finds the peak rate with a fixed number of calls in flight. It then starts calls at three times that rate,
 // however many are open, and afterwards at half of it.
 func arrivals() {
+	// The generator starts three times as many calls as the server completes, and must not be the one that falls behind.
+	// So it collects garbage rarely, and reuses goroutines, whose stacks would otherwise grow again for each call.
+	debug.SetGCPercent(400)
+	debug.SetMemoryLimit(2 << 30)
+	idle := make(chan func())
+	spawn := func(work func()) {
+		select {
+		case idle <- work:
+		default:
+			go func() {
+				for ; ; work = <-idle {
+					work()
+				}
+			}()
+		}
+	}
 	do := repeatedCall(connectAll())
 	awaitStart()
 	var next, completed atomic.Int64
@@ -191,7 +208,11 @@ func arrivals() {
 	offer := func(rate float64, length time.Duration, done func(time.Duration, error)) (started int) {
 		for began := time.Now(); time.Since(began) < length; time.Sleep(time.Millisecond) {
 			for elapsed := time.Since(began); float64(started) < rate*elapsed.Seconds() && time.Since(began) < length; started++ {
-				open.Go(func() { done(elapsed, do(int(next.Add(1)))) })
+				open.Add(1)
+				spawn(func() {
+					defer open.Done()
+					done(elapsed, do(int(next.Add(1))))
+				})
 			}
 		}
 		return started
