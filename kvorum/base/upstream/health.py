@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 from kvorum import errors
@@ -35,7 +36,13 @@ def is_healthy_status(code: int, text: str) -> bool:
     return code not in _NO_RESPONSE_CODES and text != errors.NOT_SUPPORTED_FOR_LEARNER.message
 
 
-def probe(upstream: Upstream, endpoint: Endpoint, timeout_s: float, done: Callable[[ServiceLevel], None]) -> None:
+def probe(
+    upstream: Upstream,
+    endpoint: Endpoint,
+    timeout_s: float,
+    done: Callable[[ServiceLevel], None],
+    is_healthy: Callable[[int, str], bool] = is_healthy_status,
+) -> None:
     """Find out what an endpoint serves. `done` is called once, never within this call."""
     results: list[ServiceLevel] = []
     is_done = False
@@ -48,7 +55,7 @@ def probe(upstream: Upstream, endpoint: Endpoint, timeout_s: float, done: Callab
             done(service if is_final else max(results))
 
     def on_linearizable(code: int, text: str, _message: bytes) -> None:
-        if is_healthy_status(code, text) or (text in NOT_ACTIVE_MESSAGES and upstream.serves_any_keyspace):
+        if is_healthy(code, text) or (text in NOT_ACTIVE_MESSAGES and upstream.serves_any_keyspace):
             on_result(ServiceLevel.FULL, is_final=True)
         elif text in NOT_ACTIVE_MESSAGES:  # a member checks the state after it has reached a quorum
             on_result(ServiceLevel.INACTIVE, is_final=True)
@@ -59,7 +66,7 @@ def probe(upstream: Upstream, endpoint: Endpoint, timeout_s: float, done: Callab
         if text in NOT_ACTIVE_MESSAGES:
             on_result(ServiceLevel.INACTIVE_WITHOUT_QUORUM)
         else:
-            on_result(ServiceLevel.WITHOUT_QUORUM if is_healthy_status(code, text) else ServiceLevel.NONE)
+            on_result(ServiceLevel.WITHOUT_QUORUM if is_healthy(code, text) else ServiceLevel.NONE)
 
     channel = upstream.channel(endpoint)
     channel.call(RANGE, PROBE_REQUEST, on_linearizable, None, timeout_s)
@@ -74,6 +81,11 @@ CHECK_INTERVAL_S: Final = UNRESPONSIVE_AFTER_S / 4
 FAST_PROBE_TIMEOUT_S: Final = 1.0
 
 
+def _is_served(code: int, text: str) -> bool:
+    """A hung member sheds calls, including the probes of a client that has many open."""
+    return is_healthy_status(code, text) and text != errors.REQUEST_TOO_MANY_REQUESTS.message
+
+
 class FailureDetector:
     """Detects an unresponsive endpoint while calls are in flight. Use it as a context manager around each call."""
 
@@ -81,9 +93,10 @@ class FailureDetector:
         self._upstream = upstream
         self._loop = asyncio.get_running_loop()
         self.in_flight = 0
-        self.saw_response = True
-        """Whether a member has served a call since the last check, or none was in flight then."""
-        self._last_response_at = 0.0
+        self.saw_response = False
+        """Whether a member has served a call since the last check."""
+        self._waiting_since = inf
+        """Since when calls have had no response. A pause between calls that time out does not reset it."""
         self.timer: asyncio.TimerHandle | None = None
         self._probing: set[Endpoint] = set()
         self._probe_results: dict[Endpoint, ServiceLevel] = {}
@@ -112,32 +125,31 @@ class FailureDetector:
         self.timer = None
         if self._closed:
             return
-        if not self.in_flight:
-            self.saw_response = True
-            return
         now = self._loop.time()
         if self.saw_response:
             self.saw_response = False
-            self._last_response_at = now
-        if (
-            now >= self._last_response_at + UNRESPONSIVE_AFTER_S
-            and not self._probing
-            and len(self._upstream.endpoints.all) > 1
-        ):
+            self._waiting_since = now if self.in_flight else inf
+        else:
+            self._waiting_since = min(self._waiting_since, now)
+        is_unresponsive = now >= self._waiting_since + UNRESPONSIVE_AFTER_S
+        if is_unresponsive and not self._probing and len(self._upstream.endpoints.all) > 1:
             self._probe_all()
-        self.schedule_check()
+        if self.in_flight:
+            self.schedule_check()
 
     def _probe_all(self) -> None:
         self._probe_results = {}
         self._probing = set(self._upstream.endpoints.all)
         for endpoint in self._upstream.endpoints.all:
-            probe(self._upstream, endpoint, FAST_PROBE_TIMEOUT_S, partial(self._on_probe_result, endpoint))
+            probe(self._upstream, endpoint, FAST_PROBE_TIMEOUT_S, partial(self._on_probe_result, endpoint), _is_served)
 
     def _on_probe_result(self, endpoint: Endpoint, service: ServiceLevel) -> None:
         self._probing.discard(endpoint)
         self._probe_results[endpoint] = service
         if self._probing or self._closed:
             return
+        if not self.in_flight:
+            self._waiting_since = inf
         # Unresponsive endpoints first: only then does a healthy one replace the current one.
         for probed, level in sorted(self._probe_results.items(), key=lambda item: item[1]):
             self._upstream.on_service(probed, level)

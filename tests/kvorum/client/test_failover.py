@@ -172,14 +172,15 @@ def test_single_lease_renewal_fails_over_from_leaderless_or_hung_member(failure)
     run(scenario)
 
 
-@pytest.mark.parametrize("callers", [1, 64])
+@pytest.mark.parametrize(("callers", "timeout_s", "pause_s"), [(1, 0.3, 0), (64, 0.3, 0), (1, 0.3, 0.3), (1, 0.1, 0.3)])
 @pytest.mark.parametrize("is_cancelled", [False, True], ids=["deadline", "cancellation"])
-def test_client_whose_calls_keep_timing_out_fails_over_from_a_hung_member(callers, is_cancelled):
+def test_client_whose_calls_keep_timing_out_fails_over_from_a_hung_member(callers, timeout_s, pause_s, is_cancelled):
     async def read_until_served(db):
         while True:
             with suppress(EtcdError, TimeoutError):
-                async with asyncio.timeout(0.3 if is_cancelled else None):
-                    return await db.get("k", timeout=None if is_cancelled else 0.3)
+                async with asyncio.timeout(timeout_s if is_cancelled else None):
+                    return await db.get("k", timeout=None if is_cancelled else timeout_s)
+            await asyncio.sleep(pause_s)
 
     async def scenario():
         async with members(2) as started, AsyncClient([one.address for one in started]) as db:
