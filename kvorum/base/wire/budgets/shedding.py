@@ -1,8 +1,8 @@
 """Rejects calls that would miss their deadlines anyway, so that an overloaded server completes the others in time.
 
 A queue's wait is its length divided by the rate at which it drains (Little's law). Shedding begins only when that
-predicts a miss, and the queue has been draining for a while. So a burst that fits in its deadline is not shed, nor are
-calls that wait for an election.
+predicts a miss, the queue has been draining for a while, and its oldest call is late. So a burst that fits in its
+deadline is not shed, nor are calls that wait for an election.
 
 If the server's own CPU is the bottleneck, the queue forms in the socket buffers instead, where it has no length that
 the server could count. `InputDelay` measures that part of the wait.
@@ -13,8 +13,12 @@ from collections.abc import Hashable, Iterable
 from math import frexp, inf
 from typing import Any, Final
 
+from kvorum.base.wire.deadlines import SLOTS_PER_S
+
 MIN_CALLS: Final = 16
-"""A shorter queue is never shed."""
+MIN_SHED_CALLS: Final = 2
+"""Shedding begins only in a queue of the first length, and then keeps at least the second. Many connections with 16
+calls each would still miss their deadlines."""
 
 SAMPLE_S: Final = 0.1
 SCAN_S_PER_CALL: Final = 5e-6
@@ -40,10 +44,13 @@ MAX_PINGS: Final = 64
 class QueueEstimate:
     """One queue. Its owner keeps `length` current, and calls `sample` about every SAMPLE_S while calls arrive."""
 
-    __slots__ = ("_drained", "_drained_at", "_observed_s", "_rejected_at", "_window_s", "length")
+    __slots__ = ("_drained", "_drained_at", "_observed_s", "_rejected_at", "_window_s", "length", "oldest_s")
 
     def __init__(self) -> None:
         self.length = 0
+        self.oldest_s = inf
+        """How long the oldest call has waited, if the owner knows. Below its capacity a server completes calls only as
+        fast as they arrive, so the rate alone would make a burst on a distant or slow system look like overload."""
         self._drained_at = self._rejected_at = -inf
         self._drained = self._window_s = self._observed_s = 0.0
 
@@ -63,10 +70,14 @@ class QueueEstimate:
 
     def admits(self, timeout_s: float, now: float, waited_s: float = 0.0) -> bool:
         """`waited_s` is the part of the timeout that the call has used before it arrived here."""
-        wait_s = waited_s
-        if self.length >= MIN_CALLS and self._observed_s > MIN_OBSERVED * timeout_s:
+        wait_s, is_shedding = waited_s, self.is_shedding(now)
+        if is_shedding:
+            is_queued = self.length >= MIN_SHED_CALLS
+        else:
+            is_queued = self.length >= MIN_CALLS and waited_s + self.oldest_s > MIN_OBSERVED * timeout_s
+        if is_queued and self._observed_s > MIN_OBSERVED * timeout_s:
             wait_s += self.length * self._window_s / self._drained
-        if wait_s <= timeout_s * ENGAGE_WAIT and (wait_s <= timeout_s * TARGET_WAIT or not self.is_shedding(now)):
+        if wait_s <= timeout_s * (TARGET_WAIT if is_shedding else ENGAGE_WAIT):
             return True
         self._rejected_at = now
         return False
@@ -132,11 +143,18 @@ class CallShedder:
 
     def _sample(self, streams: Iterable[Any], now: float) -> None:
         calls = [stream for stream in streams if stream.slot]
-        lengths: Counter[Hashable] = Counter([(call.route, frexp(call.head.timeout_s or 0.0)[1]) for call in calls])
+        keys = [(call.route, frexp(call.head.timeout_s or 0.0)[1]) for call in calls]
+        lengths: Counter[Hashable] = Counter(keys)
+        oldest: dict[Hashable, Any] = dict(zip(reversed(keys), reversed(calls), strict=True))
         for key in lengths.keys() | self._queues.keys():
             queue = self._queues[key]
             finished, queue.length = queue.length - lengths[key], lengths[key]
+            queue.oldest_s = now - _arrival_of(oldest[key]) if queue.length else 0.0
             queue.sample(finished, now)
             if not queue.length and not queue.is_shedding(now):
                 del self._queues[key]
         self._sample_at = now + max(SAMPLE_S, SCAN_S_PER_CALL * len(calls))
+
+
+def _arrival_of(call: Any) -> float:
+    return float(call.slot / SLOTS_PER_S - call.route.grace_s - call.head.timeout_s)

@@ -537,17 +537,19 @@ class ServerConnection(Connection, Sink):
             self._reject_stream(stream_id)
         elif isinstance(route, UnaryRoute):
             route.started += 1
+            budgets, timeout_s = self.shared.budgets, head.timeout_s
+            budgets.call_bytes += CALL_BYTES
+            if (budgets.call_bytes > budgets.busy_call_bytes and not self._has_memory_for(route)) or (
+                timeout_s is not None
+                and (len(self.streams) >= MIN_CALLS or self in self.shared.shedders)
+                and self._would_time_out(route, timeout_s)
+            ):
+                budgets.call_bytes -= CALL_BYTES
+                return self._reject_call(stream_id, head, route, end_stream, data, end)
             call = UnaryCall(stream_id, self.peer_initial_window, self.windows.stream_window, head, route)
             self.streams[stream_id] = call
-            budgets = self.shared.budgets
-            budgets.call_bytes += CALL_BYTES
-            if budgets.call_bytes > budgets.busy_call_bytes and not self._has_memory_for(call):
-                return self._reject_call(call, end_stream, data, end)
-            if head.timeout_s is not None:
-                is_observed = len(self.streams) > MIN_CALLS or self in self.shared.shedders
-                if is_observed and self._would_time_out(route, head.timeout_s):
-                    return self._reject_call(call, end_stream, data, end)
-                call.slot = self.shared.deadlines.add(call, self, self.now, head.timeout_s + route.grace_s)
+            if timeout_s is not None:
+                call.slot = self.shared.deadlines.add(call, self, self.now, timeout_s + route.grace_s)
             if end_stream:
                 call.remote_closed = True
                 call.on_end_without_data(self)
@@ -582,13 +584,13 @@ class ServerConnection(Connection, Sink):
             return self.backlog_bytes > self.limits.queued_bytes
         return self.backlog_bytes > self.limits.turn_bytes
 
-    def _has_memory_for(self, call: UnaryCall) -> bool:
+    def _has_memory_for(self, route: UnaryRoute) -> bool:
         """When open calls fill their share of memory, the server first rejects those of busy clients, and those that
         may stay open indefinitely."""
-        is_busy = len(self.streams) > BUSY_STREAMS
-        if call.route.is_essential and not is_busy:
+        is_busy = len(self.streams) >= BUSY_STREAMS
+        if route.is_essential and not is_busy:
             return True
-        return self.shared.budgets.admits_call(is_busy=call.route.is_blocking or (is_busy and not self.is_relay))
+        return self.shared.budgets.admits_call(is_busy=route.is_blocking or (is_busy and not self.is_relay))
 
     def _would_time_out(self, route: UnaryRoute, timeout_s: float) -> bool:
         """A proxy's calls are exempt, because it predicts that for each of its own clients."""
@@ -596,22 +598,26 @@ class ServerConnection(Connection, Sink):
             return False
         return not self.shared.shedders[self].admits(route, timeout_s, self.streams.values(), self.now)
 
-    def _reject_call(self, call: UnaryCall, end_stream: bool, data: bytes, end: int) -> int:
+    def _reject_call(self, stream_id: int, head: Head, route: Route, end_stream: bool, data: bytes, end: int) -> int:
         """Rejects a call under overload, and returns the offset up to which data was consumed.
 
-        It skips a request that follows in one frame. Otherwise both sides would reset the stream, and rejections take
-        the time that the admitted calls need.
+        Rejections take the time that the admitted calls need. So it opens no stream, and skips a request that follows
+        in one frame, for which both sides would otherwise send a reset.
         """
-        if not end_stream and len(data) - end >= frames.HEADER_SIZE and call.head.content_length is None:
-            length, flags, stream_id = frames.unpack_head(data, end)
+        if not end_stream and len(data) - end >= frames.HEADER_SIZE and head.content_length is None:
+            length, flags, data_id = frames.unpack_head(data, end)
             size, start = length >> 8, end + frames.HEADER_SIZE
-            if (length & 0xFF, flags, stream_id) == (frames.DATA, frames.END_STREAM, call.id) and size <= min(
+            if (length & 0xFF, flags, data_id) == (frames.DATA, frames.END_STREAM, stream_id) and size <= min(
                 frames.DEFAULT_FRAME_SIZE, self.windows.connection_window, len(data) - start
             ):
                 self.windows.connection_window -= size
                 end, end_stream = start + size, True
-        call.remote_closed = end_stream
-        self.end_stream(call, *REQUEST_TOO_MANY_REQUESTS, False)
+        route.count_failed(REQUEST_TOO_MANY_REQUESTS.code)
+        block = self._take_first_block() + _REJECTION_BLOCK
+        self.out.append(frames.headers(stream_id, block, end_stream=True, max_frame_size=self.peer_max_frame))
+        if not end_stream:
+            self.out.append(frames.rst_stream(stream_id, ErrorCode.NO_ERROR))
+            self._remember_reset(stream_id)
         return end
 
     def _open_stream(self, stream_id: int, head: Head, end_stream: bool) -> None:
@@ -789,3 +795,4 @@ def _trailer_block(code: int, text: str, headers_sent: bool) -> bytes:
 
 
 _cached_trailer_block: Final = lru_cache(256)(_trailer_block)  # short error texts are few
+_REJECTION_BLOCK: Final = _trailer_block(*REQUEST_TOO_MANY_REQUESTS, False)

@@ -94,6 +94,31 @@ def test_client_with_a_fixed_number_of_calls_in_flight_is_not_rejected(in_flight
     assert caller.rejected == 0
 
 
+def test_burst_is_not_rejected_by_a_distant_server_that_has_the_capacity():
+    caller, arrivals = Caller(), deque()
+    for step in range(400):  # every call takes 0.2 s, however many there are
+        caller.peer.now += 0.01
+        count = 1000 if step == 300 else 1
+        caller.peer.feed(*(caller.put() for _ in range(count)))
+        arrivals.append(count)
+        for _ in range(min(len(caller.admitted), arrivals.popleft()) if step >= 20 else 0):
+            caller.peer.core.reply(caller.admitted.popleft(), b"")
+    assert caller.rejected == 0
+
+
+def test_connection_with_a_small_part_of_the_capacity_completes_it_in_time():
+    """One of many: at 12.5 calls a second, MIN_CALLS calls would take longer than their deadline."""
+    caller, arrived_at, in_time = Caller(), {}, 0
+    for step in range(250):
+        caller.peer.now += 0.08
+        for _ in range(3):
+            caller.peer.feed(caller.put())
+            arrived_at[caller.stream_id] = caller.peer.now
+        caller.peer.core.reply(stream_id := caller.admitted.popleft(), b"")
+        in_time += step >= 50 and caller.peer.now - arrived_at[stream_id] <= 1
+    assert in_time == 200
+
+
 def run_at_a_busy_server(rate, *, backlog=0):
     """For 6 s, a client writes puts at this rate into a socket. The server is the bottleneck: a call costs it 1 ms,
     and a rejection 0.05 ms. Returns how many calls completed within their deadline, and how many were rejected."""
