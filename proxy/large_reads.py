@@ -8,7 +8,7 @@ above `PIECEWISE_BYTES` is forwarded in pieces.
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from functools import partial
 from math import inf
 from typing import ClassVar, Final, Protocol
@@ -173,7 +173,7 @@ class BudgetedCall(PieceReceiver):
             return
         if (
             self._has_slot
-            or self._reads.budget.has_capacity(self._client, self._connection, len(reply))
+            or self._reads.budget.may_send(self._client, self._connection, self._stream_id, len(reply))
             or not self._is_idempotent()
         ):
             self._respond(code, text, reply)
@@ -258,18 +258,22 @@ class BudgetedCall(PieceReceiver):
         known.add(hash(self._request))
 
     def defer(self, dropped_bytes: float = inf) -> None:
-        if not self._reads.budget.add_waiter(self._client, self._connection, self._start, dropped_bytes):
+        self._wait(dropped_bytes, self.send)
+
+    def _wait(self, size_bytes: float, send: Callable[[], None]) -> None:
+        start = partial(self._start, send)
+        if not self._reads.budget.defer(self._client, self._connection, self._stream_id, size_bytes, start):
             self._respond(*errors.REQUEST_TOO_MANY_REQUESTS, b"")
 
-    def _start(self) -> bool:
+    def _start(self, send: Callable[[], None], has_slot: bool) -> bool:
         if is_call_closed(self._connection, self._stream_id):
             self._respond(Code.CANCELLED, CANCELLED_TEXT, b"")
             return False
         if self._caller.tenant is not None and (error := self._caller.tenant.read_rate_error(self.path)):
             self._respond(*error, b"")
             return False
-        self._has_slot = True
-        self.send()
+        self._has_slot = has_slot
+        send()
         return True
 
     def _charge_reply(self, size_bytes: int, reserved_bytes: int = 0) -> None:

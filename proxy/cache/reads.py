@@ -25,7 +25,7 @@ from kvorum.base.wire.grpc.calls import (
     piece_consumer,
 )
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.reply_budget import is_call_closed
+from kvorum.base.wire.grpc.reply_budget import MEDIUM_REPLY_BYTES, is_call_closed
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.routes import StreamOpen, UnaryHandler
 from kvorum.errors import ApiError, Code
@@ -212,12 +212,11 @@ class CachedReads:
         call = _RangeCall(self._reads, connection, stream_id, head, caller, request, response_filter)
         call.invalidator, call.message, call.shared = invalidator, message, None
         call.min_revision = invalidator.cache.max_revision if serializable and self._ordered else 0
-        if is_shareable(request):
-            call.cancel_if_abandoned()
-            # Clients of a Unix socket have the same address.
-            self._lists.add(call, request, hash((connection.peer.address, id(connection.grpc_connection))))
+        known_sizes = self._reads.budget.known_sizes
+        if known_sizes and connection.grpc_connection and (size_bytes := known_sizes.size_of(caller.tenant, request)):
+            call.begin_with_reservation(self._lists, size_bytes)
         else:
-            call.send()
+            call.begin(self._lists)
 
 
 class _RangeCall(BudgetedCall):
@@ -232,6 +231,17 @@ class _RangeCall(BudgetedCall):
     collected: list[bytes]
     shared: SharedList | None
     """Other calls that wait for this one's response."""
+
+    def begin(self, lists: SharedLists) -> None:
+        if is_shareable(self._request):
+            self.cancel_if_abandoned()
+            # Clients of a Unix socket have the same address.
+            lists.add(self, self._request, hash((self._connection.peer.address, id(self._connection.grpc_connection))))
+        else:
+            self.send()
+
+    def begin_with_reservation(self, lists: SharedLists, size_bytes: int) -> None:
+        self._wait(size_bytes, partial(self.begin, lists))
 
     # The `ListCall` interface.
 
@@ -277,6 +287,8 @@ class _RangeCall(BudgetedCall):
     # Forwarding.
 
     def defer(self, dropped_bytes: float = inf) -> None:
+        if dropped_bytes <= MEDIUM_REPLY_BYTES:
+            self._reads.budget.known_sizes.remember(self._caller.tenant, self._request, int(dropped_bytes))
         super().defer(dropped_bytes)
         if not self._has_slot:  # the others must not wait for this client's share of the budget
             self._share([])

@@ -9,17 +9,20 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Hashable
 from functools import partial
 from math import inf
+from typing import cast
 
 from kvorum import errors
 from kvorum.base.runtime.memory import shares
 from kvorum.base.wire.budgets.output import Level
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
 from kvorum.base.wire.grpc.reply_budget import (
+    MEDIUM_REPLY_BYTES,
     ReplyBudget,
     is_call_closed,
     reply_shared,
 )
 from kvorum.base.wire.grpc.server_connection import MAX_GZIP_BYTES
+from kvorum.base.wire.routes import Sink
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.reads import Reads
 from kvorum.node.front.dispatch.table import Call
@@ -32,6 +35,7 @@ from kvorum.node.links.requests import (
     IN_KEYSPACE,
     READ,
     SHARED_ID,
+    Op,
 )
 
 
@@ -40,32 +44,41 @@ class LargeReplies:
         self._has_tenants = has_tenants
         self._budget = budget
         self._reads = reads
+        reads.known_sizes, reads.wait_if_known = budget.known_sizes, self._wait_if_known
         self._buffered: dict[int, list[memoryview]] = {}
         self._unacknowledged_bytes: dict[int, int] = {}
         """Of each reply in pieces: what has arrived without credit being returned for it."""
-        self._deferred: dict[int, Call] = {}
+        self._deferred: dict[Hashable, tuple[Sink, int]] = {}
+        """The sink and token of each waiting read."""
         self._shared_bodies: dict[int, bytes] = {}
         self.admitted: dict[int, Hashable] = {}
         """With the client whose slot each holds."""
 
     def _client_of(self, call: Call) -> Hashable:
+        return self._client_at(call.sink, _address_of(call))
+
+    def _client_at(self, sink: Sink, address: bytes) -> Hashable:
         """Whose share of the budget a read uses: its keyspace's, since a proxy has one connection for all of them."""
-        if _flags_of(call) & IN_KEYSPACE:
-            keyspace_id: int = ADDRESS.unpack_from(call.record, READ.size)[0]
+        if address:
+            keyspace_id: int = ADDRESS.unpack(address)[0]
             return keyspace_id
-        return 0 if self._has_tenants() else call.sink.grpc_connection or call.sink
+        return 0 if self._has_tenants() else sink.grpc_connection or cast(Hashable, sink)
 
     def on_reply(self, sequence: int, call: Call, reply: bytes) -> None:
         """Sends a successful reply of any size, or defers the read if the reply exceeds the budget."""
-        if len(reply) <= self._budget.max_unchecked_bytes or sequence < FIRST_READ_SEQUENCE:
-            call.sink.reply(call.token, reply)
+        sink, token, size_bytes, budget = call.sink, call.token, len(reply), self._budget
+        if size_bytes <= budget.max_unchecked_bytes or sequence < FIRST_READ_SEQUENCE:
+            sink.reply(token, reply)
             return
         client = self._client_of(call)
-        if not _flags_of(call) & DEFERRABLE or self._budget.has_capacity(client, call.sink, len(reply)):
-            call.sink.reply(call.token, reply)
-            self._budget.track_reply(client, call.sink, call.token, len(reply))
-        else:
-            self.defer(sequence, call, len(reply))
+        if not _flags_of(call) & DEFERRABLE or budget.may_send(client, sink, token, size_bytes):
+            sink.reply(token, reply)
+            budget.track_reply(client, sink, token, size_bytes)
+            return
+        if call.op == Op.RANGE and size_bytes <= MEDIUM_REPLY_BYTES:
+            request = call.record[READ.size + READ.unpack_from(call.record)[3] :]
+            budget.known_sizes.remember(_address_of(call), request, size_bytes)
+        self.defer(sequence, call, size_bytes)
 
     def on_shared_body(self, body_id: int, body: bytes) -> None:
         if body:
@@ -90,20 +103,46 @@ class LargeReplies:
             self.defer(sequence, call, len(body))
 
     def defer(self, sequence: int, call: Call, dropped_bytes: float = inf) -> None:
-        self._deferred[sequence] = call
         client = self._client_of(call)
-        if not self._budget.add_waiter(client, call.sink, partial(self._start, sequence, client), dropped_bytes):
-            del self._deferred[sequence]
-            call.sink.fail(call.token, *errors.REQUEST_TOO_MANY_REQUESTS)
 
-    def _start(self, sequence: int, client: Hashable) -> bool:
-        call = self._deferred.pop(sequence, None)
-        if call is None:
+        def resend(has_slot: bool) -> None:
+            new_sequence = self._reads.resend(call, is_deferrable=not has_slot)
+            if has_slot:
+                self.admitted[new_sequence] = client
+
+        self._wait(sequence, client, call.sink, call.token, dropped_bytes, resend)
+
+    def _wait_if_known(self, sink: Sink, token: int, body: bytes, flags: int, user: bytes, address: bytes) -> bool:
+        """Returns whether it has taken over this Range call, which it passes to `Reads` again with a reservation."""
+        size_bytes = self._budget.known_sizes.size_of(address, body)
+        if size_bytes is None or sink.grpc_connection is None or not flags & DEFERRABLE:
             return False
-        if is_call_closed(call.sink, call.token):
-            call.sink.fail(call.token, errors.Code.CANCELLED, CANCELLED_TEXT)  # ends its trace
+        client = self._client_at(sink, address)
+        if is_call_closed(sink, token) or self._budget.reserved_for(client, sink, token):
             return False
-        self.admitted[self._reads.resend(call)] = client
+
+        def read(_has_slot: bool) -> None:
+            self._reads.read(sink, token, Op.RANGE, body, flags, user, address)
+
+        self._wait((sink, token), client, sink, token, size_bytes, read)
+        return True
+
+    def _wait(
+        self, key: Hashable, client: Hashable, sink: Sink, token: int, size_bytes: float, send: Callable[[bool], None]
+    ) -> None:
+        self._deferred[key] = sink, token
+        if not self._budget.defer(client, sink, token, size_bytes, partial(self._start, key, send)):
+            del self._deferred[key]
+            sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
+
+    def _start(self, key: Hashable, send: Callable[[bool], None], has_slot: bool) -> bool:
+        if (waiting := self._deferred.pop(key, None)) is None:
+            return False
+        sink, token = waiting
+        if is_call_closed(sink, token):
+            sink.fail(token, errors.Code.CANCELLED, CANCELLED_TEXT)  # ends its trace
+            return False
+        send(has_slot)
         return True
 
     def release_completed(self, in_flight: Container[int]) -> None:
@@ -112,8 +151,8 @@ class LargeReplies:
 
     def fail_deferred(self, status: Status) -> None:
         deferred, self._deferred = self._deferred, {}
-        for call in deferred.values():
-            call.sink.fail(call.token, *status)
+        for sink, token in deferred.values():
+            sink.fail(token, *status)
 
     def on_piece(self, sequence: int, call: Call, size_bytes: int, offset: int, piece: memoryview) -> Status | None:
         """Handles the piece that begins at `offset` of a reply of this size. Returns an error to fail the call with."""
@@ -177,3 +216,7 @@ class LargeReplies:
 
 def _flags_of(read: Call) -> int:
     return int(READ.unpack_from(read.record)[2])
+
+
+def _address_of(read: Call) -> bytes:
+    return read.record[READ.size : READ.size + ADDRESS.size] if _flags_of(read) & IN_KEYSPACE else b""

@@ -35,6 +35,7 @@ MAX_HELD_READS: Final = 32
 MAX_HELD_BYTES: Final = 32 << 10
 """For a larger batch, finding out whether it is linearizable would cost the front more than the wake-up."""
 
+_RANGE: Final = int(Op.RANGE)
 _RANGE_STREAM: Final = int(Op.RANGE_STREAM)
 
 
@@ -74,11 +75,16 @@ class Reads:
         self._held_count = 0
         self._last_held = ReadBatch(0.0, range(0))
         self._apply_stall = ApplyStall(self.indexes)
+        self.known_sizes: dict[int, int] = {}
+        self.wait_if_known: Callable[[Sink, int, bytes, int, bytes, bytes], bool]
+        """`LargeReplies` sets these two. No size is known unless reads wait for memory."""
 
     def read(
         self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"", address: bytes = b""
     ) -> None:
         """Sends apply a request that bypasses the Raft log, on behalf of `user`. The sink gets the response."""
+        if self.known_sizes and op == _RANGE and self.wait_if_known(sink, token, body, flags, user, address):
+            return
         table, batcher, sequence = self.table, self.batcher, self.next_sequence
         if len(table) + self._apply_stall.abandoned >= MAX_READS:
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
@@ -98,11 +104,12 @@ class Reads:
         elif len(self._records) == batcher.target_size:
             self._send_batch()
 
-    def resend(self, call: Call) -> int:
-        """Sends a deferred read again, so that apply cannot defer it. Returns its new sequence."""
+    def resend(self, call: Call, *, is_deferrable: bool) -> int:
+        """Sends a deferred read again. Returns its new sequence."""
         length, op, flags, user_bytes, _ = READ.unpack_from(call.record)
         sequence = self.next_sequence
-        call.record = READ.pack(length, op, flags & ~DEFERRABLE, user_bytes, sequence) + call.record[READ.size :]
+        flags = flags if is_deferrable else flags & ~DEFERRABLE
+        call.record = READ.pack(length, op, flags, user_bytes, sequence) + call.record[READ.size :]
         self.table[sequence] = call
         self._append(call.record)
         return sequence

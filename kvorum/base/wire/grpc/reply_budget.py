@@ -1,16 +1,20 @@
 """Decides which large reads a server executes next, fairly among its clients and within its output budget.
 
 The size of a reply is not known before the read has begun. But reads are idempotent: one that turns out large while
-there is no capacity is dropped, waits here without holding data, and is executed again.
+there is no capacity is dropped, waits here without holding data, and is executed again. It then holds one of a few
+slots. A read whose size is known to be medium may reserve that size instead, so that many run at once.
 """
 
 from collections import Counter, deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Container, Hashable
+from functools import partial
 from math import inf
 from typing import Any, Final
 
 from kvorum.base.timers import CallLater
+from kvorum.base.wire.budgets.known_sizes import KnownSizes
 from kvorum.base.wire.budgets.output import SMALL_BYTES, Level, OutputBudget
+from kvorum.base.wire.grpc.server_calls import UnaryCall
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.http2.flow import Stream
 from kvorum.base.wire.limits import KIB, MIB
@@ -28,6 +32,16 @@ SLOTS: Final = 2
 
 CLIENT_BYTES: Final = 24 * MIB
 """Unsent bytes at which the reads of one client wait, well before its connection rejects calls."""
+
+RELAY_WINDOW_BYTES: Final = 2 * MEDIUM_REPLY_BYTES
+"""While reads of a proxy wait, only this much of its medium replies has priority over its large ones."""
+
+EXPECTED_SHARE: Final = 1 / 4
+"""The part of the budget that the reads of one client may reserve. All together may reserve twice that, so reads that
+are stuck behind a long write never take all of it."""
+
+MAX_GROWTH: Final = 1.25
+"""A reply may exceed its reservation by this factor."""
 
 MAX_WAITING: Final = 10_000
 
@@ -62,11 +76,14 @@ class _Waiters(dict[Hashable, dict[ServerConnection | None, deque[Start]]]):
     def count(self, client: Hashable) -> int:
         return sum(map(len, self.get(client, {}).values()))
 
+    def has(self, client: Hashable, connection: ServerConnection | None) -> bool:
+        return connection in self.get(client, ())
+
     def add(self, client: Hashable, connection: ServerConnection | None, start: Start) -> None:
         self.setdefault(client, {}).setdefault(connection, deque()).append(start)
 
     def take(
-        self, fits: Callable[[Hashable, ServerConnection | None], bool], busy: set[Hashable]
+        self, fits: Callable[[Hashable, ServerConnection | None], bool], busy: Container[Hashable]
     ) -> tuple[Hashable, Start] | None:
         for client, waiting in self.items():
             if client in busy:
@@ -90,12 +107,20 @@ class ReplyBudget:
         self._building: set[Hashable] = set()
         self._large, self._medium = _Waiters(), _Waiters()
         """The reads with a medium reply wait for no more capacity than new ones need, which would starve them."""
+        self._reserving = _Waiters()
         self._is_medium_next = True
         self._unsent: dict[tuple[Hashable, ServerConnection], dict[Stream, int]] = {}
         """The calls that have a large reply, with the bytes that each has reserved."""
         self._unsent_bytes: Counter[Hashable] = Counter()
         self._reserved_bytes = 0
-        self._is_polling = False
+        self._medium_bytes: Counter[tuple[Hashable, ServerConnection]] = Counter()
+        """The unsent replies that are complete."""
+        self._expected_bytes: Counter[Hashable] = Counter()
+        self._all_expected_bytes = 0
+        """The part of `_reserved_bytes` that is for medium replies."""
+        self._max_expected_bytes = min(CLIENT_BYTES, output.max_bytes * EXPECTED_SHARE)
+        self._is_polling = self._has_waited = False
+        self.known_sizes = KnownSizes(call_later, self._take_has_waited)
 
     @property
     def max_unchecked_bytes(self) -> int:
@@ -111,9 +136,10 @@ class ReplyBudget:
             return self._fits(client, connection)
         # A proxy that reads slowly can keep the budget full indefinitely, so its new reads must not pass older ones.
         # Once it keeps up they may, because a read that waits is executed twice.
-        is_behind_older = connection is not None and connection.is_relay and connection in self._medium.get(client, ())
-        if is_behind_older and not self._fits(client, connection):
-            return False
+        if connection is not None and connection.is_relay:
+            is_behind_older = self._medium.has(client, connection) or self._reserving.has(client, connection)
+            if is_behind_older and not self._fits(client, connection):
+                return False
         return self._fits_medium(client, connection)
 
     def can_share(self, client: Hashable, sink: Sink, stream_id: int, body: bytes) -> bool:
@@ -121,7 +147,8 @@ class ReplyBudget:
         call needs its own copy."""
         if len(body) <= self.max_unchecked_bytes:
             return True
-        return (_takes_views(sink, stream_id) and self.output.holds(body)) or self.has_capacity(client, sink, len(body))
+        is_held = _takes_views(sink, stream_id) and self.output.holds(body)
+        return is_held or self.may_send(client, sink, stream_id, len(body))
 
     def send_shared(self, client: Hashable, sink: Sink, stream_id: int, prefix: bytes, body: bytes) -> None:
         """`reply_shared` and `track_reply` in one."""
@@ -146,10 +173,53 @@ class ReplyBudget:
 
         `dropped_bytes` is the size of the reply that the read has had, if that is known.
         """
-        if self._large.count(client) + self._medium.count(client) >= MAX_WAITING:
+        return self._add(self._medium if dropped_bytes <= MEDIUM_REPLY_BYTES else self._large, client, sink, start)
+
+    def defer(
+        self, client: Hashable, sink: Sink, stream_id: int, size_bytes: float, start: Callable[[bool], bool]
+    ) -> bool:
+        """As `add_waiter`, for a unary call whose reply is expected to have this size. `start` gets whether it holds a
+        slot. Otherwise the size is reserved until the call has its reply, is closed, or is deferred again.
+
+        A read whose reservation was too small gets a slot, so that it is not dropped a third time.
+        """
+        connection = sink.grpc_connection
+        if connection is not None and self.reserved_for(client, sink, stream_id):
+            del self._unsent[client, connection][connection.streams[stream_id]]
+        elif connection is not None and size_bytes <= MEDIUM_REPLY_BYTES:
+
+            def reserve() -> bool:
+                if (call := connection.streams.get(stream_id)) is not None:
+                    self._unsent.setdefault((client, connection), {})[call] = int(size_bytes)
+                    self._count(client, connection, call, int(size_bytes))
+                return start(False)
+
+            return self._add(self._reserving, client, sink, reserve)
+        return self.add_waiter(client, sink, partial(start, True), size_bytes)
+
+    def reserved_for(self, client: Hashable, sink: Sink, stream_id: int) -> int:
+        connection = sink.grpc_connection
+        if connection is None or (call := connection.streams.get(stream_id)) is None:
+            return 0
+        return self._unsent.get((client, connection), {}).get(call, 0)
+
+    def may_send(self, client: Hashable, sink: Sink, stream_id: int, size_bytes: int) -> bool:
+        """`has_capacity`, for a call that may have a reservation."""
+        reserved_bytes = self.reserved_for(client, sink, stream_id)
+        return size_bytes <= MAX_GROWTH * reserved_bytes or self.has_capacity(client, sink, size_bytes)
+
+    def _take_has_waited(self) -> bool:
+        has_waited, self._has_waited = self._has_waited, bool(self._reserving)
+        return has_waited
+
+    def _add(self, waiters: _Waiters, client: Hashable, sink: Sink, start: Start) -> bool:
+        if sum(queue.count(client) for queue in (self._large, self._medium, self._reserving)) >= MAX_WAITING:
             return False
-        (self._medium if dropped_bytes <= MEDIUM_REPLY_BYTES else self._large).add(client, sink.grpc_connection, start)
-        self._admit()
+        is_behind_own = waiters is self._reserving and waiters.has(client, sink.grpc_connection)
+        waiters.add(client, sink.grpc_connection, start)
+        if not is_behind_own:  # otherwise the next poll is soon enough, and measuring for each read would be costly
+            self._admit()
+        self._has_waited |= bool(self._reserving)
         return True
 
     def track_reply(
@@ -160,8 +230,9 @@ class ReplyBudget:
         self.output.charge(size_bytes)
         connection = sink.grpc_connection
         if connection is not None and (call := connection.streams.get(stream_id)) is not None:
-            self._unsent.setdefault((client, connection), {}).setdefault(call, reserved_bytes)
+            self._unsent.setdefault((client, connection), {})[call] = reserved_bytes
             self._unsent_bytes[client] += size_bytes
+            self._medium_bytes[client, connection] += size_bytes if call.tail else 0
             self._keep_polling()
 
     def release(self, client: Hashable) -> None:
@@ -173,16 +244,27 @@ class ReplyBudget:
 
     @property
     def _has_waiters(self) -> bool:
-        return bool(self._large or self._medium)
+        return bool(self._large or self._medium or self._reserving)
 
     def _fits_medium(self, client: Hashable, connection: ServerConnection | None) -> bool:
         if connection is None:
-            return self.output.fits(Level.LIGHT)
-        if connection.is_relay or (client, connection) not in self._unsent:
-            return connection.queued_bytes <= CLIENT_BYTES + MEDIUM_REPLY_BYTES and self.output.fits(Level.LIGHT)
+            return self.output.fits(Level.LIGHT, self._all_expected_bytes)
+        key, expected_bytes = (client, connection), self._expected_bytes[client]
+        if not connection.is_relay:
+            has_priority = key not in self._unsent
+        elif self._large.has(*key) or self._reserving.has(*key):
+            has_priority = self._medium_bytes[key] + expected_bytes < RELAY_WINDOW_BYTES
+        else:
+            has_priority = True
+        if has_priority:
+            is_read = connection.queued_bytes <= CLIENT_BYTES + MEDIUM_REPLY_BYTES
+            return is_read and self.output.fits(Level.LIGHT, self._all_expected_bytes)
         # A client with several reads in flight nearly always has a reply unsent, although it keeps up.
-        is_keeping_up = connection.queued_bytes < MEDIUM_REPLY_BYTES
+        is_keeping_up = connection.queued_bytes + expected_bytes < MEDIUM_REPLY_BYTES
         return (is_keeping_up and self.output.fits(Level.LARGE, self._reserved_bytes)) or self._fits(client, connection)
+
+    def _may_reserve(self, client: Hashable, connection: ServerConnection | None) -> bool:
+        return self._expected_bytes[client] < self._max_expected_bytes and self._fits_medium(client, connection)
 
     def _fits(self, client: Hashable, connection: ServerConnection | None) -> bool:
         """A connection with nothing unsent does not wait for the slow readers of its tenant."""
@@ -191,17 +273,29 @@ class ReplyBudget:
         return self._unsent_bytes[client] < CLIENT_BYTES and self.output.fits(Level.HEAVY, self._reserved_bytes)
 
     def _measure(self) -> None:
-        unsent, self._unsent, self._unsent_bytes, self._reserved_bytes = self._unsent, {}, Counter(), 0
+        unsent, self._unsent = self._unsent, {}
+        self._unsent_bytes, self._medium_bytes, self._expected_bytes = Counter(), Counter(), Counter()
+        self._reserved_bytes = self._all_expected_bytes = 0
         for key, calls in unsent.items():
-            if calls := {call: reserved for call, reserved in calls.items() if not call.local_closed}:
+            streams = key[1].streams  # a small reply removes its call without marking it closed
+            if calls := {call: size for call, size in calls.items() if call.id in streams and not call.local_closed}:
                 self._unsent[key] = calls
-                self._reserved_bytes += sum(calls.values())
-                self._unsent_bytes[key[0]] += sum(call.queued_bytes + reserved for call, reserved in calls.items())
+                for call, reserved_bytes in calls.items():
+                    self._count(*key, call, reserved_bytes)
+
+    def _count(self, client: Hashable, connection: ServerConnection, call: Stream, reserved_bytes: int) -> None:
+        if isinstance(call, UnaryCall) and call.tail:
+            self._medium_bytes[client, connection] += call.queued_bytes
+            reserved_bytes = 0
+        elif isinstance(call, UnaryCall) and call.tail is None:
+            self._expected_bytes[client] += reserved_bytes
+            self._all_expected_bytes += reserved_bytes
+        self._reserved_bytes += reserved_bytes
+        self._unsent_bytes[client] += call.queued_bytes + reserved_bytes
 
     def _take_next(self) -> tuple[Hashable, Start] | None:
         if len(self._building) >= SLOTS:
             return None
-        self._measure()
         for is_medium in (self._is_medium_next, not self._is_medium_next):
             taken = None
             if is_medium and self.output.fits(Level.LIGHT):
@@ -214,11 +308,19 @@ class ReplyBudget:
         return None
 
     def _admit(self) -> None:
+        self._measure()
         while (admitted := self._take_next()) is not None:
             client, start = admitted
             self._building.add(client)
             if not start():
                 self._building.remove(client)
+            self._measure()
+        while (
+            self._all_expected_bytes < 2 * self._max_expected_bytes
+            and self.output.fits(Level.LIGHT, self._all_expected_bytes)
+            and (admitted := self._reserving.take(self._may_reserve, ())) is not None
+        ):
+            admitted[1]()
         self._keep_polling()
 
     def _keep_polling(self) -> None:
@@ -228,14 +330,13 @@ class ReplyBudget:
 
     def _poll(self) -> None:
         self._is_polling = False
-        self._measure()
         self._admit()
         # The output budget drops stalled replies when it is full. These block others before that: the other
         # connections of their tenant, the other clients of their proxy, or everyone through their reservations.
         is_reserved_out = self._reserved_bytes and not self.output.fits(Level.LARGE, self._reserved_bytes)
         for (client, connection), calls in self._unsent.items():
             is_shared = client is not connection or connection.is_relay
-            is_waiting = client in self._large or client in self._medium
+            is_waiting = client in self._large or client in self._medium or client in self._reserving
             if (is_reserved_out and self._has_waiters) or (
                 is_shared and is_waiting and not self._fits(client, connection)
             ):

@@ -6,6 +6,7 @@ from math import inf
 import pytest
 
 from kvorum.base.runtime.memory import shares
+from kvorum.base.wire.budgets.known_sizes import FORGET_S
 from kvorum.base.wire.budgets.output import IDLE_SWEEP_S, STALL_S, SWEEP_S, Level
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.reply_budget import (
@@ -20,6 +21,7 @@ from kvorum.base.wire.grpc.reply_budget import (
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import MIB, ServerLimits
 from kvorum.errors import RESPONSE_NOT_READ
+from kvorum.pb.rpc_pb2 import RangeRequest
 from tests.fakes import Clock, Sink, budgets_on
 from tests.kvorum.base.wire.peer import Output, ServerPeer, request_fields, reset
 from tests.kvorum.base.wire.serving import Echo
@@ -226,6 +228,130 @@ def test_client_that_keeps_up_gets_further_medium_replies_before_one_that_does_n
         harness.budget.output.used_bytes = int(shares.responses * level.value) + 1
         assert harness.budget.has_capacity(quick.core, quick.core, MIB) == expected
         assert not harness.budget.has_capacity(slow.core, slow.core, MIB)
+
+
+class Lister:
+    """A connection whose reads have replies of 1 MiB."""
+
+    def __init__(self, harness: BudgetHarness, client: str, *, is_relay: bool = True) -> None:
+        self.harness, self.client, self.stream_id = harness, client, -1
+        self.peer = ServerPeer(unary={"/t.S/Echo": lambda *_: None}).started({frames.IS_RELAY: int(is_relay)})
+        self.started: list[tuple[int, bool]] = []
+
+    def open(self) -> int:
+        self.stream_id += 2
+        self.peer.feed(self.peer.request(self.stream_id))
+        return self.stream_id
+
+    def defer(self, stream_id: int, size_bytes: float = MIB) -> None:
+        def start(has_slot: bool) -> bool:
+            self.started.append((stream_id, has_slot))
+            return True
+
+        assert self.harness.budget.defer(self.client, self.peer.core, stream_id, size_bytes, start)
+
+    def wait(self, count: int) -> "Lister":
+        for _ in range(count):
+            self.defer(self.open())
+        self.harness.clock.advance(2 * POLL_S)
+        return self
+
+    def reply(self, stream_id: int) -> None:
+        self.peer.core.reply(stream_id, bytes(MIB))
+        self.harness.budget.track_reply(self.client, self.peer.core, stream_id, MIB)
+        self.peer.drain()
+        self.harness.budget.output.track(Output(self.peer))
+
+    def read(self, stream_id: int) -> None:
+        self.peer.feed(frames.window_update(0, 2 * MIB), frames.window_update(stream_id, 2 * MIB))
+        while self.peer.core.has_more_output:
+            self.peer.core.refill_output()
+            self.peer.drain()
+
+
+@pytest.mark.parametrize("is_relay", [False, True])
+@pytest.mark.parametrize("outcome", ["read", "small", "error", "reset", "disconnect"])
+def test_medium_reads_start_together_and_every_outcome_frees_their_reservations(harness, outcome, is_relay) -> None:
+    lister = Lister(harness, "shop", is_relay=is_relay).wait(60)
+    assert lister.started == [(stream_id, False) for stream_id in range(1, 2 * CLIENT_BYTES // MIB, 2)]
+    for stream_id, _ in lister.started:  # it grows meanwhile
+        if outcome == "read":
+            assert harness.budget.may_send("shop", lister.peer.core, stream_id, MIB)
+            lister.reply(stream_id)
+            lister.read(stream_id)
+        elif outcome == "small":
+            lister.peer.core.reply(stream_id, b"")
+        elif outcome == "error":
+            lister.peer.core.fail(stream_id, 2, "failed")
+        elif outcome == "reset":
+            lister.peer.feed(frames.rst_stream(stream_id, frames.ErrorCode.CANCEL))
+        else:
+            lister.peer.core.on_connection_lost("closed")
+        harness.clock.advance(2 * POLL_S)
+    harness.clock.advance(IDLE_SWEEP_S)
+    assert len(lister.started) == 60
+    assert (harness.budget._unsent, harness.budget._reserved_bytes, harness.budget.output.used_bytes) == ({}, 0, 0)
+
+
+def test_reads_that_are_stuck_with_reservations_leave_memory_for_other_clients(harness: BudgetHarness) -> None:
+    stuck = [Lister(harness, f"stuck {number}").wait(100) for number in range(10)]
+    assert sum(len(lister.started) for lister in stuck) * MIB <= shares.responses / 2
+    assert harness.budget.has_capacity("other", ServerPeer().core, MEDIUM_REPLY_BYTES)
+
+
+def test_read_that_outgrows_its_reservation_gives_it_up_and_gets_a_slot(harness: BudgetHarness) -> None:
+    lister = Lister(harness, "shop").wait(1)
+    harness.budget.output.charge(shares.responses)
+    assert harness.budget.may_send("shop", lister.peer.core, 1, MIB + 1)
+    assert not harness.budget.may_send("shop", lister.peer.core, 1, 2 * MIB)
+    lister.defer(1, 2 * MIB)
+    harness.clock.advance(2 * POLL_S)
+    assert lister.started == [(1, False), (1, True)] and not harness.budget._reserved_bytes
+
+
+@pytest.mark.parametrize("readers", [25, 100])
+def test_medium_reads_that_keep_a_proxy_busy_do_not_starve_its_large_read(harness, readers) -> None:
+    lister, unread = Lister(harness, "shop"), []
+
+    def list_once() -> None:
+        if harness.budget.may_send("shop", lister.peer.core, stream_id := lister.open(), MIB):
+            lister.started.append((stream_id, False))
+        else:
+            lister.defer(stream_id)
+        send_started()
+
+    def send_started() -> None:
+        while lister.started:
+            unread.append(lister.started.pop(0)[0])
+            lister.reply(unread[-1])
+
+    for _ in range(readers):
+        list_once()
+    harness.request("shop", lister.peer.core)
+    assert not harness.started
+    for _ in range(10):
+        lister.read(unread.pop(0))
+        list_once()
+        harness.clock.advance(2 * POLL_S)
+        send_started()
+    assert harness.started == ["shop"]
+
+
+def test_size_of_a_range_is_known_until_reads_stop_waiting(harness: BudgetHarness) -> None:
+    def request(**fields) -> bytes:
+        return RangeRequest(**{"key": b"a", "range_end": b"b", "limit": 500, **fields}).SerializeToString()
+
+    sizes = harness.budget.known_sizes
+    sizes.remember("shop", request(), MIB)
+    lister = Lister(harness, "shop").wait(60)
+    harness.clock.advance(3 * FORGET_S)
+    assert sizes.size_of("shop", request(limit=501, serializable=True)) == MIB
+    for other in (request(limit=1), request(count_only=True), request(keys_only=True), request(key=b"aa"), b"\xff"):
+        assert sizes.size_of("shop", other) is None
+    assert sizes.size_of("blog", request()) is None
+    lister.peer.core.on_connection_lost("closed")
+    harness.clock.advance(3 * FORGET_S)
+    assert not sizes
 
 
 def test_idle_open_streams_hold_memory_budget_until_they_end_and_are_not_reset(harness: BudgetHarness) -> None:
