@@ -65,7 +65,7 @@ def main() -> int:
             member_mib, proxy_mib = (args.member_mib, args.proxy_mib) if kind is Kind.KVORUM else (0, 0)
             settings = Settings(kind, target == "proxy", member_mib, proxy_mib, args.sync_delay_ms / 1000)
             if load is None:
-                result = run_arrivals(ARRIVALS[name], settings, 10 * args.size)
+                result = run_arrivals(ARRIVALS[name], settings, 10 * args.size, max(1, round(4 * args.size)))
             elif load.applies_to(is_kvorum=kind is Kind.KVORUM, through_proxy=settings.through_proxy):
                 parts = tuple(part.scaled(args.clients, args.size) for part in load.parts)
                 result = run_load(load._replace(parts=parts), settings)

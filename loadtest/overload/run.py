@@ -112,7 +112,7 @@ def run_load(load: Load, settings: Settings) -> Result:
     return result
 
 
-def run_arrivals(part: Part, settings: Settings, seconds: float) -> Result:
+def run_arrivals(part: Part, settings: Settings, seconds: float, rounds: int = 1) -> Result:
     """The generator gets half of the CPUs, so that its extra work does not slow the servers."""
     result, cpus = Result(), sorted(os.sched_getaffinity(0))
     with contextlib.ExitStack() as stack:
@@ -121,7 +121,7 @@ def run_arrivals(part: Part, settings: Settings, seconds: float) -> Result:
         os.sched_setaffinity(0, cpus[: max(1, len(cpus) // 2)])
         cluster, target, tls, _ = _start_servers(stack, Load("", (part,)), settings)
         os.sched_setaffinity(0, cpus[len(cpus) // 2 :])
-        part = part._replace(flags={**part.flags, **ARRIVAL_FLAGS, "duration": f"{seconds}s"})
+        part = part._replace(flags={**part.flags, **ARRIVAL_FLAGS, "duration": f"{seconds}s", "rounds": rounds})
         generator = _prepare(stack, cluster, target, tls, 0, part)
         with _sampling(result, cluster.running, [target] if settings.through_proxy else []):
             generator.start()

@@ -172,32 +172,41 @@ func repeatedCall(all []*v3.Client) func(int) error {
 	}
 }
 
-// arrivals finds the peak rate with a fixed number of calls in flight. It then starts calls at three times that rate,
-// however many are open, and afterwards at half of it.
+// arrivals measures several rounds, because the speed of a machine varies more than overload costs.
 func arrivals() {
 	// The generator starts three times as many calls as the server completes, and must not be the one that falls behind.
 	// So it collects garbage rarely, and reuses goroutines, whose stacks would otherwise grow again for each call.
 	debug.SetGCPercent(400)
 	debug.SetMemoryLimit(2 << 30)
-	idle := make(chan func())
-	spawn := func(work func()) {
-		select {
-		case idle <- work:
-		default:
-			go func() {
-				for ; ; work = <-idle {
-					work()
-				}
-			}()
-		}
-	}
-	do := repeatedCall(connectAll())
+	do, idle := repeatedCall(connectAll()), make(chan func())
+	var next atomic.Int64
 	awaitStart()
-	var next, completed atomic.Int64
+	for range *rounds {
+		overloadOnce(func() error { return do(int(next.Add(1))) }, idle)
+	}
+}
+
+// spawn gives work to an idle goroutine, or else to a new one.
+func spawn(idle chan func(), work func()) {
+	select {
+	case idle <- work:
+	default:
+		go func() {
+			for ; ; work = <-idle {
+				work()
+			}
+		}()
+	}
+}
+
+// overloadOnce finds the peak rate with a fixed number of calls in flight. It then starts calls at three times that
+// rate, however many are open, and afterwards at half of it.
+func overloadOnce(do func() error, idle chan func()) {
+	var completed atomic.Int64
 	began := time.Now()
 	concurrently(*clients**inFlight, func(int) {
 		for time.Since(began) < *duration/2 {
-			if do(int(next.Add(1))) == nil {
+			if do() == nil {
 				completed.Add(1)
 			}
 		}
@@ -209,9 +218,9 @@ func arrivals() {
 		for began := time.Now(); time.Since(began) < length; time.Sleep(time.Millisecond) {
 			for elapsed := time.Since(began); float64(started) < rate*elapsed.Seconds() && time.Since(began) < length; started++ {
 				open.Add(1)
-				spawn(func() {
+				spawn(idle, func() {
 					defer open.Done()
-					done(elapsed, do(int(next.Add(1))))
+					done(elapsed, do())
 				})
 			}
 		}
@@ -225,14 +234,15 @@ func arrivals() {
 		}
 	})
 	var lastFailure atomic.Int64
-	offer(peak/2, *duration, func(elapsed time.Duration, err error) {
+	offer(peak/2, *duration*7/10, func(elapsed time.Duration, err error) {
 		if err != nil && int64(elapsed) > lastFailure.Load() {
 			lastFailure.Store(int64(elapsed))
 		}
 	})
 	open.Wait()
-	result.Numbers["peak_per_s"] = peak
-	result.Numbers["offered_per_s"] = float64(offered) / duration.Seconds()
-	result.Numbers["completed_per_s"] = float64(completed.Load()) / duration.Seconds()
-	result.Numbers["recovery_s"] = time.Duration(lastFailure.Load()).Seconds()
+	numbers, weight := result.Numbers, 1/float64(*rounds)
+	numbers["peak_per_s"] += weight * peak
+	numbers["offered_per_s"] += weight * float64(offered) / duration.Seconds()
+	numbers["completed_per_s"] += weight * float64(completed.Load()) / duration.Seconds()
+	numbers["recovery_s"] = max(numbers["recovery_s"], time.Duration(lastFailure.Load()).Seconds())
 }

@@ -37,6 +37,7 @@ var (
 	readRate = flag.Float64("read-rate", 0, "bytes per second that a client reads; 0: unlimited")
 	asJSON   = flag.Bool("json", false, "list through the JSON gateway")
 	call     = flag.String("call", "put", "for the load `arrivals`: put, list or lock")
+	rounds   = flag.Int("rounds", 1, "for the load `arrivals`: how often the peak and the overload are measured")
 	stdin    = bufio.NewScanner(os.Stdin)
 )
 
