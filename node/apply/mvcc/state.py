@@ -11,7 +11,6 @@ from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Database
 from kvorum.node.apply.mvcc.deltas import DeltaCache
 from kvorum.node.apply.mvcc.message import (
     encode_deleted_key_value,
-    encode_deleted_key_values,
     encode_key_value,
     encode_tombstone,
     encode_tombstones,
@@ -189,7 +188,8 @@ class MvccState:
         return encode_deleted_key_value(key, main)
 
     def delete_sorted(self, keys: list[bytes], stored: list[bytes], main: int, sub: int) -> list[bytes]:
-        """As `delete` for each key, from (main, sub) on, at a third of the cost. `stored` has their rows.
+        """As `delete` for each key, from (main, sub) on, at a third of the cost. `stored` has their rows. Returns
+        their tombstones.
 
         The rows are grouped by table, because RocksDB inserts consecutive ones faster.
         """
@@ -208,7 +208,7 @@ class MvccState:
             for key, kv in zip(keys, map(KeyValue.FromString, stored), strict=True):
                 if lease := kv.lease:
                     self.leases.detach(key, lease)
-        return encode_deleted_key_values(tombstones, main)
+        return tombstones
 
     def detach_missing_lease(self, key: bytes) -> None:
         """Detaches a live key from a lease that does not exist, without a new revision."""

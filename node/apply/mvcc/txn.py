@@ -20,7 +20,7 @@ from kvorum.node.apply.mvcc import steps
 from kvorum.node.apply.mvcc.compares import open_compares, scans_hold
 from kvorum.node.apply.mvcc.current import Entry
 from kvorum.node.apply.mvcc.history import memory_of
-from kvorum.node.apply.mvcc.message import INNER_TXN_HEADER, HeaderEncoder, encode_repeated
+from kvorum.node.apply.mvcc.message import INNER_TXN_HEADER, HeaderEncoder, encode_deleted_key_values, encode_repeated
 from kvorum.node.apply.mvcc.past import Pinned
 from kvorum.node.apply.mvcc.pointers import kv_size
 from kvorum.node.apply.mvcc.ranges import ALL_ROWS, RangeRead
@@ -156,9 +156,12 @@ class WriteTxn(Work):
         if len(keys) <= _MAX_POINT_LOOKUPS:
             return list(filter(None, map(self.delete, keys)))
         stored = self.mvcc.current.rows_of(keys)
-        kvs = self.mvcc.delete_sorted(keys, stored, self.main, self.sub)
-        before = map(self._before.setdefault, keys, stored) if self.has_puts else stored
-        self.changes += zip(repeat(True), keys, kvs, before)
+        tombstones = self.mvcc.delete_sorted(keys, stored, self.main, self.sub)
+        if self.oversized is not None:  # only the bounds of the keys are needed
+            self.oversized.cover([(True, key, b"", None) for key in (keys[0], keys[-1])])
+        elif self.has_events:
+            before = map(self._before.setdefault, keys, stored) if self.has_puts else stored
+            self.changes += zip(repeat(True), keys, encode_deleted_key_values(tombstones, self.main), before)
         self.sub += len(keys)
         self.mvcc.revision = self.main
         return stored
