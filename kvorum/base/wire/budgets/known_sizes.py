@@ -4,7 +4,7 @@ A read that waits after its reply was dropped is executed twice. Further reads o
 executed instead. Nothing is remembered while the server keeps up, so reads then pay only for one check.
 """
 
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -14,20 +14,20 @@ from kvorum.pb.rpc_pb2 import RangeRequest
 
 MAX_RANGES: Final = 1024
 
-FORGET_S: Final = 1.0
-"""All sizes are forgotten after this long without a waiting read."""
+FORGET_S: Final = 5.0
+"""The sizes are forgotten after this time, even while reads wait. They may wait only because a distant member needs
+more of them in flight than can be reserved."""
 
 
 class KnownSizes(dict[int, int]):
-    def __init__(self, call_later: CallLater, take_has_waited: Callable[[], bool]) -> None:
+    def __init__(self, call_later: CallLater) -> None:
         super().__init__()
         self._call_later = call_later
-        self._take_has_waited = take_has_waited
 
     def remember(self, scope: Hashable, request: bytes, size_bytes: int) -> None:
         """`scope` identifies the keyspace or tenant, and `request` is a RangeRequest."""
         if not self:
-            self._call_later(FORGET_S, self._expire)
+            self._call_later(FORGET_S, self.clear)
         elif len(self) >= MAX_RANGES:
             del self[next(iter(self))]
         self[_range_id(scope, request)] = size_bytes
@@ -37,12 +37,6 @@ class KnownSizes(dict[int, int]):
             return self.get(_range_id(scope, request))
         except DecodeError:
             return None  # the apply process rejects it
-
-    def _expire(self) -> None:
-        if self._take_has_waited():
-            self._call_later(FORGET_S, self._expire)
-        else:
-            self.clear()
 
 
 def _range_id(scope: Hashable, request: bytes) -> int:

@@ -16,9 +16,12 @@ from typing import Any, Final
 from kvorum.base.wire.deadlines import SLOTS_PER_S
 
 MIN_CALLS: Final = 16
-MIN_SHED_CALLS: Final = 2
-"""Shedding begins only in a queue of the first length, and then keeps at least the second. Many connections with 16
-calls each would still miss their deadlines."""
+"""A shorter queue is shed only while its calls miss their deadlines."""
+
+MIN_MISSING_CALLS: Final = 2
+MISSING_S: Final = 3.0
+"""For this long after a miss, a queue that is being shed may become that short. Many connections with MIN_CALLS each
+can still be too many. The limit cannot stay, because it lowers the rate from which the wait is predicted."""
 
 SAMPLE_S: Final = 0.1
 SCAN_S_PER_CALL: Final = 5e-6
@@ -28,6 +31,7 @@ SCAN_S_PER_CALL: Final = 5e-6
 ENGAGE_WAIT: Final = 0.8
 TARGET_WAIT: Final = 0.4
 MIN_OBSERVED: Final = 0.25
+MISSED_WAIT: Final = 0.9
 
 RATE_WINDOW_S: Final = 1.0
 RELEASE_S: Final = 1.0
@@ -44,14 +48,23 @@ MAX_PINGS: Final = 64
 class QueueEstimate:
     """One queue. Its owner keeps `length` current, and calls `sample` about every SAMPLE_S while calls arrive."""
 
-    __slots__ = ("_drained", "_drained_at", "_observed_s", "_rejected_at", "_window_s", "length", "oldest_s")
+    __slots__ = (
+        "_drained",
+        "_drained_at",
+        "_observed_s",
+        "_rejected_at",
+        "_window_s",
+        "length",
+        "missed_at",
+        "oldest_s",
+    )
 
     def __init__(self) -> None:
         self.length = 0
         self.oldest_s = inf
         """How long the oldest call has waited, if the owner knows. Below its capacity a server completes calls only as
         fast as they arrive, so the rate alone would make a burst on a distant or slow system look like overload."""
-        self._drained_at = self._rejected_at = -inf
+        self._drained_at = self._rejected_at = self.missed_at = -inf
         self._drained = self._window_s = self._observed_s = 0.0
 
     def sample(self, finished: int, now: float) -> None:
@@ -72,7 +85,7 @@ class QueueEstimate:
         """`waited_s` is the part of the timeout that the call has used before it arrived here."""
         wait_s, is_shedding = waited_s, self.is_shedding(now)
         if is_shedding:
-            is_queued = self.length >= MIN_SHED_CALLS
+            is_queued = self.length >= (MIN_MISSING_CALLS if now - self.missed_at < MISSING_S else MIN_CALLS)
         else:
             is_queued = self.length >= MIN_CALLS and waited_s + self.oldest_s > MIN_OBSERVED * timeout_s
         if is_queued and self._observed_s > MIN_OBSERVED * timeout_s:
@@ -150,6 +163,8 @@ class CallShedder:
             queue = self._queues[key]
             finished, queue.length = queue.length - lengths[key], lengths[key]
             queue.oldest_s = now - _arrival_of(oldest[key]) if queue.length else 0.0
+            if queue.length and queue.oldest_s > MISSED_WAIT * oldest[key].head.timeout_s:
+                queue.missed_at = now
             queue.sample(finished, now)
             if not queue.length and not queue.is_shedding(now):
                 del self._queues[key]

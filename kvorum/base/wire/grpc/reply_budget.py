@@ -37,8 +37,10 @@ RELAY_WINDOW_BYTES: Final = 2 * MEDIUM_REPLY_BYTES
 """While reads of a proxy wait, only this much of its medium replies has priority over its large ones."""
 
 EXPECTED_SHARE: Final = 1 / 4
-"""The part of the budget that the reads of one client may reserve. All together may reserve twice that, so reads that
-are stuck behind a long write never take all of it."""
+"""The part of the budget that the reads of one client may reserve. All together may reserve twice that."""
+
+RESERVATION_S: Final = 0.5
+"""A reservation lapses after one to two times this, because its read may be stuck, as in a frozen keyspace."""
 
 MAX_GROWTH: Final = 1.25
 """A reply may exceed its reservation by this factor."""
@@ -119,8 +121,11 @@ class ReplyBudget:
         self._all_expected_bytes = 0
         """The part of `_reserved_bytes` that is for medium replies."""
         self._max_expected_bytes = min(CLIENT_BYTES, output.max_bytes * EXPECTED_SHARE)
-        self._is_polling = self._has_waited = False
-        self.known_sizes = KnownSizes(call_later, self._take_has_waited)
+        self._aging: set[int] = set()
+        """The `id` of each call that had a reservation at the last check. A reference would keep its connection."""
+        self._aged_s = 0.0
+        self._is_polling = self._is_admitting = self._must_admit = False
+        self.known_sizes = KnownSizes(call_later)
 
     @property
     def max_unchecked_bytes(self) -> int:
@@ -208,10 +213,6 @@ class ReplyBudget:
         reserved_bytes = self.reserved_for(client, sink, stream_id)
         return size_bytes <= MAX_GROWTH * reserved_bytes or self.has_capacity(client, sink, size_bytes)
 
-    def _take_has_waited(self) -> bool:
-        has_waited, self._has_waited = self._has_waited, bool(self._reserving)
-        return has_waited
-
     def _add(self, waiters: _Waiters, client: Hashable, sink: Sink, start: Start) -> bool:
         if sum(queue.count(client) for queue in (self._large, self._medium, self._reserving)) >= MAX_WAITING:
             return False
@@ -219,7 +220,6 @@ class ReplyBudget:
         waiters.add(client, sink.grpc_connection, start)
         if not is_behind_own:  # otherwise the next poll is soon enough, and measuring for each read would be costly
             self._admit()
-        self._has_waited |= bool(self._reserving)
         return True
 
     def track_reply(
@@ -308,6 +308,21 @@ class ReplyBudget:
         return None
 
     def _admit(self) -> None:
+        """A read that starts may finish or wait again at once, which calls this again. That call only repeats the loop,
+        because recursion would be as deep as the queue is long."""
+        self._must_admit = True
+        if self._is_admitting:
+            return
+        self._is_admitting = True
+        try:
+            while self._must_admit:
+                self._must_admit = False
+                self._start_waiters()
+        finally:
+            self._is_admitting = False
+            self._keep_polling()
+
+    def _start_waiters(self) -> None:
         self._measure()
         while (admitted := self._take_next()) is not None:
             client, start = admitted
@@ -321,15 +336,27 @@ class ReplyBudget:
             and (admitted := self._reserving.take(self._may_reserve, ())) is not None
         ):
             admitted[1]()
-        self._keep_polling()
 
     def _keep_polling(self) -> None:
         if (self._has_waiters or self._unsent) and not self._is_polling:
             self._is_polling = True
-            self._call_later(POLL_S * (1 + len(self._unsent) // 100), self._poll)
+            interval_s = POLL_S * (1 + len(self._unsent) // 100)
+            self._aged_s += interval_s
+            self._call_later(interval_s, self._poll)
+
+    def _drop_old_reservations(self) -> None:
+        aging, self._aging, self._aged_s = self._aging, set(), 0.0
+        for calls in self._unsent.values():
+            for call in [call for call in calls if isinstance(call, UnaryCall) and call.tail is None]:
+                if id(call) in aging:
+                    del calls[call]
+                else:
+                    self._aging.add(id(call))
 
     def _poll(self) -> None:
         self._is_polling = False
+        if self._aged_s >= RESERVATION_S:
+            self._drop_old_reservations()
         self._admit()
         # The output budget drops stalled replies when it is full. These block others before that: the other
         # connections of their tenant, the other clients of their proxy, or everyone through their reservations.

@@ -14,6 +14,7 @@ from kvorum.base.wire.grpc.reply_budget import (
     MAX_WAITING,
     MEDIUM_REPLY_BYTES,
     POLL_S,
+    RESERVATION_S,
     SLOTS,
     ReplyBudget,
     reply_shared,
@@ -287,16 +288,30 @@ def test_medium_reads_start_together_and_every_outcome_frees_their_reservations(
             lister.peer.feed(frames.rst_stream(stream_id, frames.ErrorCode.CANCEL))
         else:
             lister.peer.core.on_connection_lost("closed")
-        harness.clock.advance(2 * POLL_S)
+        harness.clock.advance(POLL_S)
+    assert len(lister.started) == 60 and 60 * POLL_S < RESERVATION_S  # so none has lapsed
     harness.clock.advance(IDLE_SWEEP_S)
-    assert len(lister.started) == 60
     assert (harness.budget._unsent, harness.budget._reserved_bytes, harness.budget.output.used_bytes) == ({}, 0, 0)
 
 
-def test_reads_that_are_stuck_with_reservations_leave_memory_for_other_clients(harness: BudgetHarness) -> None:
+def test_reads_that_are_stuck_with_reservations_delay_other_clients_only_briefly(harness: BudgetHarness) -> None:
     stuck = [Lister(harness, f"stuck {number}").wait(100) for number in range(10)]
     assert sum(len(lister.started) for lister in stuck) * MIB <= shares.responses / 2
     assert harness.budget.has_capacity("other", ServerPeer().core, MEDIUM_REPLY_BYTES)
+    other = Lister(harness, "other").wait(1)
+    harness.clock.advance(2 * RESERVATION_S)
+    assert other.started
+
+
+def test_long_queue_of_reads_that_wait_again_when_they_start_is_served_without_recursion(harness) -> None:
+    lister = Lister(harness, "shop")
+    harness.budget.output.charge(shares.responses)
+    for stream_id in [lister.open() for _ in range(500)]:
+        harness.budget.defer("shop", lister.peer.core, stream_id, MIB, lambda _, n=stream_id: lister.defer(n, inf))
+    for _ in range(500):
+        harness.clock.advance(2 * POLL_S)
+        harness.budget.release("shop")
+    assert lister.started == [(stream_id, True) for stream_id in range(1, 1000, 2)]
 
 
 def test_read_that_outgrows_its_reservation_gives_it_up_and_gets_a_slot(harness: BudgetHarness) -> None:
@@ -337,20 +352,18 @@ def test_medium_reads_that_keep_a_proxy_busy_do_not_starve_its_large_read(harnes
     assert harness.started == ["shop"]
 
 
-def test_size_of_a_range_is_known_until_reads_stop_waiting(harness: BudgetHarness) -> None:
+def test_size_of_a_range_is_known_for_similar_requests_and_a_limited_time(harness: BudgetHarness) -> None:
     def request(**fields) -> bytes:
         return RangeRequest(**{"key": b"a", "range_end": b"b", "limit": 500, **fields}).SerializeToString()
 
     sizes = harness.budget.known_sizes
     sizes.remember("shop", request(), MIB)
-    lister = Lister(harness, "shop").wait(60)
-    harness.clock.advance(3 * FORGET_S)
+    harness.clock.advance(FORGET_S / 2)
     assert sizes.size_of("shop", request(limit=501, serializable=True)) == MIB
     for other in (request(limit=1), request(count_only=True), request(keys_only=True), request(key=b"aa"), b"\xff"):
         assert sizes.size_of("shop", other) is None
     assert sizes.size_of("blog", request()) is None
-    lister.peer.core.on_connection_lost("closed")
-    harness.clock.advance(3 * FORGET_S)
+    harness.clock.advance(FORGET_S)
     assert not sizes
 
 

@@ -106,7 +106,7 @@ def test_burst_is_not_rejected_by_a_distant_server_that_has_the_capacity():
     assert caller.rejected == 0
 
 
-def test_connection_with_a_small_part_of_the_capacity_completes_it_in_time():
+def test_connection_with_a_small_part_of_the_capacity_completes_most_of_it_in_time():
     """One of many: at 12.5 calls a second, MIN_CALLS calls would take longer than their deadline."""
     caller, arrived_at, in_time = Caller(), {}, 0
     for step in range(250):
@@ -116,7 +116,24 @@ def test_connection_with_a_small_part_of_the_capacity_completes_it_in_time():
             arrived_at[caller.stream_id] = caller.peer.now
         caller.peer.core.reply(stream_id := caller.admitted.popleft(), b"")
         in_time += step >= 50 and caller.peer.now - arrived_at[stream_id] <= 1
-    assert in_time == 200
+    assert in_time > 0.75 * 200
+
+
+@pytest.mark.parametrize(("burst", "every_steps", "latency_steps"), [(10, 50, 1), (1, 5, 45), (1, 6, 85)])
+def test_shedding_ends_after_a_slowdown_however_bursty_or_distant_the_client_is(burst, every_steps, latency_steps):
+    caller, due = Caller(), deque()
+    for step in range(1500):  # of 10 ms; for the first 3 s, calls are three times as frequent and take 1.5 s
+        caller.peer.now += 0.01
+        if step == 950:  # 5 s after the last slow call
+            rejected = caller.rejected
+        if step % every_steps == 0:
+            before = len(caller.admitted)
+            caller.peer.feed(*(caller.put() for _ in range(burst * (3 if step < 300 else 1))))
+            due += [step + (150 if step < 300 else latency_steps)] * (len(caller.admitted) - before)
+        while due and due[0] <= step:
+            due.popleft()
+            caller.peer.core.reply(caller.admitted.popleft(), b"")
+    assert caller.rejected == rejected > 0
 
 
 def run_at_a_busy_server(rate, *, backlog=0):
