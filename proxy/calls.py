@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -14,8 +14,9 @@ from kvorum.base.protocol.methods import CAMPAIGN, HASH, HASH_KV, HEALTH_WATCH, 
 from kvorum.base.upstream.interfaces import Call, Transport
 from kvorum.base.upstream.standby import DEADLINE_MARGIN_S
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
+from kvorum.base.wire.budgets.requests import SMALL_BYTES
 from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.grpc.calls import ClientStream
+from kvorum.base.wire.grpc.calls import ClientStream, UnaryDone
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.base.wire.grpc.server_calls import ServerStream
@@ -56,6 +57,20 @@ def respond_filtered(
     respond(connection, stream_id, *response_filter.filter_unary(code, text, message))
 
 
+def keep_reservation(connection: ServerConnection, stream_id: int) -> Callable[[], None] | None:
+    """A write continues after its client has left, so its memory must stay reserved until the member has responded.
+    Returns the function that releases it."""
+    grpc_connection = connection.grpc_connection
+    if grpc_connection is None:
+        return None
+    return grpc_connection.shared.budgets.requests.detach(grpc_connection.streams.get(stream_id))
+
+
+def _release_and_call(release: Callable[[], None], done: UnaryDone, code: int, text: str, message: bytes) -> None:
+    release()
+    done(code, text, message)
+
+
 def pass_through(call: Call, callers: Callers, paths: Iterable[str]) -> dict[str, UnaryHandler]:
     """Unary handlers that forward through `call`. Messages are parsed only if the namespace requires it."""
     return {path: _forwarding_handler(call, callers, path) for path in paths}
@@ -75,9 +90,11 @@ def _forwarding_handler(call: Call, callers: Callers, path: str) -> UnaryHandler
             again = _forwarding_handler(call, callers, path)  # naming `handle` here would be a cycle
             pending.enqueue(retry_callback(again, connection, stream_id, head, message), len(message))
         else:
-            done = partial(respond, connection, stream_id)
+            done: UnaryDone = partial(respond, connection, stream_id)
             if response_filter is not None:
                 done = partial(respond_filtered, response_filter, connection, stream_id)
+            if len(message) > SMALL_BYTES and (release := keep_reservation(connection, stream_id)) is not None:
+                done = partial(_release_and_call, release, done)
             sent = call(path, request, done, caller.metadata, head.timeout_s)
             if is_long_read and sent is not None:
                 connection.on_abandon(stream_id, sent.abandon)

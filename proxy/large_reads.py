@@ -19,6 +19,7 @@ from kvorum import errors
 from kvorum.base.protocol.methods import DELETE_RANGE, TXN
 from kvorum.base.runtime.memory import shares
 from kvorum.base.upstream.interfaces import Call, SentCall, Transport
+from kvorum.base.wire.budgets.requests import SMALL_BYTES
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT, PIECEWISE_BYTES, ClientCall, PieceConsumer, PieceReceiver
 from kvorum.base.wire.grpc.codec import MessageError
 from kvorum.base.wire.grpc.head import Head
@@ -110,6 +111,7 @@ class BudgetedCall(PieceReceiver):
         "_held_since",
         "_pieces",
         "_reads",
+        "_release_request",
         "_request",
         "_response_filter",
         "_sent",
@@ -136,6 +138,7 @@ class BudgetedCall(PieceReceiver):
         self._request = request
         self._response_filter = response_filter
         self._has_slot = False
+        self._release_request: Callable[[], None] | None = None
         self._held_since = 0.0  # of its first rejection
         self._sent: SentCall | None = None
         self._pieces: FilteredPieces | None = None
@@ -156,11 +159,15 @@ class BudgetedCall(PieceReceiver):
         if reads.known_large and not self._has_slot and hash(self._request) in reads.known_large:
             self.defer()
         else:
+            if len(self._request) > SMALL_BYTES:
+                self._release_request = calls.keep_reservation(self._connection, self._stream_id)
             call = reads.call_with_slot if self._has_slot else reads.call
             self._sent = call(self.path, self._request, self, self._caller.metadata, self._head.timeout_s)
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:
         self._sent = None  # it holds the response
+        if self._release_request is not None:
+            self._release_request()
         if self._pieces is not None and self._finish_pieces(code, text):
             return
         if len(reply) <= self._reads.budget.max_unchecked_bytes and not self._has_slot:
@@ -184,6 +191,8 @@ class BudgetedCall(PieceReceiver):
     # Responses in pieces.
 
     def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
+        if self._release_request is not None:
+            self._release_request()  # a slow reader must not keep it
         self._record_size(size_bytes)
         self._has_slot = self._has_slot or self._reads.budget.acquire(self._client, self._connection)
         self._pieces, self._forwarder = FilteredPieces(self._response_filter), None

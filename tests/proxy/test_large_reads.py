@@ -6,17 +6,18 @@ from unittest.mock import Mock
 import pytest
 from google.protobuf.message import Message
 
+from kvorum.base.protocol import methods
 from kvorum.base.protocol.methods import DELETE_RANGE, RANGE_STREAM, TXN
 from kvorum.base.wire.grpc.reply_budget import CLIENT_BYTES, ReplyBudget
 from kvorum.base.wire.http2 import frames
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, TxnRequest, TxnResponse
 from kvorum.proxy.callers import Caller
-from kvorum.proxy.calls import RANGE_STREAM_BYTES, Relays
+from kvorum.proxy.calls import RANGE_STREAM_BYTES, Relays, pass_through
 from kvorum.proxy.large_reads import LargeReads
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from tests.fakes import Clock, budgets_on
-from tests.kvorum.base.wire.peer import ServerPeer
+from tests.kvorum.base.wire.peer import ServerPeer, data, message, request_fields
 
 ALL = {"key": b"k", "range_end": b"l"}
 PUT = {"request_put": {"key": b"a"}}
@@ -82,3 +83,24 @@ def test_only_a_read_is_cancelled_upstream_when_its_client_leaves(operation: dic
     peer.feed(peer.request(1, TxnRequest(success=[operation]).SerializeToString(), TXN))
     peer.feed(frames.rst_stream(1, frames.ErrorCode.CANCEL))
     assert upstream.call.return_value.abandon.called == is_cancelled
+
+
+@pytest.mark.parametrize("leaves", ["never", "reset", "disconnect"])
+@pytest.mark.parametrize("code", [0, 14])
+@pytest.mark.parametrize("path", [methods.PUT, TXN, DELETE_RANGE])
+def test_forwarded_write_keeps_its_memory_reserved_until_the_member_responds(path: str, code: int, leaves: str) -> None:
+    upstream, clock, key = Mock(), Clock(), bytes(40_000)
+    callers = Mock(resolve_or_wait=lambda *_: Caller("", False, (), None, None))
+    handlers = LargeReads(upstream.call, callers, ReplyBudget(clock.call_later, budgets_on(clock).output)).unary()
+    peer = ServerPeer(unary=handlers | pass_through(upstream.call, callers, [methods.PUT])).started()
+    request = TxnRequest(success=[{"request_put": {"key": key}}]) if path == TXN else DeleteRangeRequest(key=key)
+    body = message(request.SerializeToString())
+    pieces = [data(1, body[at : at + 16_000], end=at + 16_000 >= len(body)) for at in range(0, len(body), 16_000)]
+    peer.feed(peer.headers(1, request_fields(path)), *pieces)
+    if leaves == "reset":
+        peer.feed(frames.rst_stream(1, frames.ErrorCode.CANCEL))
+    elif leaves == "disconnect":
+        peer.core.on_connection_lost("closed")
+    assert peer.shared.budgets.requests.reserved_bytes == request.ByteSize()
+    upstream.call.call_args.args[2](code, "", b"")
+    assert peer.shared.budgets.requests.reserved_bytes == 0

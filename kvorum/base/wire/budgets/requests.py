@@ -9,6 +9,7 @@ second limit, beyond which they are rejected.
 from collections import Counter
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from kvorum.base.runtime.memory import UNLIMITED, shares
@@ -99,6 +100,13 @@ class RequestBudget:
             # Not now: the handler that is responding has not finished its own accounting.
             self._is_scheduled = True
             self._call_later(0, self._admit)
+
+    def detach(self, request: Hashable) -> Callable[[], None] | None:
+        """Lets a reservation outlast its request. Returns the function that releases it, if there is one."""
+        if (reservation := self._reserved.pop(request, None)) is None:
+            return None
+        self._reserved[key := object()] = reservation
+        return partial(self.release, key)
 
     def _fits(self, reservation: Reservation) -> bool:
         max_bytes = self._max_busy_bytes if reservation.tenant in self._reserved_by_tenant else self._max_bytes
