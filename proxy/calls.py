@@ -57,15 +57,6 @@ def respond_filtered(
     respond(connection, stream_id, *response_filter.filter_unary(code, text, message))
 
 
-def keep_reservation(connection: ServerConnection, stream_id: int) -> Callable[[], None] | None:
-    """A write continues after its client has left, so its memory must stay reserved until the member has responded.
-    Returns the function that releases it."""
-    grpc_connection = connection.grpc_connection
-    if grpc_connection is None:
-        return None
-    return grpc_connection.shared.budgets.requests.detach(grpc_connection.streams.get(stream_id))
-
-
 def _release_and_call(release: Callable[[], None], done: UnaryDone, code: int, text: str, message: bytes) -> None:
     release()
     done(code, text, message)
@@ -93,7 +84,7 @@ def _forwarding_handler(call: Call, callers: Callers, path: str) -> UnaryHandler
             done: UnaryDone = partial(respond, connection, stream_id)
             if response_filter is not None:
                 done = partial(respond_filtered, response_filter, connection, stream_id)
-            if len(message) > SMALL_BYTES and (release := keep_reservation(connection, stream_id)) is not None:
+            if len(message) > SMALL_BYTES and (release := connection.detach_reservation(stream_id)) is not None:
                 done = partial(_release_and_call, release, done)
             sent = call(path, request, done, caller.metadata, head.timeout_s)
             if is_long_read and sent is not None:

@@ -160,7 +160,7 @@ class BudgetedCall(PieceReceiver):
             self.defer()
         else:
             if len(self._request) > SMALL_BYTES:
-                self._release_request = calls.keep_reservation(self._connection, self._stream_id)
+                self._release_request = self._connection.detach_reservation(self._stream_id)
             call = reads.call_with_slot if self._has_slot else reads.call
             self._sent = call(self.path, self._request, self, self._caller.metadata, self._head.timeout_s)
 

@@ -67,6 +67,9 @@ class Upload:
         self._stop_waiting()
         self._release_call_bytes()
 
+    def detach(self) -> Callable[[], None] | None:
+        return self._budgets.requests.detach(self)
+
     def _release_call_bytes(self) -> None:
         self._budgets.call_bytes -= self._call_bytes
         self._call_bytes = 0

@@ -55,6 +55,10 @@ class JsonConnection(Sink):
         assert self._sink is not None
         self._sink.on_abandon(stream_id, on_cancel)
 
+    def detach_reservation(self, stream_id: int) -> Callable[[], None] | None:
+        assert self._sink is not None
+        return self._sink.detach_reservation(stream_id)
+
 
 class JsonStream:
     def __init__(self, stream: BodyStream) -> None:

@@ -1,6 +1,7 @@
 """Which of a tenant's calls wait for the reply budget."""
 
 import asyncio
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -13,9 +14,12 @@ from kvorum.base.wire.http2 import frames
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, TxnRequest, TxnResponse
 from kvorum.proxy.callers import Caller
 from kvorum.proxy.calls import RANGE_STREAM_BYTES, Relays, pass_through
+from kvorum.proxy.http.json_calls import JsonConnection
 from kvorum.proxy.large_reads import LargeReads
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
+from kvorum.server.bodies import Upload
+from kvorum.server.json_api.gateway import JsonCall
 from tests.fakes import Clock, budgets_on
 from tests.kvorum.base.wire.peer import ServerPeer, data, message, request_fields
 
@@ -104,3 +108,20 @@ def test_forwarded_write_keeps_its_memory_reserved_until_the_member_responds(pat
     assert peer.shared.budgets.requests.reserved_bytes == request.ByteSize()
     upstream.call.call_args.args[2](code, "", b"")
     assert peer.shared.budgets.requests.reserved_bytes == 0
+
+
+@pytest.mark.parametrize("path", [methods.PUT, DELETE_RANGE])
+def test_forwarded_json_write_keeps_its_memory_reserved_after_its_client_has_left(path: str) -> None:
+    upstream, clock = Mock(), Clock()
+    budgets, callers = budgets_on(clock), Mock(resolve_or_wait=lambda *_: Caller("", False, (), None, None))
+    handlers = LargeReads(upstream.call, callers, ReplyBudget(clock.call_later, budgets.output)).unary()
+    handlers |= pass_through(upstream.call, callers, [methods.PUT])
+    upload = Upload(budgets, Mock(headers=[]), 60_000, Mock())
+    upload.on_chunk(60_000)
+    call = Mock(_upload=upload)
+    call.detach_reservation = partial(JsonCall.detach_reservation, call)
+    handlers[path](JsonConnection(Mock(), call), 0, Mock(), DeleteRangeRequest(key=bytes(40_000)).SerializeToString())
+    upload.release()
+    assert budgets.requests.reserved_bytes == 60_000
+    upstream.call.call_args.args[2](0, "", b"")
+    assert budgets.requests.reserved_bytes == 0

@@ -116,6 +116,11 @@ class Sink(Protocol):
         """Calls `on_cancel()` if the open call is cancelled, times out or is disconnected before its response."""
         return
 
+    def detach_reservation(self, token: int, /) -> Callable[[], None] | None:
+        """Keeps a large request's memory reserved after its client has left, for a write that continues. Returns the
+        function that releases it, if there is a reservation."""
+        return None
+
     def audit_steps(self, handlers: Mapping[str, Callable[..., Any]]) -> Mapping[str, Callable[..., Any]]:
         """The handlers for the steps of a Lock or Election call, which an audited call wraps."""
         return handlers

@@ -301,6 +301,9 @@ class JsonCall(Sink):
             else:
                 respond_with_error(self._request, code, text)
 
+    def detach_reservation(self, _token: int) -> Callable[[], None] | None:
+        return None if self._upload is None else self._upload.detach()
+
     def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
         if self._responded:  # it has expired or disconnected
             on_cancel()

@@ -156,7 +156,7 @@ class PendingCalls:
         if (call := self.table.pop(sequence, None)) is None:
             return
         if code == DEFERRED:
-            self._large.defer(sequence, call)
+            self._large.defer(call)
         elif code == SHARED_REPLY:
             self._large.on_shared_reply(sequence, call, body)
             self.slow_calls.on_reply(sequence, call, now, self._large.resolve(body))

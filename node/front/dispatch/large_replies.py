@@ -78,7 +78,7 @@ class LargeReplies:
         if call.op == Op.RANGE and size_bytes <= MEDIUM_REPLY_BYTES:
             request = call.record[READ.size + READ.unpack_from(call.record)[3] :]
             budget.known_sizes.remember(_address_of(call), request, size_bytes)
-        self.defer(sequence, call, size_bytes)
+        self.defer(call, size_bytes)
 
     def on_shared_body(self, body_id: int, body: bytes) -> None:
         if body:
@@ -100,9 +100,9 @@ class LargeReplies:
         elif self._budget.can_share(client, sink, token, body):
             self._budget.send_shared(client, sink, token, header, body)
         else:
-            self.defer(sequence, call, len(body))
+            self.defer(call, len(body))
 
-    def defer(self, sequence: int, call: Call, dropped_bytes: float = inf) -> None:
+    def defer(self, call: Call, dropped_bytes: float = inf) -> None:
         client = self._client_of(call)
 
         def resend(has_slot: bool) -> None:
@@ -110,7 +110,7 @@ class LargeReplies:
             if has_slot:
                 self.admitted[new_sequence] = client
 
-        self._wait(sequence, client, call.sink, call.token, dropped_bytes, resend)
+        self._wait(client, call.sink, call.token, dropped_bytes, resend)
 
     def _wait_if_known(self, sink: Sink, token: int, body: bytes, flags: int, user: bytes, address: bytes) -> bool:
         """Returns whether it has taken over this Range call, which it passes to `Reads` again with a reservation."""
@@ -124,12 +124,11 @@ class LargeReplies:
         def read(_has_slot: bool) -> None:
             self._reads.read(sink, token, Op.RANGE, body, flags, user, address)
 
-        self._wait((sink, token), client, sink, token, size_bytes, read)
+        self._wait(client, sink, token, size_bytes, read)
         return True
 
-    def _wait(
-        self, key: Hashable, client: Hashable, sink: Sink, token: int, size_bytes: float, send: Callable[[bool], None]
-    ) -> None:
+    def _wait(self, client: Hashable, sink: Sink, token: int, size_bytes: float, send: Callable[[bool], None]) -> None:
+        key = object()
         self._deferred[key] = sink, token
         if not self._budget.defer(client, sink, token, size_bytes, partial(self._start, key, send)):
             del self._deferred[key]

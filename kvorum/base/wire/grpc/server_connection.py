@@ -274,6 +274,9 @@ class ServerConnection(Connection, Sink):
     def on_abandon(self, stream_id: int, on_cancel: Callable[[], None]) -> None:
         self.streams[stream_id].on_cancel = on_cancel
 
+    def detach_reservation(self, stream_id: int) -> Callable[[], None] | None:
+        return self.shared.budgets.requests.detach(self.streams.get(stream_id))
+
     @property
     def backlog_bytes(self) -> int:
         """Queued bytes without the largest reply: one reply of any size does not show that a client has stopped
