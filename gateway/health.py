@@ -40,10 +40,11 @@ class Rank(IntEnum):
     """The order in which addresses are tried for a new client."""
 
     HEALTHY = 0
-    SUSPECT = 1
-    NOT_READY = 2
-    INACTIVE = 3
-    UNRESPONSIVE = 4
+    FULL = 1
+    SUSPECT = 2
+    NOT_READY = 3
+    INACTIVE = 4
+    UNRESPONSIVE = 5
 
 
 class Target:
@@ -59,6 +60,7 @@ class Target:
         self.is_active = True
         self.is_ready: bool | None = None
         """From the last response to a ping; None if the server does not support pings."""
+        self.is_full = False
         self.seen_bytes = 0
         self.quiet_ticks = 0
         self.unanswered_ticks = 0
@@ -79,7 +81,7 @@ class Target:
             return Rank.UNRESPONSIVE if is_suspect else Rank.INACTIVE
         if self.is_ready is False:
             return Rank.NOT_READY
-        return Rank.SUSPECT if is_suspect else Rank.HEALTHY
+        return Rank.SUSPECT if is_suspect else Rank.FULL if self.is_ready and self.is_full else Rank.HEALTHY
 
 
 class Actions(Protocol):
@@ -116,9 +118,9 @@ class HealthMonitor:
         """The targets that may get new clients."""
         return [target for target in self.targets if target.is_listed and self._is_eligible(target.index)]
 
-    def on_ping_response(self, target: Target, is_ready: bool) -> None:
+    def on_ping_response(self, target: Target, is_ready: bool, is_full: bool = False) -> None:
         self.on_alive(target)
-        target.is_ready = is_ready
+        target.is_ready, target.is_full = is_ready, is_full
         if not is_ready:
             target.settled_at = self._ticks + SETTLE_TICKS
 

@@ -85,6 +85,7 @@ class LivenessProbes:
         self._dialer = dialer
         self._now = now
         self._pings, self._probe = _Link(epoll, readers, dialer), _Link(epoll, readers, dialer)
+        self._request = ping.CAPACITY_PING
         self._backoff_s = 0.0
         self._ping_again_at_s = -math.inf
 
@@ -117,7 +118,7 @@ class LivenessProbes:
         """The next ping uses a new connection. After a partition, the kernel would back off on the old one."""
         self._pings.close()
         self._target.is_ready = None
-        self._backoff_s, self._ping_again_at_s = 0.0, -math.inf
+        self._request, self._backoff_s, self._ping_again_at_s = ping.CAPACITY_PING, 0.0, -math.inf
 
     def close(self) -> None:
         self._pings.close()
@@ -145,15 +146,18 @@ class LivenessProbes:
         try:
             if self._pings.sock is None:
                 self._pings.attach(sock, self._on_ping_input)
-            sock.send(ping.PING)
+            sock.send(self._request)
         except OSError:
             self._on_ping_input(b"")
 
     def _on_ping_input(self, data: bytes) -> None:
-        if data in (ping.READY, ping.NOT_READY):
+        if data in (ping.READY, ping.NOT_READY, ping.FULL):
             self._pings.deadline_s, self._backoff_s = math.inf, 0.0
-            self._monitor.on_ping_response(self._target, data == ping.READY)
+            self._monitor.on_ping_response(self._target, data != ping.NOT_READY, data == ping.FULL)
         else:
+            # An older server knows only the plain ping. One that closes a working connection may be upgrading.
+            is_older = self._request == ping.CAPACITY_PING and self._target.is_ready is None
+            self._request = ping.PING if is_older else ping.CAPACITY_PING
             self._pings.close()
             self._target.is_ready = None
             self._ping_again_at_s = self._now() + self._backoff_s

@@ -15,7 +15,7 @@ from typing import Any, Self
 import orjson
 import pytest
 
-from kvorum.base.net.ping import PING
+from kvorum.base.net.ping import CAPACITY_PING, PING
 from loadtest.harness.launcher import Kind, Port, etcd_tool, wait_until
 from tests.servers import SUBJECT
 from tests.waiting import DEADLINE_S
@@ -39,7 +39,8 @@ def echo(connection: socket.socket) -> None:
 class Backend:
     """A server on loopback; each connection is served by `serve` in a thread and closed after it.
 
-    Unless it `sends_first`, it closes the gateway's probes without serving or counting them.
+    Unless it `sends_first`, it neither serves nor counts the gateway's probes. It responds to the pings in `pongs`, and
+    closes other probes. While `is_accepting` is clear, new connections get no response, as in an accept queue.
     """
 
     def __init__(self, serve: Serve = echo, port: int = 0, *, sends_first: bool = False) -> None:
@@ -49,6 +50,10 @@ class Backend:
         self._open: set[socket.socket] = set()
         self._threads: list[threading.Thread] = []
         self.accepted = 0
+        self.pongs: dict[bytes, bytes] = {}
+        self.pings = 0
+        self.is_accepting = threading.Event()
+        self.is_accepting.set()
         self.listener = socket.socket()
         self.listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self.listener.bind(("127.0.0.1", port))
@@ -69,6 +74,7 @@ class Backend:
 
     def close(self) -> None:
         """Stop listening and end all connections."""
+        self.is_accepting.set()
         self.listener.shutdown(socket.SHUT_RDWR)
         self._acceptor.join(DEADLINE_S)
         self.listener.close()
@@ -102,10 +108,15 @@ class Backend:
 
     def _run(self, connection: socket.socket) -> None:
         with connection, contextlib.suppress(ConnectionError):
-            if self._sends_first or connection.recv(len(PING), socket.MSG_PEEK) not in (b"", PING):
+            self.is_accepting.wait(DEADLINE_S)
+            if self._sends_first or connection.recv(1024, socket.MSG_PEEK) not in (b"", PING, CAPACITY_PING):
                 with self._lock:
                     self.accepted += 1
                 self._serve(connection)
+            else:
+                while pong := self.pongs.get(connection.recv(1024)):
+                    connection.sendall(pong)
+                    self.pings += 1
         with self._lock:
             self._open.discard(connection)
 

@@ -204,7 +204,7 @@ def test_server_that_accepts_nothing_but_responds_to_pings_keeps_its_idle_client
         with listener.accept()[0], listener.accept()[0] as pings:
             pings.settimeout(DEADLINE_S)
             for _ in range(100):
-                assert pings.recv(100) == ping.PING
+                assert pings.recv(100) == ping.CAPACITY_PING
                 pings.sendall(ping.READY)
                 harness.tick()
                 harness.tick()
