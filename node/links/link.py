@@ -18,6 +18,9 @@ MIB: Final = 1 << 20
 PIECES_WINDOW_BYTES: Final = 1 * MIB
 """The window for large replies: about a millisecond of work, since small replies queue behind them."""
 
+FORWARDED_WINDOW_BYTES: Final = 32 * MIB
+"""The window for the leader's replies, which the raft process drops without credit. So it is not a share of memory."""
+
 
 class Outlet:
     __slots__ = ("granted", "position")

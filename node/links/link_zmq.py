@@ -16,9 +16,9 @@ import zmq
 
 from kvorum.base.runtime.lifeline import Lifeline
 from kvorum.base.runtime.memory import shares
-from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind
+from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process
 from kvorum.node.links.inbox import DatagramReceiver, DatagramSender, Inbox, Sender
-from kvorum.node.links.link import PIECES_WINDOW_BYTES, UNBOUNDED, Inlet, Outlet
+from kvorum.node.links.link import FORWARDED_WINDOW_BYTES, PIECES_WINDOW_BYTES, UNBOUNDED, Inlet, Outlet
 from kvorum.node.links.shared_frames import FrameBuffers
 
 CREDIT: Final = struct.Struct("<BxxxxxxxQ")  # kind of the stream, bytes granted in total
@@ -103,7 +103,8 @@ class Links:
     def inlet(self, sender: int, kind: int) -> Inlet:
         inlet = self._inlets.get((sender, kind))
         if inlet is None:
-            inlet = self._inlets[sender, kind] = Inlet(PIECES_WINDOW_BYTES if kind == Kind.PIECES else shares.link)
+            window_bytes = FORWARDED_WINDOW_BYTES if (sender, kind) == (Process.RAFT, Kind.REPLIES) else shares.link
+            inlet = self._inlets[sender, kind] = Inlet(PIECES_WINDOW_BYTES if kind == Kind.PIECES else window_bytes)
         return inlet
 
     def send(self, to: int, kind: int, payload: bytes) -> None:

@@ -16,6 +16,16 @@ from kvorum.node.links.requests import iter_batches
 ENTRY_BYTES: Final = 1 << 20
 """An entry holds batches up to this size, unless one batch alone is larger."""
 
+STEP_BYTES: Final = 16 << 20
+"""The proposals that are logged or forwarded at once. A longer step would delay the heartbeats."""
+
+MAX_QUEUED_BYTES: Final = 1 << 30
+
+
+def max_queued_bytes() -> int:
+    """The last defence against running out of memory. Below it, only the fronts' admission limits proposals."""
+    return min(shares.limit_bytes // 4 or MAX_QUEUED_BYTES, MAX_QUEUED_BYTES)
+
 
 class QueuedBatch(NamedTuple):
     """A queued batch of requests. `sender` is the local process, or 0 for a peer."""
@@ -39,7 +49,7 @@ class ProposalQueue:
 
     def enqueue(self, batch: QueuedBatch) -> bool:
         """Queues a batch; returns False if the queue is full."""
-        if self.queued_bytes >= shares.proposals:
+        if self.queued_bytes >= max_queued_bytes():
             return False
         self._queue.append(batch)
         self.queued_bytes += len(batch.data)
@@ -54,17 +64,25 @@ class ProposalQueue:
     def take_expired(self, now: float) -> list[QueuedBatch]:
         expired = []
         while self._queue and self._queue[0].deadline <= now:
-            expired.append(self._queue.popleft())
-            self.queued_bytes -= len(expired[-1].data)
-            self.queued_requests -= expired[-1].count_requests()
+            expired.append(self._take_first())
         return expired
 
     def take(self, now: float) -> list[QueuedBatch]:
-        """Empties the queue and returns its batches, dropping those whose requests have timed out."""
-        batches = [batch for batch in self._queue if batch.deadline > now]
-        self._queue.clear()
-        self.queued_bytes = self.queued_requests = 0
-        return batches
+        """Removes the batches of the next step, and returns those whose requests have not timed out."""
+        if self.queued_bytes <= STEP_BYTES:
+            batches, self._queue = list(self._queue), deque()
+            self.queued_bytes = self.queued_requests = 0
+        else:
+            min_left_bytes, batches = self.queued_bytes - STEP_BYTES, [self._take_first()]
+            while self._queue and self.queued_bytes - len(self._queue[0].data) >= min_left_bytes:
+                batches.append(self._take_first())
+        return [batch for batch in batches if batch.deadline > now]
+
+    def _take_first(self) -> QueuedBatch:
+        batch = self._queue.popleft()
+        self.queued_bytes -= len(batch.data)
+        self.queued_requests -= batch.count_requests()
+        return batch
 
 
 def pack_into_entries(batches: Sequence[bytes]) -> list[bytes]:

@@ -13,14 +13,17 @@ from kvorum.node.links.requests import BATCH, NEVER_PROPOSED, RECORD, Op, is_urg
 from kvorum.node.raft.batching import Batching
 from kvorum.node.raft.core import NO_MEMBER, Entry, ProposalDropped, RawNode
 from kvorum.node.raft.delivery import Delivery
-from kvorum.node.raft.proposals import ProposalQueue, QueuedBatch, pack_into_entries
+from kvorum.node.raft.proposals import STEP_BYTES, ProposalQueue, QueuedBatch, pack_into_entries
 from kvorum.node.raft.transport import Transport
 from kvorum.node.raft.wal.errors import LogFull
 from kvorum.node.raft.writer import LogWriter
 
-MAX_BACKLOG_BYTES: Final = 64 << 20
+MAX_BACKLOG_BYTES: Final = 256 << 20
 """Limit on committed entries that apply has no credit for. Above it proposals are rejected, because their clients would
 time out and a restart would have to replay them all. Urgent proposals have twice the limit."""
+
+MAX_UNCOMMITTED_BYTES: Final = 64 << 20
+"""Above it a leader's proposals wait for its followers."""
 
 ENTRY_OVERHEAD_BYTES: Final = 128
 """The WAL overhead of an entry, including a possible hard state record."""
@@ -73,13 +76,15 @@ class Proposer:
         )
 
     def _must_wait(self, node: RawNode) -> bool:
-        """A leader waits for its disk and for a larger batch, a follower for a connection to the leader."""
+        """A leader waits for its disk, a quorum and a larger batch, a follower for a connection to the leader."""
         if not node.is_leader:
             return self._transport.connected_since(node.lead) is None
         writer = self._writer
         if writer.is_syncing:
             return True
-        return not (writer.is_single_voter or writer.is_blocked) and self._batching.must_wait(node.commit, self._queue)
+        if writer.is_single_voter or writer.is_blocked:
+            return False
+        return node.uncommitted_bytes >= MAX_UNCOMMITTED_BYTES or self._batching.must_wait(node.commit, self._queue)
 
     def on_commit(self, commit: int) -> None:
         self._batching.on_commit(commit, self._queue)
@@ -100,10 +105,9 @@ class Proposer:
         if self._must_wait(node):
             self._enqueue(proposals)
             return False
-        if queue:
-            proposals = [
-                batch for batch in queue.take(self._now()) if node.is_leader or not _is_leader_only(batch)
-            ] + proposals
+        if queue or (len(proposals) > 1 and sum([len(batch.data) for batch in proposals]) > STEP_BYTES):
+            self._enqueue(proposals)
+            proposals = [batch for batch in queue.take(self._now()) if node.is_leader or not _is_leader_only(batch)]
         backlog_bytes = self._delivery.backlog_bytes
         if node.is_leader and backlog_bytes > MAX_BACKLOG_BYTES:
             urgent = [batch for batch in proposals if is_urgent(batch.data) and backlog_bytes < 2 * MAX_BACKLOG_BYTES]
@@ -116,7 +120,7 @@ class Proposer:
             entries = node.prepare_single_member(pack_into_entries(data))
             if entries is not None:
                 self._commit_single_member(node, entries, proposals, may_speculate=may_speculate)
-                return True
+                return not queue.queued_bytes
         if (
             node.is_leader
             # In a cluster, propose once despite a full disk: if the followers commit it, one of them should lead.

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.base.runtime.lifeline import Lifeline
-from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.log import Level, Logger
 from kvorum.node.capabilities import KEYSPACES, REPLICATION, required_by
 from kvorum.node.config import Config
@@ -44,7 +43,9 @@ NO_INCARNATION: Final = 0
 
 MAX_MESSAGE_BYTES: Final = 1 << 20
 MAX_INFLIGHT_MESSAGES: Final = 256
-
+MAX_INFLIGHT_BYTES: Final = 16 << 20
+"""Per follower: half the transport's queue limit, so that nothing is normally dropped. It saturates 1 Gbit/s at an RTT
+of 100 ms, so it does not shrink with the memory limit."""
 
 RETRY_S: Final = 1.0
 """Retry interval for opening the WAL on a full disk."""
@@ -185,11 +186,8 @@ def core_config(config: Config, member_id: int, applied: int) -> RaftConfig:
         async_storage_writes=True,
         applied=applied,
         max_message_bytes=MAX_MESSAGE_BYTES,
-        max_uncommitted_bytes=shares.proposals,
         max_inflight_messages=MAX_INFLIGHT_MESSAGES,
-        # Half the transport's queue limit, so that nothing is normally dropped. At its full size, it saturates
-        # 1 Gbit/s at an RTT of 100 ms.
-        max_inflight_bytes=shares.replication // 2,
+        max_inflight_bytes=MAX_INFLIGHT_BYTES,
         check_quorum=True,
         pre_vote=config.pre_vote,
         quiet_commits=True,

@@ -270,6 +270,11 @@ class RawNode:
         return self._raft.raft_log.last_index()
 
     @property
+    def uncommitted_bytes(self) -> int:
+        """The payload that this leader has appended, but not yet released as committed."""
+        return self._raft.uncommitted_bytes
+
+    @property
     def lead_transferee(self) -> int:
         """The target of the leadership transfer in progress, or NO_MEMBER."""
         return self._raft.lead_transferee

@@ -9,6 +9,7 @@ from kvorum.base.net.urls import parse_url
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.limits import MIB, ClientLimits
 from kvorum.node.config import PeerTls
+from kvorum.node.raft.proposals import MAX_QUEUED_BYTES
 from kvorum.node.tls import client_context
 
 CONNECT_TIMEOUT_S: Final = 3.0
@@ -25,7 +26,8 @@ largest --max-request-bytes of any member."""
 PEER_CLIENT_LIMITS: Final = ClientLimits(
     message_bytes=64 * 1024,  # the peer sends only responses
     unfinished_bytes=MIB,
-    stream_queue_bytes=2 * MESSAGE_BYTES,  # never reached: `Peer` drops batches first
+    stream_queue_bytes=MAX_QUEUED_BYTES + 2 * MESSAGE_BYTES,  # never reached: `Peer` drops batches first
+    queued_bytes=2 * MAX_QUEUED_BYTES,  # never reached: above it a probe would wait, and close a healthy connection
     connect_timeout_s=CONNECT_TIMEOUT_S,
     backoff_first_s=0.0,  # the caller controls retries
     backoff_max_s=0.0,

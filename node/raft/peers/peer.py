@@ -18,7 +18,6 @@ from functools import partial
 from typing import Final, Protocol
 
 from kvorum.base.backoff import Backoff
-from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.log import Level
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.grpc.calls import ClientStream
@@ -32,6 +31,7 @@ from kvorum.node.raft.core.messages import payload_bytes
 from kvorum.node.raft.peers.channel import MESSAGE_BYTES
 from kvorum.node.raft.peers.codec import encode
 from kvorum.node.raft.peers.identity import MEMBER_MOVED, PeerIdentity
+from kvorum.node.raft.proposals import max_queued_bytes
 
 MESSAGES: Final = "/kvorum.Peer/Messages"
 ENTRIES: Final = "/kvorum.Peer/Entries"
@@ -46,6 +46,9 @@ BATCH_BYTES: Final = MIB
 
 MESSAGES_QUEUE_BYTES: Final = 256 * KIB
 """Queue limit for small messages, about two thousand heartbeats. Further ones are dropped."""
+
+ENTRIES_QUEUE_BYTES: Final = 32 * MIB
+"""Queue limit for appends with entries. A follower that is further behind is better served from the log."""
 
 FORWARD_QUEUE_BYTES: Final = 4 * MIB
 """Queue limit for forwarded payloads. Further ones are dropped, and their senders retry."""
@@ -324,12 +327,15 @@ class Peer:
             self.sent_bytes += len(payload)
 
     def _send_entries(self, messages: Sequence[Message]) -> None:
-        if self._entries is not None:
-            # A follower that is further behind than its share is better served from the log. A dropped proposal is
-            # lost, so a follower also uses the shares that only a leader needs.
-            is_follower = messages[0].type == MessageType.PROP
-            queue_bytes = 2 * shares.replication + shares.proposals if is_follower else shares.replication
-            self._send_batch(self._entries, messages, min(queue_bytes, MESSAGE_BYTES))
+        if self._entries is None:
+            return
+        queue_bytes = ENTRIES_QUEUE_BYTES
+        if messages[0].type == MessageType.PROP:  # a dropped proposal is lost
+            queue_bytes = max_queued_bytes()
+        elif not messages[0].entries and not any(message.entries for message in messages):
+            # Empty appends queue behind an entry of any size. Dropping one would make the leader send that entry again.
+            queue_bytes += MESSAGE_BYTES
+        self._send_batch(self._entries, messages, queue_bytes)
 
     def _send_batch(self, stream: ClientStream, messages: Sequence[Message], queue_bytes: int) -> None:
         if stream.queued_bytes > queue_bytes:

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.flags.build import FRONT_WORKERS_MAX
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame, unpack_frame
 from kvorum.node.links.link import Inlet, Outlet
@@ -126,6 +127,15 @@ def test_frames_arrive_in_order_and_consuming_returns_credit(pair: tuple[Links, 
     wait_for(raft.control_fds)
     raft.receive_control()
     assert outlet.granted == window + 3 * len(body)
+
+
+def test_window_for_forwarded_replies_does_not_shrink_with_the_memory_limit(
+    pair: tuple[Links, Links], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shares, "link", 2 << 20)
+    _, receiver = pair
+    assert receiver.inlet(Process.RAFT, Kind.ENTRIES).window_bytes == 2 << 20
+    assert receiver.inlet(Process.RAFT, Kind.REPLIES).window_bytes == 32 << 20
 
 
 def test_control_frames_use_separate_socket(pair: tuple[Links, Links]) -> None:

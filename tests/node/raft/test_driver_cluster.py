@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from kvorum import errors
-from kvorum.base.runtime.memory import shares
+from kvorum.base.runtime.memory import MIB, member_plan, shares
 from kvorum.node.links.frames import (
     FORWARD,
     HEADER_BYTES,
@@ -23,7 +23,7 @@ from kvorum.node.links.frames import (
 from kvorum.node.links.requests import NEVER_PROPOSED, REPLY, Op, pack_batch, pack_record
 from kvorum.node.membership import Membership
 from kvorum.node.processes.child import Role
-from kvorum.node.raft import changes, writer
+from kvorum.node.raft import changes, proposals, writer
 from kvorum.node.raft.core import (
     ChangeType,
     ConfChange,
@@ -193,12 +193,32 @@ def test_proposals_that_waited_longer_than_the_request_timeout_are_not_proposed(
 
 
 def test_proposals_over_held_bytes_limit_are_rejected(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shares, "proposals", 100)
+    monkeypatch.setattr(proposals, "MAX_QUEUED_BYTES", 100)
     group.network.partitioned = {A, B, C}
     group[B].propose(proposal(200))
     group[B].propose(proposal(200, first=5, count=2))
     code, text = errors.REQUEST_TOO_MANY_REQUESTS
     assert group[B].take_replies() == [(5, code, text.encode()), (6, code, text.encode())]
+
+
+def test_burst_of_large_writes_waits_for_a_slow_quorum_at_the_smallest_memory_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plan = member_plan()
+    for name, size_bytes in (plan.sizes(plan.min_bytes) | {"limit_bytes": plan.min_bytes}).items():
+        monkeypatch.setattr(shares, name, size_bytes)
+    group = Group(tmp_path)
+    leader = group.elect(A)
+    group[B].disk_thread.hangs = group[C].disk_thread.hangs = True
+    first_index = leader.wal.last_index
+    for number, member in enumerate(MEMBERS):
+        group[member].propose(*(proposal(MIB, first=100 * number + count) for count in range(40)))
+        group.settle()
+    assert 64 <= leader.wal.last_index - first_index <= 80
+    group[B].disk_thread.hangs = group[C].disk_thread.hangs = False
+    group.settle()
+    assert len(data(leader.entries())) == 120
+    assert not any(member.take_replies() for member in group.members.values())
 
 
 @pytest.mark.parametrize("member", MEMBERS)

@@ -6,10 +6,9 @@ from typing import Any
 
 import pytest
 
-from kvorum.base.runtime.memory import shares
-from kvorum.node.raft.core import MessageType
+from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.peers import peer, transport
-from kvorum.node.raft.peers.peer import FORWARD_QUEUE_BYTES, MESSAGES_QUEUE_BYTES, Peer
+from kvorum.node.raft.peers.peer import ENTRIES_QUEUE_BYTES, FORWARD_QUEUE_BYTES, MESSAGES_QUEUE_BYTES, Peer
 from tests.node.raft.peers.members import Endpoint, TestMember, append, close, heartbeat, run, start_connected
 from tests.waiting import poll_until
 
@@ -57,11 +56,11 @@ def test_entries_over_queue_limit_are_dropped_and_peer_is_reported_unreachable(m
         assert m1.recorder.unreachable == [2]
         entries = peer_of(m1, m2)._entries
         assert entries is not None
-        assert shares.replication < entries.queued_bytes < shares.replication + 2 * MIB
-        assert sent * MIB < shares.replication + SOCKETS_BYTES
+        assert ENTRIES_QUEUE_BYTES < entries.queued_bytes < ENTRIES_QUEUE_BYTES + 2 * MIB
+        assert sent * MIB < ENTRIES_QUEUE_BYTES + SOCKETS_BYTES
         for index in range(50):
             m1.transport.send([append(1, 2, index, body)])
-        assert entries.queued_bytes < shares.replication + 2 * MIB
+        assert entries.queued_bytes < ENTRIES_QUEUE_BYTES + 2 * MIB
         assert peer_of(m1, m2).failures == 51
         assert [line["remote-peer-id"] for line in m1.recorder.logged(SLOW)] == ["2"]
         metrics = m1.transport.metrics()
@@ -71,6 +70,28 @@ def test_entries_over_queue_limit_are_dropped_and_peer_is_reported_unreachable(m
         m1.transport.send([append(1, 2, 1000, b"now there is room")])
         await poll_until(lambda: m2.recorder.messages[-1].index == 1000)
         await close(m1, m2, m3)
+
+    run(test)
+
+
+@pytest.mark.parametrize("follows", ["empty append", "proposal"])
+def test_large_messages_neither_drop_the_next_one_nor_delay_a_probe(follows: str) -> None:
+    async def test() -> None:
+        m1, m2 = TestMember(1, [Endpoint.tcp()]), TestMember(2, [Endpoint.tcp()])
+        await start_connected(m1, m2)
+        if follows == "proposal":
+            messages = [Message(MessageType.PROP, 2, 1, 0, entries=[(0, 0, 0, bytes(15 * MIB))])] * 12
+        else:
+            messages = [append(1, 2, 0, bytes(ENTRIES_QUEUE_BYTES + SOCKETS_BYTES)), append(1, 2, 1)]
+        for message in messages:
+            m1.transport.send([message])
+        assert peer_of(m1, m2).failures == 0
+        received_before_probe: list[int] = []
+        peer_of(m1, m2)._probed_at = None
+        peer_of(m1, m2).probe(lambda *_: received_before_probe.append(len(m2.recorder.messages)))
+        await poll_until(lambda: has_received(m2, len(messages)) and bool(received_before_probe))
+        assert received_before_probe[0] < 4
+        await close(m1, m2)
 
     run(test)
 
