@@ -56,12 +56,10 @@ def _client_shares(process: str) -> tuple[Share, ...]:
 
 
 MEMBER: Final = Table(
-    {"supervisor": 20, "front": 28, "raft": 20, "apply": 32, "watch": 10},
+    {"supervisor": 20, "front": 28, "raft": 64, "apply": 32, "watch": 10},
     (
         *_client_shares("front"),
         Share("log_cache", ("raft",), 4, 64),
-        Share("proposals", ("raft",), 32, 64),
-        Share("replication", ("raft", "raft"), 6, 32),
         Share("write_buffer", ("apply", "apply"), 16, 32),
         Share("block_cache", ("apply",), 4, 32),
         Share("row_cache", ("apply", "apply"), 2, 32),
@@ -107,8 +105,6 @@ class Shares:
     queues: int
     responses: int
     log_cache: int
-    proposals: int
-    replication: int
     write_buffer: int
     block_cache: int
     row_cache: int
