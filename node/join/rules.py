@@ -71,7 +71,9 @@ def admit(request: JoinRequest, reached_urls: Collection[str], view: LeaderView)
         return wait(view.obstacle)
     if not reached_urls:
         return wait(f"the leader cannot reach this member at {', '.join(request.peer_urls)}")
-    if membership.get(request.id) is not None:
+    if (added := membership.get(request.id)) is not None:
+        if set(reached_urls).isdisjoint(added.peerURLs):  # the ID was added for another machine
+            return JoinResponse(result=JoinResponse.NEW_ID)
         return JoinResponse(result=JoinResponse.START, members=membership.members())
     if missing := required_by(membership.store_format) - set(request.capabilities):
         return wait(f"the cluster requires capabilities that this release lacks: {', '.join(sorted(missing))}")

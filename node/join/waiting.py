@@ -7,7 +7,8 @@ Apart from `UnknownData`, a waiting member is in one of three states, and leaves
     with old data    Its data is damaged, or its ID was removed. It discards the data only with the leader's permission,
                      or after an operator has added its address again.
     a candidate      It has no data, but a random ID under which it has never voted. It starts once the leader has added
-                     that ID, or once `cluster init` has committed a cluster with it.
+                     that ID, or once `cluster init` has committed a cluster with it. A restart draws another ID, unless
+                     it has agreed to a cluster at this address.
 
 `cluster init` is a two-phase commit. The member that receives it checks that all listed members are candidates, and
 has each one durably *agree* to the list of their IDs, from which the cluster ID is derived. It then tells them to
@@ -90,6 +91,9 @@ class Candidate(NamedTuple):
     def agreed_cluster_id(self) -> int:
         return ids.cluster_id(member.id for member in self.agreed) if self.agreed else 0
 
+    def has_agreed_at(self, peer_urls: Iterable[str]) -> bool:
+        return any(member.id == self.id and set(member.peer_urls) == set(peer_urls) for member in self.agreed)
+
 
 class OldData(NamedTuple):
     """`damage` is empty for a member that was removed. `has_served`: it has served clients since its process began."""
@@ -155,6 +159,8 @@ class WaitingMember:
         self._disk = disk
         self._new_id = new_id
         self._log = log
+        if isinstance(state, Candidate) and not state.has_agreed_at(settings.peer_urls):
+            state = None  # other machines may have the same file, from one image
         self._state = state or self._new_candidate()
         may_be_copy = isinstance(state, OtherAddress) or (isinstance(state, OldData) and state.is_copy)
         self._instance = new_id() if may_be_copy else 0

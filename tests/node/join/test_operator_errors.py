@@ -465,3 +465,18 @@ def test_member_with_only_its_wal_volume_waits_for_the_other_and_rejects_init(tm
         (tmp_path / "volume").rename(member.data_dir)
         cluster.wait_until_voter(member)
         assert cluster.client.get("key").value == b"kept"
+
+
+@full
+def test_two_machines_from_the_image_of_a_waiting_member_join_under_two_ids(tmp_path):
+    with machines(tmp_path, secure=False) as cluster:
+        first, second = cluster.new_machine(), cluster.new_machine()
+        first.launch()
+        first.wait_until_waiting(NO_CLUSTER)
+        copy_disk(first, second.data_dir)
+        create(cluster)
+        for clone in (first, second):
+            clone.launch()
+        for clone in (first, second):
+            cluster.wait_until_voter(clone)
+        assert len(set(cluster.voters().values())) == 5

@@ -80,6 +80,18 @@ def test_wiped_member_replaces_its_disconnected_predecessor():
     assert leader.membership.join.repaired == [3] and not leader.membership.join.departures
 
 
+def test_id_that_was_added_for_another_address_is_not_admitted():
+    leader = Leader()
+    assert [leader.admit(4), leader.admit(5), leader.admit(4)] == ["JOINED", "NEW_ID", "START"]
+
+
+def test_newcomer_that_restarts_before_its_first_start_replaces_its_unused_id():
+    leader = Leader()
+    assert leader.admit(4) == "JOINED"
+    leader.down = {NEW}
+    assert [leader.admit(4, member_id=NEW + 1) for _ in range(3)] == ["REPLACED", "JOINED", "START"]
+
+
 def test_id_that_has_run_or_was_removed_is_never_admitted():
     leader = Leader()
     assert leader.admit(3, member_id=3) == "NEW_ID"

@@ -104,6 +104,21 @@ def test_interrupted_init_completes_or_can_be_repeated_at_any_member(lost):
     assert cluster_id and len({disk.identity.members for disk in members.disks.values()}) == 1
 
 
+@pytest.mark.parametrize("has_agreed", [False, True])
+def test_machines_from_the_image_of_a_waiting_member_get_their_own_ids(has_agreed):
+    members = Members()
+    if has_agreed:
+        members.init(lost=(7, 8, 9))
+    for url in (B, C):
+        members.disks[url].candidate = members.disks[A].candidate
+        members.restart(url)
+    assert len({member.status().id for member in members.members.values()}) == 3
+    assert not any(members.members[url].status().agreed_cluster_id for url in (B, C))
+    assert members.cluster_ids == [None] * 3
+    cluster_id = members.init().cluster_id
+    assert members.cluster_ids == [cluster_id] * 3
+
+
 def test_delayed_calls_of_an_earlier_attempt_cannot_create_a_second_cluster():
     members = Members()
     members.init(lost=(6,))
