@@ -1,5 +1,6 @@
 """Resolves kvorumctl's global flags and environment variables into credentials and TLS settings."""
 
+import os
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
@@ -55,6 +56,19 @@ def apply_environment(parsed: ParsedFlags, flags: Sequence[Flag], environment: M
             ]
     unknown = [name for name in sorted(environment) if name.startswith(PREFIXES) and name not in known]
     return [*warnings, *[f"the variable {name} is ignored: no flag has this name" for name in unknown]]
+
+
+def reject_keyspace(
+    parsed: ParsedFlags, reason: str = "this command concerns the whole cluster", *, is_harmless: bool = False
+) -> None:
+    """For a command that cannot act in a keyspace. If it `is_harmless`, the variable causes only a warning, because a
+    script may export it for its other commands."""
+    variable = next(filter(os.environ.get, (f"{prefix}KEYSPACE" for prefix in PREFIXES)), "")
+    if "keyspace" in parsed.changed or (variable and not is_harmless):
+        hint = f"Also unset {variable}." if variable else ""
+        raise CommandFailed(f"{reason}: omit --keyspace", EXIT_BAD_ARGUMENTS, hint)
+    if variable:
+        sys.stderr.write(f"Warning: the variable {variable} is ignored: {reason}\n")
 
 
 class User(NamedTuple):

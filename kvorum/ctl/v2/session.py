@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from kvorum.base.cli.commands import EXIT_FAILED, CommandFailed, Invocation, format_os_error
 from kvorum.base.cli.flags import ParsedFlags
-from kvorum.ctl.settings import PREFIXES, Tls, User
+from kvorum.ctl.settings import PREFIXES, Tls, User, reject_keyspace
 from kvorum.ctl.text.stdin import prompt_password
 from kvorum.ctl.v2.commands import DEFAULT_ENDPOINTS, FORMATS
 from kvorum.tools.v2_client.client import (
@@ -158,6 +158,7 @@ Body = Callable[[Session], int | None]
 
 def _command(prefix: str, code: int, body: Body) -> Callable[[Invocation], int | None]:
     def run(invocation: Invocation) -> int | None:
+        reject_keyspace(invocation.flags, "only the default keyspace has v2 keys", is_harmless=True)
         try:
             return body(Session(invocation))
         except V2Error as error:

@@ -52,8 +52,8 @@ _DETAILS: Final = ("action", "name", "role", "lease", "member", "peer_urls", "co
 
 def audit(invocation: Invocation) -> int:
     flags = invocation.flags
-    # Only this variable: those of --key and --user hold credentials.
-    apply_environment(flags, [flags.definitions["write-out"]], os.environ)
+    # Only these variables: those of --key and --user hold credentials.
+    apply_environment(flags, [flags.definitions[name] for name in ("write-out", "keyspace")], os.environ)
     if flags["write-out"] not in invocation.command.formats:
         raise CommandFailed(f"{flags['write-out']} not supported as output format", EXIT_BAD_FORMAT)
     credentials = _credential_flags(invocation)

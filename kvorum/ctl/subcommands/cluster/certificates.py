@@ -17,6 +17,7 @@ from kvorum.client import api
 from kvorum.client.keyspace import LIST
 from kvorum.ctl.certificate_files import read_client_certificate
 from kvorum.ctl.session import Session
+from kvorum.ctl.settings import reject_keyspace
 from kvorum.ctl.subcommands.cluster.status import format_time_left
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, operator_command
 from kvorum.pb.operator_pb2 import (
@@ -39,9 +40,10 @@ _SERVING: Final = (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)
 
 def revoke(invocation: Invocation) -> None:
     (path,) = invocation.require_arguments(1, "certificate revoke needs one argument: FILE")
+    reject_keyspace(invocation.flags)
     entry, mark = read_client_certificate(path)
     if mark is None:
-        session = _cluster_session(invocation)
+        session = Session(invocation)
         session.call(RevokeRequest(certificates=[entry], now_s=int(time.time())), method=REVOKE)
         # A keyspace that its common name selects needs the entry too, or it would admit it again after a move.
         serving = (one for page in _catalog_pages(session) for one in page.keyspaces if one.entry.state in _SERVING)
@@ -60,13 +62,6 @@ def _catalog_pages(session: Session) -> Iterator[Catalog]:
     while page.more:
         page = session.call(ListRequest(after_id=page.keyspaces[-1].entry.id), method=LIST)
         yield page
-
-
-def _cluster_session(invocation: Invocation) -> Session:
-    session = Session(invocation)
-    if session.keyspace:
-        raise CommandFailed("this command concerns the whole cluster: omit --keyspace")
-    return session
 
 
 async def _revoke_in_keyspace(context: OperatorContext, certificate: RevokedCertificate, mark: TenantMark) -> None:
@@ -103,7 +98,8 @@ def _fields(entry: RevokedCertificate, keyspace: str) -> dict[str, Any]:
 
 def list_revoked(invocation: Invocation) -> None:
     invocation.require_arguments(0, "certificate list takes no arguments")
-    session = _cluster_session(invocation)
+    reject_keyspace(invocation.flags)
+    session = Session(invocation)
     entries = []
     for page in _catalog_pages(session):
         entries += [_fields(entry, "") for entry in page.identities.revoked_certificates]

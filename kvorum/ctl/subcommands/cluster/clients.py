@@ -62,6 +62,7 @@ def show(invocation: Invocation) -> int:
     session.check_format()
     query = ClientQuery(
         address=_text("ADDRESS", address),
+        keyspace=session.keyspace,
         details=True,
         limit=SHOWN_CONNECTIONS,
         order=ClientQuery.LAG,
@@ -76,7 +77,8 @@ def show(invocation: Invocation) -> int:
             session.write(f"\nShowing {len(result['clients'])} of {result['matches']} connections: add the port.\n")
     status = _report_unreachable(session, result)
     if not result["clients"]:
-        raise CommandFailed(f"no client is connected from {address}")
+        selected = f' of keyspace "{session.keyspace}"' if session.keyspace else ""
+        raise CommandFailed(f"no client{selected} is connected from {address}")
     return status
 
 

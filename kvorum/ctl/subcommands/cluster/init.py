@@ -9,6 +9,7 @@ from kvorum.base.cli.commands import CommandFailed, Invocation
 from kvorum.base.protocol.methods import JOIN_INIT
 from kvorum.client import api
 from kvorum.ctl.session import Session, to_command_error
+from kvorum.ctl.settings import reject_keyspace
 from kvorum.errors import Code
 from kvorum.pb.join_pb2 import InitRequest, InitResponse
 from kvorum.pb.rpc_pb2 import MemberListRequest
@@ -25,6 +26,7 @@ _TEMPORARY: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXH
 def init(invocation: Invocation) -> None:
     """Only a waiting member has the method, so UNIMPLEMENTED means that the endpoint serves a cluster."""
     invocation.require_arguments(0, "cluster init takes no arguments")
+    reject_keyspace(invocation.flags)
     session = Session(invocation)
     client = session.unauthenticated_client  # no user exists yet
     deadline = time.monotonic() + invocation.flags["wait"] / 1e9

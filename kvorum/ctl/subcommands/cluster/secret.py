@@ -25,6 +25,7 @@ from kvorum.base.protocol.identities import CA_FILE, TENANT_CA_FILE, proxy_mark
 from kvorum.base.protocol.keyspaces import NAME_RULE, is_valid_name
 from kvorum.base.runtime.durable_files import durable_file, make_directories
 from kvorum.base.times import parse_period_ns
+from kvorum.ctl.settings import reject_keyspace
 
 SECRET_MAX_BYTES: Final = 64 * 1024
 COMMON_NAME_MAX_BYTES: Final = 64
@@ -40,6 +41,7 @@ _STAGES: Final = {
 
 def create(invocation: Invocation) -> None:
     (file,) = invocation.require_arguments(1, "secret create needs one argument: FILE")
+    reject_keyspace(invocation.flags, is_harmless=True)
     path = Path(file)
     with _clear_errors(path):
         text = ClusterSecret.create(time.time()).encode()
@@ -58,6 +60,7 @@ def issue(invocation: Invocation) -> None:
     hosts = tuple(dict.fromkeys(flags["host"]))
     _check_request(name, hosts, flags["out"])
     _check_kind(flags, hosts)
+    reject_keyspace(flags, "only --tenant confines a certificate to a keyspace")
     validity_s = _parse_validity_s(flags["validity"])
     # Members would authenticate all clients of a proxy as the user that its certificate names.
     common_name = "" if hosts or flags["no-common-name"] else name
@@ -140,6 +143,7 @@ def _check_directory(directory: Path, files: Iterable[Path], secret_file: Path, 
 
 def rotate(invocation: Invocation) -> None:
     (file,) = invocation.require_arguments(1, "secret rotate needs one argument: FILE")
+    reject_keyspace(invocation.flags, is_harmless=True)
     path = Path(file)
     with _clear_errors(path):
         secret = _read_secret(path).rotated(time.time())

@@ -14,6 +14,7 @@ from kvorum.base.cli.tables import format_size
 from kvorum.base.cli.terminal import format_columns
 from kvorum.base.escapes import escape
 from kvorum.ctl.session import Session
+from kvorum.ctl.settings import reject_keyspace
 from kvorum.ctl.subcommands.cluster.survey import MISSING_METRICS, Survey, survey
 from kvorum.server.status.facts import Facts
 from kvorum.server.status.summary import Cluster, format_age
@@ -28,8 +29,7 @@ def status(invocation: Invocation) -> int:
     name = invocation.flags["can-stop"]
     if "can-stop" in invocation.flags.changed and not name:  # an unset shell variable must not read as a yes
         raise CommandFailed("--can-stop needs the name or ID of a member", EXIT_BAD_ARGUMENTS)
-    if session.keyspace:
-        raise CommandFailed("this command describes the whole cluster: omit --keyspace", EXIT_BAD_ARGUMENTS)
+    reject_keyspace(session.flags)
     found = asyncio.run(survey(session))
     cluster = Cluster(found.members, time.time(), found.membership_error)
     summary = {**cluster.summary(), "missing": found.missing}

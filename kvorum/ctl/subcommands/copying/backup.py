@@ -25,6 +25,7 @@ from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.tables import format_size
 from kvorum.base.times import format_time, parse_period_ms, parse_time_ms
 from kvorum.ctl.session import Session, create_client
+from kvorum.ctl.settings import reject_keyspace
 from kvorum.ctl.subcommands.copying.operator import (
     EXIT_RESEED,
     WATCH_WINDOW_BYTES,
@@ -103,8 +104,7 @@ def _period_ms(flags: ParsedFlags, flag: str, expected: str, min_ms: int, max_ms
 @operator_command
 async def follow(context: OperatorContext) -> None:
     session, flags = context.session, context.flags
-    if session.keyspace:
-        raise CommandFailed("backup follow covers all keyspaces, and takes no --keyspace", EXIT_BAD_ARGUMENTS)
+    reject_keyspace(flags, "backup follow covers all keyspaces")
     retention_ms = _period_ms(flags, "retention", "such as 36h or 7d", MIN_RETENTION_MS)
     commit_ms = _period_ms(flags, "commit-interval", "from 100ms to 1h", MIN_COMMIT_MS, MAX_COMMIT_MS)
     limits = session.limits_with(stream_window_bytes=WATCH_WINDOW_BYTES, max_stream_window_bytes=0)

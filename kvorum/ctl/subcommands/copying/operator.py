@@ -29,7 +29,7 @@ from kvorum.base.sizes import parse_size
 from kvorum.base.telemetry.streams import PRIORITY_ERROR, PRIORITY_INFO, PRIORITY_WARNING, is_journal
 from kvorum.base.times import parse_period_ns
 from kvorum.ctl.session import Session, client_kwargs, create_client
-from kvorum.ctl.settings import Tls, parse_user
+from kvorum.ctl.settings import Tls, parse_user, reject_keyspace
 from kvorum.ctl.subcommands.load.scratch import on_first_signal
 from kvorum.ctl.text import stdin
 from kvorum.ctl.tls_hints import tls_hint
@@ -219,6 +219,8 @@ def operator_command(body: Callable[[OperatorContext], Coroutine[Any, Any, None]
             raise CommandFailed(
                 f"{group} {invocation.command.name} takes {expected_arguments or 'no arguments'}", EXIT_BAD_ARGUMENTS
             )
+        if group == "keyspace" and invocation.flags.arguments[:1] != [invocation.flags["keyspace"]]:
+            reject_keyspace(invocation.flags, "the keyspace commands select by their arguments", is_harmless=True)
         session = Session(invocation)
         session.check_format()
         try:

@@ -6,7 +6,7 @@ import sys
 from typing import Final
 
 from kvorum import EtcdError
-from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
+from kvorum.base.cli.commands import CommandFailed, Invocation
 from kvorum.base.protocol.identities import TenantMark
 from kvorum.client import api
 from kvorum.client.keyspace import LIST
@@ -23,8 +23,6 @@ PROXY_TIMEOUT_S: Final = 2.0
 def find_tenant(invocation: Invocation) -> tuple[TenantMark, list[str]]:
     """The mark of the keyspace in --tenant, and the URLs of the running proxies. Raises CommandFailed."""
     session, name = Session(invocation), invocation.flags["tenant"]
-    if session.keyspace:
-        raise CommandFailed("--tenant names the keyspace: omit --keyspace", EXIT_BAD_ARGUMENTS)
     catalog: Catalog = session.call(ListRequest(names=[name]), method=LIST)
     entries = [item.entry for item in catalog.keyspaces]
     serving = [entry for entry in entries if entry.state in (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)]

@@ -94,6 +94,13 @@ def test_credentials_in_the_environment_are_not_filters(audit, monkeypatch):
     assert column(audit(HISTORY, flags=["--user=put"]), "user") == ["put"]
 
 
+def test_keyspace_in_the_environment_is_a_filter_that_the_flag_overrides(audit, monkeypatch):
+    monkeypatch.setenv("KVORUMCTL_KEYSPACE", "shop")
+    lines = [line(0, ops=[put("k")], keyspace=name, user=name) for name in ("shop", "other")]
+    assert column(audit(lines), "user") == ["shop"]
+    assert column(audit(lines, flags=["--keyspace=other"]), "user") == ["other"]
+
+
 def test_truncated_key_matches_the_keys_that_it_may_be(audit):
     assert audit([line(0, ops=[put("long") | {"truncated": True}])], flags=["--key=longer"]).rows
 
