@@ -112,7 +112,7 @@ neighbours: $(VENV)/installed-test  ## a quiet tenant beside a noisy one, a row 
 fleet: $(VENV)/installed-test  ## thousands of Go agents that join, watch and reconnect (needs Go): ARGS='--agents 4000 --passwords'
 	$(BIN)/python -m loadtest.fleet $(ARGS)
 
-overload: $(VENV)/installed-test  ## memory limits under heavy clients, and throughput at three times the peak rate (needs Go): ARGS='--etcd BINARY puts'
+overload: $(VENV)/installed-test  ## limits hold under heavy loads, and do no harm to ordinary ones (needs Go): ARGS='--etcd BINARY puts', ARGS=ordinary
 	$(BIN)/python -m loadtest.overload $(ARGS)
 
 soak: $(VENV)/installed-test  ## the production load for 30 minutes (needs Go): memory, disk use and p99 must stay flat

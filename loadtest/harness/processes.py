@@ -7,6 +7,8 @@ import time
 from collections import Counter
 from pathlib import Path
 
+_LISTENING = "0A"
+
 
 def _stat(pid: int) -> list[str] | None:
     """/proc/PID/stat after the command's name (proc(5)): [0] state, [1] parent."""
@@ -106,6 +108,25 @@ def pss_bytes(root: int) -> int:
 def own_pss_bytes(pid: int) -> int:
     """That of one process; 0 once it has exited."""
     return _sum_field([pid], "smaps_rollup", "Pss:") * 1024
+
+
+def socket_queue_bytes(pids: list[int]) -> int:
+    """The bytes in the send and receive queues of these processes' IPv4 TCP sockets.
+
+    Connections to their listeners count without a descriptor too: before they are accepted, and after they are closed.
+    """
+    links = set()
+    for pid in pids:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just exited
+            for fd in os.scandir(f"/proc/{pid}/fd"):
+                with contextlib.suppress(FileNotFoundError):  # it has just been closed
+                    links.add(os.readlink(fd))  # noqa: PTH115
+    # proc_net(5): [1] local address, [3] state, [4] both queues, [9] inode. A listener's queue counts connections.
+    rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
+    addresses = {row[1] for row in rows if f"socket:[{row[9]}]" in links}
+    # The kernel may list a socket twice while others come and go.
+    queues = {(row[1], row[2]): row[4] for row in rows if row[1] in addresses and row[3] != _LISTENING}
+    return sum(int(size, 16) for both in queues.values() for size in both.split(":"))
 
 
 def written_bytes(root: int) -> int:

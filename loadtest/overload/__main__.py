@@ -1,16 +1,26 @@
-"""Strains the memory of three members with mTLS and of a proxy, and offers them three times their peak rate.
+"""Checks that memory limits and load shedding hold under heavy loads, and do no harm to ordinary ones.
 
-Each load runs on a new cluster, directly at a member and through the proxy. The exit status is 1 if kvorum exceeds a
-memory limit, fails a client that keeps reading or the quiet client, restarts, or holds an election.
+Each heavy load runs on a new cluster, directly at a member and through the proxy. It fails if kvorum exceeds a memory
+limit, fails a client that keeps reading or the quiet client, restarts, or holds an election.
+
+Each ordinary load runs on the last release without limits, and on this one at several limits. It fails if only this one
+has an error, or takes more than twice the time, in two of three runs.
 """
 
-from collections.abc import Iterator
+import argparse
+import functools
+import tempfile
+from collections.abc import Iterator, Mapping
 from itertools import product
+from pathlib import Path
 
 from kvorum.base.runtime.fd_limits import raise_fd_limit
 from loadtest import options
+from loadtest.harness import source_trees
 from loadtest.harness.launcher import Kind
-from loadtest.overload.loads import ARRIVALS, LOADS, mix
+from loadtest.overload.comparison import BASELINE, LIMITS_MIB, find_harm, fits
+from loadtest.overload.loads import ARRIVALS, LOADS, Load, mix
+from loadtest.overload.ordinary import ORDINARY, draw
 from loadtest.overload.run import Result, Settings, run_arrivals, run_load
 
 
@@ -23,58 +33,122 @@ def describe(result: Result, *, is_verbose: bool) -> Iterator[str]:
         cells.append(f"last failure {numbers['recovery_s']:.1f} s afterwards")
     else:
         cells.append(f"{numbers['completed']:,.0f} completed, {numbers['failed']:,.0f} failed")
+        cells.append(" and ".join(f"{seconds:.1f} s" for seconds in result.seconds))
     if result.quiet:
         p99, slowest, errors = (result.quiet.get(name, 0) for name in ("p99_ms", "max_ms", "failed"))
         cells.append(f"quiet client: p99 {p99:,.0f} ms, maximum {slowest:,.0f} ms, {errors:.0f} errors")
     yield "; ".join(cells)
     if is_verbose:
         yield from (f"{tier}: {sizes}" for tier, sizes in result.peaks.items())
-        yield from (f"{count} times: {text}" for text, count in result.errors.most_common(4))
+    yield from (f"{count} times: {text}" for text, count in result.errors.most_common(6))
     yield from result.violations
+
+
+def report(label: str, result: Result, args: argparse.Namespace) -> Result:
+    print(f"  {label:22}" + f"\n{'':26}".join(describe(result, is_verbose=args.verbose)), flush=True)
+    return result
+
+
+def strain(name: str, load: Load | None, args: argparse.Namespace, tree: Path | None) -> bool:
+    """Runs a heavy load, or without one the arrivals with this name. Returns whether kvorum has passed."""
+    has_passed = True
+    for kind, target in product(
+        [args.kind] if args.kind else Kind, [args.target] if args.target else ("member", "proxy")
+    ):
+        settings = Settings(kind, target == "proxy", sync_delay_s=args.sync_delay_ms / 1000, tree=tree)
+        if kind is Kind.KVORUM and args.commit != BASELINE:
+            settings = settings._replace(member_mib=args.member_mib, proxy_mib=args.proxy_mib)
+        if load is None:
+            result = run_arrivals(ARRIVALS[name], settings, 10 * args.size, max(1, round(4 * args.size)))
+        elif load.applies_to(is_kvorum=kind is Kind.KVORUM, through_proxy=settings.through_proxy):
+            parts = tuple(part.scaled(args.clients, args.size) for part in load.parts)
+            tenants = load.tenants and parts[0].clients
+            result = run_load(load._replace(parts=parts, tenants=tenants), settings)
+        else:
+            continue
+        report(f"{'kvorum' if kind is Kind.KVORUM else 'etcd'} {target}", result, args)
+        has_passed = has_passed and (kind is Kind.ETCD or not result.violations)
+    return has_passed
+
+
+def compare(load: Load, args: argparse.Namespace, trees: Mapping[str, Path]) -> bool:
+    """Runs an ordinary load. Returns whether it was unharmed at all limits."""
+    through_proxy = args.target == "proxy" if args.target and not load.tenants else load.through_proxy
+    unlimited = Settings(Kind.KVORUM, through_proxy, sync_delay_s=args.sync_delay_ms / 1000)
+
+    def run(commit: str, settings: Settings) -> Result:
+        settings = (unlimited if commit == BASELINE else settings)._replace(tree=trees.get(commit))
+        limit = f"{settings.member_mib} MiB" if settings.member_mib else "no limit"
+        return report(f"{commit or 'checkout'}, {limit}", run_load(load, settings), args)
+
+    baseline = functools.cache(lambda _number: run(BASELINE, unlimited))
+    has_passed = True
+    for limit in args.limit or LIMITS_MIB[: 1 if args.once else None]:
+        settings = unlimited._replace(member_mib=limit, proxy_mib=limit and (load.proxy_mib or limit))
+        if args.once:
+            result = run(args.commit, settings)
+            has_passed = has_passed and not result.errors and not result.violations
+        elif not fits(baseline(0), settings):
+            print(f"  does not count at {limit} MiB: {BASELINE} needs more than 60% of a limit", flush=True)
+        else:
+            for harm in find_harm(baseline, functools.partial(run, args.commit, settings)):
+                print(f"  FAILED at {f'{limit} MiB' if limit else 'no limit'}: {harm}", flush=True)
+                has_passed = False
+    return has_passed
 
 
 def main() -> int:
     parser = options.new_parser(__doc__, "python -m loadtest.overload")
-    names = [*LOADS, "mixes", *ARRIVALS]
-    parser.add_argument("loads", nargs="*", metavar="LOAD", help=f"some of {', '.join(names)} (default all)")
-    options.add_count(parser, "--member-mib", 512, "memory limit of a member; 0: none", 0)
-    options.add_count(parser, "--proxy-mib", 256, "memory limit of the proxy; 0: none", 0)
+    groups = {"heavy": [*LOADS, "mixes", *ARRIVALS], "ordinary": [*ORDINARY, "seeds"]}
+    text = "; ".join(f"{group}, or some of {', '.join(names)}" for group, names in groups.items())
+    parser.add_argument("loads", nargs="*", metavar="LOAD", help=f"{text} (default all)")
+    parser.add_argument("--commit", default="", help="run the servers of this commit (default this checkout)")
+    options.add_count(parser, "--member-mib", 512, "memory limit of a member under a heavy load; 0: none", 0)
+    options.add_count(parser, "--proxy-mib", 256, "memory limit of the proxy under a heavy load; 0: none", 0)
+    text = f"memory limit in MiB under an ordinary load, repeatable; 0: none (default each of {LIMITS_MIB})"
+    parser.add_argument("--limit", type=options.bounded_int(0), action="append", help=text)
+    text = "run an ordinary load once, by default without a limit, and fail on any error instead of comparing"
+    parser.add_argument("--once", action="store_true", help=text)
     options.add_count(parser, "--sync-delay-ms", 0, "added to every fsync of the members, as on a slow disk", 0)
-    options.add_count(parser, "--mixes", 3, "number of random mixes")
-    options.add_count(parser, "--seed", 1, "seed of the first mix", 0)
-    parser.add_argument("--clients", type=options.positive_float, default=1.0, help="factor for the number of clients")
-    parser.add_argument("--size", type=options.positive_float, default=1.0, help="factor for data sizes and durations")
-    parser.add_argument("--target", choices=("member", "proxy"), help="the server that gets the load (default each)")
-    parser.add_argument("--verbose", action="store_true", help="print the memory of each process, and the errors")
+    options.add_count(parser, "--mixes", 3, "number of random heavy mixes")
+    options.add_count(parser, "--seeds", 8, "number of random ordinary loads")
+    options.add_count(parser, "--seed", 1, "seed of the first mix, and of the first random ordinary load", 0)
+    parser.add_argument("--clients", type=options.positive_float, default=1.0, help="factor for a heavy load's clients")
+    text = "factor for a heavy load's data sizes and durations"
+    parser.add_argument("--size", type=options.positive_float, default=1.0, help=text)
+    text = "the server that gets the load (default each for a heavy load; an ordinary one has its own)"
+    parser.add_argument("--target", choices=("member", "proxy"), help=text)
+    parser.add_argument("--verbose", action="store_true", help="print the memory of each process")
     options.add_kind(parser, None)
-    options.add_etcd(parser, "the etcd to compare with")
+    options.add_etcd(parser, "the etcd to compare heavy loads with")
     args = parser.parse_args()
-    if unknown := set(args.loads) - set(names):
+    selected = {name for word in args.loads or groups for name in groups.get(word, [word])}
+    if unknown := selected.difference(*groups.values()):
         parser.error(f"unknown loads: {', '.join(sorted(unknown))}")
-    selected = args.loads or names
-    loads = {name: load for name, load in LOADS.items() if name in selected}
-    loads |= {f"mix {seed}": mix(seed) for seed in range(args.seed, args.seed + args.mixes) if "mixes" in selected}
+    heavy: dict[str, Load | None] = {name: load for name, load in LOADS.items() if name in selected}
+    heavy |= {f"mix {seed}": mix(seed) for seed in range(args.seed, args.seed + args.mixes) if "mixes" in selected}
+    heavy |= {name: None for name in ARRIVALS if name in selected}
+    ordinary = {name: load for name, load in ORDINARY.items() if name in selected}
+    ordinary |= {f"seed {seed}": draw(seed) for seed in range(args.seed, args.seed + args.seeds) if "seeds" in selected}
+    args.commit = BASELINE if args.commit.startswith(BASELINE) else args.commit
+    commits = {args.commit, BASELINE if ordinary and not args.once else ""} - {""}
+    if missing := [commit for commit in commits if not source_trees.has_commit(commit)]:
+        parser.error(f"the git history lacks {', '.join(missing)}")
     raise_fd_limit()
-    has_failed = False
-    for name in (*loads, *(name for name in ARRIVALS if name in selected)):
-        load = loads.get(name)
-        print(f"{name}: {load.description}" if load else name, flush=True)
-        for kind, target in product(
-            [args.kind] if args.kind else Kind, [args.target] if args.target else ("member", "proxy")
-        ):
-            member_mib, proxy_mib = (args.member_mib, args.proxy_mib) if kind is Kind.KVORUM else (0, 0)
-            settings = Settings(kind, target == "proxy", member_mib, proxy_mib, args.sync_delay_ms / 1000)
-            if load is None:
-                result = run_arrivals(ARRIVALS[name], settings, 10 * args.size, max(1, round(4 * args.size)))
-            elif load.applies_to(is_kvorum=kind is Kind.KVORUM, through_proxy=settings.through_proxy):
-                parts = tuple(part.scaled(args.clients, args.size) for part in load.parts)
-                result = run_load(load._replace(parts=parts), settings)
-            else:
-                continue
-            label = f"{'kvorum' if kind is Kind.KVORUM else 'etcd'} {target}"
-            print(f"  {label:15}" + f"\n{'':19}".join(describe(result, is_verbose=args.verbose)), flush=True)
-            has_failed = has_failed or (kind is Kind.KVORUM and bool(result.violations))
-    return int(has_failed)
+    failed = []
+    with tempfile.TemporaryDirectory(prefix="kvorum-trees-") as directory:
+        trees = {commit: source_trees.export(commit, Path(directory, str(n))) for n, commit in enumerate(commits)}
+        for name, load in (heavy | ordinary).items():
+            print(f"{name}: {load.description}" if load else name, flush=True)
+            if not (
+                strain(name, load, args, trees.get(args.commit))
+                if name in heavy
+                else compare(ordinary[name], args, trees)
+            ):
+                failed.append(name)
+    if failed:
+        print(f"failed: {', '.join(failed)}")
+    return int(bool(failed))
 
 
 if __name__ == "__main__":

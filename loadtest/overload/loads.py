@@ -35,14 +35,35 @@ class Load(NamedTuple):
     description: str
     parts: tuple[Part, ...]
     has_quorum: bool = True
-    has_keyspaces: bool = False
-    """Each client is a tenant with a keyspace."""
+    tenants: int = 0
+    """The number of keyspaces: one for each part or, if there is only one part, for each client."""
+    delays_quiet_client: bool = False
+    """Its work in the quiet client's keyspace may take longer than that client's timeout."""
+    size: int = 3
+    flags: Mapping[str, str] = {}
+    leader: int | None = None
+    """The index of the member that leads at first. Direct clients connect to member 0."""
+    through_proxy: bool = False
+    proxy_mib: int = 0
+    """For an ordinary load under a limit: the proxy's, if it differs from the members'."""
+    has_passwords: bool = False
+    round_trip_s: float = 0.0
+    sync_delay_s: float = 0.0
+    stall_s: float = 0.0
+    """How long the leader is suspended. More than 2 s cause an election."""
+    stall_at_s: float = 1.5
 
     def applies_to(self, *, is_kvorum: bool, through_proxy: bool) -> bool:
         """Only kvorum's proxy maps clients to keyspaces, and serves JSON."""
-        if self.has_keyspaces:
+        if self.tenants:
             return is_kvorum and through_proxy
         return is_kvorum or not through_proxy or not any("json" in part.flags for part in self.parts)
+
+
+def calls(call: str, clients: int = 1, *, keys: int = 0, size: int = 1000, **flags: object) -> Part:
+    """A fixed amount of work by etcd's Go client."""
+    named = {name.replace("_", "-"): value for name, value in flags.items()}
+    return Part("ordinary", clients, {"call": call, **named}, keys, size)
 
 
 _PUTS: Final = Part("puts", 200, {"in-flight": 8, "duration": "15s"})
@@ -59,7 +80,7 @@ LOADS: Final = {
     ),
     "puts": Load("200 connections with 8 puts of 1 MB each", (_PUTS,)),
     "keyspaces": Load(
-        "one put of 1 MB in each of 1,000 keyspaces", (Part("puts", 1000, {"timeout": "60s"}),), has_keyspaces=True
+        "one put of 1 MB in each of 1,000 keyspaces", (Part("puts", 1000, {"timeout": "60s"}),), tenants=1000
     ),
     "slow-lists": Load("12 lists of 300 MB, read slowly", (_SLOW_LISTS,)),
     "json": Load(
@@ -67,8 +88,14 @@ LOADS: Final = {
         (_SLOW_LISTS._replace(clients=1, flags={"json": True}), _JSON_LISTS),
     ),
     "delete": Load("deleting 300 MB with one prev_kv watcher", (_DELETE,)),
-    "delete-keys": Load("deleting a million watched keys", (Part("delete", 1, {}, 1_000_000, 16),)),
+    "delete-keys": Load(
+        "deleting a million watched keys", (Part("delete", 1, {}, 1_000_000, 16),), delays_quiet_client=True
+    ),
     "stalled": Load("300 stalled watchers that start far back", (_STALLED,)),
+    "stopped": Load(
+        "1,200 watchers that stop reading their sockets, and 1 MB of events for each",
+        (Part("stopped", 1200, {"duration": "15s"}), calls("put", repeats=100, size=10_000, rate=10, prefix="/load0/")),
+    ),
 }
 
 

@@ -3,19 +3,27 @@
 import contextlib
 import json
 import os
+import re
+import ssl
 import subprocess
+import sys
 import threading
+import time
+import urllib.request
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final, NamedTuple
+from unittest import mock
 
-from kvorum import TLS, Client
-from loadtest.generators import go_load
-from loadtest.harness import processes
+from kvorum import Client
+from loadtest.generators import go_load, python_calls
+from loadtest.harness import processes, source_trees
 from loadtest.harness.deployment import Deployment
 from loadtest.harness.launcher import Kind, Server
-from loadtest.harness.secure_cluster import SecureCluster, disposable_cluster
+from loadtest.harness.long_link import long_link
+from loadtest.harness.secure_cluster import PASSWORD, SecureCluster, disposable_cluster
 from loadtest.keyspaces.bench import create_keyspaces
 from loadtest.overload.loads import Flags, Load, Part
 
@@ -26,15 +34,28 @@ KILL_MIB: Final = 6144
 TIMEOUT_S: Final = 900
 
 ARRIVAL_FLAGS: Final = {"timeout": "1s"}
+MIN_SHARE_OF_PEAK: Final = 0.5
+MAX_RECOVERY_S: Final = 5
+ELECTION: Final = "there was an election"
+RAFT_TROUBLE: Final = {
+    "etcd_server_leader_changes_seen_total": ELECTION,
+    "etcd_network_peer_sent_failures_total": "a member has dropped messages to a peer",
+}
 
 
 class Settings(NamedTuple):
     kind: Kind
     through_proxy: bool
-    member_mib: int = 0
-    proxy_mib: int = 0
-    """kvorum's memory limits; 0: none."""
+    member_mib: int | None = None
+    proxy_mib: int | None = None
+    """The values of --memory-limit; None for a server without that flag."""
     sync_delay_s: float = 0.0
+    tree: Path | None = None
+    """The servers' source, if it is not this checkout."""
+
+    @property
+    def limits(self) -> dict[str, int | None]:
+        return {"member": self.member_mib, "proxy": self.proxy_mib}
 
 
 @dataclass
@@ -42,8 +63,10 @@ class Result:
     numbers: Counter[str] = field(default_factory=Counter)
     errors: Counter[str] = field(default_factory=Counter)
     quiet: dict[str, float] = field(default_factory=dict)
+    seconds: list[float] = field(default_factory=list)
+    """The time that each part took."""
     peaks: dict[str, dict[str, int]] = field(default_factory=dict)
-    """The MiB of each process, at the peak of the largest member and of the proxy."""
+    """The MiB of each process and of the socket queues, at the peak of the largest member and of the proxy."""
     violations: list[str] = field(default_factory=list)
 
     def peak_mib(self, tier: str) -> int:
@@ -51,9 +74,10 @@ class Result:
 
 
 class _Generator:
-    def __init__(self, stack: contextlib.ExitStack, server: Server, tls: TLS, flags: Flags) -> None:
-        flags = {"endpoint": server.address, "cacert": tls.ca, "cert": tls.certificate, "key": tls.key, **flags}
-        command = [str(go_load.build("overload")), *(f"-{name}={value}" for name, value in flags.items())]
+    def __init__(self, stack: contextlib.ExitStack, flags: Flags) -> None:
+        is_python = flags["load"] == "python"
+        command = [sys.executable, "-m", python_calls.__name__] if is_python else [str(go_load.build("overload"))]
+        command += [f"-{name}={value}" for name, value in flags.items()]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
         stack.enter_context(self._process)
         stack.callback(self._process.kill)
@@ -80,35 +104,45 @@ class _Generator:
 def run_load(load: Load, settings: Settings) -> Result:
     result = Result()
     with contextlib.ExitStack() as stack:
-        cluster, target, tls, quiet_tls = _start_servers(stack, load, settings)
+        cluster, target = _start_servers(stack, load, settings)
         members = cluster.members
-        quiet_flags = {"load": "quiet", "timeout": "7s"}
-        quiet = _Generator(stack, target, quiet_tls, quiet_flags) if load.has_quorum else None
-        generators = [_prepare(stack, cluster, target, tls, number, part) for number, part in enumerate(load.parts)]
-        term = _term(cluster, load)
+        address = stack.enter_context(long_link(target.address, load.round_trip_s)) if load.round_trip_s else ""
+        generators = [_prepare(stack, cluster, target, load, number, address) for number in range(len(load.parts))]
+        quiet_flags = {**_access(cluster, target, load, load.tenants), "load": "quiet", "timeout": "7s"}
+        quiet = _Generator(stack, quiet_flags) if load.has_quorum else None
+        before = _raft_trouble(cluster)
         for member in () if load.has_quorum else members[1:]:
             member.kill()
-        with _sampling(result, cluster.running, [target] if settings.through_proxy else []):
+        with _sampling(result, cluster.running, [target] if settings.through_proxy else [], settings):
             for generator in filter(None, [quiet, *generators]):
                 generator.start()
+            if load.stall_s:
+                time.sleep(load.stall_at_s)
+                members[load.leader or 0].suspend()
+                time.sleep(load.stall_s)
+                members[load.leader or 0].resume()
             for generator, part in zip(generators, load.parts, strict=True):
                 numbers, errors = generator.finish()
+                result.seconds.append(numbers.pop("seconds"))
                 result.numbers.update(numbers)
                 result.errors.update(errors)
                 if part.must_complete and numbers.get("completed") != part.clients:
-                    result.violations.append(f"a reading client has failed: {errors}")
+                    result.violations += [f"a reading client has failed: {text}" for text in errors]
             if quiet is not None:
                 result.quiet, errors = quiet.finish()
-                result.violations += [f"the quiet client has failed: {errors}"] if errors else []
+                result.violations += [
+                    f"the quiet client has failed: {text}"
+                    for text in errors
+                    if not (load.delays_quiet_client and re.search("deadline exceeded|timed out", text))
+                ]
         if not all(
             server.running and server.ready_count() == 1 for server in (target, *members[: 1 + 2 * load.has_quorum])
         ):
             result.violations.append("a server has restarted or was killed")
-        elif load.has_quorum and _term(cluster, load) != term:
-            result.violations.append("there was an election")
-    for tier, limit_mib in (("member", settings.member_mib), ("proxy", settings.proxy_mib)):
-        if 0 < limit_mib < result.peak_mib(tier):
-            result.violations.append(f"the {tier} has exceeded its limit: {result.peaks[tier]}")
+        elif load.has_quorum and not load.stall_s:
+            trouble = _raft_trouble(cluster) - before
+            result.errors.update(trouble)
+            result.violations += trouble.keys() & {ELECTION}
     return result
 
 
@@ -119,75 +153,100 @@ def run_arrivals(part: Part, settings: Settings, seconds: float, rounds: int = 1
         stack.callback(os.sched_setaffinity, 0, cpus)
         go_load.build("overload")
         os.sched_setaffinity(0, cpus[: max(1, len(cpus) // 2)])
-        cluster, target, tls, _ = _start_servers(stack, Load("", (part,)), settings)
+        flags = {**part.flags, **ARRIVAL_FLAGS, "duration": f"{seconds}s", "rounds": rounds}
+        load = Load("", (part._replace(flags=flags),))
+        cluster, target = _start_servers(stack, load, settings)
         os.sched_setaffinity(0, cpus[len(cpus) // 2 :])
-        part = part._replace(flags={**part.flags, **ARRIVAL_FLAGS, "duration": f"{seconds}s", "rounds": rounds})
-        generator = _prepare(stack, cluster, target, tls, 0, part)
-        with _sampling(result, cluster.running, [target] if settings.through_proxy else []):
+        generator = _prepare(stack, cluster, target, load, 0)
+        with _sampling(result, cluster.running, [target] if settings.through_proxy else [], settings):
             generator.start()
             numbers, errors = generator.finish()
     result.numbers.update(numbers)
     result.errors.update(errors)
+    if numbers["completed_per_s"] < MIN_SHARE_OF_PEAK * numbers["peak_per_s"]:
+        result.violations.append("less than half of the peak rate has completed")
+    if numbers["recovery_s"] > MAX_RECOVERY_S:
+        result.violations.append(f"calls still failed {MAX_RECOVERY_S} s after the overload")
     return result
 
 
-def _start_servers(
-    stack: contextlib.ExitStack, load: Load, settings: Settings
-) -> tuple[SecureCluster, Server, TLS, TLS]:
-    """Returns the cluster, the server that gets the load, and the certificates of the load and of the quiet client."""
-    is_kvorum = settings.kind is Kind.KVORUM
-    flags = go_load.MEMBER_FLAGS | ({"memory-limit": f"{settings.member_mib}MiB"} if is_kvorum else {})
-    cluster = stack.enter_context(disposable_cluster(settings.kind, flags, sync_delay_s=settings.sync_delay_s))
-    tls = quiet_tls = cluster.tls
-    if not settings.through_proxy:
-        return cluster, cluster.members[0], tls, quiet_tls
-    flags = {"endpoints": cluster.addresses[0]} if not load.has_quorum else {}
-    flags |= {"memory-limit": f"{settings.proxy_mib}MiB", "enable-console": "true"} if is_kvorum else {}
-    if load.has_keyspaces:
-        cluster.enable_auth({})
-        deployment = Deployment([cluster])
-        names = create_keyspaces(deployment, 0, range(load.parts[0].clients + 1), identified=True)
-        deployment.issue_certificates(names)
-        quiet_tls = deployment.tls(names[-1])
-        deployment.write_file([])
-        flags |= {"namespaces-file": str(deployment.file), "serve-keyspaces": "true"}
-        tls = TLS(tls.ca, f"{cluster.directory}/t%d.pem", f"{cluster.directory}/t%d.key")
-    proxy = stack.enter_context(cluster.proxy(flags))
+def _start_servers(stack: contextlib.ExitStack, load: Load, settings: Settings) -> tuple[SecureCluster, Server]:
+    """Returns the cluster, and the server that gets the load."""
+    limits = {tier: {} if mib is None else {"memory-limit": f"{mib}MiB"} for tier, mib in settings.limits.items()}
+    flags = {**go_load.MEMBER_FLAGS, "bcrypt-cost": "4", **load.flags, **limits["member"]}
+    delay_s = settings.sync_delay_s + load.sync_delay_s
+    # Only the servers inherit the tree, so that all trees get the same clients.
+    with mock.patch.dict(os.environ, source_trees.environment(settings.tree)):
+        cluster = stack.enter_context(disposable_cluster(settings.kind, flags, size=load.size, sync_delay_s=delay_s))
+        if load.leader is not None:
+            with Client(cluster.addresses, tls=cluster.tls, timeout=30) as client:
+                client.move_leader(client.status(cluster.addresses[load.leader]).member_id)
+        if load.tenants or load.has_passwords:
+            cluster.enable_auth({})
+        if not settings.through_proxy:
+            return cluster, cluster.members[0]
+        flags = limits["proxy"] | ({} if load.has_quorum else {"endpoints": cluster.addresses[0]})
+        if load.tenants:
+            deployment = Deployment([cluster])
+            deployment.issue_certificates(create_keyspaces(deployment, 0, range(load.tenants + 1), identified=True))
+            deployment.write_file([])
+            flags |= {"namespaces-file": str(deployment.file), "serve-keyspaces": "true"}
+        proxy = stack.enter_context(cluster.proxy(flags))
     stack.callback(lambda: proxy.kill() if proxy.running else None)
-    return cluster, proxy, tls, quiet_tls
+    return cluster, proxy
+
+
+def _access(cluster: SecureCluster, server: Server, load: Load, tenant: object) -> Flags:
+    """The flags with which a generator connects."""
+    flags = {"endpoint": server.address, **cluster.client_flags}
+    if load.tenants:
+        flags |= {"cert": f"{cluster.directory}/t{tenant}.pem", "key": f"{cluster.directory}/t{tenant}.key"}
+    return flags | ({"user": f"root:{PASSWORD}"} if load.has_passwords else {})
 
 
 def _prepare(
-    stack: contextlib.ExitStack, cluster: SecureCluster, target: Server, tls: TLS, number: int, part: Part
+    stack: contextlib.ExitStack, cluster: SecureCluster, target: Server, load: Load, number: int, relay: str = ""
 ) -> _Generator:
+    part, tenant = load.parts[number], number if len(load.parts) > 1 else "%d"
     data = {"prefix": f"/load{number}/", "keys": part.keys, "size": part.value_bytes}
     if part.keys:
-        fill = _Generator(stack, cluster.members[0], cluster.tls, {"load": "fill", **data})
+        access = _access(cluster, target if load.tenants else cluster.members[0], load, tenant)
+        fill = _Generator(stack, {**access, "load": "fill", **data})
         fill.start()
         fill.finish()
-    return _Generator(stack, target, tls, {"load": part.load, "clients": part.clients, **data, **part.flags})
+    access = {**_access(cluster, target, load, tenant), "endpoint": relay or target.address}
+    return _Generator(stack, {**access, "load": part.load, "clients": part.clients, **data, **part.flags})
 
 
-def _term(cluster: SecureCluster, load: Load) -> int:
-    with (
-        cluster.client(cluster.addresses)
-        if load.has_keyspaces
-        else Client(cluster.addresses, tls=cluster.tls) as client
-    ):
-        return max(client.status(address, timeout=30).raft_term for address in cluster.addresses)
+def _raft_trouble(cluster: SecureCluster) -> Counter[str]:
+    """The members' counts of events that a healthy cluster does not have."""
+    context = ssl.create_default_context(cafile=cluster.client_flags["cacert"])
+    context.load_cert_chain(cluster.client_flags["cert"], cluster.client_flags["key"])
+    counts = Counter[str]()
+    for address in cluster.addresses:
+        with urllib.request.urlopen(f"https://{address}/metrics", timeout=30, context=context) as response:
+            metrics = response.read().decode()
+        for name, text in RAFT_TROUBLE.items():
+            counts[text] += sum(int(float(value)) for value in re.findall(rf"^{name}\S* (\S+)", metrics, re.M))
+    return counts
 
 
 @contextlib.contextmanager
-def _sampling(result: Result, members: Sequence[Server], proxies: Sequence[Server]) -> Iterator[None]:
+def _sampling(
+    result: Result, members: Sequence[Server], proxies: Sequence[Server], settings: Settings
+) -> Iterator[None]:
     tiers = {"member": members, "proxy": proxies}
     trees = {server: processes.tree(server.pid) for server in (*members, *proxies)}
     roles = {pid: processes.role_of(pid) or "main" for pids in trees.values() for pid in pids}
     done = threading.Event()
 
     def sample() -> None:
-        while not done.wait(SAMPLE_S):
+        is_last = False
+        while not is_last:
+            is_last = done.wait(SAMPLE_S)
             for tier, server in ((tier, server) for tier, servers in tiers.items() for server in servers):
                 sizes = {roles[pid]: processes.own_pss_bytes(pid) >> 20 for pid in trees[server]}
+                sizes["sockets"] = processes.socket_queue_bytes(trees[server]) >> 20
                 if sum(sizes.values()) > result.peak_mib(tier):
                     result.peaks[tier] = sizes
                 if sum(sizes.values()) > KILL_MIB:
@@ -200,3 +259,6 @@ def _sampling(result: Result, members: Sequence[Server], proxies: Sequence[Serve
     finally:
         done.set()
         thread.join()
+    for tier, limit_mib in settings.limits.items():
+        if limit_mib and limit_mib < result.peak_mib(tier):
+            result.violations.append(f"the {tier} has exceeded its limit: {result.peaks[tier]}")

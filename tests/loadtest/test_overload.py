@@ -1,11 +1,14 @@
 """A small form of `make overload`."""
 
+from collections import Counter
+
 import pytest
 
 from kvorum.base.runtime.fd_limits import raise_fd_limit
 from loadtest.harness.launcher import Kind
-from loadtest.overload.loads import ARRIVALS, LOADS, mix
-from loadtest.overload.run import Settings, run_arrivals, run_load
+from loadtest.overload.comparison import find_harm, fits
+from loadtest.overload.loads import ARRIVALS, LOADS, Load, calls, mix
+from loadtest.overload.run import Result, Settings, run_arrivals, run_load
 
 CASES = {"no quorum": (LOADS["no-quorum"], False), "puts": (LOADS["puts"], True), "mix": (mix(2), True)}
 
@@ -31,3 +34,46 @@ def test_proxy_keeps_its_limit_while_lists_arrive_faster_than_it_serves_them(has
     result = run_arrivals(ARRIVALS["list-rate"], Settings(Kind.KVORUM, True, member_mib=512, proxy_mib=256), 2)
     assert result.numbers["completed"] and result.numbers["failed"]
     assert 0 < result.peak_mib("proxy") <= 256 and result.peak_mib("member") <= 512
+
+
+@pytest.mark.full
+@pytest.mark.timed
+def test_ordinary_clients_finish_their_work_through_the_proxy_over_a_long_link(has_go_modules):
+    if not has_go_modules:
+        pytest.skip("the load needs Go and its modules")
+    kinds = [("put", {"watches": 2}), ("list", {"keys": 10}), ("lock", {})]
+    parts = [calls(call, 2, repeats=3, timeout="20s", tracing=True, **flags) for call, flags in kinds]
+    parts += [part._replace(load="python") for part in parts]
+    load = Load("", tuple(parts), leader=2, has_passwords=True, round_trip_s=0.05)
+    result = run_load(load, Settings(Kind.KVORUM, True, member_mib=512, proxy_mib=256))
+    assert (result.errors, result.violations, result.numbers["completed"]) == ({}, [], 36)
+
+
+def run_of(outcome):
+    """A run with this error, or one without errors that took this many seconds."""
+    return Result(errors=Counter([outcome]), seconds=[1]) if isinstance(outcome, str) else Result(seconds=[outcome])
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "harm"),
+    [
+        ([2], [4], []),
+        ([0.1], [1.5], []),
+        ([1, 1], ["rejected", "rejected"], ["rejected"]),
+        ([1, 1, 1], ["rejected", 1, "rejected"], ["rejected"]),
+        ([1, 1, 1], ["rejected", "reset", 1], []),
+        (["timeout at port 1"], ["timeout at port 2"], []),
+        ([1, "timeout"], ["timeout", "timeout"], []),
+        ([2, 3, 2], [5, 5, 5], ["part 1 takes more than twice the time"]),
+    ],
+)
+def test_harm_is_a_difference_in_two_of_three_runs(old, new, harm):
+    runs = map(run_of, new)
+    assert find_harm(lambda number: run_of(old[number]), lambda: next(runs)) == harm
+    assert not list(runs)
+
+
+@pytest.mark.parametrize(("limit_mib", "counts"), [(0, True), (512, False), (1024, True)])
+def test_limit_counts_if_the_baseline_with_its_sockets_needs_at_most_60_percent(limit_mib, counts):
+    baseline = Result(peaks={"member": {"front": 100}, "proxy": {"main": 300, "sockets": 10}})
+    assert fits(baseline, Settings(Kind.KVORUM, True, limit_mib, limit_mib)) == counts

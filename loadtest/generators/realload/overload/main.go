@@ -1,24 +1,28 @@
-// One load that strains a server's memory or exceeds its throughput, or the quiet client beside it.
+// One load of `make overload`, or the quiet client beside it.
 //
 // The program prints a line when it is ready, starts at the first line on standard input, and prints its result as
-// JSON. The quiet client runs until the second line.
+// JSON after the second. Until then its connections stay open, and the quiet client runs.
 package main
 
 import (
 	"bufio"
+	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
 	"flag"
 	"fmt"
 	"log"
+	"net"
 	"os"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	v3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"google.golang.org/grpc"
 )
 
 var (
@@ -36,14 +40,26 @@ var (
 	timeout  = flag.Duration("timeout", 20*time.Second, "deadline of a call")
 	readRate = flag.Float64("read-rate", 0, "bytes per second that a client reads; 0: unlimited")
 	asJSON   = flag.Bool("json", false, "list through the JSON gateway")
-	call     = flag.String("call", "put", "for the load `arrivals`: put, list or lock")
+	call     = flag.String("call", "put", "put, list or lock; for the load `ordinary` also newest, watch or reconnect")
 	rounds   = flag.Int("rounds", 1, "for the load `arrivals`: how often the peak and the overload are measured")
+	user     = flag.String("user", "", "NAME:PASSWORD")
 	stdin    = bufio.NewScanner(os.Stdin)
 )
 
+// The flags of the load `ordinary`.
+var (
+	repeats   = flag.Int("repeats", 1, "calls of each concurrent worker")
+	rate      = flag.Float64("rate", 0, "calls that start per second; 0: unlimited")
+	watches   = flag.Int("watches", 0, "watches of each client on its own keys")
+	writeRate = flag.Float64("write-rate", 0, "bytes per second that a client writes; 0: unlimited")
+	tracing   = flag.Bool("tracing", false, "send a new traceparent header with each call")
+)
+
+var startedAt time.Time
+
 var loads = map[string]func(){
 	"fill": fill, "puts": puts, "quiet": quiet, "arrivals": arrivals,
-	"lists": lists, "delete": deleteWatched, "stalled": stalledWatchers,
+	"lists": lists, "delete": deleteWatched, "stalled": stalledWatchers, "stopped": stoppedWatchers, "ordinary": ordinary,
 }
 
 var result = struct {
@@ -80,13 +96,26 @@ func tlsConfig(client int) *tls.Config {
 	return &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{pair}}
 }
 
-func connect(client int) *v3.Client {
-	return must(v3.New(v3.Config{Endpoints: []string{"https://" + *endpoint}, TLS: tlsConfig(client), Logger: zap.NewNop()}))
+func connect(client int) *v3.Client { return connectWith(client, new(atomic.Pointer[net.Conn])) }
+
+// connectWith keeps the client's newest connection in `current`.
+func connectWith(client int, current *atomic.Pointer[net.Conn]) *v3.Client {
+	config := v3.Config{Endpoints: []string{"https://" + *endpoint}, TLS: tlsConfig(client), Logger: zap.NewNop(), MaxCallSendMsgSize: 64 << 20}
+	config.Username, config.Password, _ = strings.Cut(*user, ":")
+	config.DialOptions = []grpc.DialOption{grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+		conn, err := dial(ctx, "tcp", address)
+		if err == nil {
+			current.Store(&conn)
+		}
+		return conn, err
+	})}
+	return must(v3.New(config))
 }
 
 func awaitStart() {
 	fmt.Println("ready")
 	stdin.Scan()
+	startedAt = time.Now()
 }
 
 func concurrently(number int, work func(int)) {
@@ -104,6 +133,9 @@ func main() {
 		log.Fatal("unknown load ", *load)
 	}
 	run()
+	seconds := time.Since(startedAt).Seconds()
+	stdin.Scan()
 	result.Lock()
+	result.Numbers["seconds"] = seconds
 	fmt.Println(string(must(json.Marshal(&result))))
 }

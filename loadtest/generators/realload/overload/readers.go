@@ -18,12 +18,15 @@ import (
 )
 
 func post(client int, path string, body io.Reader) (*http.Response, error) {
-	transport := &http.Transport{TLSClientConfig: tlsConfig(client), ForceAttemptHTTP2: !*asJSON}
+	transport := &http.Transport{TLSClientConfig: tlsConfig(client), ForceAttemptHTTP2: !*asJSON, DialContext: dial}
 	transport.DisableKeepAlives = true
-	if *load == "stalled" { // they never leave, so a connection that waits for memory would wait for ever
+	if *load == "stalled" || *load == "stopped" { // they never leave, so a connection that waits for memory would wait for ever
 		transport.TLSHandshakeTimeout = *timeout
 	}
 	transport.HTTP2 = &http.HTTP2Config{MaxReceiveBufferPerStream: 256 << 10}
+	if *load == "stopped" { // the window of a gRPC client that has read fast before
+		transport.HTTP2.MaxReceiveBufferPerStream = 3 << 20
+	}
 	request := must(http.NewRequest("POST", "https://"+*endpoint+path, body))
 	if !*asJSON {
 		request.Header = http.Header{"Content-Type": {"application/grpc"}, "Te": {"trailers"}}
@@ -153,6 +156,17 @@ func deleteWatched() {
 		found, err := countFields(readers[client], 11)
 		count(outcome(responses[client], found, err))
 	})
+}
+
+// stoppedWatchers no longer read their sockets, like a suspended process, so that events fill the server's send queues.
+func stoppedWatchers() {
+	for client := range *clients {
+		_, _, err := watch(client, 0)
+		count(err)
+	}
+	stopped.Store(true)
+	awaitStart()
+	time.Sleep(*duration)
 }
 
 // stalledWatchers start at different old revisions, and never read an event.

@@ -1,0 +1,47 @@
+"""Finds the harm that limits and load shedding do, by comparing with the last release that had neither."""
+
+import re
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from loadtest.overload.run import Result, Settings
+
+BASELINE: Final = "746a44b"
+LIMITS_MIB: Final = (0, 512, 1024)
+RUNS: Final = 3
+MAX_FILL: Final = 0.6
+MAX_SLOWDOWN: Final = 2
+MIN_SECONDS: Final = 1.0
+"""Shorter times count as this, because scheduling alone can double them."""
+
+
+def fits(baseline: Result, settings: Settings) -> bool:
+    return all(not limit or baseline.peak_mib(tier) <= MAX_FILL * limit for tier, limit in settings.limits.items())
+
+
+def find_harm(baseline: Callable[[int], Result], run: Callable[[], Result]) -> list[str]:
+    """The differences that two of three runs have. `baseline` returns its run with that number."""
+    pairs: list[tuple[Result, Result]] = []
+    for number in range(RUNS):
+        pairs.append((baseline(number), run()))
+        differences = _differences(pairs)
+        if (harm := [text for text, runs in differences.items() if runs > 1]) or not differences:
+            return sorted(harm)
+    return []
+
+
+def _differences(pairs: Sequence[tuple[Result, Result]]) -> Counter[str]:
+    known = {text for old, _ in pairs for text in _error_kinds(old)}
+    found = Counter[str]()
+    for old, new in pairs:
+        found.update(_error_kinds(new) - known)
+        for number, (old_s, new_s) in enumerate(zip(old.seconds, new.seconds, strict=True), 1):
+            if new_s > MAX_SLOWDOWN * max(old_s, MIN_SECONDS):
+                found[f"part {number} takes more than twice the time"] += 1
+    return found
+
+
+def _error_kinds(result: Result) -> set[str]:
+    """Ports, IDs and sizes differ between runs."""
+    return {re.sub(r"\w*\d\w*", "N", text) for text in (*result.errors, *result.violations)}
