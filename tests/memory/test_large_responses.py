@@ -30,7 +30,7 @@ pytestmark = pytest.mark.live
 
 ALL = {"key": b"k", "range_end": b"l"}
 DATA = {b"k%04d" % number: random.Random(number).randbytes(50_000 if number % 2 else 70) for number in range(400)}
-"""10 MB: the shares for lists and events have 4 MiB, and that for a whole response 8 MiB."""
+"""10 MB: the shares for lists and events have 4 MiB. That for a whole response has 20 MiB, and 8 in a proxy."""
 
 
 @pytest.fixture(scope="module")
@@ -117,7 +117,8 @@ def test_watcher_of_a_quiet_range_gets_a_large_revision_that_follows_a_compactio
 
 
 def test_sorted_list_fails_with_the_limit_and_the_remedy(api):
-    code, text = api.status(RangeRequest(**ALL, sort_target=RangeRequest.VALUE, sort_order=RangeRequest.DESCEND))
+    listing = {"request_range": {**ALL, "sort_target": "VALUE", "sort_order": "DESCEND"}}
+    code, text = api.status(TxnRequest(success=[listing] * 3))
     assert code == Code.OUT_OF_RANGE and "--memory-limit" in text and "read fewer keys" in text
 
 

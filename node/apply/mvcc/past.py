@@ -70,7 +70,7 @@ class PastScan:
         """With `changes`, it also sees that many of the next revision's changes."""
         stop = VERSIONS_END if end is None else versions_lower_bound(end)
         first = versions_lower_bound(start)
-        self._versions: Iterator[tuple[bytes, bytes]] = database.scan(first, stop) if first < stop else iter(())
+        self._versions: Iterator[tuple[bytes, bytes]] = self._scan(database, first, stop) if first < stop else iter(())
         self._revision_bound = encode_revision_mark(revision + 1, changes)  # the visible versions sort below it
         self._key = b""
         self._visible_row: bytes | None = None
@@ -78,6 +78,9 @@ class PastScan:
         self.rows: list[bytes] = []
         self.sizes = array("I")
         """Of their KeyValues; an estimate for rows from before format 3."""
+
+    def _scan(self, database: Database, first: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return database.scan(first, stop)
 
     def advance(self, count: int) -> bool:
         """Read up to `count` versions; True when `rows` is complete."""
@@ -107,6 +110,25 @@ class PastScan:
             self.sizes.append(int.from_bytes(visible_size) or _UNKNOWN_SIZE)
             self._visible_row = None
         return True
+
+
+class ReversePastScan(PastScan):
+    """In descending key order, in which the first version of a key below the bound is the visible one."""
+
+    __slots__ = ()
+
+    def _scan(self, database: Database, first: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return database.scan_reverse(first, stop)
+
+    def advance(self, count: int) -> bool:
+        versions = list(islice(self._versions, count))
+        for row, value in versions:
+            if row[:-MARK_BYTES] != self._key and row[-MARK_BYTES:] < self._revision_bound:
+                self._key = row[:-MARK_BYTES]
+                if value != TOMBSTONE:
+                    self.rows.append(HISTORY + row[-MARK_BYTES:])
+                    self.sizes.append(int.from_bytes(value) or _UNKNOWN_SIZE)
+        return len(versions) < count
 
 
 class PastVersions:

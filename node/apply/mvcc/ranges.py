@@ -3,12 +3,10 @@
 The order is etcd's (R12): read, filter, sort, apply the limit, strip the values.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
-from heapq import merge
 from itertools import chain, islice
-from operator import attrgetter, itemgetter
-from typing import Any, Final
+from typing import Final
 
 from kvorum import errors
 from kvorum.base.runtime.memory import shares
@@ -18,6 +16,7 @@ from kvorum.node.apply.mvcc.message import strip_value
 from kvorum.node.apply.mvcc.past import PastRange, PastVersions, Pinned
 from kvorum.node.apply.mvcc.pointers import has_pointer, kv_size, load_all, metadata
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
+from kvorum.node.apply.mvcc.sorting import Sorter
 from kvorum.node.apply.mvcc.spans import Pieces, RowSource, Span, repeated_field_bytes
 from kvorum.node.apply.mvcc.state import MvccState, Pin, key_interval
 from kvorum.node.check import has_filters
@@ -35,20 +34,9 @@ _PIECE_BYTES: Final = 256 << 10  # also the slice of a large read
 # Up to this many rows use cached point lookups; above it one scan is cheaper (5 us, then 0.2 us per row).
 _MAX_POINT_LOOKUPS: Final = 2
 
-_MAX_BEST_ROWS: Final = 500
-"""A sort with such a limit retains only the best rows so far."""
-
 _KV_FIELD: Final = [b"\x12" + size for size in VARINT]
 
 ALL_ROWS: Final = 1 << 62
-
-SORT_KEYS: Final[dict[int, Callable[[KeyValue], Any]]] = {
-    RangeRequest.SortTarget.KEY: attrgetter("key"),
-    RangeRequest.SortTarget.VERSION: attrgetter("version"),
-    RangeRequest.SortTarget.CREATE: attrgetter("create_revision"),
-    RangeRequest.SortTarget.MOD: attrgetter("mod_revision"),
-    RangeRequest.SortTarget.VALUE: attrgetter("value"),
-}
 
 
 def check_revision(mvcc: MvccState, revision: int) -> None:
@@ -77,8 +65,10 @@ class RangeRead(SlicedRead):
         "_chunk_rows",
         "_count",
         "_has_filters",
+        "_has_more",
         "_header",
         "_is_from_history",
+        "_is_sorted",
         "_joined",
         "_keep_lease",
         "_keys_only",
@@ -98,10 +88,8 @@ class RangeRead(SlicedRead):
         "_read_rows",
         "_request",
         "_reverse",
-        "_sort_key",
-        "_sorted",
         "_sorted_bytes",
-        "_sorted_chunks",
+        "_sorter",
         "_source",
         "_span_bytes",
         "_unjoined_bytes",
@@ -139,15 +127,15 @@ class RangeRead(SlicedRead):
         self._source: Iterator[bytes] = iter(())
         self._view: HistoryView | None = None  # set while the source may yield pointers
         # Key order, either way, needs no sort; the other targets do, ascending when no order is given (R13, R14).
-        self._sort_key = None if sort_target == _KEY else SORT_KEYS[sort_target]
-        self._reverse = request.sort_order == _DESCEND
-        self._sorted_chunks: list[list[tuple[Any, bytes]]] = []
-        self._sorted: Iterator[tuple[Any, bytes]] | None = None
+        self._is_sorted = sort_target != _KEY
+        self._reverse = request.sort_order == _DESCEND and not self._is_sorted
+        self._sorter = Sorter(request, self._limit, HistoryView(mvcc.database)) if self._is_sorted else None
+        self._has_more: bool | None = None  # set at the end of a sort
         # Rows to read. A filter or a sort needs all of them. But with a sort target and no order, etcd reads only the
         # first limit + 1 in key order and sorts those (R14).
         self._read_limit = ALL_ROWS
         if not self._has_filters:
-            if self._sort_key is None:
+            if not self._is_sorted:
                 self._read_limit = self._limit
             elif request.sort_order == _NONE:
                 self._read_limit = self._limit + 1
@@ -166,7 +154,7 @@ class RangeRead(SlicedRead):
         self.rows = rows = 0 if self._request.count_only else min(self._count, self._read_limit)
         if rows == 0:
             return
-        reverse = self._reverse and self._sort_key is None
+        reverse = self._reverse
         first, last = (last - rows, last) if reverse else (first, first + rows)
         if rows <= _MAX_POINT_LOOKUPS:
             found = [entry[0] for key in current.index[first:last] if (entry := current.get(key)) is not None]
@@ -207,18 +195,22 @@ class RangeRead(SlicedRead):
         self._count, self._is_from_history = past.count(), past.uses_scan
         self.rows = 0 if self._request.count_only else min(self._count, self._read_limit)
         if self.rows:
-            stored = past.stored_rows(self.rows, reverse=self._reverse and self._sort_key is None)
+            stored = past.stored_rows(self.rows, reverse=self._reverse)
             self._set_source(stored)
 
     @property
     def expected_bytes(self) -> int:
-        """See SlicedRead: the size of the reply, but a sort holds all that it reads."""
-        if self._past is not None or self._sort_key is not None:
+        """See SlicedRead: the size of the reply, but all that a sort reads."""
+        if self._past is not None or self._is_sorted:
             return self.scanned_bytes
         if not self._read_rows:
             return self._pointed_bytes
         rows = min(self._limit, self._output_rows * self.rows // self._read_rows)
         return self._output_bytes * rows // (self._output_rows or 1)
+
+    @property
+    def whole_bytes(self) -> int:
+        return self._sorter.size_bytes if self._sorter else self._output_bytes * self._is_sorted
 
     @property
     def is_known_large(self) -> bool:
@@ -229,11 +221,13 @@ class RangeRead(SlicedRead):
         """An estimate of all that is read. A scan of the history counts as large: its size is known only at its end."""
         if self._past is not None:
             return ALL_ROWS
+        if self._sorted_bytes:
+            return self._sorted_bytes
         return self._read_bytes * self.rows // self._read_rows if self._read_rows else self._pointed_bytes
 
     def hold_at_most(self, size_bytes: int) -> None:
-        """See SlicedRead. Only a range in ascending key order can become a span."""
-        if self._sort_key is not None or self._reverse:
+        """See SlicedRead. Only a range in key order can become a span."""
+        if self._is_sorted:
             self._max_held_bytes = shares.whole_response
             return
         self._max_held_bytes = size_bytes
@@ -244,7 +238,7 @@ class RangeRead(SlicedRead):
 
     def _drop_rows(self) -> None:
         """Discards the output so far, and from now on only adds up its size."""
-        if self._sort_key is not None or self._reverse:
+        if self._is_sorted:
             raise ApiError(errors.response_too_large(shares.whole_response))
         if self._pin is None:
             raise ApiError(errors.COMPACTED)
@@ -259,35 +253,41 @@ class RangeRead(SlicedRead):
             self._past = None
             if rows < ALL_ROWS:
                 return None
-        if self._sorted is None:
-            if not self._read_slice(rows):
-                return None
-            if self._sort_key is not None:
-                self._sorted = merge(*self._sorted_chunks, key=itemgetter(0), reverse=self._reverse)
-                if rows < ALL_ROWS:
-                    return None
-        if self._sorted is not None and not self._emit_sorted(rows):
+        if not self._read_slice(rows):
             return None
-        return self._response()
+        if self._sorter is None:
+            return self._response()
+        # The sorted rows are now read like a range that needs no sort.
+        self._source, self._sorter = self._sorter.take(), None
+        self._has_more, self._has_filters = self._has_more_rows(), False
+        self.rows = min(self._matched_rows, self._limit)
+        self._sorted_bytes = self._read_bytes
+        self._matched_rows = self._read_rows = self._read_bytes = 0
+        return self.step_in_pieces(rows) if rows == ALL_ROWS else None
 
     def _read_slice(self, rows: int) -> bool:
         """Reads and filters a slice, then emits it or buffers it for sorting. Returns True when reading is done."""
-        slice_bytes = 0
+        slice_bytes, sorter = 0, self._sorter
         while rows > 0 and (slice_bytes < _PIECE_BYTES or self.scanned_bytes <= LARGE_REPLY_BYTES):
+            if sorter is not None and sorter.must_prune(self._max_held_bytes):
+                rows -= sorter.prune(rows)
+                continue
             kvs: list[bytes] = []
             if not self._chunk_rows:  # a hundred rows can be 150 MiB, so estimate from the first
                 kvs += islice(self._source, 1)
-                self._chunk_rows = _rows_per_chunk(len(kvs[0])) if kvs else _CHUNK_ROWS
+                self._chunk_rows = (
+                    _rows_per_chunk(len(kvs[0]) if sorter is None else kv_size(kvs[0])) if kvs else _CHUNK_ROWS
+                )
             chunk_rows = self._chunk_rows
             if chunk_rows > rows:
                 chunk_rows = rows
             kvs += islice(self._source, chunk_rows - len(kvs))
-            if self._view is not None and self._span_bytes is None and has_pointer(kvs):
+            if self._view is not None and self._span_bytes is None and sorter is None and has_pointer(kvs):
                 if self._load_values(kvs, self._view):
                     continue
                 return False
             rows -= len(kvs)
-            chunk_bytes = sum(map(len, kvs))
+            chunk_bytes = sum(map(kv_size if sorter is not None and has_pointer(kvs) else len, kvs))
             slice_bytes += chunk_bytes
             self._read_bytes += chunk_bytes
             self._read_rows += len(kvs)
@@ -295,20 +295,12 @@ class RangeRead(SlicedRead):
             if self._has_filters:
                 kvs = _apply_filters(self._request, kvs)
             self._matched_rows += len(kvs)
-            if self._sort_key is None:
+            if sorter is None:
                 self._emit(kvs, chunk_bytes)
                 if at_end or self._matched_rows > self._limit:
                     return True
             else:
-                chunk = list(zip(map(self._sort_key, map(KeyValue.FromString, kvs)), kvs, strict=True))
-                if self._sorted_chunks and self._limit <= _MAX_BEST_ROWS:
-                    chunk = self._sorted_chunks.pop() + chunk
-                chunk.sort(key=itemgetter(0), reverse=self._reverse)
-                del chunk[self._limit :]
-                self._sorted_chunks.append(chunk)
-                self._sorted_bytes += sum(map(len, kvs))
-                if self._limit > _MAX_BEST_ROWS and self._sorted_bytes > self._max_held_bytes:
-                    self._drop_rows()
+                sorter.add(kvs)
                 if at_end:
                     return True
             if chunk_bytes > _PIECE_BYTES or chunk_rows < _CHUNK_ROWS:
@@ -328,17 +320,6 @@ class RangeRead(SlicedRead):
                 return False
         self._source, self._view = load_all(self._source, view), None
         return True
-
-    def _emit_sorted(self, rows: int) -> bool:
-        assert self._sorted is not None
-        while rows > 0:
-            count = min(rows, self._chunk_rows, self._limit - self._output_rows)
-            chunk = [kv for _, kv in islice(self._sorted, count)]
-            self._emit(chunk, sum(map(len, chunk)))
-            if len(chunk) < count or self._output_rows == self._limit:
-                return True
-            rows -= count
-        return False
 
     def _emit(self, kvs: list[bytes], size_bytes: int) -> None:
         remaining = self._limit - self._output_rows
@@ -367,9 +348,11 @@ class RangeRead(SlicedRead):
             parts.clear()
             self._unjoined_bytes = 0
 
+    def _has_more_rows(self) -> bool:
+        return (self._matched_rows if self._has_filters else self._count) > self._limit
+
     def _response(self) -> Pieces:
-        matched = self._matched_rows if self._has_filters else self._count
-        if not self._request.count_only and matched > self._limit:
+        if not self._request.count_only and (self._has_more_rows() if self._has_more is None else self._has_more):
             self._parts.append(b"\x18\x01")
         if self._count:
             self._parts.append(b" " + varint(self._count))
@@ -383,7 +366,8 @@ class RangeRead(SlicedRead):
         request = self._request
         start, end = key_interval(request.key, request.range_end)
         point, rows = Pinned(*self._point), self._output_rows
-        return RowSource(self._mvcc, start, end, point, rows, b"\x12", partial(_select, request), self._is_from_history)
+        select = partial(_select, request)
+        return RowSource(self._mvcc, start, end, point, rows, b"\x12", select, self._is_from_history, self._reverse)
 
 
 def _apply_filters(request: RangeRequest, kvs: list[bytes]) -> list[bytes]:

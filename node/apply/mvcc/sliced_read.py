@@ -19,6 +19,11 @@ class SlicedRead(ABC):
         return 0
 
     @property
+    def whole_bytes(self) -> int:
+        """The data that the read holds so far because its reply cannot have spans."""
+        return 0
+
+    @property
     def is_known_large(self) -> bool:
         """Whether the reply exceeds `LARGE_REPLY_BYTES`, if that is known without another slice."""
         return False

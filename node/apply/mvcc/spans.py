@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.message import encode_repeated, key_of
-from kvorum.node.apply.mvcc.past import PastScan, Pinned
+from kvorum.node.apply.mvcc.past import PastScan, Pinned, ReversePastScan
 from kvorum.node.apply.mvcc.pointers import encode_pointer, kv_size, load_all
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES
 from kvorum.node.apply.mvcc.state import MvccState, Pin
@@ -76,17 +76,18 @@ class RowSource:
     select: Callable[[list[bytes]], list[bytes]] = list
     is_from_history: bool = False
     """Whether the rows were sized from history alone, rather than from the table of live keys."""
+    reverse: bool = False
 
     def __call__(self) -> Iterator[bytes]:
-        mvcc, start, missing_rows = self.mvcc, self.start, self.rows
+        mvcc, start, end, missing_rows = self.mvcc, self.start, self.end, self.rows
         while missing_rows:
             is_current = self.point == Pinned(mvcc.revision) and not self.is_from_history
-            stored = self._list_current(start) if is_current else (yield from self._list_past(start))
+            stored = self._list_current(start, end) if is_current else (yield from self._list_past(start, end))
             if not stored:
                 return  # the sender notices that bytes are missing
             for batch in batches_of(stored):
                 kvs = list(load_all(iter(batch), HistoryView(mvcc.database)))
-                start = key_of(kvs[-1]) + b"\0"
+                start, end = (start, key_of(kvs[-1])) if self.reverse else (key_of(kvs[-1]) + b"\0", end)
                 if not (is_current or self.is_from_history):
                     kvs = list(map(self._as_live_row, kvs))
                 kvs = self.select(kvs)[:missing_rows]
@@ -95,19 +96,20 @@ class RowSource:
                 if not missing_rows:
                     return
 
-    def _list_current(self, start: bytes) -> list[bytes]:
-        first, last = self.mvcc.current.index_bounds(start, self.end)
+    def _list_current(self, start: bytes, end: bytes | None) -> list[bytes]:
+        first, last = self.mvcc.current.index_bounds(start, end)
+        first, last = (max(first, last - CHUNK_ROWS), last) if self.reverse else (first, min(last, first + CHUNK_ROWS))
         stored: list[bytes] = []
         size_bytes = 0
-        for row in self.mvcc.current.scan(first, min(last, first + CHUNK_ROWS)):
+        for row in self.mvcc.current.scan(first, last, reverse=self.reverse):
             stored.append(row)
             size_bytes += len(row)
             if size_bytes >= PIECE_BYTES:
                 break
         return stored
 
-    def _list_past(self, start: bytes) -> Generator[bytes, None, list[bytes]]:
-        scan = PastScan(self.mvcc.database, start, self.end, *self.point)
+    def _list_past(self, start: bytes, end: bytes | None) -> Generator[bytes, None, list[bytes]]:
+        scan = (ReversePastScan if self.reverse else PastScan)(self.mvcc.database, start, end, *self.point)
         while not scan.advance(CHUNK_ROWS) and not scan.rows:
             yield b""
         return [encode_pointer(row, size, b"") for row, size in zip(scan.rows, scan.sizes, strict=True)]

@@ -10,7 +10,8 @@ from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.message import HeaderEncoder, encode_repeated, key_of, strip_value
 from kvorum.node.apply.mvcc.past import PastRange
-from kvorum.node.apply.mvcc.ranges import ALL_ROWS, SORT_KEYS, check_revision, key_values
+from kvorum.node.apply.mvcc.ranges import ALL_ROWS, check_revision, key_values
+from kvorum.node.apply.mvcc.sorting import SORT_KEYS
 from kvorum.node.apply.mvcc.state import MvccState, key_interval
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest

@@ -7,6 +7,7 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from kvorum.base.runtime.memory import shares
 from kvorum.errors import NO_KEYSPACE, REQUEST_TOO_MANY_REQUESTS, ApiError, Code, undelivered_response
 from kvorum.node.apply.backlog import DeferredWork, Task
 from kvorum.node.apply.host.host import Job
@@ -102,6 +103,8 @@ class SlicedReads:
         self._unfinished: dict[KeyspaceMachine, deque[tuple[int, int, UnfinishedResponse]]] = {}
         self._defragment_requests: list[tuple[Requester, int]] = []
         self._defragmenting = False
+        self._whole_read: SlicedRead | None = None
+        """The only read that may hold much of the `whole_response` share. Others wait before they do."""
 
     def close(self) -> None:
         """Releases all database views. Pending reads get no response."""
@@ -272,8 +275,12 @@ class SlicedReads:
                     return None
                 rows = SLICE_ROWS
                 yield True
+                while read.whole_bytes > shares.whole_response // 8 and self._whole_read is not read:
+                    self._whole_read = self._whole_read or read
+                    yield self._whole_read is read
                 _check_exists(request)
         finally:
+            self._whole_read = None if self._whole_read is read else self._whole_read
             self.lists.encoding.discard(key)
         if key is not None and Span not in map(type, pieces):
             self.lists.add(request.keyspace, key[1], pieces, revision, self._now())

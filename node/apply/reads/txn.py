@@ -71,6 +71,10 @@ class TxnRead(SlicedRead):
         """As `expected_bytes`, with what the current range reads but does not return."""
         return self._done_bytes + (self._reads[0].scanned_bytes if self._reads else 0)
 
+    @property
+    def whole_bytes(self) -> int:
+        return max(0, -(self._free_bytes or 0)) + (self._reads[0].whole_bytes if self._reads else 0)
+
     def hold_at_most(self, size_bytes: int) -> None:
         self._free_bytes = size_bytes
         for reads in (self._reads, *self._branches.values()):

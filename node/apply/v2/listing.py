@@ -52,6 +52,8 @@ class Listing(SlicedRead):
     def expected_bytes(self) -> int:
         return self._size_bytes
 
+    whole_bytes = expected_bytes
+
     def step_in_pieces(self, rows: int) -> list[bytes] | None:
         parts: list[bytes] = []
         count, limit_bytes = 1 + rows // ROWS_PER_NODE, self._size_bytes + SLICE_BYTES
@@ -60,7 +62,8 @@ class Listing(SlicedRead):
             self._size_bytes += len(part)
             if self._size_bytes >= limit_bytes:
                 break
-        if self._size_bytes > (max_bytes := min(MAX_BYTES, shares.whole_response)):
+        # The front copies a listing, so it takes three times its size, where a sorted range takes twice.
+        if self._size_bytes > (max_bytes := min(MAX_BYTES, shares.whole_response * 2 // 3)):
             remedy = V2_LISTING_ADVICE if max_bytes == MAX_BYTES else f"{V2_LISTING_ADVICE}, or raise --memory-limit"
             text = f"the listing exceeds {max_bytes} bytes: {remedy}"
             raise ApiError(Status(Code.RESOURCE_EXHAUSTED, text))

@@ -13,7 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from kvorum import errors
 from kvorum.base.runtime.memory import shares
 from kvorum.errors import Status
-from kvorum.node.apply.mvcc import compaction, engine, migration, past
+from kvorum.node.apply.mvcc import compaction, engine, migration, past, sorting
 from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.pb.rpc_pb2 import (
     DeleteRangeRequest,
@@ -54,6 +54,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.limits.setattr(past, "DELTA_BUDGET_ROWS", back_rows)
         self.limits.setattr(shares, "changed_keys", delta_bytes)
         self.limits.setattr(compaction, "SCAN_FACTOR", scan_factor)
+        self.limits.setattr(sorting, "MAX_SINGLE_RUN_ROWS", 1)
         self.limits.setattr(engine, "LARGE_VALUE_BYTES", 11)
         self.limits.setattr(migration, "SLICE_BYTES", 1)
         self.directory = Path(tempfile.mkdtemp(prefix="kvorum-mvcc-"))

@@ -11,6 +11,7 @@ from kvorum import errors
 from kvorum.base.runtime.memory import shares
 from kvorum.errors import Code, Status
 from kvorum.node.apply.backlog import MAX_TASKS
+from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.outbox import Outbox
 from kvorum.node.apply.reads.pieces import COMPACTION_STALL_S
 from kvorum.node.apply.reads.sliced import LARGE_REPLY_BYTES, STREAM_VIEW_S
@@ -181,6 +182,19 @@ def test_large_reply_is_sent_in_pieces_interleaved_with_small_replies(under_test
     while under_test.run_once():
         pass
     assert under_test.long_reads == 0
+
+
+def test_large_sorted_ranges_are_built_one_at_a_time(under_test: ReadsUnderTest, monkeypatch) -> None:
+    monkeypatch.setattr(shares, "whole_response", 4 << 20)
+    under_test.fill(4000, size=900)
+    reads, begin = [], Store.begin_range
+    monkeypatch.setattr(Store, "begin_range", lambda *args: reads.append(begin(*args)) or reads[-1])
+    requests = [RangeRequest(key=b"k", range_end=b"l", sort_target=target) for target in ("MOD", "CREATE", "VERSION")]
+    under_test.reads.on_frame(reads_frame(*[(Op.RANGE, request.SerializeToString()) for request in requests]))
+    under_test.clock.step_s = 0.001
+    while under_test.run_once(0.001):
+        assert sum(read._sorter is not None and read.whole_bytes > 2 << 20 for read in reads) <= 1
+    assert sum(read._output_rows for read in reads) == 3 * 4000
 
 
 def test_large_reply_pieces_use_separate_flow_control_credit(under_test: ReadsUnderTest) -> None:
