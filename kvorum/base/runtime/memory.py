@@ -56,7 +56,7 @@ def _client_shares(process: str) -> tuple[Share, ...]:
 
 
 MEMBER: Final = Table(
-    {"supervisor": 20, "front": 28, "raft": 64, "apply": 32, "watch": 10},
+    {"supervisor": 20, "front": 28, "raft": 64, "apply": 40, "watch": 10},
     (
         *_client_shares("front"),
         Share("log_cache", ("raft",), 4, 64),
@@ -64,7 +64,8 @@ MEMBER: Final = Table(
         Share("block_cache", ("apply",), 4, 32),
         Share("row_cache", ("apply", "apply"), 2, 32),
         Share("lists", ("apply", "apply"), 4, 32),
-        Share("whole_response", ("apply",), 8, 256, 1 / 8),
+        # No memory is set aside for it, which would shrink all other shares for a read that is rare and brief.
+        Share("whole_response", (), 20, 1024, 1 / 4),
         Share("changed_keys", ("apply",), 4, 64),
         Share("parked", ("apply",), 8, 128),
         Share("tokens", ("apply",), 4, 200, 1 / 16),
