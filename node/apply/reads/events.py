@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
-from functools import partial
-from itertools import islice, zip_longest
-from typing import Final
+from collections import Counter, deque
+from collections.abc import Hashable, Iterator
+from itertools import islice
+from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from kvorum import errors
+from kvorum.base.runtime.memory import shares
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc import rows as row_keys
-from kvorum.node.apply.mvcc.database import HistoryView
+from kvorum.node.apply.mvcc.database import Database, HistoryView
 from kvorum.node.apply.mvcc.history import load_previous
-from kvorum.node.apply.mvcc.message import encode_deleted_key_value, key_of
+from kvorum.node.apply.mvcc.message import key_of
 from kvorum.node.apply.mvcc.past import PastVersions
 from kvorum.node.apply.mvcc.pointers import kv_size
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
@@ -23,193 +24,239 @@ from kvorum.node.apply.mvcc.state import MvccState, key_interval
 from kvorum.node.links.events import Change, encode_event_field
 from kvorum.node.links.requests import REVISION_EVENTS
 from kvorum.node.links.watches import NODELETE, NOPUT, PREV
+from kvorum.pb.varint import varint
 
-MAX_VERSIONS: Final = 20_000
+MAX_VERSIONS: Final = 2000
 """A range with at most this many stored versions is searched instead of the revision, which may have millions."""
-
 
 RECENT_BYTES: Final = 2 << 20
 """Encoded events are retained for the watchers that are up to this far behind another, twice their credit window."""
 
 _ENTRY_BYTES: Final = 300
+_TOMBSTONE_BYTES: Final = row_keys.TOMBSTONE_ROW_BYTES
+
+
+class _Chunk(NamedTuple):
+    """The events of the history rows [start, end)."""
+
+    start: bytes
+    end: bytes
+    min_key: bytes
+    max_key: bytes
+    size_bytes: int
+    data: bytes | None
+    """The encoded events, unless they are read again for each watcher."""
 
 
 class _Events:
-    """The events that one request selects. They never change, so the watchers of a range share this object."""
+    """The events of a revision for one set of flags. They never change, so all watchers share their sizes, and a
+    further one costs only the chunks at the bounds of its range.
 
-    def __init__(self, mvcc: MvccState, body: bytes) -> None:
-        self._revision, flags, key_bytes = REVISION_EVENTS.unpack_from(body)
-        key_end = REVISION_EVENTS.size + key_bytes
-        self._start, self._end = key_interval(body[REVISION_EVENTS.size : key_end], body[key_end:])
-        if self._revision < mvcc.oldest_revision:
-            raise ApiError(errors.COMPACTED)
-        self._database = mvcc.database
+    `found` restricts them to these history rows.
+    """
+
+    def __init__(self, mvcc: MvccState, revision: int, flags: int, found: list[bytes] | None) -> None:
+        self._database, self._revision, self._found = mvcc.database, revision, found
         self._skips = (flags & NOPUT, flags & NODELETE)
-        self._has_prev = bool(flags & PREV) and self._revision > mvcc.oldest_revision  # WE10
-        self.pin = mvcc.pin(max(self._revision - 1, mvcc.oldest_revision))
-        self._found: list[bytes] | None = None
-        """The history rows of the events, if the range was searched."""
-        self.first_position = row_keys.history_lower_bound(self._revision)
-        self.size_bytes: int | None = None
-        """Set once a read has sized them."""
+        self._has_prev = bool(flags & PREV) and revision > mvcc.oldest_revision  # WE10
+        self.pin = mvcc.pin(max(revision - 1, mvcc.oldest_revision))
+        self._position, self._end = map(row_keys.history_lower_bound, (revision, revision + 1))
+        self._max_rows = CHUNK_ROWS
+        self.chunks: list[_Chunk] = []
+        """Those that are sized so far."""
+        self.held_bytes = 0
         self.identity = object()
         """Stands for this object where a reference to it would keep its pin."""
 
-    def search_range(self) -> Iterator[None]:
-        stop = row_keys.VERSIONS_END if self._end is None else row_keys.versions_lower_bound(self._end)
-        versions = self._database.scan(row_keys.versions_lower_bound(self._start), stop)
-        main, found = self._revision.to_bytes(8), []
-        for _ in range(0, MAX_VERSIONS, CHUNK_ROWS):
-            chunk = list(islice(versions, CHUNK_ROWS))
-            for row, value in chunk:
-                if (mark := row[-row_keys.MARK_BYTES :]).startswith(main):
-                    found.append(row_keys.HISTORY + mark + (value if value == row_keys.TOMBSTONE else b""))
-            if len(chunk) < CHUNK_ROWS:
-                self._found = sorted(found)
-                return
-            yield
+    @property
+    def is_sized(self) -> bool:
+        return self._position == self._end
 
-    def chunks(self, position: bytes | None) -> Iterator[tuple[list[Change], bytes | None]]:
-        """Yields the changes from a history row on, each chunk with the position of the next, if there may be one.
+    def size_next_chunk(self, *, may_hold: bool) -> None:
+        """Holding the chunk's data saves a second pass over the revision."""
+        changes, end, is_cut = self.read(self._position, self._end, self._max_rows)
+        # The rows after a cut are read again, so chunks with large previous values must not list many.
+        self._max_rows = min(CHUNK_ROWS, 2 * (len(changes) if is_cut else self._max_rows))
+        if keys := [change[1] for change in changes]:
+            data = self.encode(changes) if may_hold else None
+            size_bytes = len(data) if data else _encoded_bytes(changes)
+            self.chunks.append(_Chunk(self._position, end, min(keys), max(keys), size_bytes, data))
+            self.held_bytes += len(data or b"")
+        self._position = end
 
-        The previous values may be pointers. No view of the database outlasts a step.
-        """
-        max_rows = CHUNK_ROWS
-        while position is not None:
-            changes, position, is_cut = self._read_chunk(position, max_rows)
-            # The rows after a cut are read again, so chunks with large previous values must not list many.
-            max_rows = min(CHUNK_ROWS, 2 * (len(changes) if is_cut else max_rows))
-            yield changes, position
+    def read(self, start: bytes, end: bytes, max_rows: int) -> tuple[list[Change], bytes, bool]:
+        """The first changes of these history rows, the position after them, and whether the size of their previous
+        values has cut them short. Those may be pointers. No view of the database outlasts the call."""
+        selected, end = self._select(start, end, max_rows)
+        deleted = b"\x18" + varint(self._revision)  # the mod_revision that a tombstone lacks (WE8)
+        changes: list[Change] = [
+            (True, key_of(kv), kv + deleted, None) if len(row) == _TOMBSTONE_BYTES else (False, key_of(kv), kv, None)
+            for row, kv in selected
+        ]
+        if self._has_prev:
+            size_bytes, keys = 0, [change[1] for change in changes]
+            for index, before in enumerate(PastVersions(self._database, self._revision - 1).stored_many(keys)):
+                if size_bytes >= PIECE_BYTES:
+                    return changes[:index], selected[index][0], True
+                is_delete, key, kv, _ = changes[index]
+                changes[index] = is_delete, key, kv, before
+                size_bytes += len(kv) + (kv_size(before) if before else 0)
+        return changes, end, False
 
-    def _rows_from(self, position: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def _select(self, start: bytes, end: bytes, max_rows: int) -> tuple[list[tuple[bytes, bytes]], bytes]:
+        """The history row and KeyValue of the first events, and the position after them."""
         if self._found is None:
-            return self._database.scan(position, row_keys.history_lower_bound(self._revision + 1))
-        rows = islice(self._found, bisect_left(self._found, position), None)
-        return ((row, kv) for row in rows if (kv := self._database.get(row)))
+            stored = self._database.scan(start, end)
+        else:
+            found = self._found[bisect_left(self._found, start) : bisect_left(self._found, end)]
+            stored = ((row, kv) for row in found if (kv := self._database.get(row)))
+        rows, size_bytes, skips = [], 0, self._skips
+        for item in islice(stored, max_rows):
+            rows.append(item)
+            if (size_bytes := size_bytes + len(item[1])) >= PIECE_BYTES:
+                break
+        if len(rows) == max_rows or size_bytes >= PIECE_BYTES:
+            end = rows[-1][0] + b"\0"
+        return [item for item in rows if item[1] and not skips[len(item[0]) == _TOMBSTONE_BYTES]], end
 
-    def _read_chunk(self, position: bytes, max_rows: int) -> tuple[list[Change], bytes | None, bool]:
-        """The last result is whether the size of the previous values has cut the chunk short."""
-        selected, following = self._select(position, max_rows)
-        keys = [key for _, key, _ in selected]
-        previous = PastVersions(self._database, self._revision - 1).stored_many(keys) if self._has_prev else ()
-        changes: list[Change] = []
-        size_bytes, revision = 0, self._revision
-        for (row, key, kv), before in zip_longest(selected, previous):
-            if size_bytes >= PIECE_BYTES:
-                return changes, row, True
-            is_delete = len(row) == row_keys.TOMBSTONE_ROW_BYTES
-            changes.append((is_delete, key, encode_deleted_key_value(key, revision) if is_delete else kv, before))
-            size_bytes += len(kv) + (kv_size(before) if before else 0)
-        return changes, following, False
-
-    def _select(self, position: bytes, max_rows: int) -> tuple[list[tuple[bytes, bytes, bytes]], bytes | None]:
-        """The history row, key and KeyValue of the next events, and the position after them."""
-        start, end, skips = self._start, self._end, self._skips
-        selected, size_bytes = [], 0
-        for count, (row, kv) in enumerate(self._rows_from(position), 1):
-            key, is_delete = key_of(kv), len(row) == row_keys.TOMBSTONE_ROW_BYTES
-            size_bytes += len(kv)
-            if key and start <= key and (end is None or key < end) and not skips[is_delete]:
-                selected.append((row, key, kv))
-            if count == max_rows or size_bytes >= PIECE_BYTES:
-                return selected, row + b"\0"
-        return selected, None
+    def changes_of(self, chunk: _Chunk) -> list[Change]:
+        changes, position = [], chunk.start
+        while position < chunk.end:
+            more, position, _ = self.read(position, chunk.end, CHUNK_ROWS)
+            changes += more
+        return changes
 
     def encode(self, changes: list[Change]) -> bytes:
-        for _ in load_previous([(self._revision, changes)], HistoryView(self._database)):
-            pass
+        if self._has_prev:
+            deque(load_previous([(self._revision, changes)], HistoryView(self._database)), maxlen=0)
         return b"".join([encode_event_field(change, True) for change in changes])
 
 
 def _encoded_bytes(changes: list[Change]) -> int:
-    return repeated_field_bytes(
-        [
-            2 * is_delete + repeated_field_bytes([len(kv), kv_size(before)] if before else [len(kv)])
-            for is_delete, _, kv, before in changes
-        ]
+    """Most events of a large revision have one of a few sizes."""
+    shapes = Counter([(is_delete, len(kv), kv_size(before) if before else 0) for is_delete, _, kv, before in changes])
+    return sum(
+        count * repeated_field_bytes([2 * is_delete + repeated_field_bytes([size, before] if before else [size])])
+        for (is_delete, size, before), count in shapes.items()
     )
 
 
 class SharedEvents:
-    """Lets the watchers that read the same events at about the same time size and encode them once."""
+    """Lets the watchers that read the same revision at about the same time size and encode its events once."""
 
     def __init__(self) -> None:
-        self._in_use: WeakValueDictionary[tuple[MvccState, bytes], _Events] = WeakValueDictionary()
-        self._recent: dict[tuple[object, bytes], tuple[bytes, bytes | None]] = {}
-        """By events and position: an encoded chunk, and the position of the next. The oldest is first."""
+        self._in_use: WeakValueDictionary[Hashable, _Events] = WeakValueDictionary()
+        self._recent: dict[tuple[object, bytes], bytes] = {}
+        """The encoded chunks by events and position. The oldest is first."""
         self._recent_bytes = 0
 
-    def open(self, mvcc: MvccState, body: bytes) -> _Events:
-        """Raises Compacted."""
-        return self._in_use.get((mvcc, body)) or self._in_use.setdefault((mvcc, body), _Events(mvcc, body))
+    def open(self, mvcc: MvccState, revision: int, flags: int, found: list[bytes] | None) -> _Events:
+        key = mvcc, revision, flags & (NOPUT | NODELETE | PREV), None if found is None else b"".join(found)
+        return self._in_use.get(key) or self._in_use.setdefault(key, _Events(mvcc, revision, flags, found))
 
-    def read(self, events: _Events) -> Iterator[bytes]:
-        position: bytes | None = events.first_position
-        chunks = None
-        while position is not None:
-            data, following = self._take_recent(events, position)
-            if following != position:
-                chunks = None
-            else:
-                chunks = chunks or events.chunks(position)
-                changes, following = next(chunks)
-                data = events.encode(changes)
-                self._retain((events.identity, position), data, following)
-            position = following
-            yield data
+    @property
+    def held_bytes(self) -> int:
+        return sum(events.held_bytes for events in self._in_use.values())
 
-    def _take_recent(self, events: _Events, position: bytes | None) -> tuple[bytes, bytes | None]:
-        """Joins several chunks, so that a watcher that is behind catches up with the one that encodes them."""
-        parts: list[bytes] = []
-        size_bytes = 0
-        while position and size_bytes < PIECE_BYTES and (chunk := self._recent.get((events.identity, position))):
-            data, position = chunk
-            parts.append(data)
-            size_bytes += len(data) + _ENTRY_BYTES
-        return b"".join(parts), position
-
-    def _retain(self, key: tuple[object, bytes], data: bytes, following: bytes | None) -> None:
-        self._recent[key] = data, following
+    def encode(self, events: _Events, chunk: _Chunk) -> tuple[bytes, bool]:
+        """Also returns whether the chunk was retained."""
+        if (data := chunk.data or self._recent.get((events.identity, chunk.start))) is not None:
+            return data, True
+        data = self._recent[events.identity, chunk.start] = events.encode(events.changes_of(chunk))
         self._recent_bytes += len(data) + _ENTRY_BYTES
         while self._recent_bytes > RECENT_BYTES:
-            self._recent_bytes -= len(self._recent.pop(next(iter(self._recent)))[0]) + _ENTRY_BYTES
+            self._recent_bytes -= len(self._recent.pop(next(iter(self._recent)))) + _ENTRY_BYTES
+        return data, False
+
+
+class _Selection:
+    """The events of one watch: the chunks that overlap its range, of which only the outermost usually need a filter."""
+
+    def __init__(self, shared: SharedEvents, events: _Events, start: bytes, end: bytes | None) -> None:
+        self._shared, self.events, self._start, self._end = shared, events, start, end
+        self._chunks: list[_Chunk] = []
+        self._next = self.size_bytes = 0
+
+    def advance(self) -> bool:
+        """Sizes a slice. Returns True when `size_bytes` is complete."""
+        chunks = self.events.chunks
+        if self._next == len(chunks):
+            if self.events.is_sized:
+                return True
+            self.events.size_next_chunk(may_hold=self._shared.held_bytes < shares.events)
+        for chunk in chunks[self._next : self._next + CHUNK_ROWS]:
+            self._next += 1
+            if chunk.max_key >= self._start and (self._end is None or chunk.min_key < self._end):
+                self._chunks.append(chunk)
+                if not self._covers(chunk):
+                    self.size_bytes += _encoded_bytes(self._filter(chunk))
+                    break
+                self.size_bytes += chunk.size_bytes
+        return False
+
+    def read(self) -> Iterator[bytes]:
+        """Joins retained chunks, so that a watcher that is behind catches up with the one that encodes them."""
+        piece = bytearray()
+        for chunk in self._chunks:
+            if self._covers(chunk):
+                data, is_retained = self._shared.encode(self.events, chunk)
+            else:
+                data, is_retained = self.events.encode(self._filter(chunk)), False
+            piece += data
+            if not is_retained or len(piece) >= PIECE_BYTES or chunk is self._chunks[-1]:
+                yield bytes(piece)
+                piece.clear()
+
+    def _covers(self, chunk: _Chunk) -> bool:
+        return self._start <= chunk.min_key and (self._end is None or chunk.max_key < self._end)
+
+    def _filter(self, chunk: _Chunk) -> list[Change]:
+        start, end, changes = self._start, self._end, self.events.changes_of(chunk)
+        return [change for change in changes if start <= change[1] and (end is None or change[1] < end)]
+
+
+def _search(database: Database, revision: int, start: bytes, end: bytes | None) -> list[bytes] | None:
+    """The revision's history rows in a range, or None if that has too many versions. It takes about a millisecond."""
+    stop = row_keys.VERSIONS_END if end is None else row_keys.versions_lower_bound(end)
+    versions = list(islice(database.scan(row_keys.versions_lower_bound(start), stop), MAX_VERSIONS))
+    if len(versions) == MAX_VERSIONS:
+        return None
+    return sorted(
+        row_keys.HISTORY + mark + (value if value == row_keys.TOMBSTONE else b"")
+        for row, value in versions
+        if (mark := row[-row_keys.MARK_BYTES :]).startswith(revision.to_bytes(8))
+    )
 
 
 class EventsRead(SlicedRead):
     """Raises Compacted."""
 
     def __init__(self, shared: SharedEvents, mvcc: MvccState, body: bytes, header: bytes) -> None:
-        self._shared = shared
-        self._events = events = shared.open(mvcc, body)
-        self._header = header
-        self._search: Iterator[None] | None = events.search_range()
-        self._chunks = events.chunks(events.first_position)
-        self._pieces: list[bytes] = []
-        self._size_bytes = 0
+        revision, flags, key_bytes = REVISION_EVENTS.unpack_from(body)
+        key_end = REVISION_EVENTS.size + key_bytes
+        start, end = key_interval(body[REVISION_EVENTS.size : key_end], body[key_end:])
+        if revision < mvcc.oldest_revision:
+            raise ApiError(errors.COMPACTED)
+        events = shared.open(mvcc, revision, flags, _search(mvcc.database, revision, start, end))
+        self._selection = _Selection(shared, events, start, end)
+        self._pieces, self._source = [header], self._selection.read()
         self._max_held_bytes = LARGE_REPLY_BYTES
 
     @property
     def expected_bytes(self) -> int:
-        return self._size_bytes
+        return self._selection.size_bytes
 
     def hold_at_most(self, size_bytes: int) -> None:
-        self._max_held_bytes = size_bytes
+        """A large reply is always a span, so that a watcher that has stopped reading costs little."""
+        self._max_held_bytes = min(size_bytes, LARGE_REPLY_BYTES)
 
     def step_in_pieces(self, rows: int) -> Pieces | None:
-        events = self._events
-        if events.size_bytes is not None:
-            return [self._header, Span(events.size_bytes, events.pin, partial(self._shared.read, events))]
-        if self._search is not None:
-            if next(self._search, True):
-                self._search = None
-        elif (chunk := next(self._chunks, None)) is not None:
-            self._size_bytes += _encoded_bytes(chunk[0])
-            if self._size_bytes <= self._max_held_bytes:
-                self._pieces.append(events.encode(chunk[0]))
-            else:
-                self._pieces.clear()
-        elif self._size_bytes <= self._max_held_bytes:
-            return [self._header, *self._pieces]
-        else:
-            events.size_bytes = self._size_bytes
+        selection = self._selection
+        if not selection.advance():
+            return None
+        if selection.size_bytes > self._max_held_bytes:
+            return [*self._pieces, Span(selection.size_bytes, selection.events.pin, selection.read)]
+        if (piece := next(self._source, None)) is None:
+            return self._pieces
+        self._pieces.append(piece)
         return None

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT
 from kvorum.node.apply.mvcc.spans import Span
 from kvorum.node.apply.reads import events
@@ -64,12 +65,14 @@ def test_interleaved_readers_get_the_events_of_the_write(db, monkeypatch, seed):
     ((revision, changes),) = written
     write_history(db, random, keys)
 
+    monkeypatch.setattr(shares, "events", random.choice((0, 10_000, 1 << 20)))
     shared, readers = SharedEvents(), []
     for flags in random.choices((PREV, PREV, PREV, 0, PREV | NOPUT, PREV | NODELETE), k=6):
         key = random.choice((b"k", b"k", b"k\x01"))
-        selected = [change for change in changes if change[1] >= key and not flags & (NOPUT, NODELETE)[change[0]]]
+        end = random.choice((b"l", b"l", b"ka", b"k\x01a"))
+        selected = [c for c in changes if key <= c[1] < end and not flags & (NOPUT, NODELETE)[c[0]]]
         expected = b"".join(encode_event_field(change, bool(flags & PREV)) for change in selected)
-        span = open_span(shared, db, revision, flags, key)
+        span = open_span(shared, db, revision, flags, key, end)
         assert len(span) == len(expected)
         readers.append((span.read(), bytearray(), expected))
     while readers:
@@ -82,15 +85,31 @@ def test_interleaved_readers_get_the_events_of_the_write(db, monkeypatch, seed):
             received += data
 
 
-def test_watchers_that_keep_pace_share_one_read_and_release_its_pin(db, monkeypatch):
+@pytest.mark.parametrize("fits_share", [False, True])
+def test_watchers_that_keep_pace_share_one_read_and_release_its_pin(db, monkeypatch, fits_share):
     db.txn([RequestOp(request_put={"key": b"k%03d" % number, "value": b"v" * 100}) for number in range(500)])
     revision = db.delete(b"k", b"l").header.revision
     positions, select = [], events._Events._select
     monkeypatch.setattr(events._Events, "_select", lambda *args: positions.append(args[1]) or select(*args))
+    monkeypatch.setattr(shares, "events", 1 << 20 if fits_share else 0)
     shared = SharedEvents()
     sources = [open_span(shared, db, revision).read() for _ in range(10)]
     received = [b"".join(pieces) for pieces in zip(*zip_longest(*sources, fillvalue=b""), strict=True)]
     assert len(set(received)) == 1
-    assert len(positions) == 2 * len(set(positions))  # one pass for the size, and one for the data
-    assert not db.store.mvcc.pins
+    # One pass is for the size, and one for the data, which does not have to find the end.
+    assert len(positions) == (len(set(positions)) if fits_share else 2 * len(set(positions)) - 1)
+    assert not db.store.mvcc.pins and not shared.held_bytes
     assert shared._recent_bytes <= events.RECENT_BYTES
+
+
+def test_stopped_watchers_of_other_ranges_do_not_size_the_revision_again(db, monkeypatch):
+    monkeypatch.setattr(events, "MAX_VERSIONS", 10)
+    db.txn([RequestOp(request_put={"key": b"k%03d" % number, "value": b"v"}) for number in range(500)])
+    revision = db.delete(b"k", b"l").header.revision
+    positions, select = [], events._Events._select
+    monkeypatch.setattr(events._Events, "_select", lambda *args: positions.append(args[1]) or select(*args))
+    shared = SharedEvents()
+    stopped = [open_span(shared, db, revision, key=b"k%03d" % number) for number in range(20)]
+    reader = open_span(shared, db, revision)
+    assert len(b"".join(reader.read())) == len(reader) == len(stopped[0])
+    assert len(positions) <= 2 * len(set(positions)) + len(stopped)
