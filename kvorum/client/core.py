@@ -73,6 +73,7 @@ class Core:
 
     @property
     def cleanup(self) -> Cleanup:
+        forks.check()
         return self._cleanup
 
     @property
@@ -83,6 +84,7 @@ class Core:
     @property
     def upstream(self) -> Upstream:
         """The transport, created on first use. Raises Closed, and RuntimeError in another event loop."""
+        forks.check()
         if self._closed:
             raise Closed("the client is closed", Code.CANCELLED)
         loop = asyncio.get_running_loop()
@@ -111,6 +113,7 @@ class Core:
 
     async def close(self) -> None:
         """End all calls and connections. Closing again does nothing."""
+        forks.check()
         if self._closed:
             return
         await self._cleanup.finish()
@@ -142,6 +145,7 @@ class Core:
     async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
         path = method.path
         message = request.SerializeToString()
+        forks.check()
         upstream = self._upstream
         if upstream is None or self._closed or self._loop is not asyncio.get_running_loop():
             upstream = self.upstream

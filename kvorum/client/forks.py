@@ -1,13 +1,16 @@
 """Separates a forked child's client objects from the parent's.
 
-The hook only resets state, because most children never use the client. Objects reconnect at their next use.
+A fork in C, as by uWSGI, runs no Python hook. So objects call `check` before they use their state, and the hook only
+makes that happen earlier. It just resets state, because most children never use the client. Objects reconnect at their
+next use.
 """
 
 import atexit
 import os
 import socket
 import sys
-from typing import Any, Final, Protocol
+import threading
+from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import ref
 
 from kvorum.base.runtime.platforms import after_fork, unix_family
@@ -18,14 +21,33 @@ class Forkable(Protocol):
         """Resets the object in the child. Returns the parent's objects that it has dropped."""
 
 
+class Checked:
+    """Calls `check` at every access to an attribute. Objects on a hot path call it themselves, less often."""
+
+    if not TYPE_CHECKING:  # mypy would accept any attribute
+
+        def __getattribute__(self, name: str) -> Any:
+            check()
+            return object.__getattribute__(self, name)
+
+
 class _Registry:
     """Weak references without callbacks: Python would discard a signal's exception that arrives in one."""
 
     def __init__(self) -> None:
         self._references: dict[object, ref[Forkable | socket.socket]] = {}
         self._prune_at = 0
+        self._pid = os.getpid()
+        self._resetting_pid = 0
+        self._gevent_watcher: Any = None
+        self._locks: dict[int, threading.RLock] = {}
+        """By process, because a child may inherit a lock that is held."""
 
     def add(self, item: Forkable | socket.socket) -> None:
+        self.check()  # first, or the child's own object would be reset
+        if self._gevent_watcher is None and uses_gevent():  # a child's greenlets would read the parent's sockets
+            self._gevent_watcher = sys.modules["gevent"].get_hub().loop.fork(ref=False)
+            self._gevent_watcher.start(self.check)
         references = self._references
         references[object()] = ref(item)
         if len(references) > self._prune_at:
@@ -34,7 +56,18 @@ class _Registry:
                     references.pop(key, None)
             self._prune_at = 2 * len(references) + 64
 
-    def reset_all(self) -> None:
+    def check(self) -> None:
+        if self._pid != (pid := os.getpid()):
+            with self._locks.setdefault(pid, threading.RLock()):  # the child's other threads wait for the reset
+                if pid not in (self._pid, self._resetting_pid):
+                    try:
+                        self._resetting_pid = pid
+                        self._reset_all()
+                        self._pid = pid
+                    finally:
+                        self._resetting_pid = 0
+
+    def _reset_all(self) -> None:
         for item in [reference() for reference in self._references.values()]:
             if isinstance(item, socket.socket) or hasattr(item, "fileno"):  # gevent replaces the class
                 disconnect(item.fileno())  # type: ignore[union-attr]
@@ -43,7 +76,10 @@ class _Registry:
 
 
 _registry: Final = _Registry()
-after_fork(_registry.reset_all)
+
+check: Final = _registry.check
+"""Resets all registered objects, at its first call in a forked child."""
+after_fork(check)
 
 register: Final = _registry.add
 """In each forked child, resets this object or disconnects this socket."""
@@ -76,12 +112,13 @@ _inherited: Final[list[object]] = []
 def _keep_forever(inherited: object) -> None:
     """Collecting the parent's tasks would run their cleanup, and collecting its loop would alter the parent's epoll."""
     if inherited is not None:
-        if not _inherited:
-            atexit.register(_outlive_interpreter)
         _inherited.append(inherited)
 
 
+@atexit.register
 def _outlive_interpreter() -> None:
-    import ctypes
+    check()
+    if _inherited:
+        import ctypes
 
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(_inherited))
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(_inherited))

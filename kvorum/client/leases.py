@@ -57,7 +57,7 @@ async def revoke_before_expiry(core: Core, lease: int, ttl: int) -> None:
         await core.sleep_with_jitter(backoff_s)
 
 
-class AsyncLease:
+class AsyncLease(forks.Checked):
     """A lease that is kept alive in the background. `async with` grants it, and revokes it at the end."""
 
     def __init__(self, core: Core, renewals: LeaseRenewer, ttl: int, id: int = 0) -> None:
@@ -250,7 +250,7 @@ class _Renewal:
         self.timer: asyncio.TimerHandle | None = None
 
 
-class LeaseRenewer:
+class LeaseRenewer(forks.Checked):
     """Renews all leases of a client on one stream, each when a third of its time has passed."""
 
     def __init__(self, core: Core) -> None:

@@ -138,11 +138,13 @@ class AsyncWatchReplies:
     @property
     def has_more(self) -> bool:
         """Whether another message has already arrived."""
+        forks.check()
         call = self._call
         return call is not None and bool(call.pending)
 
     async def open(self) -> None:
         """Wait until the watch is established: no later change will be missed."""
+        forks.check()
         try:
             async with self._core.timeout_after(self._core.timeout_s):
                 if not self.next_revision:
@@ -187,6 +189,7 @@ class AsyncWatchReplies:
 
     async def step(self) -> rpc.WatchResponse | None:
         """The next message, or None for an internal one. It may start with delivered events; see `next_revision`."""
+        forks.check()
         if self._final_error is not None:
             raise self._final_error
         if self._call is None:
@@ -262,6 +265,7 @@ class AsyncWatchReplies:
 
     async def request_progress(self) -> None:
         """Request a progress notification. The server sends it only if the watch has caught up."""
+        forks.check()
         call = self._call
         if call is not None:
             self._pending_progress_requests += 1
@@ -298,6 +302,7 @@ class AsyncWatchReplies:
         return self._final_error
 
     def _cancel_stream(self) -> None:
+        forks.check()
         call, self._call = self._call, None
         self._unbatchable_count = 0
         if call is not None:

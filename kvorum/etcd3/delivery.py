@@ -6,7 +6,6 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from kvorum.base.runtime.platforms import after_fork
 from kvorum.client import forks
 from kvorum.client.blocking.watch import WatchReplies
 from kvorum.client.exceptions import Closed, EtcdError
@@ -49,6 +48,8 @@ class CallbackThread:
         self._replies = replies
         self._callback = callback
         self._on_end = on_end
+        self._local = threading.local()
+        forks.register(self)
 
     def start(self) -> None:
         if forks.uses_gevent():
@@ -56,10 +57,15 @@ class CallbackThread:
 
             gevent.spawn(self._run)  # it continues in a forked child
         else:
-            thread = _threads[self] = threading.Thread(target=self._run, name=self._name, daemon=True)
-            thread.start()
+            _running.add(self)
+            threading.Thread(target=self._run, name=self._name, daemon=True).start()
+
+    def _after_fork(self) -> None:
+        if self in _running and not hasattr(self._local, "is_own_thread"):  # a callback may have forked
+            self.start()
 
     def _run(self) -> None:
+        self._local.is_own_thread = True
         result: object = None
         while not isinstance(result, Exception):
             try:
@@ -72,17 +78,9 @@ class CallbackThread:
                 self._callback(result)
             except Exception:
                 log().exception("a watch's callback has failed")
-        _threads.pop(self, None)
+        _running.discard(self)
         self._on_end()
 
 
-_threads: Final[dict[CallbackThread, threading.Thread]] = {}
-
-
-def _restart_threads() -> None:
-    for delivery, thread in list(_threads.items()):
-        if thread is not threading.current_thread():
-            delivery.start()
-
-
-after_fork(_restart_threads)  # after the hook of `forks`, which is imported first
+_running: Final[set[CallbackThread]] = set()
+"""Keeps them alive in a forked child, which lacks their threads."""

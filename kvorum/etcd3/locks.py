@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 ENTER_TIMEOUT_S = 10.0
 
 
-class Lock(Scoped):
+class Lock(Scoped, forks.Checked):
     """A lock that ends `ttl` seconds after it was acquired or refreshed.
 
     `with` raises LockNotAcquired after 10 seconds; the block never runs without the lock.

@@ -299,6 +299,7 @@ class ConnectionPool:
         return self._if_idle(self._call_locked, path, message, fields, timeout_s, idempotent)
 
     def _if_idle(self, function: Callable[..., CallResult | None], *arguments: object) -> CallResult | None:
+        forks.check()
         user, token = self._user, object()
         try:
             if user.setdefault(None, token) is not token:
@@ -322,6 +323,7 @@ class ConnectionPool:
 
     def close(self) -> None:
         """Close the connection, even during another thread's call. A later call would reconnect."""
+        forks.check()
         for pool in list(self._pools_by_endpoint.values()):
             pool.close()
         connection = self._connection

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context, ContextVar
 from typing import Any, Final
 from weakref import WeakSet
@@ -17,7 +15,7 @@ import gevent
 from gevent.selectors import GeventSelector
 
 from kvorum.client import forks
-from kvorum.client.blocking.loop_thread import STOP_TIMEOUT_S, LoopRunner
+from kvorum.client.blocking.loop_thread import STOP_TIMEOUT_S, LoopRunner, TransientExecutor
 
 _client_tasks: Final[ContextVar[WeakSet[asyncio.Task[Any]]]] = ContextVar("client_tasks")
 """The tasks of the client whose code is running. Closing a client cancels only these."""
@@ -42,23 +40,6 @@ class _Selector(GeventSelector):  # type: ignore[misc]
         return ready
 
 
-class _GreenletExecutor(ThreadPoolExecutor):
-    """Resolves names. The idle threads of asyncio's executor would print a traceback when a forked child exits."""
-
-    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        outcome: Future[Any] = Future()
-        outcome.set_running_or_notify_cancel()
-
-        def run() -> None:
-            try:
-                outcome.set_result(function(*args, **kwargs))
-            except Exception as error:
-                outcome.set_exception(error)
-
-        gevent.spawn(run)
-        return outcome
-
-
 class _SharedLoop:
     def __init__(self) -> None:
         if asyncio._get_running_loop() is not None:
@@ -66,7 +47,7 @@ class _SharedLoop:
         self.clients = 0
         self._selector = _Selector()
         self.loop = asyncio.SelectorEventLoop(self._selector)
-        self.loop.set_default_executor(_GreenletExecutor())
+        self.loop.set_default_executor(TransientExecutor(gevent.spawn))
         self.loop.set_task_factory(_create_task)
         self._thread_id = threading.get_native_id()
         forks.register(self)

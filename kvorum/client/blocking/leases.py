@@ -15,7 +15,7 @@ from kvorum.client.interrupts import Undo
 from kvorum.client.leases import AsyncLease
 
 
-class Lease(Scoped):
+class Lease(Scoped, forks.Checked):
     """A lease that is kept alive in the background. `with` grants it, and revokes it at the end."""
 
     def __init__(self, runner: Runner, inner: AsyncLease) -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context
 from typing import Any, Final, Generic, TypeVar
 
@@ -149,9 +151,34 @@ class LoopRunner:
             job.fail_as_closed()
 
 
+class TransientExecutor(ThreadPoolExecutor):
+    """Resolves names. When a forked child exits, it would wait for the idle threads of asyncio's executor."""
+
+    def __init__(self, spawn: Callable[[Callable[[], None]], object]) -> None:
+        super().__init__()
+        self._spawn = spawn
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        outcome: Future[Any] = Future()
+        outcome.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                outcome.set_result(function(*args, **kwargs))
+            except Exception as error:
+                outcome.set_exception(error)
+
+        self._spawn(run)
+        return outcome
+
+
 class LoopThread(LoopRunner):
     def __init__(self) -> None:
         super().__init__(new_background_loop())
+        self._loop.set_default_executor(
+            TransientExecutor(lambda run: threading.Thread(target=run, daemon=True).start())
+        )
+        self._pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name="kvorum-client", daemon=True)
         self._thread.start()
 
@@ -161,7 +188,7 @@ class LoopThread(LoopRunner):
 
     def stop(self) -> None:
         """Stop the loop after its tasks have had time to clean up. Idempotent."""
-        if self._thread.is_alive() and not self._stopped:
+        if self._pid == os.getpid() and self._thread.is_alive() and not self._stopped:
             try:
                 self._loop.call_soon_threadsafe(self._stop_once)
             except RuntimeError:

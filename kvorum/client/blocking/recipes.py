@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, ItemsView, Iterator, Mappin
 from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
+from kvorum.client import forks
 from kvorum.client.blocking.runner import Runner, run_across_forks
 from kvorum.client.blocking.scoped import Scoped
 from kvorum.client.core import Core
@@ -190,6 +191,7 @@ class Live(Scoped, Mapping[Text, KeyValue]):
         self._runner.run(self._inner._exit(block))
 
     def _resumed(self) -> AsyncLive:
+        forks.check()
         if self._inner._must_resume:
             run_across_forks(self._runner.run, self._inner._resume)
         return self._inner

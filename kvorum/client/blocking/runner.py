@@ -36,10 +36,12 @@ class Runner:
 
     @property
     def in_loop_thread(self) -> bool:
+        forks.check()
         return self._thread is not None and self._thread.ident == threading.get_ident()
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run the coroutine and return its result. Raises Closed after `close`."""
+        forks.check()
         thread = self._thread
         if thread is None or self.closed:
             try:
@@ -60,6 +62,7 @@ class Runner:
 
     def undo(self, undo: Undo, *, wait: bool = True) -> None:
         """Run its steps in the loop. `wait` gives their requests a moment, since the program may be about to exit."""
+        forks.check()
         if not undo.is_inherited and (self._thread is not None or undo.has_steps):
             with suppress(Closed):  # a closed client renews nothing
                 (self._thread or self._ensure_started()).undo(undo, wait=wait)
@@ -75,6 +78,7 @@ class Runner:
 
     def close(self) -> None:
         """Stop the thread. Closing again does nothing."""
+        forks.check()
         with self._lock:
             self.closed = True
             thread = self._thread

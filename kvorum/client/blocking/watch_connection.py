@@ -54,7 +54,7 @@ class WaitExpired(BaseException):
     """The timeout of `timeout_after` has passed. A BaseException, so that no handler in between catches it."""
 
 
-class WatchConnections:
+class WatchConnections(forks.Checked):
     def __init__(self, settings: Settings, core: FastPathCore, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
         """`run` executes a unary call's coroutine."""
         self.settings = settings

@@ -89,6 +89,7 @@ class LeasingCore(CoreLayer):
             raise error_from_status(code, text, "", path != api.RANGE.path and may_be_applied(code, text))
 
     def _ensure_transport(self) -> LeasingTransport:
+        forks.check()
         """The session begins with the first call."""
         if self._transport is None:
             loop = asyncio.get_running_loop()

@@ -52,7 +52,7 @@ class AsyncBarrier:
             await _wait_for_delete(self._core, self.name, reply.header.revision)
 
 
-class AsyncDoubleBarrier:
+class AsyncDoubleBarrier(forks.Checked):
     """A barrier that `count` processes enter together and leave together."""
 
     def __init__(self, core: Core, new_lease: Callable[[], AsyncLease], name: Text, count: int) -> None:

@@ -13,7 +13,7 @@ from kvorum.client import forks
 T = TypeVar("T")
 
 
-class Feed(AsyncIterator[T]):
+class Feed(AsyncIterator[T], forks.Checked):
     """Advances a generator in a task of its own. `start` creates the generator, and again after an error or a fork."""
 
     _step: asyncio.Task[Exception | None] | None = None

@@ -121,6 +121,7 @@ class AsyncLive(Mapping[Text, KeyValue]):
         await self._exit(None)
 
     def _readable(self) -> dict[bytes, KeyValue]:
+        forks.check()
         if self._must_resume:
             raise Refused("the live prefix was opened before a fork: await its open() again", Code.FAILED_PRECONDITION)
         if self._error is not None and not isinstance(self._error, Closed):
@@ -154,6 +155,7 @@ class AsyncLive(Mapping[Text, KeyValue]):
 
     async def _resume(self) -> None:
         """Catches up in a forked child. If that takes too long, the mapping is as stale as in any other outage."""
+        forks.check()
         if self._must_resume:
             if self._task is None:
                 self._start(None)
@@ -177,6 +179,7 @@ class AsyncLive(Mapping[Text, KeyValue]):
             )
 
     def _close(self) -> None:
+        forks.check()
         self._is_open = False
         self._stop(Closed("the live prefix is closed", Code.CANCELLED))
 

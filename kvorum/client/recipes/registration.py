@@ -24,7 +24,7 @@ from kvorum.pb import rpc_pb2 as rpc
 BACKOFF: Final = Backoff(0.05, 2.0)
 
 
-class AsyncRegistration:
+class AsyncRegistration(forks.Checked):
     """Keeps an instance registered within `async with`, with a new lease whenever one is lost.
 
     If another process registers the same name, this one waits until that registration is deleted.

@@ -37,7 +37,7 @@ class Tenure:
         self.has_cancelled_body = self.owner.cancel()
 
 
-class Tenures:
+class Tenures(forks.Checked):
     """Only the event loop adds and ends acquisitions. Any thread may look one up."""
 
     def __init__(self, caller: Callable[[], object], new_event: Callable[[], Any]) -> None:

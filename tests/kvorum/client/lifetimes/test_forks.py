@@ -16,6 +16,22 @@ pytestmark = pytest.mark.live
 
 GEVENT = "from gevent import monkey; monkey.patch_all()\n"
 
+FORK_IN_C = """
+import ctypes, os, sys
+sys.setswitchinterval(1000)  # a thread that has requested the GIL would hang the child's interpreter
+
+def fork_in_c():
+    pid = ctypes.PyDLL(None).fork()
+    if not pid and "gevent" in sys.modules:
+        sys.modules["gevent"].reinit()  # gevent itself requires this
+    return pid
+
+os.fork = fork_in_c
+"""
+"""Like uWSGI, it runs no hook of Python."""
+
+both_forks = pytest.mark.parametrize("fork", ["", FORK_IN_C], ids=["os.fork", "fork in C"])
+
 
 def output(program, address, host):
     if host == "gevent":
@@ -30,11 +46,12 @@ def output(program, address, host):
     return result.stdout.split()
 
 
+@both_forks
 @pytest.mark.parametrize(
     "host", ["threads", pytest.param("gevent", marks=pytest.mark.full), pytest.param("asyncio", marks=pytest.mark.full)]
 )
-def test_each_recipe_works_or_raises_in_a_forked_child_and_the_parent_keeps_it(address, host):
-    program = "from tests.kvorum.client.lifetimes.forking import main; main()"
+def test_each_recipe_works_or_raises_in_a_forked_child_and_the_parent_keeps_it(address, host, fork):
+    program = fork + "from tests.kvorum.client.lifetimes.forking import main; main()"
     assert output(program, address, host) == [kind.__name__ for kind in (ASYNC if host == "asyncio" else BLOCKING)]
 
 
@@ -97,9 +114,128 @@ with db.live("preloaded") as live, db.lock("preloading", ttl=600) as lock:
 """
 
 
+@both_forks
 @pytest.mark.parametrize("host", ["threads", "gevent"])
-def test_child_reads_current_live_values_at_once_and_competes_for_its_parents_lock(address, host):
-    assert output(PRELOADED, address, host) == ["new", "False", "True"]
+def test_child_reads_current_live_values_at_once_and_competes_for_its_parents_lock(address, host, fork):
+    assert output(fork + PRELOADED, address, host) == ["new", "False", "True"]
+
+
+@pytest.mark.parametrize("host", ["threads", "gevent"])
+def test_waiting_watches_continue_after_a_fork_in_c(address, host):
+    """Threads start at the child's first use of the client. Greenlets need none."""
+    program = FORK_IN_C + READERS.replace("del seen[1:]", "del seen[1:]; db.get(key)")
+    assert output(program, address, host) == ["True", "49"] * 2
+
+
+FIRST_USES = """
+import gc, os, sys, threading
+from kvorum import Client, etcd3
+
+def prepare():
+    global db, cache, live, lease, lock, registration, watch, old_lock
+    db = Client(sys.argv[1].replace("127.0.0.1", "localhost"), timeout=60)
+    db.put(key, "old")
+    cache, live, watch = db.leasing(key + "-owners/"), db.live(key).open(), db.watch(key + "/w").__enter__()
+    lease, lock = db.lease(600).open(), db.lock(key + "/lock", ttl=600).acquire()
+    registration = db.service(key + "/service").register("one", "a:80", ttl=600).open()
+    old_lock = etcd3.client(*sys.argv[1].split(":"), timeout=60).lock(key)
+    assert old_lock.acquire() and cache.get(key + "/cached") is None
+
+def gets_in_threads():
+    results = []
+    threads = [threading.Thread(target=lambda: results.append(db.get(key).text)) for _ in range(8)]
+    [thread.start() for thread in threads], [thread.join() for thread in threads]
+    return results == ["new"] * 8
+
+def drop():
+    global db, cache, live, lease, lock, registration, watch, old_lock
+    del db, cache, live, lease, lock, registration, watch, old_lock
+    gc.collect()
+
+key = "first%d" % os.getpid()
+prepare()
+sockets = db._pool._connection._socket, watch._inner.replies._call._connection._socket
+for use in sys.argv[2].split(";"):
+    db.put(key, "old")
+    read_end, write_end = os.pipe()
+    if not os.fork():
+        os.read(read_end, 1)
+        assert eval(use) in (True, None), use
+        sys.exit()
+    db.put(key, "new"), db.put(key + "/w", use), cache.put(key + "/cached", use)
+    assert cache.get(key + "/cached").text == use
+    os.write(write_end, b".")
+    assert os.wait()[1] == 0
+    assert watch.next(60).events[0].text == use and db.get(key).text == "new"
+    assert lease.alive and db.get(lock.key) and registration.registered and old_lock.is_acquired()
+    assert sockets == (db._pool._connection._socket, watch._inner.replies._call._connection._socket), use
+print("done")
+"""
+
+USES = (
+    "None",
+    "drop()",
+    "gets_in_threads()",
+    "live[key].text == 'new'",
+    "cache.get(key + '/cached').text == use",
+    "watch.next(60).events[0].text == use",
+    "lease.lost.is_set()",
+    "lock.lost.is_set()",
+    "not (lease.alive or lock.locked or registration.registered)",
+    "not old_lock.release()",
+    "Client(sys.argv[1]).lease(600).open().alive",
+    *(f"{name}.close()" for name in ("db", "cache", "live", "lease", "registration", "watch")),
+    "lock.release()",
+)
+
+
+def test_any_first_use_after_a_fork_in_c_is_correct_and_spares_the_parents_connections(address):
+    assert output(FORK_IN_C + FIRST_USES, address, ";".join(USES)) == ["done"]
+
+
+IDLE_LOOP = """
+import asyncio, os, sys
+from kvorum import AsyncClient, Refused
+
+key, loop = "idle%d" % os.getpid(), asyncio.new_event_loop()
+db = AsyncClient(sys.argv[1], timeout=60)
+run = loop.run_until_complete
+run(db.put(key, "old"))
+live, lease, watch = run(db.live(key).open()), run(db.lease(600).open()), run(db.watch(key).__aenter__())
+run(loop.shutdown_default_executor())  # after a fork in C, Python would wait for its threads at the exit
+
+async def read_live():
+    try:
+        live[key]
+    except Refused:
+        return (await live.open())[key].text == use
+
+async def get():
+    return (await db.get(key)).text == use
+
+async def next_change():
+    return (await anext(watch)).events[0].text == use
+
+for use in ("None", "not lease.alive", *(
+    f"asyncio.run({call}())" for call in ("read_live", "get", "next_change", "db.close", "live.close", "watch.close")
+)):
+    read_end, write_end = os.pipe()
+    if not os.fork():
+        os.read(read_end, 1)
+        assert eval(use) in (True, None), use
+        sys.exit()
+    run(db.put(key, use))
+    os.write(write_end, b".")
+    assert os.wait()[1] == 0
+    assert run(next_change()) and run(get()) and lease.alive
+run(db.close())
+print("done")
+"""
+
+
+@both_forks
+def test_async_client_works_in_the_new_loop_of_a_child_and_spares_the_parents_loop(address, fork):
+    assert output(fork + IDLE_LOOP, address, "threads") == ["done"]
 
 
 PATCHED_IN_CHILD = """
