@@ -11,7 +11,7 @@ CGROUPS: Final = Path("/sys/fs/cgroup")
 
 
 def read_limits(controller: str, v2_files: Sequence[str], v1_files: Sequence[str]) -> Iterator[list[int]]:
-    """Yields the numbers in these files, for each cgroup that has such a limit.
+    """Yields the numbers in these files, for each cgroup that has such a limit. `FILE:FIELD` selects a line.
 
     Ancestors limit a cgroup too, and a container may have its own cgroup mounted as the root.
     """
@@ -30,6 +30,12 @@ def read_limits(controller: str, v2_files: Sequence[str], v1_files: Sequence[str
         own_cgroup = Path(path.lstrip("/"))
         for directory in (root / group for root in roots for group in (own_cgroup, *own_cgroup.parents)):
             with suppress(OSError, ValueError):  # no such file, or "max"
-                numbers = [int(word) for name in names for word in (directory / name).read_text().split()]
+                numbers = [int(word) for name in names for word in _read_words(directory, name)]
                 if numbers and min(numbers) > 0:
                     yield numbers
+
+
+def _read_words(directory: Path, name: str) -> list[str]:
+    file, _, field = name.partition(":")
+    words = (directory / file).read_text().split()
+    return words[words.index(field) + 1 :][:1] if field else words

@@ -196,7 +196,7 @@ def cgroup_limit_bytes() -> int:
     stalls a process instead of killing it, which is no better for a server."""
     limits = [
         *read_limits("memory", ["memory.max"], ["memory.limit_in_bytes"]),
-        *read_limits("memory", ["memory.high"], []),
+        *read_limits("memory", ["memory.high"], ["memory.stat:hierarchical_memory_limit"]),
     ]
     return min((numbers[0] for numbers in limits if numbers[0] < _NO_CGROUP_LIMIT), default=0)
 

@@ -70,6 +70,9 @@ def test_small_or_malformed_limit_is_rejected_with_the_remedy(text, message):
         ("0::/path/on/the/host", {"memory.max": str(GIB)}, GIB),
         (V1, {"memory/a/memory.limit_in_bytes": str(GIB)}, GIB),
         (V1, {"memory/a/memory.limit_in_bytes": "9223372036854771712"}, 0),
+        (V1, {"memory/memory.stat": f"rss 5\nhierarchical_memory_limit {GIB}\ntotal_rss 5\n"}, GIB),
+        (V1, {"memory/memory.stat": "rss 5\nhierarchical_memory_limit 9223372036854771712\n"}, 0),
+        (V1, {"memory/memory.stat": "rss 5\n"}, 0),
         ("", {}, 0),
     ],
 )
