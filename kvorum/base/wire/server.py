@@ -53,6 +53,7 @@ RELAY_STALL_S = 30.0
 
 _TICK_S = 1.0
 _FIRST_REQUEST_S = 0.2  # an HTTP client sends its request right behind the preface
+_DISMISS_AFTER_S = 1.5  # it paces a client that reconnects without a backoff
 _TIMER_RESOLUTION_S = 0.001  # uvloop's timers may fire this much early
 _LINGER_S = 2.0  # for the peer to read the final frames before the socket closes
 _DRAINED_LINGER_S = 30.0  # the last responses of a drained connection may still be on their way to a slow client
@@ -89,6 +90,8 @@ class Server:
         self.is_ready = is_ready
         self.is_shedding = False
         """Whether new gRPC connections are rejected; see `shed`."""
+        self.resets_backoff = False
+        """Whether they are rejected by a completed handshake and a GOAWAY, which gRPC counts as a success."""
         self.ping_connections: set[ServedProtocol] = set()
         self.on_violation = on_violation
         self.denial_of: Callable[[Peer], Status | None] = lambda _peer: None
@@ -342,7 +345,10 @@ class AcceptedProtocol(asyncio.Protocol):
         if first_bytes.startswith(frames.PREFACE):
             if server.is_shedding and not _has_request(first_bytes):
                 # A gRPC client waits for the server's SETTINGS. Without them it backs off, and uses other endpoints.
-                self._rejection = self._rejection or asyncio.get_running_loop().call_later(_FIRST_REQUEST_S, self.abort)
+                rejection = (
+                    (_DISMISS_AFTER_S, self._dismiss) if server.resets_backoff else (_FIRST_REQUEST_S, self.abort)
+                )
+                self._rejection = self._rejection or asyncio.get_running_loop().call_later(*rejection)
                 return
             self._cancel_rejection()
             protocol = GrpcProtocol(server, transport, self._accepted_at)
@@ -375,6 +381,11 @@ class AcceptedProtocol(asyncio.Protocol):
         self._serves_only_pings, self._first_bytes = True, b""
         self._accepted_at = time.monotonic()  # the next ping is due within the preface timeout
         transport.write(ping.READY if server.is_ready() else ping.NOT_READY)
+
+    def _dismiss(self) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(frames.settings({}) + frames.goaway(0, frames.ErrorCode.NO_ERROR, b""))
+            self._transport.close()
 
     def _cancel_rejection(self) -> None:
         if self._rejection is not None:
