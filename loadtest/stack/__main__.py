@@ -30,7 +30,8 @@ def run_row(fault: str, args: argparse.Namespace, programs: Mapping[str, Sequenc
         logs = args.logs.absolute() / fault if args.logs else Path(directory)
         logs.mkdir(parents=True, exist_ok=True)
         etcd = str(etcd_tool("etcd")) if args.etcd else None
-        plan = Plan(fault, args.ttl, args.one_name, etcd, programs, directory, str(logs))
+        ttl_s = max(args.ttl, FAULTS[fault].min_ttl_s)
+        plan = Plan(fault, ttl_s, args.one_name, etcd, programs, directory, str(logs))
         command = [*ISOLATE, sys.executable, "-m", "loadtest.stack.row", json.dumps(plan)]
         # Killed servers leave temporary files, and no HTTP proxy is reachable from the namespaces.
         environment = {
@@ -40,7 +41,7 @@ def run_row(fault: str, args: argparse.Namespace, programs: Mapping[str, Sequenc
         with (logs / "row.log").open("w+") as log:
             try:
                 output = subprocess.check_output(
-                    command, env=environment, stderr=log, timeout=ROW_TIMEOUT_S + 3 * args.ttl
+                    command, env=environment, stderr=log, timeout=ROW_TIMEOUT_S + 3 * ttl_s
                 )
             except subprocess.SubprocessError as error:
                 log.seek(0)

@@ -10,6 +10,9 @@ from loadtest.stack.servers import Stack
 ROLLING_GAP_S = 1.0
 """The time from one server's readiness to the next one's SIGTERM."""
 
+OUTAGE_S = 35
+"""With the 20 s between the renewals of a 60 s lease, that leaves clients 5 s to return."""
+
 Inject = Callable[[Stack, Server, float], None]
 """Applies a fault to a server and repairs it. A lasting fault is kept for that many seconds."""
 
@@ -18,6 +21,8 @@ class Fault(NamedTuple):
     victim: str
     """`leader`, `follower`, or a server's name."""
     inject: Inject
+    min_ttl_s: int = 0
+    """For a fault that shorter leases cannot outlast."""
 
 
 def _control(_stack: Stack, _victim: Server, duration_s: float) -> None:
@@ -48,6 +53,14 @@ def _hang(_stack: Stack, victim: Server, duration_s: float) -> None:
     victim.resume()
 
 
+def _hang_members(stack: Stack, _victim: Server, _duration_s: float) -> None:
+    for member in stack.members:
+        member.suspend()
+    time.sleep(OUTAGE_S)
+    for member in stack.members:
+        member.resume()
+
+
 def _cut(stack: Stack, victim: Server, duration_s: float) -> None:
     with stack.network.partition(victim.host, stack.network.hosts):
         time.sleep(duration_s)
@@ -72,4 +85,5 @@ FAULTS = {
         for component, victim in (("proxy", "proxy1"), ("leader", "leader"), ("follower", "follower"))
         for name, inject in _LASTING.items()
     },
+    "hang-members": Fault("leader", _hang_members, min_ttl_s=60),
 }
