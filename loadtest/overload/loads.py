@@ -51,7 +51,7 @@ class Load(NamedTuple):
     sync_delay_s: float = 0.0
     stall_s: float = 0.0
     """How long the leader is suspended. More than 2 s cause an election."""
-    stall_at_s: float = 1.5
+    stall_at_s: float = 1.0
 
     def applies_to(self, *, is_kvorum: bool, through_proxy: bool) -> bool:
         """Only kvorum's proxy maps clients to keyspaces, and serves JSON."""

@@ -11,16 +11,16 @@ _LEAK: Final = calls("watch", in_flight=20, repeats=2500, timeout="5s")
 ORDINARY: Final = {
     "import": Load(
         "1,000 workers import with syncs of 200 ms, and the member stalls for 0.7 s",
-        (calls("put", in_flight=1000, repeats=12, timeout="1.7s"),),
+        (calls("put", in_flight=1000, repeats=12, timeout="1.8s"),),
         size=1,
         sync_delay_s=0.2,
         stall_s=0.7,
     ),
     "goroutines": Load(
-        "5,000 goroutines import values of 10 KB with deadlines of 5 s and syncs of 200 ms",
-        (calls("put", in_flight=5000, repeats=3, size=10_000, timeout="5s"),),
+        "5,000 goroutines import values of 3 KB with deadlines of 5 s and syncs of 0.6 s",
+        (calls("put", in_flight=5000, repeats=4, size=3000, timeout="5s"),),
         size=1,
-        sync_delay_s=0.2,
+        sync_delay_s=0.6,
     ),
     "slow-uploads": Load(
         "puts of 100 KB while 40 clients upload 1 MB at 60 KB/s",
