@@ -49,9 +49,9 @@ def test_long_outage_keeps_the_backoff_short_and_still_fails_handshakes(jitter, 
                 response = await dial(listener)
                 assert response in (b"", DISMISSAL)
                 failures.append(0 if response else failures[-1] + 1)
+                assert failures[-1] <= 2
                 if failures[-1]:
                     await asyncio.sleep(1.6 ** (failures[-1] - 1) * jitter)
-            assert max(failures) <= 2
             failed = [index for index, count in enumerate(failures) if count]
             assert all(later - earlier <= 5 for earlier, later in pairwise([0, *failed, len(failures)]))
 

@@ -119,6 +119,8 @@ func connect() *v3.Client {
 		DialTimeout: callTimeout,
 		Logger:      zap.NewNop(),
 	}
+	// The client gives up a lease whose first renewal takes a second longer than this, whatever its TTL.
+	config.DialTimeout = max(config.DialTimeout, time.Duration(*steadyTTL)*time.Second)
 	if *cacert != "" {
 		config.TLS = must(transport.TLSInfo{CertFile: *cert, KeyFile: *certKey, TrustedCAFile: *cacert}.ClientConfig())
 	}
