@@ -17,20 +17,40 @@ pytestmark = pytest.mark.live
 GEVENT = "from gevent import monkey; monkey.patch_all()\n"
 
 FORK_IN_C = """
-import ctypes, os, sys
-sys.setswitchinterval(1000)  # a thread that has requested the GIL would hang the child's interpreter
+import ctypes, os, sys, threading
+sys.setswitchinterval(1000)  # a thread keeps the GIL until it blocks
 
 def fork_in_c():
+    gates = []
+    for thread in threading.enumerate():
+        if thread.name == "kvorum-client":
+            paused, gate = threading.Lock(), threading.Lock()
+            paused.acquire(), gate.acquire(), gates.append(gate)
+            loop = thread._target.__self__._loop
+            loop.call_soon_threadsafe(lambda paused, gate: (paused.release(), gate.acquire()), paused, gate)
+            paused.acquire()
+    for thread in threading.enumerate()[1:]:
+        if thread.name != "kvorum-client":
+            thread.join()
     pid = ctypes.PyDLL(None).fork()
-    if not pid and "gevent" in sys.modules:
-        sys.modules["gevent"].reinit()  # gevent itself requires this
+    for gate in gates if pid else ():
+        gate.release()
     return pid
 
 os.fork = fork_in_c
 """
-"""Like uWSGI, it runs no hook of Python."""
+"""Like uWSGI, it runs no hook of Python. It first pauses the client's threads, because CPython hangs in the child if
+one is waiting for the GIL."""
 
-both_forks = pytest.mark.parametrize("fork", ["", FORK_IN_C], ids=["os.fork", "fork in C"])
+NO_HOOK = """
+import sys
+from kvorum.base.runtime import platforms
+assert "kvorum.client.forks" not in sys.modules
+platforms.after_fork = lambda callback: None
+"""
+"""The same for the client, in programs whose threads cannot be paused."""
+
+with_and_without_hook = pytest.mark.parametrize("fork", ["", NO_HOOK], ids=["hook", "no hook"])
 
 
 def output(program, address, host):
@@ -46,7 +66,7 @@ def output(program, address, host):
     return result.stdout.split()
 
 
-@both_forks
+@with_and_without_hook
 @pytest.mark.parametrize(
     "host", ["threads", pytest.param("gevent", marks=pytest.mark.full), pytest.param("asyncio", marks=pytest.mark.full)]
 )
@@ -114,16 +134,16 @@ with db.live("preloaded") as live, db.lock("preloading", ttl=600) as lock:
 """
 
 
-@both_forks
+@with_and_without_hook
 @pytest.mark.parametrize("host", ["threads", "gevent"])
 def test_child_reads_current_live_values_at_once_and_competes_for_its_parents_lock(address, host, fork):
     assert output(fork + PRELOADED, address, host) == ["new", "False", "True"]
 
 
 @pytest.mark.parametrize("host", ["threads", "gevent"])
-def test_waiting_watches_continue_after_a_fork_in_c(address, host):
+def test_waiting_watches_continue_after_a_fork_without_hooks(address, host):
     """Threads start at the child's first use of the client. Greenlets need none."""
-    program = FORK_IN_C + READERS.replace("del seen[1:]", "del seen[1:]; db.get(key)")
+    program = NO_HOOK + READERS.replace("del seen[1:]", "del seen[1:]; db.get(key)")
     assert output(program, address, host) == ["True", "49"] * 2
 
 
@@ -233,7 +253,7 @@ print("done")
 """
 
 
-@both_forks
+@pytest.mark.parametrize("fork", ["", FORK_IN_C], ids=["os.fork", "fork in C"])
 def test_async_client_works_in_the_new_loop_of_a_child_and_spares_the_parents_loop(address, fork):
     assert output(fork + IDLE_LOOP, address, "threads") == ["done"]
 
