@@ -17,16 +17,16 @@ from pathlib import Path
 
 import uvloop
 
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.server import Server
 
 PATH = "/echo.Echo/Echo"
 
 
-def echo(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-    connection.reply(stream_id, message)
+def echo(call: ServerCall, head: Head, message: bytes) -> None:
+    call.reply(message)
 
 
 async def measure(arguments: argparse.Namespace) -> None:

@@ -7,7 +7,7 @@ from collections import OrderedDict
 from kvorum.base.protocol.identities import FORWARDED_TOKEN
 from kvorum.base.protocol.methods import AUTHENTICATE, WATCH
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.peer import Peer
 from kvorum.errors import ApiError
 from kvorum.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse
 from kvorum.proxy.callers import Callers
@@ -15,7 +15,7 @@ from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.tenants.tokens import MAX_TOKENS, Tokens, strip_bearer
 from kvorum.server.audit.calls import Auditor
 from kvorum.server.audit.log import AuditLog
-from kvorum.server.audit.records import Call
+from kvorum.server.audit.records import Record
 
 
 class ProxyAuditor(Auditor):
@@ -29,39 +29,39 @@ class ProxyAuditor(Auditor):
         self._tokens = tokens
         self._users: OrderedDict[tuple[str, str], str] = OrderedDict()  # by keyspace and token
 
-    def identify(self, call: Call, connection: ServerConnection, head: Head) -> None:
-        call.proxy = self._proxy_name
-        if not self._resolve(call, connection, head):
-            call.unresolved = connection, head
+    def identify(self, record: Record, peer: Peer, head: Head) -> None:
+        record.proxy = self._proxy_name
+        if not self._resolve(record, peer, head):
+            record.unresolved = peer, head
 
-    def _resolve(self, call: Call, connection: ServerConnection, head: Head) -> bool:
+    def _resolve(self, record: Record, peer: Peer, head: Head) -> bool:
         """False while the token is being checked."""
         try:
-            caller = self._callers.resolve_or_wait(connection, head)
+            caller = self._callers.resolve_or_wait(peer, head)
         except ApiError:
             return True  # the call is denied
         except AdmissionPending:
             return False
         if caller.tenant is not None:
-            call.tenant, call.keyspace = caller.tenant.name, caller.keyspace
-        if caller.namespace is not None and call.path != WATCH:  # a watch reports the keys of the cluster
-            call.interval = caller.namespace.interval
+            record.tenant, record.keyspace = caller.tenant.name, caller.keyspace
+        if caller.namespace is not None and record.path != WATCH:  # a watch reports the keys of the cluster
+            record.interval = caller.namespace.interval
         if caller.token.startswith(FORWARDED_TOKEN):
-            call.user = caller.token.removeprefix(FORWARDED_TOKEN)
+            record.user = caller.token.removeprefix(FORWARDED_TOKEN)
         elif token := strip_bearer(caller.token):
             user = self._users.get((caller.keyspace, token))
             if user is None and self._tokens is not None and not caller.keyspace:
                 user = self._tokens.user_of(token)
-            call.user = user or ""
+            record.user = user or ""
         return True
 
-    def finish(self, call: Call, code: int, text: str) -> None:
-        if call.unresolved is not None:
-            source, call.unresolved = call.unresolved, None
-            self._resolve(call, *source)
-        if call.path == AUTHENTICATE and not code and len(call.reply) == call.reply_bytes:
-            token = AuthenticateResponse.FromString(call.reply).token
-            self._users[call.keyspace, token] = AuthenticateRequest.FromString(call.request).name
+    def finish(self, record: Record, code: int, text: str) -> None:
+        if record.unresolved is not None:
+            source, record.unresolved = record.unresolved, None
+            self._resolve(record, *source)
+        if record.path == AUTHENTICATE and not code and len(record.reply) == record.reply_bytes:
+            token = AuthenticateResponse.FromString(record.reply).token
+            self._users[record.keyspace, token] = AuthenticateRequest.FromString(record.request).name
             if len(self._users) > MAX_TOKENS:
                 self._users.popitem(last=False)
-        super().finish(call, code, text)
+        super().finish(record, code, text)

@@ -7,10 +7,10 @@ from functools import partial
 
 from kvorum.base.durations import format_duration
 from kvorum.base.telemetry.log import Logger
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.interceptors import ObservedHandler, ObservedSink, ObservedStream
+from kvorum.base.wire.grpc.interceptors import ObservedHandler, ObservedStream
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.routes import StreamHandler, StreamOpen, UnaryHandler
 from kvorum.errors import CODE_NAMES, Code
 
@@ -27,15 +27,15 @@ class CallLog:
         return {path: self._wrap_stream(path, opener) for path, opener in openers.items()}
 
     def _wrap_unary(self, path: str, handler: UnaryHandler) -> UnaryHandler:
-        def handle(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-            on_end = partial(self._log_call, "unary", path, connection.peer.address, self._now())
-            handler(ObservedSink(connection, on_end), stream_id, head, message)  # type: ignore[arg-type]  # duck-typed wrapper
+        def handle(call: ServerCall, head: Head, message: bytes) -> None:
+            call.observe().on_end.append(partial(self._log_call, "unary", path, call.peer.address, self._now()))
+            handler(call, head, message)
 
         return handle
 
     def _wrap_stream(self, path: str, opener: StreamOpen) -> StreamOpen:
         def open_(stream: ServerStream, head: Head) -> StreamHandler | None:
-            on_end = partial(self._log_call, "streaming", path, stream.connection.peer.address, self._now())
+            on_end = partial(self._log_call, "streaming", path, stream.peer.address, self._now())
             observed = ObservedStream(stream, on_end)
             handler = opener(observed, head)  # type: ignore[arg-type]  # duck-typed wrapper
             return None if handler is None else ObservedHandler(handler, observed)

@@ -11,10 +11,13 @@ from typing import Final, cast
 from kvorum.base.protocol.identities import FORWARDED_TOKEN, FORWARDED_USER
 from kvorum.base.protocol.methods import AUTHENTICATE
 from kvorum.base.upstream.upstream import encode_metadata
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.base.wire.grpc.head import Head
+from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.peer import Peer
 from kvorum.errors import ApiError, Status
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, rewrite_request
@@ -62,9 +65,9 @@ class Caller:
     def prefix(self) -> bytes:
         return b"" if self.namespace is None else self.namespace.prefix
 
-    def budget_client(self, connection: ServerConnection) -> Hashable:
-        """Whose share of the reply budget a call on this connection uses."""
-        return self.tenant or connection.grpc_connection or connection
+    def budget_client(self, call: ServerCall | ServerStream) -> Hashable:
+        """Whose share of the reply budget this call uses."""
+        return self.tenant or call.connection or call
 
     def admit(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
         """Admits a call. Returns the upstream request and an optional response filter.
@@ -107,17 +110,17 @@ class Callers:
         self.generation = 0
         """Changes when cached resolutions become invalid."""
 
-    def resolve(self, connection: ServerConnection, head: Head) -> Caller:
+    def resolve(self, peer: Peer, head: Head) -> Caller:
         """The caller. Raises ApiError if it is denied or not yet identified."""
         try:
-            return self.resolve_or_wait(connection, head)
+            return self.resolve_or_wait(peer, head)
         except AdmissionPending as pending:
             pending.enqueue(_ignore_retry, 0)
             raise ApiError(NOT_CHECKED) from None
 
-    def resolve_or_wait(self, connection: ServerConnection, head: Head) -> Caller:
+    def resolve_or_wait(self, peer: Peer, head: Head) -> Caller:
         """The caller. Raises ApiError if it is denied, and AdmissionPending if it is not yet identified."""
-        cached = connection.context
+        cached = peer.caller
         # Equal header blocks share one decoded head, so an identity check suffices (0.1 us; hashing takes 0.9 us).
         if (
             cached is not None
@@ -127,10 +130,10 @@ class Callers:
         ):
             caller: Caller = cached.caller
             return caller
-        caller = self._find(connection, head)
+        caller = self._find(peer, head)
         if caller.tenant is not None or self._tenants is None or head.path not in PUBLIC_METHODS:
-            connection.context = _CachedCaller(head.metadata, head.authority, self.generation, caller)
-            session = connection.peer.session
+            peer.caller = _CachedCaller(head.metadata, head.authority, self.generation, caller)
+            session = peer.session
             session.keyspace = caller.keyspace
             if session.user is None and caller.token[:1] not in ("", FORWARDED_TOKEN):
                 session.user = ""  # only a member knows it, unless the client has logged in on this connection
@@ -138,15 +141,16 @@ class Callers:
 
     def tenant_of(self, connection: ServerConnection) -> Hashable:
         """The tenant of a connection's last call, or else of its certificate; otherwise its common name."""
-        tenants, name = self._tenants, connection.peer.common_name
-        if connection.context is not None and (tenant := connection.context.caller.tenant) is not None:
+        peer = connection.peer
+        tenants, name = self._tenants, peer.common_name
+        if peer.caller is not None and (tenant := peer.caller.caller.tenant) is not None:
             return cast(Tenant, tenant)
-        if self._has_credentials and connection.context is not None:
+        if self._has_credentials and peer.caller is not None:
             return ""  # the agents of a fleet are one tenant, as they are at a member
         if tenants is not None and name is not None:
             with suppress(ApiError):  # its calls will fail with that
                 # A revoked certificate must not use the tenant's connections.
-                credentials = Credentials(name, connection.peer.certificate, "", connection.peer.tenant)
+                credentials = Credentials(name, peer.certificate, "", peer.tenant)
                 owner = tenants.find_keyspace_tenant(credentials) or tenants.find(None, name, "")
                 if owner is not None and owner is not tenants.find(None, None, ""):
                     return owner
@@ -160,14 +164,14 @@ class Callers:
         self.generation += 1
         self._callers.clear()
 
-    def _find(self, connection: ServerConnection, head: Head) -> Caller:
+    def _find(self, peer: Peer, head: Head) -> Caller:
         metadata = head.metadata
         forwarded = {
             name: [str(value).strip(_BLANKS) for value in metadata[name]]
             for name in FORWARDED_METADATA
             if name in metadata
         }
-        fields, peer, tenants = encode_metadata(forwarded), connection.peer, self._tenants
+        fields, tenants = encode_metadata(forwarded), self._tenants
         token = next((forwarded[name][0] for name in FORWARDED_METADATA[:2] if name in forwarded), None)
         hasleader = "true" in forwarded.get("hasleader", ())
         user = peer.auth_name if self._has_credentials and token is None else None
@@ -187,7 +191,7 @@ class Callers:
         caller = None if user else self._callers.get(key)  # a fleet has too many names to share callers
         if caller is None:
             namespace, tenant, shared_credentials = self._namespace, None, None
-            if tenants is not None and (tenant := self._find_tenant(connection, head, token or "", fields, user)):
+            if tenants is not None and (tenant := self._find_tenant(peer, head, token or "", fields, user)):
                 namespace, shared_credentials = tenant.namespace, Credentials(peer.common_name, None, head.authority)
             token, fields = _with_user(token, fields, user)
             caller = Caller(token, hasleader, fields, namespace, tenant, shared_credentials)
@@ -197,9 +201,7 @@ class Callers:
                 self._callers[key] = caller
         return caller
 
-    def _find_tenant(
-        self, connection: ServerConnection, head: Head, token: str, fields: Fields, user: str | None
-    ) -> Tenant | None:
+    def _find_tenant(self, peer: Peer, head: Head, token: str, fields: Fields, user: str | None) -> Tenant | None:
         """`user` is the forwarded name, if any. None means the default keyspace, without a namespace."""
         tenants, tokens = self._tenants, self._tokens
         assert tenants is not None
@@ -212,7 +214,7 @@ class Callers:
                 if claimed_user is None:
                     raise AdmissionPending(partial(tokens.probe_users, bare_token, tenants.users, fields))
                 raise AdmissionPending(partial(tokens.verify_user, bare_token, claimed_user, fields))
-        tenant = tenants.find(user, connection.peer.common_name, head.authority)
+        tenant = tenants.find(user, peer.common_name, head.authority)
         # The default keyspace holds the keys of all prefix tenants.
         if tenant is None and not (self._has_credentials and tenants.is_loaded and not tenants.has_prefix_tenants):
             raise ApiError(tenants.unknown_caller_error)
@@ -233,8 +235,8 @@ class _KeyspaceCallers(Callers):
         self._all = callers
         self._keyspace = keyspace
 
-    def resolve_or_wait(self, connection: ServerConnection, head: Head) -> Caller:
-        caller = self._all.resolve_or_wait(connection, head)
+    def resolve_or_wait(self, peer: Peer, head: Head) -> Caller:
+        caller = self._all.resolve_or_wait(peer, head)
         if caller.keyspace != self._keyspace:
             raise ApiError(REASSIGNED)
         return caller

@@ -15,12 +15,12 @@ from kvorum.base.upstream.interfaces import Call, Transport
 from kvorum.base.upstream.standby import DEADLINE_MARGIN_S
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
 from kvorum.base.wire.budgets.requests import SMALL_BYTES
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientStream, UnaryDone
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.routes import CancelReason, StreamHandler, StreamOpen, UnaryHandler
 from kvorum.errors import NOT_ACTIVE_MESSAGES, REQUEST_TOO_MANY_REQUESTS, ApiError, Code, Status
 from kvorum.pb.election_pb2 import CampaignRequest
@@ -44,17 +44,8 @@ RETRY_PAUSE_S: Final = 0.02
 """Avoids a tight retry loop when a member rejects streams."""
 
 
-def respond(connection: ServerConnection, stream_id: int, code: int, text: str, message: bytes) -> None:
-    if code:
-        connection.fail(stream_id, code, text)
-    else:
-        connection.reply(stream_id, message)
-
-
-def respond_filtered(
-    response_filter: ResponseFilter, connection: ServerConnection, stream_id: int, code: int, text: str, message: bytes
-) -> None:
-    respond(connection, stream_id, *response_filter.filter_unary(code, text, message))
+def respond_filtered(response_filter: ResponseFilter, call: ServerCall, code: int, text: str, message: bytes) -> None:
+    call.respond(*response_filter.filter_unary(code, text, message))
 
 
 def _release_and_call(release: Callable[[], None], done: UnaryDone, code: int, text: str, message: bytes) -> None:
@@ -62,47 +53,63 @@ def _release_and_call(release: Callable[[], None], done: UnaryDone, code: int, t
     done(code, text, message)
 
 
-def pass_through(call: Call, callers: Callers, paths: Iterable[str]) -> dict[str, UnaryHandler]:
-    """Unary handlers that forward through `call`. Messages are parsed only if the namespace requires it."""
-    return {path: _forwarding_handler(call, callers, path) for path in paths}
+Serve = Callable[[ServerCall, Head, bytes, Caller, bytes, ResponseFilter | None], None]
+"""Takes the arguments of a handler, the caller, and the results of `Caller.admit`."""
 
 
-def _forwarding_handler(call: Call, callers: Callers, path: str) -> UnaryHandler:
+def with_admission(callers: Callers, path: str, serve: Serve) -> UnaryHandler:
+    """A handler that identifies the caller, and then serves the call, fails it or lets it wait."""
     resolve = callers.resolve_or_wait
-    is_long_read = path in (HASH, HASH_KV)
 
-    def handle(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+    def handle(call: ServerCall, head: Head, message: bytes) -> None:
         try:
-            caller = resolve(connection, head)
+            caller = resolve(call.peer, head)
             request, response_filter = (message, None) if caller.is_unscoped else caller.admit(path, message)
         except ApiError as error:
-            connection.fail(stream_id, *error.status)
+            call.fail(*error.status)
         except AdmissionPending as pending:
-            again = _forwarding_handler(call, callers, path)  # naming `handle` here would be a cycle
-            pending.enqueue(retry_callback(again, connection, stream_id, head, message), len(message))
+            again = with_admission(callers, path, serve)  # naming `handle` here would be a cycle
+            pending.enqueue(retry_callback(again, call, head, message), len(message))
         else:
-            done: UnaryDone = partial(respond, connection, stream_id)
-            if response_filter is not None:
-                done = partial(respond_filtered, response_filter, connection, stream_id)
-            if len(message) > SMALL_BYTES and (release := connection.detach_reservation(stream_id)) is not None:
-                done = partial(_release_and_call, release, done)
-            sent = call(path, request, done, caller.metadata, head.timeout_s)
-            if is_long_read and sent is not None:
-                connection.on_abandon(stream_id, sent.abandon)
+            serve(call, head, message, caller, request, response_filter)
 
     return handle
 
 
-def retry_callback(
-    handler: UnaryHandler, connection: ServerConnection, stream_id: int, head: Head, message: bytes
-) -> Retry:
+def pass_through(send: Call, callers: Callers, paths: Iterable[str]) -> dict[str, UnaryHandler]:
+    """Unary handlers that forward through `send`. Messages are parsed only if the namespace requires it."""
+    return {path: with_admission(callers, path, _forwarder(send, path)) for path in paths}
+
+
+def _forwarder(send: Call, path: str) -> Serve:
+    is_long_read = path in (HASH, HASH_KV)
+
+    def forward(
+        call: ServerCall,
+        head: Head,
+        _message: bytes,
+        caller: Caller,
+        request: bytes,
+        response_filter: ResponseFilter | None,
+    ) -> None:
+        done: UnaryDone = call.respond if response_filter is None else partial(respond_filtered, response_filter, call)
+        if len(request) > SMALL_BYTES and (release := call.detach_reservation()) is not None:
+            done = partial(_release_and_call, release, done)
+        sent = send(path, request, done, caller.metadata, head.timeout_s)
+        if is_long_read and sent is not None:
+            call.on_abandon(sent.abandon)
+
+    return forward
+
+
+def retry_callback(handler: UnaryHandler, call: ServerCall, head: Head, message: bytes) -> Retry:
     """A callback that restarts a unary call unless its client has gone."""
 
     def retry(status: Status | None) -> None:
         if status is not None:
-            connection.fail(stream_id, *status)
-        elif stream_id in connection.streams:
-            handler(connection, stream_id, head, message)
+            call.fail(*status)
+        elif not call.is_closed:
+            handler(call, head, message)
 
     return retry
 
@@ -166,7 +173,7 @@ class Relay:
 
     def _admit(self, message: bytes) -> None:
         try:
-            self._caller = self._relays.callers.resolve_or_wait(self.stream.connection, self._head)
+            self._caller = self._relays.callers.resolve_or_wait(self.stream.peer, self._head)
             self._message, self._response_filter = self._caller.admit(self.path, message)
         except ApiError as error:
             self.end(error.status)
@@ -175,10 +182,9 @@ class Relay:
         else:
             if self._caller.tenant is not None:
                 self._caller.tenant.streams[self] = self.end, self._caller.credentials
-            connection = self.stream.connection
             if self._budget is None:
                 self._open_upstream()
-            elif not self._budget.add_waiter(self._caller.budget_client(connection), connection, self._start):
+            elif not self._budget.add_waiter(self._caller.budget_client(self.stream), self.stream, self._start):
                 self.end(REQUEST_TOO_MANY_REQUESTS)
 
     def _start(self) -> bool:
@@ -196,9 +202,8 @@ class Relay:
     def _charge_budget(self, size_bytes: int) -> None:
         if self._budget is not None:
             assert self._caller is not None
-            connection = self.stream.connection
-            client = self._caller.budget_client(connection)
-            self._budget.track_reply(client, connection, self.stream.id, size_bytes, RANGE_STREAM_BYTES)
+            client = self._caller.budget_client(self.stream)
+            self._budget.track_reply(client, self.stream, size_bytes, RANGE_STREAM_BYTES)
 
     def _retry_admission(self, message: bytes, status: Status | None) -> None:
         if status is not None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from kvorum.base.protocol.fields import FieldSplitter, padded, padding
 from kvorum.base.runtime.memory import MIB
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT, ClientCall
-from kvorum.base.wire.routes import Sink
 from kvorum.errors import ApiError, Code
 from kvorum.proxy.namespaces.response_filter import ResponseFilter
 
@@ -59,14 +58,13 @@ class Forwarder:
     The last piece is held until `finish`, because the member's status may still be an error.
     """
 
-    def __init__(self, source: ClientCall, sink: Sink, stream_id: int, size_bytes: int, *, is_padded: bool) -> None:
+    def __init__(self, source: ClientCall, call: ServerCall, size_bytes: int, *, is_padded: bool) -> None:
         self._source = source
-        self._sink = sink
-        self._stream_id = stream_id
+        self._call = call
         self._missing_bytes = size_bytes + _SPARE_BYTES * is_padded
         self._is_padded = is_padded
         self._held: list[bytes] = []
-        self._is_whole = not sink.begin_reply(stream_id, self._missing_bytes)
+        self._is_whole = not call.begin_reply(self._missing_bytes)
         """A compressed response of medium size."""
         source.forbid_retry()
 
@@ -75,16 +73,16 @@ class Forwarder:
         if is_last or self._is_whole:
             self._held.append(piece)
         elif piece:
-            self._sink.reply_piece(self._stream_id, memoryview(piece), False)
-            pause_until(self._source, partial(self._sink.when_writable, self._stream_id))
+            self._call.reply_piece(memoryview(piece), False)
+            pause_until(self._source, self._call.when_writable)
 
     def finish(self) -> None:
         if self._is_whole:
-            self._sink.reply(self._stream_id, b"".join(self._held))
+            self._call.reply(b"".join(self._held))
             return
         pieces = [*self._held, *(padding(self._missing_bytes) if self._is_padded else ())]
         for number, piece in enumerate(pieces, 1):
-            self._sink.reply_piece(self._stream_id, memoryview(piece), number == len(pieces))
+            self._call.reply_piece(memoryview(piece), number == len(pieces))
 
     def cancel(self) -> None:
         if self._source.connection is not None:

@@ -20,19 +20,19 @@ from kvorum.base.protocol.methods import DELETE_RANGE, TXN
 from kvorum.base.runtime.memory import shares
 from kvorum.base.upstream.interfaces import Call, SentCall, Transport
 from kvorum.base.wire.budgets.requests import SMALL_BYTES
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT, PIECEWISE_BYTES, ClientCall, PieceConsumer, PieceReceiver
 from kvorum.base.wire.grpc.codec import MessageError
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.reply_budget import ReplyBudget, is_call_closed
-from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.base.wire.routes import StreamOpen, UnaryHandler
-from kvorum.errors import ApiError, Code, Status
+from kvorum.errors import Code, Status
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RequestOp, TxnRequest
 from kvorum.proxy import calls
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.forwarding import WINDOW_BYTES, FilteredPieces, Forwarder
 from kvorum.proxy.namespaces.kv import is_deeply_nested
-from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, Retry
+from kvorum.proxy.namespaces.response_filter import ResponseFilter, Retry
 
 MAX_REMEMBERED: Final = 1024
 
@@ -62,49 +62,43 @@ class LargeReads:
         self.budget = budget
         self.known_large: set[int] = set()
         """Hashes of the requests whose last reply was large."""
-        self._resolve = callers.resolve_or_wait
+        self._callers = callers
 
     def unary(self) -> dict[str, UnaryHandler]:
-        return {call_type.path: partial(self._handle, call_type) for call_type in (_Txn, _DeleteRange)}
+        return {
+            kind.path: calls.with_admission(self._callers, kind.path, partial(self._serve, kind))
+            for kind in (_Txn, _DeleteRange)
+        }
 
     def streams(self) -> dict[str, StreamOpen]:
         """RangeStream is a `Relay`."""
         return {}
 
-    def _handle(
+    def _serve(
         self,
-        call_type: type[_Txn | _DeleteRange],
-        connection: ServerConnection,
-        stream_id: int,
+        read_type: type[_Txn | _DeleteRange],
+        call: ServerCall,
         head: Head,
-        message: bytes,
+        _message: bytes,
+        caller: Caller,
+        request: bytes,
+        response_filter: ResponseFilter | None,
     ) -> None:
-        try:
-            caller = self._resolve(connection, head)
-            request, response_filter = (message, None) if caller.is_unscoped else caller.admit(call_type.path, message)
-        except ApiError as error:
-            connection.fail(stream_id, *error.status)
-        except AdmissionPending as pending:
-            pending.enqueue(
-                calls.retry_callback(partial(self._handle, call_type), connection, stream_id, head, message),
-                len(message),
-            )
+        read = read_type(self, call, head, caller, request, response_filter)
+        if read_type is _Txn:
+            read.cancel_if_abandoned()
+        if response_filter is not None and caller.tenant is not None and read.may_return_many_keys():
+            read.defer()
         else:
-            call = call_type(self, connection, stream_id, head, caller, request, response_filter)
-            if call_type is _Txn:
-                call.cancel_if_abandoned()
-            if response_filter is not None and caller.tenant is not None and call.may_return_many_keys():
-                call.defer()
-            else:
-                call.send()
+            read.send()
 
 
 class BudgetedCall(PieceReceiver):
     """One unary call; the upstream calls it with the outcome."""
 
     __slots__ = (
+        "_call",
         "_caller",
-        "_connection",
         "_forwarder",
         "_has_slot",
         "_head",
@@ -115,7 +109,6 @@ class BudgetedCall(PieceReceiver):
         "_request",
         "_response_filter",
         "_sent",
-        "_stream_id",
     )
 
     path: ClassVar[str]
@@ -123,16 +116,14 @@ class BudgetedCall(PieceReceiver):
     def __init__(
         self,
         reads: LargeReads,
-        connection: ServerConnection,
-        stream_id: int,
+        call: ServerCall,
         head: Head,
         caller: Caller,
         request: bytes,
         response_filter: ResponseFilter | None,
     ) -> None:
         self._reads = reads
-        self._connection = connection
-        self._stream_id = stream_id
+        self._call = call
         self._head = head
         self._caller = caller
         self._request = request
@@ -147,7 +138,7 @@ class BudgetedCall(PieceReceiver):
 
     def cancel_if_abandoned(self) -> None:
         """For a call that may be a long read."""
-        self._connection.on_abandon(self._stream_id, self._on_abandoned)
+        self._call.on_abandon(self._on_abandoned)
 
     def _on_abandoned(self) -> None:
         if self._sent is not None and self._is_idempotent():
@@ -160,7 +151,7 @@ class BudgetedCall(PieceReceiver):
             self.defer()
         else:
             if len(self._request) > SMALL_BYTES:
-                self._release_request = self._connection.detach_reservation(self._stream_id)
+                self._release_request = self._call.detach_reservation()
             call = reads.call_with_slot if self._has_slot else reads.call
             self._sent = call(self.path, self._request, self, self._caller.metadata, self._head.timeout_s)
 
@@ -180,7 +171,7 @@ class BudgetedCall(PieceReceiver):
             return
         if (
             self._has_slot
-            or self._reads.budget.may_send(self._client, self._connection, self._stream_id, len(reply))
+            or self._reads.budget.may_send(self._client, self._call, len(reply))
             or not self._is_idempotent()
         ):
             self._respond(code, text, reply)
@@ -194,7 +185,7 @@ class BudgetedCall(PieceReceiver):
         if self._release_request is not None:
             self._release_request()  # a slow reader must not keep it
         self._record_size(size_bytes)
-        self._has_slot = self._has_slot or self._reads.budget.acquire(self._client, self._connection)
+        self._has_slot = self._has_slot or self._reads.budget.acquire(self._client, self._call)
         self._pieces, self._forwarder = FilteredPieces(self._response_filter), None
         return partial(self._on_piece, call, size_bytes)
 
@@ -202,14 +193,12 @@ class BudgetedCall(PieceReceiver):
         pieces, forwarder = self._pieces, self._forwarder
         assert pieces is not None
         if forwarder is None:
-            if is_call_closed(self._connection, self._stream_id) or not self._may_begin(piece):
+            if self._call.is_closed or not self._may_begin(piece):
                 raise MessageError(Code.CANCELLED, CANCELLED_TEXT)
             is_padded = self._response_filter is not None and self._response_filter.parses
-            forwarder = self._forwarder = Forwarder(
-                call, self._connection, self._stream_id, size_bytes, is_padded=is_padded
-            )
+            forwarder = self._forwarder = Forwarder(call, self._call, size_bytes, is_padded=is_padded)
             self._charge_reply(WINDOW_BYTES, WINDOW_BYTES)
-            self._connection.on_abandon(self._stream_id, forwarder.cancel)  # at once, if a JSON client has left
+            self._call.on_abandon(forwarder.cancel)  # at once, if a JSON client has left
         if not call.finished:
             forwarder.send(pieces.filter(piece, is_last, keeps_size=True), is_last)
 
@@ -223,7 +212,7 @@ class BudgetedCall(PieceReceiver):
             if self._response_filter is not None:
                 self._response_filter.end(0)  # a write was applied, even if its response is lost
             if code:
-                self._connection.fail(self._stream_id, code, text)
+                self._call.fail(code, text)
             else:
                 forwarder.finish()
         elif text == CANCELLED_TEXT and not self._has_slot and self._is_idempotent():
@@ -251,11 +240,11 @@ class BudgetedCall(PieceReceiver):
     def _respond(self, code: int, text: str, reply: bytes) -> None:
         if self._response_filter is not None:
             code, text, reply = self._response_filter.filter_unary(code, text, reply)
-        calls.respond(self._connection, self._stream_id, code, text, reply)
+        self._call.respond(code, text, reply)
 
     @property
     def _client(self) -> Hashable:
-        return self._caller.budget_client(self._connection)
+        return self._caller.budget_client(self._call)
 
     def _record_size(self, size_bytes: int) -> None:
         known = self._reads.known_large
@@ -271,11 +260,11 @@ class BudgetedCall(PieceReceiver):
 
     def _wait(self, size_bytes: float, send: Callable[[], None]) -> None:
         start = partial(self._start, send)
-        if not self._reads.budget.defer(self._client, self._connection, self._stream_id, size_bytes, start):
+        if not self._reads.budget.defer(self._client, self._call, size_bytes, start):
             self._respond(*errors.REQUEST_TOO_MANY_REQUESTS, b"")
 
     def _start(self, send: Callable[[], None], has_slot: bool) -> bool:
-        if is_call_closed(self._connection, self._stream_id):
+        if self._call.is_closed:
             self._respond(Code.CANCELLED, CANCELLED_TEXT, b"")
             return False
         if self._caller.tenant is not None and (error := self._caller.tenant.read_rate_error(self.path)):
@@ -286,7 +275,7 @@ class BudgetedCall(PieceReceiver):
         return True
 
     def _charge_reply(self, size_bytes: int, reserved_bytes: int = 0) -> None:
-        self._reads.budget.track_reply(self._client, self._connection, self._stream_id, size_bytes, reserved_bytes)
+        self._reads.budget.track_reply(self._client, self._call, size_bytes, reserved_bytes)
         self._release_slot()
 
     def _release_slot(self) -> None:

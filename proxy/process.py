@@ -41,7 +41,6 @@ from kvorum.proxy.config import ProxyConfig
 from kvorum.proxy.credentials import Credential, read_credential
 from kvorum.proxy.dialing import dial_options
 from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
-from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
 from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.listeners import BoundSocket
 from kvorum.proxy.operator_login import OWN_CALL_FIELDS
@@ -263,8 +262,8 @@ class Proxy:
     def _build_console(self, pages: HttpRoutes, limits: ServerLimits) -> ConsoleHttp:
         services, now = self.services, self._loop.time
         self._gateway = JsonGateway(
-            unary=unary_for_json(services.unary),
-            streams=streams_for_json(services.streams),
+            unary=services.unary,
+            streams=services.streams,
             call_later=self._loop.call_later,
             run_in_thread=self._side_thread.run,
             message_bytes=limits.message_bytes,

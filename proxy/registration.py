@@ -21,8 +21,9 @@ from kvorum.base.upstream.interfaces import BasicTransport, Stream, UnaryTranspo
 from kvorum.base.upstream.login import is_login_error
 from kvorum.base.upstream.replies import parsing_callback
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.calls import Fields, UnaryDone
-from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import UnaryHandler
 from kvorum.errors import ApiError
 from kvorum.pb.mvcc_pb2 import Event
@@ -84,19 +85,19 @@ class MemberList:
     def unary(self, upstream: UnaryTransport, callers: Callers) -> dict[str, UnaryHandler]:
         """Handlers by path, for the callers of one keyspace."""
 
-        def handle(connection: ServerConnection, stream_id: int, head: Any, message: bytes) -> None:
+        def handle(call: ServerCall, head: Any, message: bytes) -> None:
             def respond(done: UnaryDone, code: int, text: str, listed: MemberListResponse) -> None:
                 members = (self._registry.members if self._registry is not None else []) or [self._self]
                 if not code and isinstance(head, JsonHead):
-                    members = self._for_http(members, head.authority, partial(_tenant_at, callers, connection, head))
+                    members = self._for_http(members, head.authority, partial(_tenant_at, callers, call.peer, head))
                 response = MemberListResponse(header=listed.header, members=members)
                 done(code, text, b"" if code else response.SerializeToString())
 
-            def call(path: str, request: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None) -> None:
+            def send(path: str, request: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None) -> None:
                 on_listed = parsing_callback(MemberListResponse, partial(respond, done))
                 upstream.call(path, request, on_listed, metadata, timeout_s)
 
-            pass_through(call, callers, [MEMBER_LIST])[MEMBER_LIST](connection, stream_id, head, message)
+            pass_through(send, callers, [MEMBER_LIST])[MEMBER_LIST](call, head, message)
 
         return {MEMBER_LIST: handle}
 
@@ -111,10 +112,10 @@ class MemberList:
         return usable or [Member(name=self._self.name, clientURLs=[f"{self._scheme}://{authority or DEFAULT_ADDRESS}"])]
 
 
-def _tenant_at(callers: Callers, connection: ServerConnection, head: Any, authority: str) -> object:
+def _tenant_at(callers: Callers, peer: Peer, head: Any, authority: str) -> object:
     """The tenant that this client would have at another address, or the error that it would get."""
     try:
-        return callers.resolve(connection, head._replace(authority=authority)).tenant
+        return callers.resolve(peer, head._replace(authority=authority)).tenant
     except ApiError as error:
         return error.status
 

@@ -20,10 +20,9 @@ from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.interceptors import ObservedSink
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.routes import UnaryHandler
 from kvorum.client.leasing.guards import LeasingKeys
 from kvorum.client.leasing.transport import LeasingTransport
@@ -49,7 +48,7 @@ from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
 from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.worker_context import WorkerContext, requires_client_cert
-from kvorum.server.clients.renewals import GrantSink
+from kvorum.server.clients.renewals import note_grant
 from kvorum.server.clients.scan import ClientScanner
 
 
@@ -261,15 +260,18 @@ class Services:
         return MemberList(config.advertise_client_url, name, self._registry, uses_tls=config.listen_tls is not None)
 
 
-def _note_grant(handler: UnaryHandler, sink: ServerConnection, token: int, head: Head, message: bytes) -> None:
-    handler(GrantSink(sink), token, head, message)  # type: ignore[arg-type]  # it forwards all attributes
+def _note_grant(handler: UnaryHandler, call: ServerCall, head: Head, message: bytes) -> None:
+    note_grant(call)
+    handler(call, head, message)
 
 
-def _note_login(handler: UnaryHandler, sink: ServerConnection, token: int, head: Head, message: bytes) -> None:
+def _note_login(handler: UnaryHandler, call: ServerCall, head: Head, message: bytes) -> None:
     """Remembers the user of a successful login, for the list of clients."""
+    session = call.peer.session
 
     def on_end(code: int, _text: str) -> None:
         if not code:
-            sink.peer.session.user = AuthenticateRequest.FromString(message).name
+            session.user = AuthenticateRequest.FromString(message).name
 
-    handler(ObservedSink(sink, on_end), token, head, message)  # type: ignore[arg-type]  # it forwards all attributes
+    call.observe().on_end.append(on_end)
+    handler(call, head, message)

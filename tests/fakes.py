@@ -1,4 +1,4 @@
-"""Fakes for testing I/O-free cores: call headers, response sinks, streams and a manual clock."""
+"""Fakes for testing I/O-free cores: call headers, calls, streams and a manual clock."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import io
 import sys
 from collections.abc import Callable, Mapping
 
-from kvorum.base.wire import routes
 from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.codec import Metadata
 from kvorum.base.wire.peer import NO_PEER
 
@@ -20,25 +20,53 @@ class Head:
         self.metadata = metadata or {}
 
 
-class Sink(routes.Sink):
-    """Records unary responses: (token, message), ("part", token, message) or (token, code, text)."""
+class Responses:
+    """Records the responses to its calls: (number, message), ("part", number, message) or (number, code, text)."""
+
+    peer = NO_PEER
 
     def __init__(self) -> None:
         self.responses: list[tuple[object, ...]] = []
+        self.on_closed: Callable[[], None] | None = None
+        self.is_closed = False
 
-    def reply(self, token: int, message: bytes) -> None:
-        self.responses.append((token, message))
+    def __call__(self, number: int = 0) -> ServerCall:
+        return _RecordedCall(self, number)
 
-    def partial_reply(self, token: int, message: bytes) -> None:
-        self.responses.append(("part", token, message))
-
-    def fail(self, token: int, code: int, text: str) -> None:
-        self.responses.append((token, code, text))
+    def close(self) -> None:
+        """The client leaves."""
+        self.is_closed = True
+        if self.on_closed is not None:
+            self.on_closed()
 
     def take(self) -> list[tuple[object, ...]]:
         """Returns and clears the recorded responses."""
         responses, self.responses = self.responses, []
         return responses
+
+
+class _RecordedCall(ServerCall):
+    def __init__(self, client: Responses, number: int) -> None:
+        self._client, self._number, self.peer = client, number, client.peer
+
+    @property
+    def is_closed(self) -> bool:
+        return self._client.is_closed
+
+    def reply(self, message: bytes) -> None:
+        self.report_end(0, "", message)
+        self._client.responses.append((self._number, message))
+
+    def partial_reply(self, message: bytes) -> None:
+        self._client.responses.append(("part", self._number, message))
+
+    def fail(self, code: int, text: str) -> None:
+        if not self.has_recovered(code, text):
+            self.report_end(code, text)
+            self._client.responses.append((self._number, code, text))
+
+    def on_abandon(self, on_cancel: Callable[[], None]) -> None:
+        self._client.on_closed = on_cancel
 
 
 class Stream:

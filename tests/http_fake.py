@@ -196,17 +196,17 @@ class FakeUnary:
         self.response: Message | tuple[int, str] | None = None
         self.calls: list[tuple[Any, int, Any, Message]] = []
 
-    def __call__(self, sink: Any, token: int, head: Any, message: bytes) -> None:
-        self.calls.append((sink, token, head, self.request_type.FromString(message)))
+    def __call__(self, call, head: Any, message: bytes) -> None:
+        self.calls.append((call, head, self.request_type.FromString(message)))
         if isinstance(self.response, tuple):
-            sink.fail(token, *self.response)
+            call.fail(*self.response)
         elif self.response is not None:
-            sink.reply(token, self.response.SerializeToString())
+            call.reply(self.response.SerializeToString())
 
     @property
     def only_request(self) -> Any:
         (call,) = self.calls
-        return call[3]
+        return call[2]
 
 
 class FakeStreams:

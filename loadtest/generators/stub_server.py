@@ -15,10 +15,10 @@ import uvloop
 
 from kvorum.base.protocol.methods import PUT, RANGE, WATCH
 from kvorum.base.timers import CallSoon
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.routes import CancelReason, UnaryHandler
 from kvorum.base.wire.server import Server
 from kvorum.pb import mvcc_pb2 as mvcc
@@ -55,22 +55,22 @@ class StubResponses:
 
     def __init__(self, call_soon: CallSoon) -> None:
         self._call_soon = call_soon
-        self._pending: list[tuple[ServerConnection, int, bytes]] = []
+        self._pending: list[tuple[ServerCall, bytes]] = []
         self.flush: Callable[[], None] = lambda: None
 
     def constant_handler(self, response: bytes) -> UnaryHandler:
 
-        def reply(connection: ServerConnection, stream_id: int, _head: Head, _message: bytes) -> None:
+        def reply(call: ServerCall, _head: Head, _message: bytes) -> None:
             if not self._pending:
                 self._call_soon(self._send_pending)
-            self._pending.append((connection, stream_id, response))
+            self._pending.append((call, response))
 
         return reply
 
     def _send_pending(self) -> None:
         pending, self._pending = self._pending, []
-        for count, (connection, stream_id, response) in enumerate(pending, 1):
-            connection.reply(stream_id, response)
+        for count, (call, response) in enumerate(pending, 1):
+            call.reply(response)
             if count % RESPONSES_PER_WRITE == 0:
                 self.flush()
         self.flush()

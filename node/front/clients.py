@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 from kvorum import __version__, errors
-from kvorum.base.wire.routes import Sink
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.server import Server
 from kvorum.errors import Status
 from kvorum.node.front.core import Front
@@ -46,14 +46,14 @@ class ClientsService:
     def list_handler(self) -> UnaryHandler:
         member = self._front.member
 
-        def handle(sink: Sink, token: int, caller: Caller, _message: bytes, query: ClientQuery) -> None:
+        def handle(call: ServerCall, caller: Caller, _message: bytes, query: ClientQuery) -> None:
             def respond(result: bytes | Status) -> None:
                 if isinstance(result, Status):
-                    sink.fail(token, *result)
+                    call.fail(*result)
                 else:
-                    sink.reply(token, result)
+                    call.reply(result)
 
-            authorize_unary(member, caller, Op.IS_ROOT, sink, token, partial(self.query, query, respond))
+            authorize_unary(member, caller, Op.IS_ROOT, call, partial(self.query, query, respond))
 
         return with_admission(member, parsing(ClientQuery, handle), learner_serves=lambda _message: True)
 

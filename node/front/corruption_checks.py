@@ -18,6 +18,7 @@ from typing import Any, Final, Protocol, TypeVar
 from kvorum.base.durations import format_duration
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.timers import CallLater
+from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import ApiError, Status
 from kvorum.node.corruption import (
     CheckResult,
@@ -28,7 +29,6 @@ from kvorum.node.corruption import (
     compare_current_hashes,
     compare_with_majority,
 )
-from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.member import Member
 from kvorum.node.links.frames import Process
 from kvorum.node.links.hashes import decode_hash_reply
@@ -204,8 +204,8 @@ class MemberHashes:
         self._peers = [PeerMember(member.ID, tuple(member.peerURLs)) for member in peers]
 
     def local_hash(self, on_done: Callable[[PeerHash | Status], None], *, linearizable: bool) -> None:
-        sink = CallbackSink(lambda result: on_done(result if isinstance(result, Status) else decode_hash_reply(result)))
-        self.member.calls.read(sink, 0, Op.HASH_KV, b"", LINEARIZABLE if linearizable else 0, INTERNAL_USER)
+        call = CallbackCall(lambda result: on_done(result if isinstance(result, Status) else decode_hash_reply(result)))
+        self.member.calls.read(call, Op.HASH_KV, b"", LINEARIZABLE if linearizable else 0, INTERNAL_USER)
 
     def compaction_hashes(self, on_done: Callable[[Sequence[StoreHash]], None]) -> None:
         """See StoreHashes. Empty if apply does not respond in time."""
@@ -260,6 +260,6 @@ def corrupt_alarm_raiser(member: Member, logger: Logger) -> Callable[[int], None
         request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member_id, alarm=AlarmType.CORRUPT)
         # A release without auth would stop at a record with a user.
         user = INTERNAL_USER if member.calls.auth_enabled else b""
-        member.calls.propose(CallbackSink(on_result), 0, Op.ALARM, request.SerializeToString(), user)
+        member.calls.propose(CallbackCall(on_result), Op.ALARM, request.SerializeToString(), user)
 
     return raise_corrupt

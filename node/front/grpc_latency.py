@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from kvorum.base.wire.grpc.interceptors import ObservedSink
-from kvorum.base.wire.routes import Sink
+from kvorum.base.wire.call import ServerCall
+from kvorum.base.wire.peer import Peer
 from kvorum.node.front.dispatch.slow_log import SlowCallLog
 from kvorum.node.front.http.metrics import method_labels
 from kvorum.node.front.member import CallHeaders, UnaryHandler
@@ -25,15 +25,15 @@ class GrpcLatency:
 
     def _timed(self, labels: tuple[str, ...], handler: UnaryHandler) -> UnaryHandler:
         histogram = self._histograms.labels(*labels)
-        return timed(handler, self._now, lambda _sink, took_s: histogram.observe(took_s))
+        return timed(handler, self._now, lambda _peer, took_s: histogram.observe(took_s))
 
 
-def timed(handler: UnaryHandler, now: Callable[[], float], on_finished: Callable[[Sink, float], None]) -> UnaryHandler:
+def timed(handler: UnaryHandler, now: Callable[[], float], on_finished: Callable[[Peer, float], None]) -> UnaryHandler:
 
-    def handle(sink: Sink, token: int, head: CallHeaders, message: bytes) -> None:
-        started = now()
-        observed = ObservedSink(sink, lambda _code, _text: on_finished(sink, now() - started))
-        handler(observed, token, head, message)
+    def handle(call: ServerCall, head: CallHeaders, message: bytes) -> None:
+        started, peer = now(), call.peer
+        call.observe().on_end.append(lambda _code, _text: on_finished(peer, now() - started))
+        handler(call, head, message)
 
     return handle
 
@@ -43,7 +43,7 @@ def with_slow_log(
 ) -> dict[str, UnaryHandler]:
     """Adds slow call logging to multi-step handlers, whose total duration `PendingCalls` cannot see."""
 
-    def slow_logger(path: str) -> Callable[[Sink, float], None]:
-        return lambda sink, took_s: slow_calls.on_call_finished(sink, path, took_s)
+    def slow_logger(path: str) -> Callable[[Peer, float], None]:
+        return lambda peer, took_s: slow_calls.on_call_finished(peer, path, took_s)
 
     return {path: timed(handler, now, slow_logger(path)) for path, handler in handlers.items()}

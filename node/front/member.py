@@ -7,15 +7,17 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.identities import FORWARDED_USER, OWN_CALL
 from kvorum.base.protocol.relayed_renewals import PER_RENEWAL_TOKEN
 from kvorum.base.tenancy.time_slices import TimeShare
-from kvorum.base.wire.routes import CancelReason, ReplyStream, Sink
-from kvorum.node.front.auth.tokens import CallbackSink, RejectAllTokens, TokenResolver
+from kvorum.base.wire.call import CallbackCall, ServerCall
+from kvorum.base.wire.peer import Peer
+from kvorum.base.wire.routes import CancelReason, ReplyStream
+from kvorum.node.front.auth.tokens import RejectAllTokens, TokenResolver
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.links.requests import (
     INTERNAL_USER,
@@ -80,13 +82,13 @@ MAX_CACHED_METADATA: Final = 1000
 """Size of the metadata cache; each entry has at most 64 KiB."""
 
 
-Handler = Callable[[Sink, int, Caller, bytes], None]
-"""(sink, token, caller, message): responds to `token` exactly once, now or later."""
+Handler = Callable[[ServerCall, Caller, bytes], None]
+"""(call, caller, request)."""
 
 RejectionCallback = Callable[[int, str], object]
 """Receives the gRPC code and text of a rejection."""
 
-UnaryHandler = Callable[[Sink, int, CallHeaders, bytes], None]
+UnaryHandler = Callable[[ServerCall, CallHeaders, bytes], None]
 """The handler that gRPC and the JSON gateway call; `with_admission` derives a Caller from the headers."""
 
 
@@ -207,51 +209,52 @@ def with_admission(
     """Wraps a unary handler in the admission checks. `learner_serves` selects what a learner serves (M25)."""
     new_handler = partial(with_admission, member, handler, learner_serves)  # `handle` naming itself would be a cycle
 
-    def handle(sink: Sink, token: int, head: CallHeaders, message: bytes) -> None:
+    def handle(call: ServerCall, head: CallHeaders, message: bytes) -> None:
         if member.is_learner and not learner_serves(message):
-            sink.fail(token, *errors.NOT_SUPPORTED_FOR_LEARNER)
+            call.fail(*errors.NOT_SUPPORTED_FOR_LEARNER)
             return
         if member.calls.auth_enabled:
-            cached = member.metadata_cache.get((id(head.metadata), sink.peer.auth_name))
+            cached = member.metadata_cache.get((id(head.metadata), call.peer.auth_name))
             if (
                 cached is not None
                 and cached.epoch == member.tokens.epoch
                 and (member.leader or not cached.caller.needs_leader)
             ):
                 member.requests_by_version[cached.label] += 1
-                handler(sink, token, cached.caller, message)
+                handler(call, cached.caller, message)
                 return
         caller = check_metadata(member, head, "unary")
         if type(caller) is not Caller:
-            sink.fail(token, *caller)
+            call.fail(*caller)
         elif member.calls.auth_enabled:
-            caller = with_credentials(member, caller, head, sink)
+            caller = with_credentials(member, caller, head, call.peer)
             user = cached_user_of(member, caller)
             if user is None:
-                TokenLookupCall(member, handler, sink, token, caller, message)
+                _look_up_token(member, handler, call, caller, message)
             else:
                 authenticated = cached_caller(user, caller.needs_leader)
                 if user and not caller.user:
-                    _cache_caller(member, head, sink, authenticated)
-                    _note_user(sink, caller, user)
-                handler(sink, token, authenticated, message)
+                    _cache_caller(member, head, call, authenticated)
+                    _note_user(call.peer, caller, user)
+                handler(call, authenticated, message)
         else:
             metadata = head.metadata
-            has_certificate = (member.client_cert_auth and sink.peer.auth_name) or sink.peer.proxy_name
+            has_certificate = (member.client_cert_auth and call.peer.auth_name) or call.peer.proxy_name
             if has_certificate or "token" in metadata or "authorization" in metadata:
-                sink = AuthRetrySink(member, sink, new_handler, head, message)
-            handler(sink, token, caller, message)
+                retry = partial(_retry_with_credentials, member, new_handler, head, message)
+                call.recover = retry  # type: ignore[misc]  # a call with credentials has this slot
+            handler(call, caller, message)
 
     return handle
 
 
-def _note_user(sink: Sink | ReplyStream, caller: Caller, user: bytes) -> None:
+def _note_user(peer: Peer, caller: Caller, user: bytes) -> None:
     """Remembers the user of a token, for the list of clients."""
     if caller.token is not None and user and user[0] != AuthMethod.REJECTED:
-        sink.peer.session.user = user[USER.size :].decode()
+        peer.session.user = user[USER.size :].decode()
 
 
-def _cache_caller(member: Member, head: CallHeaders, sink: Sink, caller: Caller) -> None:
+def _cache_caller(member: Member, head: CallHeaders, call: ServerCall, caller: Caller) -> None:
     version = head.metadata.get("client-api-version", ("unknown",))[0]
     if isinstance(version, str):
         label = (version, "unary")
@@ -259,7 +262,7 @@ def _cache_caller(member: Member, head: CallHeaders, sink: Sink, caller: Caller)
             label = ("other", "unary")
         if len(member.metadata_cache) >= MAX_CACHED_METADATA:
             member.metadata_cache.clear()
-        key = (id(head.metadata), sink.peer.auth_name)
+        key = (id(head.metadata), call.peer.auth_name)
         member.metadata_cache[key] = CachedMetadata(head.metadata, member.tokens.epoch, caller, label)
 
 
@@ -267,9 +270,9 @@ def admit_stream(member: Member, stream: ReplyStream, head: CallHeaders) -> Call
     """The admission checks for a stream; learners serve none. Returns None after rejecting the stream."""
     caller = errors.NOT_SUPPORTED_FOR_LEARNER if member.is_learner else check_metadata(member, head, "stream")
     if isinstance(caller, Caller):
-        caller = with_credentials(member, caller, head, stream)
+        caller = with_credentials(member, caller, head, stream.peer)
         if caller.token not in (None, PER_RENEWAL_TOKEN) and stream.peer.session.user is None:
-            resolve_user(member, caller, partial(_note_user, stream, caller))
+            resolve_user(member, caller, partial(_note_user, stream.peer, caller))
         return caller
     stream.end(*caller)
     return None
@@ -297,22 +300,22 @@ _OWN_CALLS: Final = (methods.OPERATOR_LIST, methods.OPERATOR_SHARE_RATES, method
 """The unary methods that a proxy may call as itself."""
 
 
-def is_proxy(member: Member, sink: Sink | ReplyStream) -> bool:
-    return bool(sink.peer.proxy_name) and member.accepts_proxies
+def is_proxy(member: Member, peer: Peer) -> bool:
+    return bool(peer.proxy_name) and member.accepts_proxies
 
 
-def with_credentials(member: Member, caller: Caller, head: CallHeaders, sink: Sink | ReplyStream) -> Caller:
+def with_credentials(member: Member, caller: Caller, head: CallHeaders, peer: Peer) -> Caller:
     """Adds the caller's credentials (A15)."""
     values = head.metadata.get("token") or head.metadata.get("authorization")
     if values:
         text = values[0] if isinstance(values[0], str) else values[0].decode("latin-1")
         return Caller(caller.needs_leader, b"", text.removeprefix(BEARER))
-    if is_proxy(member, sink):
+    if is_proxy(member, peer):
         if OWN_CALL in head.metadata and head.path in _OWN_CALLS:
             return Caller(caller.needs_leader, INTERNAL_USER)
         forwarded = head.metadata.get(FORWARDED_USER, ("",))[0]
         return Caller(caller.needs_leader, b"", None, None, forwarded) if isinstance(forwarded, bytes) else caller
-    name = sink.peer.auth_name
+    name = peer.auth_name
     return Caller(caller.needs_leader, b"", None, name) if name else caller
 
 
@@ -344,54 +347,30 @@ def resolve_user(member: Member, caller: Caller, on_done: Callable[[bytes], None
         )
 
 
-class AuthRetrySink:
-    """The Sink of a unary call with credentials while this possibly lagging member sees authentication as disabled.
-
-    If it is enabled by the time the call executes, the call fails for lack of a user and is retried with its
-    credentials.
-    """
-
-    __slots__ = ("_call", "_sink", "reply")
-
-    def __init__(
-        self, member: Member, sink: Sink, new_handler: Callable[[], UnaryHandler], head: CallHeaders, message: bytes
-    ) -> None:
-        self._sink = sink
-        self._call = (member, new_handler, head, message)
-        self.reply = sink.reply  # every mTLS call passes here while authentication is disabled
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._sink, name)
-
-    def fail(self, token: int, code: int, text: str) -> None:
-        member, new_handler, head, message = self._call
-        if (code, text) == errors.USER_EMPTY and member.calls.auth_enabled:
-            new_handler()(self._sink, token, head, message)
-        else:
-            self._sink.fail(token, code, text)
+def _retry_with_credentials(
+    member: Member,
+    new_handler: Callable[[], UnaryHandler],
+    head: CallHeaders,
+    message: bytes,
+    call: ServerCall,
+    code: int,
+    text: str,
+) -> bool:
+    """This possibly lagging member has seen authentication as disabled. If it was enabled by the time the call
+    executed, the call has failed for lack of a user."""
+    if (code, text) != errors.USER_EMPTY or not member.calls.auth_enabled:
+        return False
+    new_handler()(call, head, message)
+    return True
 
 
-class TokenLookupCall:
-    """A unary call that resumes once its token is resolved, unless the client has disconnected."""
+def _look_up_token(member: Member, handler: Handler, call: ServerCall, caller: Caller, message: bytes) -> None:
+    def resume(user: bytes) -> None:
+        if not call.is_closed:
+            _note_user(call.peer, caller, user)
+            handler(call, Caller(caller.needs_leader, user), message)
 
-    def __init__(
-        self, member: Member, handler: Handler, sink: Sink, token: int, caller: Caller, message: bytes
-    ) -> None:
-        self._handler: Handler | None = handler
-        self._sink = sink
-        self._token = token
-        self._caller = caller
-        self._message = message
-        sink.on_abandon(token, self._on_abandoned)
-        resolve_user(member, caller, self._resume)
-
-    def _on_abandoned(self) -> None:
-        self._handler = None
-
-    def _resume(self, user: bytes) -> None:
-        if self._handler is not None:
-            _note_user(self._sink, self._caller, user)
-            self._handler(self._sink, self._token, Caller(self._caller.needs_leader, user), self._message)
+    resolve_user(member, caller, resume)
 
 
 def authorize(
@@ -402,13 +381,20 @@ def authorize(
     IS_ROOT is checked even while authentication appears disabled, because this front's view may be stale.
     """
     if member.calls.auth_enabled or op == Op.IS_ROOT:
-        sink = CallbackSink(lambda _reply: on_allowed(), lambda status: on_rejected(*status))
-        member.calls.read(sink, 0, op, body, user=user)
+        call = CallbackCall(lambda _reply: on_allowed(), lambda status: on_rejected(*status))
+        member.calls.read(call, op, body, user=user)
     else:
         on_allowed()
 
 
-def authorize_unary(
-    member: Member, caller: Caller, op: Op, sink: Sink, token: int, on_allowed: Callable[[], None]
-) -> None:
-    authorize(member, caller.user, op, b"", on_allowed, partial(sink.fail, token))
+def authorize_unary(member: Member, caller: Caller, op: Op, call: ServerCall, on_allowed: Callable[[], None]) -> None:
+    authorize(
+        member,
+        caller.user,
+        op,
+        b"",
+        on_allowed,
+        partial(
+            call.fail,
+        ),
+    )

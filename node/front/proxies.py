@@ -51,7 +51,7 @@ class ReportingProxies:
         self._last_id = 0
 
     def open(self, stream: ReplyStream, _head: CallHeaders) -> _ReportStream | None:
-        if not is_proxy(self.member, stream):
+        if not is_proxy(self.member, stream.peer):
             stream.end(*errors.NOT_A_PROXY)
             return None
         return _ReportStream(self, stream)

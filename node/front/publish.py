@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 
+from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import Status
 from kvorum.node.capabilities import JOIN, published_version
-from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Member
 from kvorum.node.links.requests import Op
@@ -61,7 +61,7 @@ class Publisher:
             request = Publish()
             request.CopyFrom(self.attributes)
             request.version = published_version(request.version)
-            self.calls.propose(CallbackSink(self._on_publish), 0, Op.PUBLISH, request.SerializeToString())
+            self.calls.propose(CallbackCall(self._on_publish), Op.PUBLISH, request.SerializeToString())
         member = self.member
         if self._published and member.cluster_version and member.leader:
             self._ready = True

@@ -7,10 +7,10 @@ from functools import partial
 from typing import Final
 
 from kvorum import errors
+from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.server import Server
 from kvorum.errors import Status
-from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.core import Front
 from kvorum.node.front.dispatch.notices import Access
 from kvorum.node.links.requests import INTERNAL_USER, Op
@@ -63,4 +63,4 @@ class Revocations:
             self._call_later(RETRY_S, partial(self._read, on_done))
 
         request = ListRequest(after_id=_AFTER_ALL_KEYSPACES, known_identities=self._digest).SerializeToString()
-        self._calls.read(CallbackSink(on_response, on_error), 0, Op.KEYSPACE_LIST, request, 0, INTERNAL_USER)
+        self._calls.read(CallbackCall(on_response, on_error), Op.KEYSPACE_LIST, request, 0, INTERNAL_USER)

@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
 
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.calls import RpcError
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.routes import UnaryHandler
 from kvorum.errors import ApiError, Code
 from kvorum.node.config import PeerTls
@@ -67,23 +67,23 @@ class Handlers:
     ) -> UnaryHandler:
         """`serve` takes the request and the common name of the caller's certificate."""
 
-        async def respond(connection: ServerConnection, stream_id: int, message: bytes) -> None:
+        async def respond(call: ServerCall, message: bytes) -> None:
             try:
-                response = await serve(request_type.FromString(message), connection.peer.common_name)
+                response = await serve(request_type.FromString(message), call.peer.common_name)
             except DecodeError:
-                connection.fail(stream_id, Code.INVALID_ARGUMENT, "kvorum: the request is malformed")
+                call.fail(Code.INVALID_ARGUMENT, "kvorum: the request is malformed")
             except ApiError as error:
-                connection.fail(stream_id, *error.status)
+                call.fail(*error.status)
             except Exception as error:
                 self._fail(error)
             else:
-                connection.reply(stream_id, response.SerializeToString())
+                call.reply(response.SerializeToString())
 
-        def handle(connection: ServerConnection, stream_id: int, _head: Head, message: bytes) -> None:
+        def handle(call: ServerCall, _head: Head, message: bytes) -> None:
             if len(message) > MAX_REQUEST_BYTES or len(self.tasks) >= MAX_IN_FLIGHT:
-                connection.fail(stream_id, Code.RESOURCE_EXHAUSTED, "kvorum: too many or too large requests for --join")
+                call.fail(Code.RESOURCE_EXHAUSTED, "kvorum: too many or too large requests for --join")
                 return
-            task = asyncio.create_task(respond(connection, stream_id, message))
+            task = asyncio.create_task(respond(call, message))
             self.tasks.add(task)
             task.add_done_callback(self.tasks.discard)
 

@@ -14,6 +14,7 @@ import orjson
 
 from kvorum.base.protocol import methods
 from kvorum.base.telemetry.log import Logger
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.exchange import TEXT, Exchange, Request
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.routes import UnaryHandler
@@ -79,8 +80,8 @@ class WaitingPorts:
     def _text(self) -> str:
         return MEMBER_WAITING + self._reason()
 
-    def reject_call(self, connection: Any, stream_id: int, _head: object, _message: bytes) -> None:
-        connection.fail(stream_id, Code.UNAVAILABLE, self._text)
+    def reject_call(self, call: ServerCall, _head: object, _message: bytes) -> None:
+        call.fail(Code.UNAVAILABLE, self._text)
 
     def reject_stream(self, stream: Any, _head: object) -> None:
         stream.end(Code.UNAVAILABLE, self._text)

@@ -12,6 +12,7 @@ from kvorum.base.protocol.methods import CAMPAIGN, LOCK, RANGE, RANGE_STREAM, WA
 from kvorum.base.runtime.memory import shares
 from kvorum.base.upstream.interfaces import SentCall, Transport
 from kvorum.base.wire.budgets.output import SMALL_BYTES
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import (
     CANCELLED_TEXT,
@@ -25,17 +26,16 @@ from kvorum.base.wire.grpc.calls import (
     piece_consumer,
 )
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.reply_budget import MEDIUM_REPLY_BYTES, is_call_closed
-from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.grpc.reply_budget import MEDIUM_REPLY_BYTES
 from kvorum.base.wire.routes import StreamOpen, UnaryHandler
-from kvorum.errors import ApiError, Code
+from kvorum.errors import Code
 from kvorum.proxy import calls
 from kvorum.proxy.cache.invalidation import ON_SUCCESS, Invalidator, header_revision, is_serializable, to_linearizable
 from kvorum.proxy.cache.lists import SharedList, SharedLists, is_shareable, max_response_bytes
 from kvorum.proxy.cache.range_cache import MAX_SHARE
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.large_reads import BudgetedCall, LargeReads
-from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
+from kvorum.proxy.namespaces.response_filter import ResponseFilter
 
 _OBSERVED_STREAMS: Final = frozenset({RANGE_STREAM, LOCK, CAMPAIGN})
 
@@ -168,36 +168,35 @@ class CachedReads:
     ) -> None:
         """`read_owned` returns the response for a key that this proxy owns through key leasing, or None."""
         self._reads = reads
-        self._resolve = callers.resolve_or_wait
+        self._callers = callers
         self._invalidator = invalidator
         self._lists = lists
         self._ordered = ordered
         self._read_owned = read_owned
 
     def unary(self) -> dict[str, UnaryHandler]:
-        return {RANGE: self._handle}
+        return {RANGE: calls.with_admission(self._callers, RANGE, self._serve)}
 
     def streams(self) -> dict[str, StreamOpen]:
         """RangeStream bypasses the cache."""
         return {}
 
-    def _handle(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+    def _serve(
+        self,
+        call: ServerCall,
+        head: Head,
+        message: bytes,
+        caller: Caller,
+        request: bytes,
+        response_filter: ResponseFilter | None,
+    ) -> None:
         invalidator = self._invalidator
-        try:
-            caller = self._resolve(connection, head)
-            request, response_filter = (message, None) if caller.is_unscoped else caller.admit(RANGE, message)
-        except ApiError as error:
-            connection.fail(stream_id, *error.status)
-            return
-        except AdmissionPending as pending:
-            pending.enqueue(calls.retry_callback(self._handle, connection, stream_id, head, message), len(message))
-            return
         serializable = False
         if can_share_cache(caller):
             if self._read_owned is not None:
                 reply = self._read_owned(request)
                 if reply is not None:
-                    _send_response(connection, stream_id, response_filter, 0, "", reply)
+                    _send_response(call, response_filter, 0, "", reply)
                     return
             cached, serializable = invalidator.lookup(caller.prefix, message, time.monotonic())
             if cached is not None:
@@ -205,18 +204,18 @@ class CachedReads:
                     response_filter.end(0)
                 if caller.tenant is not None:
                     caller.tenant.read_rate.charge(len(cached))
-                connection.reply(stream_id, cached)
+                call.reply(cached)
                 return
         elif self._ordered and not caller.hasleader:
             serializable = is_serializable(message)
-        call = _RangeCall(self._reads, connection, stream_id, head, caller, request, response_filter)
-        call.invalidator, call.message, call.shared = invalidator, message, None
-        call.min_revision = invalidator.cache.max_revision if serializable and self._ordered else 0
+        read = _RangeCall(self._reads, call, head, caller, request, response_filter)
+        read.invalidator, read.message, read.shared = invalidator, message, None
+        read.min_revision = invalidator.cache.max_revision if serializable and self._ordered else 0
         known_sizes = self._reads.budget.known_sizes
-        if known_sizes and connection.grpc_connection and (size_bytes := known_sizes.size_of(caller.tenant, request)):
-            call.begin_with_reservation(self._lists, size_bytes)
+        if known_sizes and call.connection and (size_bytes := known_sizes.size_of(caller.tenant, request)):
+            read.begin_with_reservation(self._lists, size_bytes)
         else:
-            call.begin(self._lists)
+            read.begin(self._lists)
 
 
 class _RangeCall(BudgetedCall):
@@ -236,7 +235,7 @@ class _RangeCall(BudgetedCall):
         if is_shareable(self._request):
             self.cancel_if_abandoned()
             # Clients of a Unix socket have the same address.
-            lists.add(self, self._request, hash((self._connection.peer.address, id(self._connection.grpc_connection))))
+            lists.add(self, self._request, hash((self._call.peer.address, id(self._call.connection))))
         else:
             self.send()
 
@@ -255,7 +254,7 @@ class _RangeCall(BudgetedCall):
 
     @property
     def is_closed(self) -> bool:
-        return is_call_closed(self._connection, self._stream_id)
+        return self._call.is_closed
 
     def forward(self, shared: SharedList | None = None) -> None:
         self.shared = shared
@@ -267,13 +266,13 @@ class _RangeCall(BudgetedCall):
         if tenant is not None and is_metered and (error := tenant.read_rate_error(RANGE)):
             self.fail(*error)
             return True
-        if not budget.can_share(client, self._connection, self._stream_id, body):
+        if not budget.can_share(client, self._call, body):
             return False
         if tenant is not None and is_metered:
             tenant.read_rate.charge(len(header) + len(body))
         if self._response_filter is not None:
             self._response_filter.end(0)
-        budget.send_shared(client, self._connection, self._stream_id, header, body)
+        budget.send_shared(client, self._call, header, body)
         return True
 
     def fail(self, code: int, text: str) -> None:
@@ -343,8 +342,8 @@ class _RangeCall(BudgetedCall):
     def _respond(self, code: int, text: str, reply: bytes) -> None:
         if code:
             self.invalidator.on_failure(RANGE, self._request, code, text)
-        caller, connection = self._caller, self._connection
-        client_reply = _send_response(connection, self._stream_id, self._response_filter, code, text, reply)
+        caller = self._caller
+        client_reply = _send_response(self._call, self._response_filter, code, text, reply)
         if client_reply is not None:
             self.invalidator.on_range(
                 caller.prefix,
@@ -362,15 +361,15 @@ class _RangeCall(BudgetedCall):
         if header_revision(pieces[0]) < self.min_revision:
             self._send_linearizable()
             return
-        caller, connection, stream_id = self._caller, self._connection, self._stream_id
+        caller, call = self._caller, self._call
         if self._response_filter is not None:
             self._response_filter.end(0)
         size_bytes = sum(map(len, pieces))
-        if connection.begin_reply(stream_id, size_bytes):
+        if call.begin_reply(size_bytes):
             for number, piece in enumerate(pieces, 1):
-                connection.reply_piece(stream_id, memoryview(piece), number == len(pieces))
+                call.reply_piece(memoryview(piece), number == len(pieces))
         else:
-            connection.reply(stream_id, b"".join(pieces))
+            call.reply(b"".join(pieces))
         is_cached = can_share_cache(caller) and size_bytes <= shares.range_cache // MAX_SHARE
         client_reply = b"".join(pieces) if is_cached else b""
         self.invalidator.on_range(
@@ -387,8 +386,7 @@ class _RangeCall(BudgetedCall):
 
 
 def _send_response(
-    connection: ServerConnection,
-    stream_id: int,
+    call: ServerCall,
     response_filter: ResponseFilter | None,
     code: int,
     text: str,
@@ -398,7 +396,7 @@ def _send_response(
     if response_filter is not None:
         code, text, reply = response_filter.filter_unary(code, text, reply)
     if code:
-        connection.fail(stream_id, code, text)
+        call.fail(code, text)
         return None
-    connection.reply(stream_id, reply)
+    call.reply(reply)
     return reply

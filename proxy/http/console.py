@@ -6,7 +6,8 @@ A browser is identified like any other client: a tenant sees only its own keys a
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
+from functools import partial
 from typing import Any, Final
 
 import orjson
@@ -15,12 +16,12 @@ from kvorum import errors
 from kvorum.base.net.http_paths import redirect
 from kvorum.base.protocol.methods import RANGE
 from kvorum.base.telemetry.series import MetricValues
+from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.exchange import JSON, Exchange, Request
-from kvorum.base.wire.routes import Sink, UnaryHandler
+from kvorum.base.wire.routes import UnaryHandler
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.proxy.callers import Callers
-from kvorum.proxy.http.json_calls import STREAM_ID, JsonConnection
 from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.server.console.files import NO_STORE, ROOT, SECURITY_HEADERS, ServerKind, redirect_browser, send_file
@@ -93,14 +94,16 @@ class UsageEndpoint:
             respond_with_error(request, Code.INVALID_ARGUMENT, f"invalid binary header {error}")
             return
         head: Any = JsonHead(RANGE, metadata, None, request.header(b"host") or "")
-        connection: Any = JsonConnection(request.exchange.peer, _KeyCountSink(self, request, head))
-        self._range(connection, STREAM_ID, head, COUNT_ALL)
+        on_counted = partial(self._on_counted, request, head)
+        self._range(CallbackCall(on_counted, peer=request.exchange.peer), head, COUNT_ALL)
 
-    def on_counted(self, request: Request, head: Any, keys: int | None) -> None:
-        """Continue with the key count, which is None if the user may not read all keys."""
-        connection: Any = JsonConnection(request.exchange.peer)
+    def _on_counted(self, request: Request, head: Any, result: bytes | Status) -> None:
+        if isinstance(result, Status) and result != errors.PERMISSION_DENIED:  # that error follows the authentication
+            respond_with_error(request, *result)
+            return
+        keys = None if isinstance(result, Status) else RangeResponse.FromString(result).count
         try:
-            caller = self._callers.resolve(connection, head)
+            caller = self._callers.resolve(request.exchange.peer, head)
         except ApiError as error:
             respond_with_error(request, *error.status)
         else:
@@ -112,22 +115,6 @@ class UsageEndpoint:
         if keys is not None:
             usage["keys"] = keys
         request.respond(200, (JSON, NO_STORE, *SECURITY_HEADERS), orjson.dumps({"at": self._now(), **usage}))
-
-
-@dataclass
-class _KeyCountSink(Sink):
-    usage: UsageEndpoint
-    request: Request
-    head: Any
-
-    def reply(self, _stream_id: int, message: bytes) -> None:
-        self.usage.on_counted(self.request, self.head, RangeResponse.FromString(message).count)
-
-    def fail(self, _stream_id: int, code: int, text: str) -> None:
-        if Status(Code(code), text) == errors.PERMISSION_DENIED:  # the cluster did authenticate the user
-            self.usage.on_counted(self.request, self.head, None)
-        else:
-            respond_with_error(self.request, code, text)
 
 
 def tenant_usage(tenant: Tenant, metrics: MetricValues) -> dict[str, Any]:

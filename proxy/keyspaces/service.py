@@ -19,10 +19,10 @@ from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.upstream.endpoints import Endpoint
 from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.upstream import Upstream
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.held_stream import HeldStream
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import StreamHandler, StreamOpen, UnaryHandler
 from kvorum.errors import ApiError, Code, Status
@@ -311,65 +311,60 @@ class KeyspaceService:
     def unary(self, path: str, default: UnaryHandler) -> UnaryHandler:
         """The handler of a method. `default` serves the callers without a keyspace."""
 
-        def handle(
-            connection: ServerConnection, stream_id: int, head: Head, message: bytes, held_since: float = 0
-        ) -> None:
-            keyspace = self._find(connection, head, message) if self.is_used else None
+        def handle(call: ServerCall, head: Head, message: bytes, held_since: float = 0) -> None:
+            keyspace = self._find(call.peer, head, message) if self.is_used else None
             if keyspace is None:
-                default(connection, stream_id, head, message)
+                default(call, head, message)
             elif keyspace.backend is not None:
-                keyspace.backend.unary[path](connection, stream_id, head, message)
+                keyspace.backend.unary[path](call, head, message)
             else:
                 held_since = held_since or self._loop.time()
-                resume = partial(retry, connection, stream_id, head, message, held_since)
+                resume = partial(retry, call, head, message, held_since)
                 self._hold(keyspace, resume, len(message), head, held_since)
 
         def retry(
-            connection: ServerConnection,
-            stream_id: int,
+            call: ServerCall,
             head: Head,
             message: bytes,
             held_since: float,
             error: Status | None,
         ) -> None:
             if error is not None:
-                connection.fail(stream_id, *error)
-            elif stream_id in connection.streams:
-                handle(connection, stream_id, head, message, held_since)
+                call.fail(*error)
+            elif not call.is_closed:
+                handle(call, head, message, held_since)
 
         return handle
 
     def stream(self, path: str, default: StreamOpen) -> StreamOpen:
 
         def open_stream(stream: ServerStream, head: Head) -> StreamHandler | None:
-            keyspace = self._find(stream.connection, head) if self.is_used else None
+            keyspace = self._find(stream.peer, head) if self.is_used else None
             if keyspace is None:
                 return default(stream, head)
             if keyspace.backend is not None:
                 return keyspace.backend.streams[path](stream, head)
             held = HeldStream(stream, head)
-            retry(stream.connection, held, head, self._loop.time(), None)
+            retry(stream.peer, held, head, self._loop.time(), None)
             return held
 
-        def retry(
-            connection: ServerConnection, held: HeldStream, head: Head, held_since: float, error: Status | None
-        ) -> None:
+        def retry(peer: Peer, held: HeldStream, head: Head, held_since: float, error: Status | None) -> None:
             if error is not None:
                 held.release(error)
-            elif (keyspace := self._find(connection, head)) is None:
+            elif (keyspace := self._find(peer, head)) is None:
                 held.release(default)
             elif keyspace.backend is not None:
                 held.release(keyspace.backend.streams[path])
             else:
-                self._hold(keyspace, partial(retry, connection, held, head, held_since), 0, head, held_since)
+                self._hold(keyspace, partial(retry, peer, held, head, held_since), 0, head, held_since)
 
         return open_stream
 
-    def _find(self, connection: ServerConnection, head: Head, message: bytes = b"") -> _Keyspace | None:
-        if not self._tenants.is_loaded and self._may_be_in_unread_catalog(connection, head, message):
+    def _find(self, peer: Peer, head: Head, message: bytes = b"") -> _Keyspace | None:
+        if not self._tenants.is_loaded and self._may_be_in_unread_catalog(peer, head, message):
             return self._unidentified
         try:
-            name = self._callers.resolve_or_wait(connection, head).keyspace
+            name = self._callers.resolve_or_wait(peer, head).keyspace
         except (ApiError, AdmissionPending):
             return None  # the default handler resolves the caller again, and fails or queues the call
         keyspace = self._keyspaces.get(name)
@@ -379,14 +374,13 @@ class KeyspaceService:
             self._route(name, keyspace)
         return keyspace
 
-    def _may_be_in_unread_catalog(self, connection: ServerConnection, head: Head, message: bytes) -> bool:
+    def _may_be_in_unread_catalog(self, peer: Peer, head: Head, message: bytes) -> bool:
         try:
-            self._callers.resolve_or_wait(connection, head)
+            self._callers.resolve_or_wait(peer, head)
             if head.path != AUTHENTICATE:
                 return False
             # Any client may log in to the default keyspace, but a failure there is final.
             user = AuthenticateRequest.FromString(message).name
-            peer = connection.peer
             return peer.tenant is None and self._tenants.find(user, peer.common_name, head.authority) is None
         except ApiError as error:
             return error.status in (NOT_LOADED, REASSIGNED)

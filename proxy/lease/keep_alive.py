@@ -507,7 +507,7 @@ class KeepAliveService:
 
     def _open(self, stream: ServerStream, head: Head) -> StreamHandler | None:
         try:
-            caller = self._callers.resolve(stream.connection, head)
+            caller = self._callers.resolve(stream.peer, head)
         except ApiError as error:
             stream.end(*error.status)
             return None

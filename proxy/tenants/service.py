@@ -14,8 +14,8 @@ from kvorum.base.protocol.methods import AUTHENTICATE, TIME_TO_LIVE
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.upstream.replies import parsing_callback
 from kvorum.base.upstream.upstream import Upstream
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.routes import StreamOpen, UnaryHandler
 from kvorum.base.wire.tls import UnusableFile
 from kvorum.errors import ApiError, unmarshal_error
@@ -27,7 +27,7 @@ from kvorum.pb.rpc_pb2 import (
     LeaseTimeToLiveResponse,
 )
 from kvorum.proxy.callers import Callers
-from kvorum.proxy.calls import respond, retry_callback
+from kvorum.proxy.calls import retry_callback
 from kvorum.proxy.namespaces.lease import has_foreign_keys
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.namespaces_file import NamespacesFile, NamespacesFileError, parse_namespaces_file
@@ -155,33 +155,33 @@ class TenantService:
     def guard_revoke(self, revoke: UnaryHandler) -> UnaryHandler:
         """Wraps LeaseRevoke to deny revoking a lease that has keys outside the tenant's namespace."""
 
-        def handle(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+        def handle(call: ServerCall, head: Head, message: bytes) -> None:
             try:
-                caller = self._callers.resolve_or_wait(connection, head)
+                caller = self._callers.resolve_or_wait(call.peer, head)
                 tenant, namespace = caller.tenant, caller.namespace
                 if tenant is None:
-                    revoke(connection, stream_id, head, message)
+                    revoke(call, head, message)
                     return
                 assert namespace is not None
                 tenant.take_token()  # for the key lookup; the revoke itself is charged separately
                 lease_id = LeaseRevokeRequest.FromString(message).ID
             except ApiError as error:
-                connection.fail(stream_id, *error.status)
+                call.fail(*error.status)
                 return
             except AdmissionPending as pending:
-                pending.enqueue(retry_callback(handle, connection, stream_id, head, message), len(message))
+                pending.enqueue(retry_callback(handle, call, head, message), len(message))
                 return
             except DecodeError as error:
-                connection.fail(stream_id, *unmarshal_error(error))
+                call.fail(*unmarshal_error(error))
                 return
 
             def done(code: int, text: str, reply: LeaseTimeToLiveResponse) -> None:
                 if code:
-                    connection.fail(stream_id, code, text)
+                    call.fail(code, text)
                 elif has_foreign_keys(namespace, reply):
-                    connection.fail(stream_id, *errors.PERMISSION_DENIED)
-                elif stream_id in connection.streams:
-                    revoke(connection, stream_id, head, message)
+                    call.fail(*errors.PERMISSION_DENIED)
+                elif not call.is_closed:
+                    revoke(call, head, message)
 
             request = LeaseTimeToLiveRequest(ID=lease_id, keys=True).SerializeToString()
             on_reply = parsing_callback(LeaseTimeToLiveResponse, done)
@@ -189,27 +189,25 @@ class TenantService:
 
         return handle
 
-    def _authenticate(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+    def _authenticate(self, call: ServerCall, head: Head, message: bytes) -> None:
         try:
-            self._callers.resolve(connection, head)
+            self._callers.resolve(call.peer, head)
             user = AuthenticateRequest.FromString(message).name
             tenant = self._tenants.for_user(user)
             if tenant is not None:
                 tenant.count_request(AUTHENTICATE)
         except DecodeError as error:
-            connection.fail(stream_id, *unmarshal_error(error))
+            call.fail(*unmarshal_error(error))
         except ApiError as error:
-            connection.fail(stream_id, *error.status)
+            call.fail(*error.status)
         else:
-            done = parsing_callback(AuthenticateResponse, partial(self._on_authenticated, user, connection, stream_id))
+            done = parsing_callback(AuthenticateResponse, partial(self._on_authenticated, user, call))
             self._upstream.call(AUTHENTICATE, message, done, (), head.timeout_s)
 
-    def _on_authenticated(
-        self, user: str, connection: ServerConnection, stream_id: int, code: int, text: str, reply: AuthenticateResponse
-    ) -> None:
+    def _on_authenticated(self, user: str, call: ServerCall, code: int, text: str, reply: AuthenticateResponse) -> None:
         if code == 0:
             self._tokens.remember(reply.token, user)
-        respond(connection, stream_id, code, text, reply.SerializeToString())
+        call.respond(code, text, reply.SerializeToString())
 
     def _apply(self, file: NamespacesFile) -> None:
         self._tenants.apply(file)

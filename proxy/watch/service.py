@@ -43,7 +43,7 @@ class WatchService:
 
     def open(self, wire: Any, head: Head) -> StreamHandler | None:
         try:
-            caller = self._resolve(wire.connection, head)
+            caller = self._resolve(wire.peer, head)
         except ApiError as error:
             wire.end(*error.status)
             return None

@@ -39,23 +39,23 @@ class FakeMember:
         self.streams: list[ServerStream] = []
         self.recorders: list[StreamRecorder] = []
         """One for each stream."""
-        self.held_calls: list[tuple[ServerConnection, int]] = []
+        self.held_calls: list = []
         self._server: Server | None = None
         self._listener: asyncio.Server | None = None
 
-    def reply(self, connection: ServerConnection, stream_id: int, path: str, message: bytes) -> None:
-        connection.reply(stream_id, self.address.encode() + b" " + message)
+    def reply(self, call, path: str, message: bytes) -> None:
+        call.reply(self.address.encode() + b" " + message)
 
-    def hold(self, connection: ServerConnection, stream_id: int, path: str, message: bytes) -> None:
-        self.held_calls.append((connection, stream_id))
+    def hold(self, call, path: str, message: bytes) -> None:
+        self.held_calls.append(call)
 
-    def no_leader(self, connection: ServerConnection, stream_id: int, path: str, message: bytes) -> None:
-        connection.fail(stream_id, *errors.NO_LEADER)
+    def no_leader(self, call, path: str, message: bytes) -> None:
+        call.fail(*errors.NO_LEADER)
 
-    def _on_call(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+    def _on_call(self, call, head: Head, message: bytes) -> None:
         self.calls.append(head.path)
         self.heads.append(head)
-        self.on_call(connection, stream_id, head.path, message)
+        self.on_call(call, head.path, message)
 
     def _on_stream(self, stream: ServerStream, head: Head) -> Any:
         self.streams.append(stream)

@@ -63,9 +63,7 @@ def test_forwarded_deadline_does_not_depend_on_the_event_loop_clock(monkeypatch,
 
 @with_members(1)
 async def test_member_error_is_forwarded_unchanged(upstream: Upstream, member: FakeMember) -> None:
-    member.on_call = lambda connection, stream_id, path, message: ignore(
-        connection.fail(stream_id, 99, "a text: \u00e4%")
-    )
+    member.on_call = lambda call, path, message: ignore(call.fail(99, "a text: \u00e4%"))
     async with running_front(upstream) as front:
         try:
             await front.channel.unary(PUT, b"q")
@@ -248,7 +246,7 @@ async def test_burst_of_abandoned_reads_is_cancelled_without_losing_the_connecti
     member.on_call = member.hold
     calls = [upstream.call(RANGE, b"", lambda *_: None) for _ in range(3000)]
     await poll_until(lambda: len(member.held_calls) == len(calls))
-    connection = member.held_calls[0][0]
+    connection = member.held_calls[0].connection
     for call in calls:
         call.abandon()
     await poll_until(lambda: not connection.streams)

@@ -37,13 +37,13 @@ def fast_probes(monkeypatch):
 
 
 def script_member(member, *, quorum=True, rejection=None):
-    def on_call(connection, stream_id, path, message):
+    def on_call(call, path, message):
         if not quorum and not RangeRequest.FromString(message).serializable:
-            member.hold(connection, stream_id, path, message)
+            member.hold(call, path, message)
         elif rejection is not None:
-            connection.fail(stream_id, *rejection)
+            call.fail(*rejection)
         else:
-            member.reply(connection, stream_id, path, message)
+            member.reply(call, path, message)
 
     member.on_call = on_call
 

@@ -14,7 +14,6 @@ from kvorum.base.wire.http2 import frames
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, TxnRequest, TxnResponse
 from kvorum.proxy.callers import Caller
 from kvorum.proxy.calls import RANGE_STREAM_BYTES, Relays, pass_through
-from kvorum.proxy.http.json_calls import JsonConnection
 from kvorum.proxy.large_reads import LargeReads
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
@@ -120,7 +119,7 @@ def test_forwarded_json_write_keeps_its_memory_reserved_after_its_client_has_lef
     upload.on_chunk(60_000)
     call = Mock(_upload=upload)
     call.detach_reservation = partial(JsonCall.detach_reservation, call)
-    handlers[path](JsonConnection(Mock(), call), 0, Mock(), DeleteRangeRequest(key=bytes(40_000)).SerializeToString())
+    handlers[path](call, Mock(), DeleteRangeRequest(key=bytes(40_000)).SerializeToString())
     upload.release()
     assert budgets.requests.reserved_bytes == 60_000
     upstream.call.call_args.args[2](0, "", b"")

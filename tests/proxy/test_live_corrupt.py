@@ -10,7 +10,6 @@ import pytest
 from kvorum.base.protocol import methods as paths
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.routes import CancelReason
 from loadtest.harness import processes
 from tests.kvorum.base.wire.serving import Serving
@@ -51,8 +50,8 @@ class GarbageStream:
 
 def garbage_member(reply: bytes) -> Serving:
 
-    def respond(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-        connection.reply(stream_id, reply)
+    def respond(call, head: Head, message: bytes) -> None:
+        call.reply(reply)
 
     def open_stream(stream: ServerStream, head: Head) -> GarbageStream:
         return GarbageStream(stream, reply)

@@ -22,7 +22,7 @@ def test_worker_metrics_are_summed_by_label() -> None:
 
 
 def test_grpc_route_counters_become_grpc_server_metrics() -> None:
-    put = UnaryRoute("/etcdserverpb.KV/Put", lambda connection, stream_id, head, message: None)
+    put = UnaryRoute("/etcdserverpb.KV/Put", lambda call, head, message: None)
     put.started, put.received, put.ok = 5, 4, 3
     put.failed = {Code.CANCELLED: 1, 99: 1}
     watch = StreamRoute("/etcdserverpb.Watch/Watch", None)  # type: ignore[arg-type]  # never opened here

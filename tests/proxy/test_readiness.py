@@ -10,7 +10,7 @@ from tests.proxy.fake_member import with_members
 
 @with_members(2)
 async def test_first_endpoint_is_the_active_one_even_if_it_is_slow(upstream, standby, active):
-    standby.on_call = lambda connection, stream_id, *_: connection.fail(stream_id, *errors.IS_REPLICA)
+    standby.on_call = lambda call, *_: call.fail(*errors.IS_REPLICA)
     active.on_call = lambda *call: asyncio.get_running_loop().call_later(3, active.reply, *call)
     await upstream.search.choose_first_endpoint()
     assert upstream.endpoints.current == active.endpoint

@@ -64,7 +64,7 @@ async def test_single_endpoint_serves_again_after_restart(upstream: Upstream, fi
 async def test_in_flight_read_is_retried_when_member_is_lost(
     upstream: Upstream, first: FakeMember, second: FakeMember
 ) -> None:
-    first.on_call = lambda connection, stream_id, path, message: abort_connection(connection)
+    first.on_call = lambda call, path, message: abort_connection(call.connection)
     assert await call_upstream(upstream, RANGE) == (0, second.address.encode() + b" x")
     assert first.calls == [RANGE]
 
@@ -73,7 +73,7 @@ async def test_in_flight_read_is_retried_when_member_is_lost(
 async def test_in_flight_write_is_not_retried_when_member_is_lost(
     upstream: Upstream, first: FakeMember, second: FakeMember
 ) -> None:
-    first.on_call = lambda connection, stream_id, path, message: abort_connection(connection)
+    first.on_call = lambda call, path, message: abort_connection(call.connection)
     assert (await call_upstream(upstream, PUT))[0] == Code.UNAVAILABLE
     assert second.calls == []
     assert (await call_upstream(upstream, PUT))[0] == 0
@@ -157,8 +157,8 @@ def test_removed_endpoint_finishes_unary_calls_and_closes_streams() -> None:
         await poll_until(lambda: bool(first.streams) and bool(first.held_calls))
         upstream.replace([second.endpoint])
         assert await call_upstream(upstream, RANGE) == (0, second.address.encode() + b" x")
-        connection, stream_id = first.held_calls[0]
-        connection.reply(stream_id, b"done")
+        held = first.held_calls[0]
+        held.reply(b"done")
         assert await result.future == (0, "", b"done"), "calls in flight may finish"
         clock.advance(upstream_module.RETIRE_GRACE_S)
         assert (await stream_result.end)[0] == Code.UNAVAILABLE, "streams begin again elsewhere"
@@ -217,9 +217,7 @@ def test_endpoint_is_not_switched_when_no_member_is_healthy(monkeypatch: pytest.
 async def test_a_write_that_a_learner_rejects_goes_to_a_voter(
     upstream: Upstream, first: FakeMember, second: FakeMember
 ) -> None:
-    first.on_call = lambda connection, stream_id, path, message: connection.fail(
-        stream_id, *errors.NOT_SUPPORTED_FOR_LEARNER
-    )
+    first.on_call = lambda call, path, message: call.fail(*errors.NOT_SUPPORTED_FOR_LEARNER)
     assert await call_upstream(upstream, PUT) == (0, second.address.encode() + b" x")
     second.on_call = first.on_call
     assert (await call_upstream(upstream, PUT))[0] == errors.NOT_SUPPORTED_FOR_LEARNER.code

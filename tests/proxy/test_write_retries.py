@@ -93,7 +93,7 @@ def test_expired_read_gets_deadline_exceeded():
 def test_upstream_deadline_exceeded_for_write_becomes_etcd_timeout_error():
     peer = pending_call(PUT, b"5S")
     assert advance(peer, 4.99) == []
-    peer.core.fail(1, Code.DEADLINE_EXCEEDED, "context deadline exceeded")
+    peer.calls[1].fail(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
     assert advance(peer, 1) == [errors.TIMEOUT]
 
 
@@ -101,14 +101,14 @@ def test_upstream_deadline_exceeded_for_write_becomes_etcd_timeout_error():
 def test_write_that_was_never_proposed_keeps_its_status(timeout):
     peer = pending_call(PUT, timeout)
     advance(peer, 7)
-    peer.core.fail(1, *NEVER_PROPOSED)
+    peer.calls[1].fail(*NEVER_PROPOSED)
     assert advance(peer, 0) == [NEVER_PROPOSED]
 
 
 def test_request_arrival_time_uses_uncached_clock_under_uvloop():
     arrivals = []
 
-    with Serving(unary={RANGE: lambda connection, *_: arrivals.append(connection.now)}, loop="uvloop") as serving:
+    with Serving(unary={RANGE: lambda call, *_: arrivals.append(call.connection.now)}, loop="uvloop") as serving:
         peer = ServerPeer()
         with socket.create_connection(("127.0.0.1", serving.port)) as sock:
             sock.sendall(frames.PREFACE + frames.settings({}))
@@ -122,9 +122,9 @@ def test_request_arrival_time_uses_uncached_clock_under_uvloop():
 @with_members(1)
 async def test_proxy_reports_every_failure_of_a_sent_write_as_not_retryable(upstream, member: FakeMember):
     failures = {
-        "member's deadline": lambda core, stream_id: core.end_stream(core.streams[stream_id], 4, "deadline", False),
-        "member's reset": lambda core, stream_id: core._reset(core.streams[stream_id], 8),
-        "lost connection": lambda core, _: abort_connection(core),
+        "member's deadline": lambda held: held.connection.end_stream(held, 4, "deadline", False),
+        "member's reset": lambda held: held.connection._reset(held, 8),
+        "lost connection": lambda held: abort_connection(held.connection),
         "proxy's deadline": lambda *_: None,
         "closed upstream": lambda *_: closing.append(asyncio.ensure_future(upstream.close())),
     }
@@ -136,7 +136,7 @@ async def test_proxy_reports_every_failure_of_a_sent_write_as_not_retryable(upst
             call = front.channel.call(PUT, b"", result, timeout_s=0.9 if "deadline" in name else None)
             await poll_until(lambda: bool(member.held_calls))
             call.deadline_at = None  # as a client whose timer is late
-            fail(*member.held_calls.pop())
+            fail(member.held_calls.pop())
             code, text, _ = await result.future
             assert code == Code.UNAVAILABLE and not go_retries(code, text) and may_be_applied(code, text), name
         await asyncio.gather(*closing)

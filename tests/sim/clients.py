@@ -9,8 +9,8 @@ from typing import Any, Final, Protocol
 from google.protobuf.message import Message
 
 from kvorum import errors
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.peer import Peer
-from kvorum.base.wire.routes import Sink
 from kvorum.errors import Code, Status
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import (
@@ -72,11 +72,12 @@ class ClusterView(Protocol):
         """Members that a client may know of."""
 
 
-class Call(Sink):
+class Call(ServerCall):
     """One unary call in flight; it completes exactly once."""
 
     peer = Peer("", "root", is_grpc=True)
     """Of the client's certificate: with authentication enabled, a caller without a token is that user."""
+    is_closed = False
 
     def __init__(
         self,
@@ -101,8 +102,12 @@ class Call(Sink):
     def _time_out(self) -> None:
         generation = self._generation
         if self in generation.calls:
-            generation.fronts[0].worker.post(self._on_client_gone)
+            generation.fronts[0].worker.post(self._close)
         self._finish(None)
+
+    def _close(self) -> None:
+        self.is_closed = True
+        self._on_client_gone()
 
     def _arrive(self, path: str, body: bytes) -> None:
         generation = self._generation
@@ -113,20 +118,20 @@ class Call(Sink):
         else:
             self._scheduler.call_after(client_latency_s(self._scheduler), lambda: self._finish(CONNECTION_REFUSED))
 
-    def reply(self, _token: int, message: bytes) -> None:
-        """See Sink."""
+    def reply(self, message: bytes) -> None:
+        """See ServerCall."""
+        self.report_end(0, "", message)
         self._scheduler.call_after(client_latency_s(self._scheduler), lambda: self._finish(message))
 
-    def fail(self, _token: int, code: int, text: str) -> None:
-        """See Sink."""
-        self._scheduler.call_after(client_latency_s(self._scheduler), lambda: self._finish(Status(code, text)))
+    def fail(self, code: int, text: str) -> None:
+        """See ServerCall."""
+        if not self.has_recovered(code, text):
+            self.report_end(code, text)
+            self._scheduler.call_after(client_latency_s(self._scheduler), lambda: self._finish(Status(code, text)))
 
-    def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
-        """See Sink."""
+    def on_abandon(self, on_cancel: Callable[[], None]) -> None:
+        """See ServerCall."""
         self._on_client_gone = on_cancel
-
-    def trust(self) -> None:
-        """See ServerConnection."""
 
     def lost(self) -> None:
         """The member has died."""

@@ -233,7 +233,7 @@ class SimulatedFront:
 
     def call(self, method: str, message: bytes, sink: Any, token: str = "", keyspace_id: int = 0) -> None:
         head = _head(method, token, keyspace_id)
-        self._handlers[keyspaces.route_of(head.path)](sink, 0, head, message)
+        self._handlers[keyspaces.route_of(head.path)](sink, head, message)
 
     def open_stream(self, name: str, client: StreamClient, keyspace_id: int = 0) -> SimulatedStream:
         stream, head = SimulatedStream(client, self._scheduler, self.worker), _head(STREAMS[name], "", keyspace_id)

@@ -171,7 +171,7 @@ def acknowledges_held_renewals_locally(patch: Patch) -> None:
 
     def repeat_response(self: RenewalBatch, renew: Any) -> None:
         stream, (_, token, _) = renew.func.__self__, renew.args
-        add(self, lambda: stream.reply(token, stream._last_response))
+        add(self, lambda: stream.on_renewed(token, stream._last_response))
 
     patch.setattr(RenewalBatch, "add", repeat_response)
 

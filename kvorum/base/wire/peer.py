@@ -1,7 +1,7 @@
-"""The record of a call's client, which every sink, stream and HTTP exchange has as `peer`."""
+"""The record of a call's client, which every call, stream and HTTP exchange has as `peer`."""
 
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final
 
 from kvorum.base.protocol.identities import TenantMark
 from kvorum.errors import Status
@@ -25,9 +25,19 @@ class Session:
 
 
 class Peer:
-    """Only its session changes, so all calls of a connection share it."""
+    """All calls of a connection share it. Only `session` and `caller` change."""
 
-    __slots__ = ("address", "auth_name", "certificate", "common_name", "not_after", "proxy_name", "session", "tenant")
+    __slots__ = (
+        "address",
+        "auth_name",
+        "caller",
+        "certificate",
+        "common_name",
+        "not_after",
+        "proxy_name",
+        "session",
+        "tenant",
+    )
 
     def __init__(
         self,
@@ -56,6 +66,8 @@ class Peer:
         self.tenant = tenant
         """These two are from the certificate's mark."""
         self.session = session or Session()
+        self.caller: Any = None
+        """The caller that a proxy has last resolved for it."""
 
     def for_http(self) -> "Peer":
         """The same client, for a plain HTTP request on its gRPC connection."""

@@ -2,9 +2,9 @@
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from kvorum.base.protocol.keyspaces import ROUTES, route_of
 from kvorum.base.protocol.methods import (
@@ -25,18 +25,18 @@ from kvorum.base.protocol.methods import (
 )
 from kvorum.base.wire.budgets.clients import ClientBudgets
 from kvorum.base.wire.budgets.shedding import CallShedder
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.deadlines import WRITE_GRACE_S, Deadlines
 from kvorum.base.wire.grpc.codec import PREFIX_SIZE
 from kvorum.base.wire.grpc.head import Head, Rejection, parse_request
 from kvorum.base.wire.http2.frames import DEFAULT_FRAME_SIZE
 from kvorum.base.wire.http2.hpack import COMMON_NAMES, Field
 from kvorum.base.wire.limits import ServerLimits
-from kvorum.base.wire.peer import NO_PEER, Peer
+from kvorum.base.wire.peer import Peer
 from kvorum.errors import Code
 
 if TYPE_CHECKING:
     from kvorum.base.wire.grpc.server_calls import ServerStream
-    from kvorum.base.wire.grpc.server_connection import ServerConnection
     from kvorum.base.wire.http2.exchange import Http2Handler
 
 _ENDLESS: Final = frozenset((WATCH, OPERATOR_WATCH, KEEP_ALIVE, OBSERVE, HEALTH_WATCH))
@@ -79,53 +79,6 @@ class StreamHandler(Protocol):
         """`writable` is true again after it was false."""
 
 
-class Sink(Protocol):
-    """The receiver of a call's response. `token` identifies the call within the sink, such as a stream ID.
-
-    A subclass inherits the defaults of a server's own request, which has no client and is never cancelled.
-    """
-
-    __slots__ = ()
-
-    peer: Peer = NO_PEER
-
-    @property
-    def grpc_connection(self) -> "ServerConnection | None":
-        """The connection behind this sink and its wrappers; None for a JSON call."""
-        return None
-
-    def reply(self, token: int, message: bytes, /) -> object: ...
-
-    def fail(self, token: int, code: int, text: str, /) -> object: ...
-
-    def begin_reply(self, token: int, size_bytes: int, /) -> bool:
-        """Starts a response that `reply_piece` supplies. False: the sink needs the whole message, through `reply`.
-
-        If the call fails afterwards, its client sees an error instead of the end of the response.
-        """
-        return False
-
-    def reply_piece(self, token: int, piece: memoryview, is_last: bool, /) -> None:
-        raise AssertionError("this sink begins no reply")
-
-    def when_writable(self, token: int, callback: Callable[[], None], /) -> None:
-        """Calls back, possibly now, when the client has read enough for further pieces. A closed call may never."""
-        callback()
-
-    def on_abandon(self, token: int, on_cancel: Callable[[], None], /) -> None:
-        """Calls `on_cancel()` if the open call is cancelled, times out or is disconnected before its response."""
-        return
-
-    def detach_reservation(self, token: int, /) -> Callable[[], None] | None:
-        """Keeps a large request's memory reserved after its client has left, for a write that continues. Returns the
-        function that releases it, if there is a reservation."""
-        return None
-
-    def audit_steps(self, handlers: Mapping[str, Callable[..., Any]]) -> Mapping[str, Callable[..., Any]]:
-        """The handlers for the steps of a Lock or Election call, which an audited call wraps."""
-        return handlers
-
-
 class ReplyStream(Protocol):
     """The response side of a streaming call: a ServerStream, or an adapter."""
 
@@ -149,7 +102,7 @@ class ReplyStream(Protocol):
         """Sends the next bytes of length-prefixed messages."""
 
     def when_writable(self, callback: Callable[[], None], /) -> None:
-        """See `Sink.when_writable`."""
+        """See `ServerCall.when_writable`."""
 
     def end(self, code: int, text: str, /) -> None: ...
 
@@ -158,8 +111,8 @@ class ReplyStream(Protocol):
     def resume_reading(self) -> None: ...
 
 
-UnaryHandler = Callable[["ServerConnection", int, Head, bytes], None]
-"""(connection, stream id, head, message). Responds now or later with `connection.reply` or `connection.fail`."""
+UnaryHandler = Callable[[ServerCall, Head, bytes], None]
+"""(call, head, request)."""
 
 StreamOpen = Callable[["ServerStream", Head], StreamHandler | None]
 """Called when the request's headers arrive. If it closes the stream, it need not return a handler."""

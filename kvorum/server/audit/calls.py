@@ -1,6 +1,6 @@
 """Wraps a server's gRPC handlers, so that each call is passed to the audit log when its outcome is known.
 
-A handler responds through a *sink* (for a unary call) or a stream. The wrappers here intercept that response, so a call
+A handler responds through a unary call or a stream. A hook or a wrapper gets that response, so a call
 is logged even if its client has left. They never reject a call or change its response.
 
 Health checks are never logged. A read is logged only if it is denied or reads are to be logged; a keep-alive stream
@@ -18,16 +18,17 @@ from time import time
 from typing import Any, Final
 
 from kvorum.base.protocol import methods
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.interceptors import ObservedHandler, ObservedSink, ObservedStream, OnWatch
+from kvorum.base.wire.grpc.interceptors import ObservedHandler, ObservedStream, OnWatch
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
-from kvorum.base.wire.routes import ReplyStream, Sink
+from kvorum.base.wire.peer import Peer
+from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import RangeRequest
 from kvorum.server.audit.log import AuditLog
 from kvorum.server.audit.outcome import TXN, Outcome
-from kvorum.server.audit.records import READS, UNKNOWN, Call, is_denial, result_of
+from kvorum.server.audit.records import READS, UNKNOWN, Record, is_denial, result_of
 
 MAX_RETAINED_REPLY_BYTES: Final = 64 << 10
 REPLY_START_BYTES: Final = 128
@@ -48,11 +49,11 @@ class Auditor:
     def __init__(self, log: AuditLog) -> None:
         self.log = log
 
-    def identify(self, call: Call, connection: ServerConnection, head: Head) -> None:
+    def identify(self, record: Record, peer: Peer, head: Head) -> None:
         """Sets the caller's fields of a call that has just arrived."""
         raise NotImplementedError
 
-    def on_failure(self, call: Call) -> None:
+    def on_failure(self, record: Record) -> None:
         """Completes the fields of a call that may have failed before it was routed."""
 
     def wrap_unary(self, handlers: Mapping[str, Handler]) -> dict[str, Handler]:
@@ -66,103 +67,97 @@ class Auditor:
     def _unary(self, path: str, handler: Handler) -> Handler:
         logs_reads, identify, finish = self.log.logs_reads, self.identify, self.finish
 
-        def handle(sink: ServerConnection, token: int, head: Head, message: bytes) -> None:
-            call = Call(path, message, sink.peer.address, sink.peer.common_name, logs_reads)
-            identify(call, sink, head)
-            handler(AuditedSink(sink, call, finish), token, head, message)
+        def handle(call: ServerCall, head: Head, message: bytes) -> None:
+            record = Record(path, message, call.peer.address, call.peer.common_name, logs_reads)
+            identify(record, call.peer, head)
+            _audit(call, record, finish)
+            handler(call, head, message)
 
         return handle
 
     def _stream(self, path: str, opener: Handler) -> Handler:
         def open_(stream: ServerStream, head: Head) -> Any:
-            connection = stream.connection
-            call = Call(path, b"", connection.peer.address, connection.peer.common_name, self.log.logs_reads)
-            self.identify(call, connection, head)
-            audited = AuditedStream(stream, call, self.finish)
+            record = Record(path, b"", stream.peer.address, stream.peer.common_name, self.log.logs_reads)
+            self.identify(record, stream.peer, head)
+            audited = AuditedStream(stream, record, self.finish)
             handler = opener(audited, head)
             if handler is None or path in (*_WATCHES, methods.KEEP_ALIVE):
                 return handler
-            return ObservedHandler(handler, audited, partial(setattr, call, "request"))
+            return ObservedHandler(handler, audited, partial(setattr, record, "request"))
 
         return open_
 
-    def finish(self, call: Call, code: int, text: str) -> None:
+    def finish(self, record: Record, code: int, text: str) -> None:
         """Queues a call that has ended with this gRPC status, at most once, unless it is not to be logged."""
         if code:
-            self.on_failure(call)
-            call.is_essential = result_of(call.path, code, text) == UNKNOWN  # any client can cause the other errors
-        if call.path in READS and not (code and is_denial(code, text)):
-            if not call.logs_reads or call.path == methods.KEEP_ALIVE or (call.path in _WATCHES and not call.request):
+            self.on_failure(record)
+            record.is_essential = result_of(record.path, code, text) == UNKNOWN  # any client can cause the other errors
+        if record.path in READS and not (code and is_denial(code, text)):
+            if (
+                not record.logs_reads
+                or record.path == methods.KEEP_ALIVE
+                or (record.path in _WATCHES and not record.request)
+            ):
                 return
-            call.is_essential = False
-        if not (call.is_logged_in_steps or call.time_s):
-            call.code, call.text, call.time_s = code, text, time()
-            self.log.add(call, len(call.request) + len(call.reply))
+            record.is_essential = False
+        if not (record.is_logged_in_steps or record.time_s):
+            record.code, record.text, record.time_s = code, text, time()
+            self.log.add(record, len(record.request) + len(record.reply))
 
 
-Finish = Callable[[Call, int, str], None]
+Finish = Callable[[Record, int, str], None]
 
 
-def _add_reply(call: Call, piece: bytes | memoryview) -> None:
-    """Counts the next piece of a large response or message of a stream, and retains what the audit line needs."""
-    if len(call.reply) < REPLY_START_BYTES and (call.path == methods.TXN or not call.reply_bytes):
-        call.reply += piece[: None if call.path in _NAMES_KEY_IN_REPLY else REPLY_START_BYTES - len(call.reply)]
-    call.reply_bytes += len(piece)
-    if call.path == methods.TXN:
-        call.outcome = call.outcome or Outcome(TXN)
-        call.outcome.feed(piece)
+def _audit(call: ServerCall, record: Record, finish: Finish) -> None:
+    hooks = call.observe()
+    hooks.audit = AuditedCall(record, finish)
+    hooks.on_outcome.append(hooks.audit.on_outcome)
 
 
-class AuditedSink(ObservedSink):
-    """Records the response or error of one unary call, and then forwards it to the real sink."""
+class AuditedCall:
+    """Records the response or error of one unary call."""
 
-    __slots__ = ("_finish", "audited_call")
+    __slots__ = ("_finish", "record")
 
-    def __init__(self, sink: Sink, call: Call, finish: Finish) -> None:
-        self._sink = sink
+    def __init__(self, record: Record, finish: Finish) -> None:
+        self.record = record
         self._finish = finish
-        self.audited_call = call
-        self.peer = sink.peer
 
-    def reply(self, token: int, message: bytes) -> object:
-        call = self.audited_call
-        if len(message) <= MAX_RETAINED_REPLY_BYTES:
-            call.reply, call.reply_bytes = message, len(message)
-        else:
-            _add_reply(call, message)
-        self._finish(call, 0, "")
-        return self._sink.reply(token, message)
+    def add_reply(self, piece: bytes | memoryview) -> None:
+        """Counts the next piece of a large response or message of a stream, and retains what the audit line needs."""
+        record = self.record
+        if len(record.reply) < REPLY_START_BYTES and (record.path == methods.TXN or not record.reply_bytes):
+            is_whole = record.path in _NAMES_KEY_IN_REPLY
+            record.reply += piece[: None if is_whole else REPLY_START_BYTES - len(record.reply)]
+        record.reply_bytes += len(piece)
+        if record.path == methods.TXN:
+            record.outcome = record.outcome or Outcome(TXN)
+            record.outcome.feed(piece)
 
-    def reply_piece(self, token: int, piece: memoryview, is_last: bool) -> None:
-        _add_reply(self.audited_call, piece)
-        if is_last:
-            self._finish(self.audited_call, 0, "")
-        self._sink.reply_piece(token, piece, is_last)
+    def on_outcome(self, code: int, text: str, message: bytes) -> None:
+        if len(message) > MAX_RETAINED_REPLY_BYTES:
+            self.add_reply(message)
+        elif message:
+            self.record.reply, self.record.reply_bytes = message, len(message)
+        self._finish(self.record, code, text)
 
-    def fail(self, token: int, code: int, text: str) -> object:
-        self._finish(self.audited_call, code, text)
-        return self._sink.fail(token, code, text)
-
-    def audit_steps(self, handlers: Mapping[str, Handler]) -> Mapping[str, Handler]:
-        """Returns the handlers with which a member executes a Lock or Election call, wrapped so that each step is
-        logged.
+    def audit_step(self, step: ServerCall, path: str, message: bytes) -> None:
+        """Logs a request with which a member executes a Lock or Election call.
 
         The steps replace the call in the log, because each write has a revision of its own.
         """
-        call = self.audited_call
-        if call.path in READS:
-            return handlers
-        return {path: partial(_run_step, call, self._finish, path, handler) for path, handler in handlers.items()}
-
-
-def _run_step(
-    call: Call, finish: Finish, path: str, handler: Handler, sink: Sink, token: int, caller: object, message: bytes
-) -> None:
-    step = Call(path, message, call.client, call.certificate, logs_reads=False)
-    step.keyspace, step.user, step.operator, step.proxy = call.keyspace, call.user, call.operator, call.proxy
-    step.recipe = "" if path == methods.LEASE_GRANT else call.path
-    call.is_logged_in_steps = True
-    handler(AuditedSink(sink, step, finish), token, caller, message)
+        whole = self.record
+        if whole.path not in READS:
+            part = Record(path, message, whole.client, whole.certificate, logs_reads=False)
+            part.keyspace, part.user, part.operator, part.proxy = (
+                whole.keyspace,
+                whole.user,
+                whole.operator,
+                whole.proxy,
+            )
+            part.recipe = "" if path == methods.LEASE_GRANT else whole.path
+            whole.is_logged_in_steps = True
+            _audit(step, part, self._finish)
 
 
 class AuditedStream(ObservedStream):
@@ -171,9 +166,9 @@ class AuditedStream(ObservedStream):
     A watch stream does not write through this wrapper (see `split_watch_stream`), and calls `on_watch` for each watch.
     """
 
-    def __init__(self, stream: ReplyStream, call: Call, finish: Finish) -> None:
-        super().__init__(stream, partial(finish, call), partial(_add_reply, call))
-        self.audited_call = call
+    def __init__(self, stream: ReplyStream, record: Record, finish: Finish) -> None:
+        super().__init__(stream, partial(finish, record), AuditedCall(record, finish).add_reply)
+        self.record = record
         self._finish = finish
 
     def split_for_watches(self) -> tuple[ReplyStream, OnWatch]:
@@ -181,7 +176,7 @@ class AuditedStream(ObservedStream):
 
     def on_watch(self, key: bytes, range_end: bytes, code: int, text: str) -> None:
         """Logs that a watch on this range of the cluster's keys was created or rejected, as a call of its own."""
-        if self.audited_call.logs_reads or code not in (Code.OK, Code.UNAVAILABLE):
-            call = copy(self.audited_call)
-            call.request = RangeRequest(key=key, range_end=range_end).SerializeToString()
-            self._finish(call, code, text)
+        if self.record.logs_reads or code not in (Code.OK, Code.UNAVAILABLE):
+            record = copy(self.record)
+            record.request = RangeRequest(key=key, range_end=range_end).SerializeToString()
+            self._finish(record, code, text)

@@ -134,7 +134,7 @@ def caller_fields(
     return {"keyspace": keyspace} | {field: name_text(name) for field, name in names.items() if name}
 
 
-class Call:
+class Record:
     """The record of a gRPC or JSON call.
 
     It is in flight while `time_s` is 0, and the event loop fills in its caller and response. It is then finished and
@@ -237,24 +237,24 @@ def hex_id(number: int) -> str:
 
 # A describer adds a request's details to the line, and returns its operations, or None if it is not logged.
 
-_Describer = Callable[[Call, Any, Line], Iterable[Line] | None]
+_Describer = Callable[[Record, Any, Line], Iterable[Line] | None]
 
 
-def _put_op(call: Call, request: rpc.PutRequest) -> Line:
+def _put_op(call: Record, request: rpc.PutRequest) -> Line:
     op = call.op("put", request.key)
     if request.lease:
         op["lease"] = hex_id(request.lease)
     return op
 
 
-def _delete_op(call: Call, request: rpc.DeleteRangeRequest, results: Iterator[int] | None) -> Line:
+def _delete_op(call: Record, request: rpc.DeleteRangeRequest, results: Iterator[int] | None) -> Line:
     op = call.op("delete", request.key, request.range_end)
     if results is not None:
         op["deleted"] = next(results)
     return op
 
 
-def _txn_ops(call: Call, request: rpc.TxnRequest, results: Iterator[int] | None, *, reads: bool) -> Iterator[Line]:
+def _txn_ops(call: Record, request: rpc.TxnRequest, results: Iterator[int] | None, *, reads: bool) -> Iterator[Line]:
     """Yields the reads or the writes of the branches that were taken, or of all branches if `results` is None."""
     if results is None:
         branch: Iterable[rpc.RequestOp] = chain(request.success, request.failure)
@@ -282,7 +282,7 @@ def _may_write(request: rpc.TxnRequest) -> bool:
     )
 
 
-def _txn(call: Call, request: rpc.TxnRequest, line: Line) -> Iterable[Line] | None:
+def _txn(call: Record, request: rpc.TxnRequest, line: Line) -> Iterable[Line] | None:
     """Returns a transaction's writes, or its reads if it wrote nothing, or both if it was denied."""
     ops = _txn_ops(call, request, call.results(TXN), reads=False)
     if line["result"] == DENIED:  # any range may be the reason
@@ -298,24 +298,24 @@ def _txn(call: Call, request: rpc.TxnRequest, line: Line) -> Iterable[Line] | No
     return islice(ops, MAX_REJECTED_OPS) if line["result"] in (DENIED, FAILED) else ops
 
 
-def _get(call: Call, request: rpc.RangeRequest, _line: Line) -> list[Line] | None:
+def _get(call: Record, request: rpc.RangeRequest, _line: Line) -> list[Line] | None:
     if call.text == errors.USER_EMPTY.message and (request.key, request.range_end) == (b"health", b""):
         return None  # proxies probe every member this way, and the denial shows that it is healthy
     return [call.op("get", request.key, request.range_end)] if call.request else []
 
 
-def _lease(call: Call, request: Any, line: Line) -> tuple[()]:
+def _lease(call: Record, request: Any, line: Line) -> tuple[()]:
     is_granted = call.path == methods.LEASE_GRANT and not call.code
     line["lease"] = hex_id((rpc.LeaseGrantResponse.FromString(call.reply) if is_granted else request).ID)
     return ()
 
 
-def _queue_op(call: Call, op: str, name: bytes) -> Line:
+def _queue_op(call: Record, op: str, name: bytes) -> Line:
     """Returns an op on the prefix that has the waiters of a lock or election."""
     return call.op(op, name + b"/", end_of_prefix(name + b"/"))
 
 
-def _enqueue(call: Call, request: Any, _line: Line) -> list[Line]:
+def _enqueue(call: Record, request: Any, _line: Line) -> list[Line]:
     """Returns the put of a Lock or Campaign call. If its key is unknown, the op names the whole prefix."""
     if request.lease:
         return [call.op("put", b"%b/%x" % (request.name, request.lease))]
@@ -329,7 +329,7 @@ def _enqueue(call: Call, request: Any, _line: Line) -> list[Line]:
 def _details(**getters: Callable[[Any], object]) -> _Describer:
     """Returns a describer that copies these fields of a request into the line, unless they are empty."""
 
-    def describe(_call: Call, request: Any, line: Line) -> tuple[()]:
+    def describe(_call: Record, request: Any, line: Line) -> tuple[()]:
         for field, get in getters.items():
             if value := get(request):
                 line[field] = name_text(value) if isinstance(value, str) else value
@@ -342,7 +342,7 @@ def _enum_name(enum: Any, number: int) -> str:
     return str(enum.Name(number) if number in enum.values() else number).lower()
 
 
-def _login(call: Call, request: rpc.AuthenticateRequest, line: Line) -> tuple[()]:
+def _login(call: Record, request: rpc.AuthenticateRequest, line: Line) -> tuple[()]:
     line.pop("user", None)  # that of an earlier token
     line["name" if call.code else "user"] = name_text(request.name)
     if "authentication failed" in call.text:  # also that of a user without a password
@@ -350,7 +350,7 @@ def _login(call: Call, request: rpc.AuthenticateRequest, line: Line) -> tuple[()
     return ()
 
 
-def _permission(call: Call, request: Any, line: Line) -> tuple[()]:
+def _permission(call: Record, request: Any, line: Line) -> tuple[()]:
     is_grant = call.path in (methods.ROLE_GRANT_PERMISSION, methods.ROLE_GRANT_PER_USER)
     line["role"] = name_text(request.name if is_grant else request.role)
     keys = request.perm if is_grant else request
@@ -359,7 +359,7 @@ def _permission(call: Call, request: Any, line: Line) -> tuple[()]:
     return ()
 
 
-def _alarm(call: Call, request: rpc.AlarmRequest, line: Line) -> tuple[()] | None:
+def _alarm(call: Record, request: rpc.AlarmRequest, line: Line) -> tuple[()] | None:
     line["action"] = _enum_name(rpc.AlarmRequest.AlarmAction, request.action)
     if request.action == rpc.AlarmRequest.GET:
         return () if call.logs_as_read else None
@@ -367,7 +367,7 @@ def _alarm(call: Call, request: rpc.AlarmRequest, line: Line) -> tuple[()] | Non
     return ()
 
 
-def _create_keyspace(_call: Call, request: operator_pb2.CreateRequest, line: Line) -> tuple[()]:
+def _create_keyspace(_call: Record, request: operator_pb2.CreateRequest, line: Line) -> tuple[()]:
     line["keyspace"], line["action"] = name_text(request.name), "import" if request.importing else "create"
     if settings := settings_text(request.settings):
         line["settings"] = name_text(settings)

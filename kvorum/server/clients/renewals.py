@@ -6,9 +6,8 @@ import time
 from collections.abc import Callable, Hashable, Iterator
 from typing import Final
 
-from kvorum.base.wire.grpc.interceptors import ObservedSink
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.peer import Session
-from kvorum.base.wire.routes import Sink
 from kvorum.pb.rpc_pb2 import LeaseGrantResponse, LeaseKeepAliveResponse
 
 MAX_ENTRIES: Final = 100_000
@@ -19,18 +18,16 @@ MAX_GRANTS: Final = 8
 _parse: Final = LeaseKeepAliveResponse.FromString
 
 
-class GrantSink(ObservedSink):
+def note_grant(call: ServerCall) -> None:
     """Remembers the lease of a LeaseGrant call in the client's session."""
+    session = call.peer.session
 
-    __slots__ = ()
+    def on_outcome(code: int, _text: str, message: bytes) -> None:
+        if not code:
+            lease_id = LeaseGrantResponse.FromString(message).ID
+            session.granted_leases = (lease_id, *session.granted_leases[: MAX_GRANTS - 1])
 
-    def __init__(self, sink: Sink) -> None:
-        super().__init__(sink, lambda _code, _text: None)
-
-    def reply(self, token: int, message: bytes) -> object:
-        session = self.peer.session
-        session.granted_leases = (LeaseGrantResponse.FromString(message).ID, *session.granted_leases[: MAX_GRANTS - 1])
-        return super().reply(token, message)
+    call.observe().on_outcome.append(on_outcome)
 
 
 class Renewals:

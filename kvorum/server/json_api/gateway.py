@@ -1,6 +1,6 @@
 """The JSON gateway: serves POST /v3/... as the corresponding gRPC call (J1-J26).
 
-It calls the services' handlers directly, acting as their response sink or stream. See `messages` for marshalling,
+It calls the services' handlers directly, with a call or stream of its own. See `messages` for marshalling,
 `routes` for paths, `stream` for streaming and `socket` for WebSockets. Calls count in the gRPC metrics, as in etcd,
 whose gateway is a gRPC client.
 """
@@ -17,11 +17,12 @@ from kvorum.base.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.timers import CallLater, Timer
 from kvorum.base.wire.budgets.clients import COUNTED_REQUEST_BYTES, ClientBudgets
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.reply_budget import MEDIUM_REPLY_BYTES
 from kvorum.base.wire.routes import Route as CountedRoute
-from kvorum.base.wire.routes import Sink, StreamOpen, StreamRoute, UnaryHandler, UnaryRoute
+from kvorum.base.wire.routes import StreamOpen, StreamRoute, UnaryHandler, UnaryRoute
 from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, Code
 from kvorum.server.bodies import BodyTransfers, Upload
 from kvorum.server.json_api import messages as json_messages
@@ -157,8 +158,8 @@ def _is_websocket_upgrade(request: Request) -> bool:
     return is_websocket_upgrade(request.exchange.headers)
 
 
-class JsonCall(Sink):
-    """One unary JSON call. It reads the body, invokes the handler and acts as its response sink."""
+class JsonCall(ServerCall):
+    """One unary JSON call. It reads the body, and invokes the handler."""
 
     __slots__ = (
         "_grpc_route",
@@ -175,7 +176,9 @@ class JsonCall(Sink):
         "_timer",
         "_upload",
         "_writer",
+        "hooks",
         "peer",
+        "recover",
     )
 
     def __init__(
@@ -197,6 +200,11 @@ class JsonCall(Sink):
         self._on_writable: Callable[[], None] | None = None
         self._is_last_queued = False
         self.peer = request.exchange.peer
+        self.hooks = self.recover = None
+
+    @property
+    def is_closed(self) -> bool:
+        return self._responded
 
     def start(self) -> None:
         if self._head.timeout_s is not None:
@@ -210,10 +218,10 @@ class JsonCall(Sink):
         self._objects.feed(chunk)
         size_bytes, settings = self._objects.buffered_bytes, self._settings
         if size_bytes > settings.max_json_bytes:
-            self.fail(0, *too_large_status(size_bytes, settings.message_bytes))
+            self.fail(*too_large_status(size_bytes, settings.message_bytes))
         elif size_bytes > COUNTED_REQUEST_BYTES:
             if self._upload is None:
-                reject = partial(self.fail, 0, *REQUEST_TOO_MANY_REQUESTS)
+                reject = partial(self.fail, *REQUEST_TOO_MANY_REQUESTS)
                 self._upload = Upload(settings.bodies.budgets, self._request.exchange, settings.max_json_bytes, reject)
             self._upload.on_chunk(size_bytes)
 
@@ -225,19 +233,19 @@ class JsonCall(Sink):
         try:
             message = request_message(self._objects, self._route)
         except JsonError as error:
-            self.fail(0, Code.INVALID_ARGUMENT, str(error))
+            self.fail(Code.INVALID_ARGUMENT, str(error))
             return
         self._handler_called = True
         self._grpc_route.started += 1
         if len(message) > self._settings.message_bytes:
-            self.fail(0, *too_large_status(len(message), self._settings.message_bytes))
+            self.fail(*too_large_status(len(message), self._settings.message_bytes))
         else:
             self._grpc_route.received += 1
             self._settings.traffic.received_bytes += len(message)
-            # Handlers need only a response sink, not a real connection.
-            self._grpc_route.handler(self, 0, self._head, message)  # type: ignore[arg-type]
+            self._grpc_route.handler(self, self._head, message)  # type: ignore[arg-type]  # handlers need no more of a head
 
-    def reply(self, _token: int, message: bytes) -> None:
+    def reply(self, message: bytes) -> None:
+        self.report_end(0, "", message)
         if self._responded:
             return
         self._mark_responded()
@@ -250,8 +258,8 @@ class JsonCall(Sink):
         else:
             self._respond(json_messages.encode(self._route.reply.FromString(message)))
 
-    def begin_reply(self, _token: int, size_bytes: int) -> bool:
-        """See `Sink`. Such a response has no Content-Length."""
+    def begin_reply(self, size_bytes: int) -> bool:
+        """See `ServerCall`. Such a response has no Content-Length."""
         if size_bytes <= MEDIUM_REPLY_BYTES:
             return False
         if not self._responded:
@@ -263,12 +271,13 @@ class JsonCall(Sink):
             self._writer.write(codec.pack_prefix(0, size_bytes))
         return True
 
-    def reply_piece(self, _token: int, piece: memoryview, is_last: bool) -> None:
+    def reply_piece(self, piece: memoryview, is_last: bool) -> None:
+        self.report_piece(piece, is_last)
         if self._writer is not None:
             self._is_last_queued = is_last
             self._writer.write(piece)
 
-    def when_writable(self, _token: int, callback: Callable[[], None]) -> None:
+    def when_writable(self, callback: Callable[[], None]) -> None:
         if self._writer is not None:
             self._on_writable = callback
             if not self._writer.queued_bytes:
@@ -290,7 +299,12 @@ class JsonCall(Sink):
         if self._writer is not None and not self._writer.queued_bytes:
             self._on_idle()
 
-    def fail(self, _token: int, code: int, text: str) -> None:
+    def fail(self, code: int, text: str) -> None:
+        if not self.has_recovered(code, text):
+            self.report_end(code, text)
+            self._end(code, text)
+
+    def _end(self, code: int, text: str) -> None:
         if not self._responded:
             has_begun = self._writer is not None
             self._mark_responded()
@@ -301,10 +315,10 @@ class JsonCall(Sink):
             else:
                 respond_with_error(self._request, code, text)
 
-    def detach_reservation(self, _token: int) -> Callable[[], None] | None:
+    def detach_reservation(self) -> Callable[[], None] | None:
         return None if self._upload is None else self._upload.detach()
 
-    def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
+    def on_abandon(self, on_cancel: Callable[[], None]) -> None:
         if self._responded:  # it has expired or disconnected
             on_cancel()
         else:
@@ -330,7 +344,7 @@ class JsonCall(Sink):
 
     def _on_deadline(self) -> None:
         on_cancel = self._on_cancel
-        self.fail(0, Code.DEADLINE_EXCEEDED, codec.DEADLINE_TEXT)
+        self._end(Code.DEADLINE_EXCEEDED, codec.DEADLINE_TEXT)
         if on_cancel is not None:
             on_cancel()
 

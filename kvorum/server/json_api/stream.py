@@ -8,7 +8,7 @@ from typing import Final
 
 from kvorum.base.timers import Timer
 from kvorum.base.wire.budgets.requests import SMALL_BYTES
-from kvorum.base.wire.exchange import JSON, Exchange, Request
+from kvorum.base.wire.exchange import JSON, Request
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.routes import CancelReason, StreamHandler, StreamRoute
@@ -40,6 +40,9 @@ class BodyStream:
     Headers are sent with the first message, so an earlier error can still set the HTTP status. Large messages are
     converted in a thread, and later ones queue behind them.
     """
+
+    connection = None
+    """Only a gRPC stream has one."""
 
     def __init__(
         self, settings: CallSettings, request: Request, route: JsonRoute, head: JsonHead, grpc_route: StreamRoute
@@ -140,10 +143,6 @@ class BodyStream:
     # Called by the service.
 
     @property
-    def connection(self) -> Exchange:
-        return self._exchange
-
-    @property
     def writable(self) -> bool:
         return self._writer is None and self._held is None and self._exchange.writable
 
@@ -172,6 +171,11 @@ class BodyStream:
             self._exchange.write(self._transcoder.feed(framed))
         else:
             self._queue(framed)
+
+    def try_send_framed(self, framed: bytes, messages: int) -> bool:
+        if is_writable := self.writable:
+            self.send_framed(framed, messages)
+        return is_writable
 
     def begin_pieces(self) -> bool:
         """See `ReplyStream`."""

@@ -8,8 +8,8 @@ from typing import Final
 
 from kvorum import errors
 from kvorum.base.telemetry.log import Logger
+from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import Status
-from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.pb.auth_pb2 import UserAddOptions
@@ -59,4 +59,4 @@ class AuthEnabler:
 
         op, request = _STEPS[step]
         self._is_proposing = True
-        self._calls.propose(CallbackSink(on_result), 0, op, request.SerializeToString(), INTERNAL_USER)
+        self._calls.propose(CallbackCall(on_result), op, request.SerializeToString(), INTERNAL_USER)

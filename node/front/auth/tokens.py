@@ -8,11 +8,11 @@ from __future__ import annotations
 import secrets
 import string
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from kvorum import errors
 from kvorum.base.timers import CallLater
-from kvorum.base.wire.routes import Sink
+from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import Status
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.links.requests import PROBE, Op
@@ -116,7 +116,7 @@ class SimpleTokenProvider:
         number = self._random_below(len(LETTERS) ** PREFIX_LETTERS)  # one system call instead of one per letter
         prefix = "".join([LETTERS[number // weight % len(LETTERS)] for weight in _LETTER_WEIGHTS])
         login = Login(name=name, hash=hashed, prefix=prefix)
-        self._calls.propose(CallbackSink(on_done), 0, Op.AUTHENTICATE, login.SerializeToString())
+        self._calls.propose(CallbackCall(on_done), Op.AUTHENTICATE, login.SerializeToString())
 
     def _start_lookup(self, token: str, waiting: list[UserCallback]) -> None:
         self._lookups[token] = waiting
@@ -144,21 +144,6 @@ class SimpleTokenProvider:
             self._call_later(self._period_s, self._rotate_cache)
 
 
-class CallbackSink(Sink):
-    """The Sink of a request without a client. `on_done` gets the response, and without `on_error` also a Status."""
-
-    __slots__ = ("_on_done", "_on_error")
-
-    def __init__(self, on_done: Callable[[Any], object], on_error: Callable[[Status], object] | None = None) -> None:
-        self._on_done, self._on_error = on_done, on_error or on_done
-
-    def reply(self, _token: int, message: bytes) -> None:
-        self._on_done(message)
-
-    def fail(self, _token: int, code: int, text: str) -> None:
-        self._on_error(Status(code, text))
-
-
 def read_with_retry(calls: KeyspaceCalls, op: Op, body: bytes, flags: int, on_done: UserCallback) -> None:
     """A read that authenticates a client, retried when the leader changes.
 
@@ -172,7 +157,7 @@ def read_with_retry(calls: KeyspaceCalls, op: Op, body: bytes, flags: int, on_do
         else:
             on_done(result)
 
-    calls.read(CallbackSink(on_response), 0, op, body, flags)
+    calls.read(CallbackCall(on_response), op, body, flags)
 
 
 def respond_with_token(token: str, calls: KeyspaceCalls, on_done: Callable[[bytes | Status], None]) -> None:
@@ -185,4 +170,4 @@ def respond_with_token(token: str, calls: KeyspaceCalls, on_done: Callable[[byte
             response = AuthenticateResponse(header=AuthStatusResponse.FromString(reply).header, token=token)
             on_done(response.SerializeToString())
 
-    calls.read(CallbackSink(on_status), 0, Op.AUTH_STATUS, b"", PROBE)  # only the header is used
+    calls.read(CallbackCall(on_status), Op.AUTH_STATUS, b"", PROBE)  # only the header is used

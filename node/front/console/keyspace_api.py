@@ -42,8 +42,8 @@ class KeyspaceApi:
 
     @cached_property
     def _gateway(self) -> JsonGateway:
-        def handle(sink: object, token: int, head: JsonHead, message: bytes) -> None:
-            self._unary[head.path](sink, token, _routed(head), message)
+        def handle(call: object, head: JsonHead, message: bytes) -> None:
+            self._unary[head.path](call, _routed(head), message)
 
         return self._new_gateway(
             unary=dict.fromkeys(methods.UNARY, handle),

@@ -10,9 +10,9 @@ from typing import Any
 import orjson
 
 from kvorum.base.tenancy.tenant_settings import has_rate_limit, identities_of
+from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.exchange import JSON, Request
 from kvorum.errors import Status
-from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.http.interfaces import MemberView, States
 from kvorum.node.front.member import ANONYMOUS, BEARER, Caller, Member, resolve_user
 from kvorum.node.front.services.operator import share_rates
@@ -57,12 +57,12 @@ def serve_keyspaces(member: Member, view: MemberView, request: Request) -> None:
 
         if limited and member.leader:
             query = ShareRequest(keyspace_ids=limited).SerializeToString()
-            share_rates(member.calls, CallbackSink(on_rate_limited), 0, query, user)
+            share_rates(member.calls, CallbackCall(on_rate_limited), query, user)
         else:
             on_rate_limited()
 
     def list_as(user: bytes) -> None:
-        member.calls.read(CallbackSink(partial(on_catalog, user)), 0, Op.KEYSPACE_LIST, body, user=user)
+        member.calls.read(CallbackCall(partial(on_catalog, user)), Op.KEYSPACE_LIST, body, user=user)
 
     token = request.header(b"authorization")
     resolve_user(member, Caller(token=token.removeprefix(BEARER)) if token else ANONYMOUS, list_as)

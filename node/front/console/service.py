@@ -11,10 +11,9 @@ import orjson
 
 from kvorum.base.runtime.side_thread import SideThread
 from kvorum.base.timers import CallLater
-from kvorum.base.wire.routes import Sink
+from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.errors import Code, Status
 from kvorum.node.config import Config
-from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.console.certificates import CertificateExpiries
 from kvorum.node.front.console.cluster import REPORT, ClusterView, ReportDone, Reporter
 from kvorum.node.front.console.history import INTERVAL_S
@@ -75,22 +74,22 @@ class ConsoleService:
         def on_result(result: bytes | Status) -> None:
             on_done(None if isinstance(result, Status) else MemberListResponse.FromString(result).members)
 
-        self._member.calls.read(CallbackSink(on_result), 0, Op.MEMBER_LIST, b"", user=INTERNAL_USER)
+        self._member.calls.read(CallbackCall(on_result), Op.MEMBER_LIST, b"", user=INTERNAL_USER)
 
-    def _on_report(self, sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+    def _on_report(self, call: ServerCall, caller: Caller, message: bytes) -> None:
         try:
             since = float(orjson.loads(message or b"0"))
         except (ValueError, TypeError):
-            sink.fail(token, Code.INVALID_ARGUMENT, "a report request requires the time of the last sample")
+            call.fail(Code.INVALID_ARGUMENT, "a report request requires the time of the last sample")
             return
 
         def on_done(result: dict[str, Any] | str) -> None:
             if isinstance(result, str):
-                sink.fail(token, Code.UNAVAILABLE, result)
+                call.fail(Code.UNAVAILABLE, result)
             else:
-                sink.reply(token, orjson.dumps(result))
+                call.reply(orjson.dumps(result))
 
-        authorize_unary(self._member, caller, Op.IS_USER, sink, token, lambda: self._reporter.report(since, on_done))
+        authorize_unary(self._member, caller, Op.IS_USER, call, lambda: self._reporter.report(since, on_done))
 
     # MemberTransport. The client is imported only when the console is first opened.
 

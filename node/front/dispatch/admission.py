@@ -16,9 +16,8 @@ from kvorum import errors
 from kvorum.base.protocol.keyspaces import ANY_EPOCH
 from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.call_window import CallWindow, QueueMemory
+from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
-from kvorum.base.wire.grpc.reply_budget import is_call_closed
-from kvorum.base.wire.routes import Sink
 from kvorum.errors import Code, Status
 from kvorum.node.links import ops
 from kvorum.node.links.requests import ADDRESS, DESCRIBE_IMMEDIATELY, INTERNAL_USER, Op, read_waits_for
@@ -26,7 +25,6 @@ from kvorum.node.links.stats import MetricValues
 from kvorum.pb.operator_pb2 import Catalog, Description, ListRequest
 
 if TYPE_CHECKING:
-    from kvorum.base.wire.routes import Sink
     from kvorum.node.front.dispatch.calls import PendingCalls
 
 WINDOW_CALLS: Final = 128
@@ -73,8 +71,8 @@ class _Tenant:
         self.was_used = True
 
 
-class Admission(Sink):
-    """It is enabled once a named keyspace exists. As a Sink it receives a keyspace's Description, by ID."""
+class Admission:
+    """It is enabled once a named keyspace exists."""
 
     def __init__(self, calls: PendingCalls, is_cpu_short: Callable[[], bool]) -> None:
         self._is_cpu_short = is_cpu_short
@@ -93,8 +91,7 @@ class Admission(Sink):
     def admit(
         self,
         sequence: int,
-        sink: Sink,
-        token: int,
+        call: ServerCall,
         op: int,
         body: bytes,
         flags: int | None,
@@ -124,19 +121,18 @@ class Admission(Sink):
             self._admitted[sequence] = (window, len(body))
             return True
         now = self._calls.now()
-        if not window.enqueue(partial(self._resume, sink, token, op, body, flags, user, address), len(body), now):
+        if not window.enqueue(partial(self._resume, call, op, body, flags, user, address), len(body), now):
             tenant.unreported_rejections += 1
-            self._resume(sink, token, op, body, flags, user, address, errors.REQUEST_TOO_MANY_REQUESTS)
+            self._resume(call, op, body, flags, user, address, errors.REQUEST_TOO_MANY_REQUESTS)
         if now >= tenant.describe_at:
             tenant.describe_at = inf
             operator = ADDRESS.pack(keyspace_id, ANY_EPOCH)
-            self._calls.reads.read(self, keyspace_id, Op.DESCRIBE, DESCRIBE_IMMEDIATELY, 0, INTERNAL_USER, operator)
+            self._query(keyspace_id, Op.DESCRIBE, DESCRIBE_IMMEDIATELY, operator)
         return False
 
     def _resume(
         self,
-        sink: Sink,
-        token: int,
+        call: ServerCall,
         op: int,
         body: bytes,
         flags: int | None,
@@ -146,15 +142,15 @@ class Admission(Sink):
     ) -> None:
         if error is not None:
             self._calls.proposals.failed += flags is None
-            sink.fail(token, *error)
-        elif is_call_closed(sink, token):
-            sink.fail(token, Code.CANCELLED, CANCELLED_TEXT)  # ends its trace
+            call.fail(*error)
+        elif call.is_closed:
+            call.fail(Code.CANCELLED, CANCELLED_TEXT)  # ends its trace
         else:
             self._is_resuming = True
             if flags is None:
-                self._calls.proposals.propose(sink, token, op, body, user, address)
+                self._calls.proposals.propose(call, op, body, user, address)
             else:
-                self._calls.reads.read(sink, token, op, body, flags, user, address)
+                self._calls.reads.read(call, op, body, flags, user, address)
             self._is_resuming = False
 
     def release(self, sequences: Iterable[int]) -> None:
@@ -192,7 +188,7 @@ class Admission(Sink):
         now = self._calls.now()
         if not self.has_tenants and calls_so_far > self._found_after_calls and now >= self._find_at:
             self._find_at, self._found_after_calls = inf, calls_so_far + 1
-            self._calls.reads.read(self, _FIND_KEYSPACES, Op.KEYSPACE_LIST, _COUNT_KEYSPACES, 0, INTERNAL_USER)
+            self._query(_FIND_KEYSPACES, Op.KEYSPACE_LIST, _COUNT_KEYSPACES)
 
     def metrics(self) -> MetricValues:
         self._report_rejections()
@@ -206,8 +202,15 @@ class Admission(Sink):
                 if len(self._rejections) > MAX_SERIES:
                     self._rejections.popitem(last=False)
 
-    def reply(self, keyspace_id: int, message: bytes) -> None:
-        if keyspace_id == _FIND_KEYSPACES:
+    def _query(self, keyspace_id: int, op: Op, body: bytes, address: bytes = b"") -> None:
+        self._calls.reads.read(
+            CallbackCall(partial(self._on_queried, keyspace_id)), op, body, 0, INTERNAL_USER, address
+        )
+
+    def _on_queried(self, keyspace_id: int, message: bytes | Status) -> None:
+        if isinstance(message, Status):
+            pass  # The keyspace was deleted or apply is overloaded. The last weight stays until the next attempt.
+        elif keyspace_id == _FIND_KEYSPACES:
             self.has_tenants |= Catalog.FromString(message).total > 0
         elif (tenant := self._tenants.get(keyspace_id)) is not None:
             entry = Description.FromString(message).entry
@@ -215,13 +218,6 @@ class Admission(Sink):
             for window in (tenant.writes, tenant.reads):
                 window.weight = min(entry.settings.weight or 1, MAX_WINDOW_WEIGHT)
                 window.resume_queued()
-        self._schedule_refresh(keyspace_id)
-
-    def fail(self, keyspace_id: int, _code: int, _text: str) -> None:
-        """The keyspace was deleted or apply is overloaded. The last weight stays until the next attempt."""
-        self._schedule_refresh(keyspace_id)
-
-    def _schedule_refresh(self, keyspace_id: int) -> None:
         due_at = self._calls.now() + REFRESH_S
         if keyspace_id == _FIND_KEYSPACES:
             self._find_at = due_at

@@ -26,8 +26,8 @@ class ApplyStall:
             return []
         overdue = [
             sequence
-            for sequence, call in table.items()
-            if sequence >= FIRST_READ_SEQUENCE and call.arrived_at < cutoff and _may_abandon(call.record)
+            for sequence, pending in table.items()
+            if sequence >= FIRST_READ_SEQUENCE and pending.arrived_at < cutoff and _may_abandon(pending.record)
         ]
         self.abandoned += len(overdue)
         return overdue

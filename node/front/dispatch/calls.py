@@ -1,7 +1,7 @@
 """Routes each response of raft and apply to its caller, and fails the calls that get none.
 
 `Proposals`, `Reads` and `LeaseForwarder` send the requests, and enter them in one table. A response carries the
-request's sequence and goes to its sink: a gRPC connection, a stream handler or the JSON gateway.
+request's sequence and goes to its call.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from math import inf
 from kvorum import errors
 from kvorum.base.timers import CallLater, CallSoon
 from kvorum.base.wire.budgets.output import OutputBudget
-from kvorum.base.wire.grpc.reply_budget import ReplyBudget, is_call_closed
+from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.base.wire.routes import RequestContext
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.admission import Admission
@@ -26,7 +26,7 @@ from kvorum.node.front.dispatch.notices import NOTICE_SEQUENCES, Notices
 from kvorum.node.front.dispatch.proposals import Proposals
 from kvorum.node.front.dispatch.reads import Reads
 from kvorum.node.front.dispatch.slow_log import SlowCallLog
-from kvorum.node.front.dispatch.table import Call, CallTable, Send
+from kvorum.node.front.dispatch.table import CallTable, Pending, Send
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES
 from kvorum.node.links.requests import (
     DEFERRED,
@@ -118,10 +118,10 @@ class PendingCalls:
             sequence, length, code = unpack(data, offset)
             start = offset + header_bytes
             offset = start + length
-            call = table.get(sequence)
-            if not code and call is not None and length <= max_bytes and call.arrived_at >= slow_before:
+            pending = table.get(sequence)
+            if not code and pending is not None and length <= max_bytes and pending.arrived_at >= slow_before:
                 del table[sequence]  # For a small, timely success, `_on_reply` would do exactly this.
-                call.sink.reply(call.token, data[start:offset])
+                pending.call.reply(data[start:offset])
             elif not self._on_reply(sequence, code, data[start:offset], now):
                 continue
             acknowledged.append(sequence)
@@ -143,8 +143,8 @@ class PendingCalls:
             if sequence in self.table:
                 self._on_accepted(sequence, self.table[sequence])
             return True
-        elif (call := self.table.get(sequence)) is not None:
-            call.sink.partial_reply(call.token, body)  # The sink of a streamed read has this method.
+        elif (pending := self.table.get(sequence)) is not None:
+            pending.call.partial_reply(body)  # The call of a streamed read has this method.
         else:  # The stream has timed out before it began, and would wait for credit for ever.
             self.reads.send_credit(sequence, keep_going=False)
         return False
@@ -153,30 +153,27 @@ class PendingCalls:
         if code == NEVER_PROPOSED.code and sequence < FIRST_CHANGE_SEQUENCE:
             self._fail([sequence], NEVER_PROPOSED)  # The metrics count it as a timeout.
             return
-        if (call := self.table.pop(sequence, None)) is None:
+        if (pending := self.table.pop(sequence, None)) is None:
             return
         if code == DEFERRED:
-            self._large.defer(call)
+            self._large.defer(pending)
         elif code == SHARED_REPLY:
-            self._large.on_shared_reply(sequence, call, body)
-            self.slow_calls.on_reply(sequence, call, now, self._large.resolve(body))
+            self._large.on_shared_reply(sequence, pending, body)
+            self.slow_calls.on_reply(sequence, pending, now, self._large.resolve(body))
         elif code:
             self._large.discard_pieces(sequence)
-            call.sink.fail(call.token, code, body.decode())
-            self.slow_calls.on_reply(sequence, call, now)
+            pending.call.fail(code, body.decode())
+            self.slow_calls.on_reply(sequence, pending, now)
         else:
-            self._large.on_reply(sequence, call, body)
-            self.slow_calls.on_reply(sequence, call, now, [body])
+            self._large.on_reply(sequence, pending, body)
+            self.slow_calls.on_reply(sequence, pending, now, [body])
 
-    def _on_accepted(self, sequence: int, call: Call) -> None:
+    def _on_accepted(self, sequence: int, pending: Pending) -> None:
         """Lifts a call's timeout (C7). Only now a read is worth cancelling, so other calls do not pay for that."""
-        call.is_accepted = True
+        pending.is_accepted = True
         if sequence >= FIRST_READ_SEQUENCE:
             cancel = partial(self.reads.credit_stream, sequence, keep_going=False)
-            if is_call_closed(call.sink, call.token):
-                cancel()
-            else:
-                call.sink.on_abandon(call.token, cancel)
+            pending.call.on_abandon(cancel)
 
     def _on_acknowledged(self, sequences: list[int], now: float) -> None:
         sequences.sort()  # Proposals have the lowest sequences, and reads the highest.
@@ -199,15 +196,15 @@ class PendingCalls:
     def on_piece(self, data: bytes) -> None:
         """Handles a frame with one chunk of a large reply."""
         sequence, size_bytes, offset = PIECE.unpack_from(data, HEADER_BYTES)
-        if (call := self.table.get(sequence)) is None:
+        if (pending := self.table.get(sequence)) is None:
             self.reads.send_credit(sequence, keep_going=False)  # the call has timed out
             return
-        call.is_accepted = True
+        pending.is_accepted = True
         piece, now = memoryview(data)[HEADER_BYTES + PIECE.size :], self.now()
         if offset + len(piece) == size_bytes:
             del self.table[sequence]
-            self.slow_calls.on_reply(sequence, call, now, [piece], size_bytes)
-        if (error := self._large.on_piece(sequence, call, size_bytes, offset, piece)) is not None:
+            self.slow_calls.on_reply(sequence, pending, now, [piece], size_bytes)
+        if (error := self._large.on_piece(sequence, pending, size_bytes, offset, piece)) is not None:
             self._fail([sequence], error)
         self._release([sequence], now)
 
@@ -232,9 +229,9 @@ class PendingCalls:
     def _fail(self, sequences: list[int], status: Status) -> None:
         now = self.now()
         for sequence in sequences:
-            if (call := self.table.pop(sequence, None)) is not None:
+            if (pending := self.table.pop(sequence, None)) is not None:
                 self._large.discard_pieces(sequence)
-                call.sink.fail(call.token, *status)
-                self.proposals.count_failure(sequence, call, now)
-                self.slow_calls.on_reply(sequence, call, now)
+                pending.call.fail(*status)
+                self.proposals.count_failure(sequence, pending, now)
+                self.slow_calls.on_reply(sequence, pending, now)
         self._release(sequences, now)

@@ -1,6 +1,6 @@
 """Large replies in the front: reads wait for the reply budget, and replies arrive in pieces, interleaved with others.
 
-A piece is forwarded on arrival, and apply gets credit for the next ones when the client has read it. A sink that takes
+A piece is forwarded on arrival, and apply gets credit for the next ones when the client has read it. A call that takes
 no pieces, such as that of a gzip or v2 call, gets the joined reply.
 """
 
@@ -9,23 +9,21 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Hashable
 from functools import partial
 from math import inf
-from typing import cast
 
 from kvorum import errors
 from kvorum.base.runtime.memory import shares
 from kvorum.base.wire.budgets.output import Level
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
 from kvorum.base.wire.grpc.reply_budget import (
     MEDIUM_REPLY_BYTES,
     ReplyBudget,
-    is_call_closed,
     reply_shared,
 )
 from kvorum.base.wire.grpc.server_connection import MAX_GZIP_BYTES
-from kvorum.base.wire.routes import Sink
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.reads import Reads
-from kvorum.node.front.dispatch.table import Call
+from kvorum.node.front.dispatch.table import Pending
 from kvorum.node.links.requests import (
     ADDRESS,
     CREDIT_BYTES,
@@ -48,37 +46,37 @@ class LargeReplies:
         self._buffered: dict[int, list[memoryview]] = {}
         self._unacknowledged_bytes: dict[int, int] = {}
         """Of each reply in pieces: what has arrived without credit being returned for it."""
-        self._deferred: dict[Hashable, tuple[Sink, int]] = {}
-        """The sink and token of each waiting read."""
+        self._deferred: dict[Hashable, ServerCall] = {}
+        """The waiting reads."""
         self._shared_bodies: dict[int, bytes] = {}
         self.admitted: dict[int, Hashable] = {}
         """With the client whose slot each holds."""
 
-    def _client_of(self, call: Call) -> Hashable:
-        return self._client_at(call.sink, _address_of(call))
+    def _client_of(self, pending: Pending) -> Hashable:
+        return self._client_at(pending.call, _address_of(pending))
 
-    def _client_at(self, sink: Sink, address: bytes) -> Hashable:
+    def _client_at(self, call: ServerCall, address: bytes) -> Hashable:
         """Whose share of the budget a read uses: its keyspace's, since a proxy has one connection for all of them."""
         if address:
             keyspace_id: int = ADDRESS.unpack(address)[0]
             return keyspace_id
-        return 0 if self._has_tenants() else sink.grpc_connection or cast(Hashable, sink)
+        return 0 if self._has_tenants() else call.connection or call
 
-    def on_reply(self, sequence: int, call: Call, reply: bytes) -> None:
+    def on_reply(self, sequence: int, pending: Pending, reply: bytes) -> None:
         """Sends a successful reply of any size, or defers the read if the reply exceeds the budget."""
-        sink, token, size_bytes, budget = call.sink, call.token, len(reply), self._budget
+        call, size_bytes, budget = pending.call, len(reply), self._budget
         if size_bytes <= budget.max_unchecked_bytes or sequence < FIRST_READ_SEQUENCE:
-            sink.reply(token, reply)
+            call.reply(reply)
             return
-        client = self._client_of(call)
-        if not _flags_of(call) & DEFERRABLE or budget.may_send(client, sink, token, size_bytes):
-            sink.reply(token, reply)
-            budget.track_reply(client, sink, token, size_bytes)
+        client = self._client_of(pending)
+        if not _flags_of(pending) & DEFERRABLE or budget.may_send(client, call, size_bytes):
+            call.reply(reply)
+            budget.track_reply(client, call, size_bytes)
             return
-        if call.op == Op.RANGE and size_bytes <= MEDIUM_REPLY_BYTES:
-            request = call.record[READ.size + READ.unpack_from(call.record)[3] :]
-            budget.known_sizes.remember(_address_of(call), request, size_bytes)
-        self.defer(call, size_bytes)
+        if pending.op == Op.RANGE and size_bytes <= MEDIUM_REPLY_BYTES:
+            request = pending.record[READ.size + READ.unpack_from(pending.record)[3] :]
+            budget.known_sizes.remember(_address_of(pending), request, size_bytes)
+        self.defer(pending, size_bytes)
 
     def on_shared_body(self, body_id: int, body: bytes) -> None:
         if body:
@@ -90,56 +88,55 @@ class LargeReplies:
         """The header and body of a SHARED_REPLY."""
         return reply[SHARED_ID.size :], self._shared_bodies[SHARED_ID.unpack_from(reply)[0]]
 
-    def on_shared_reply(self, sequence: int, call: Call, reply: bytes) -> None:
-        sink, token = call.sink, call.token
-        client, (header, body) = self._client_of(call), self.resolve(reply)
+    def on_shared_reply(self, sequence: int, pending: Pending, reply: bytes) -> None:
+        call = pending.call
+        client, (header, body) = self._client_of(pending), self.resolve(reply)
         if sequence in self.admitted:
-            self._budget.send_shared(client, sink, token, header, body)
-        elif not _flags_of(call) & DEFERRABLE:
-            reply_shared(sink, token, header, body)
-        elif self._budget.can_share(client, sink, token, body):
-            self._budget.send_shared(client, sink, token, header, body)
+            self._budget.send_shared(client, call, header, body)
+        elif not _flags_of(pending) & DEFERRABLE:
+            reply_shared(call, header, body)
+        elif self._budget.can_share(client, call, body):
+            self._budget.send_shared(client, call, header, body)
         else:
-            self.defer(call, len(body))
+            self.defer(pending, len(body))
 
-    def defer(self, call: Call, dropped_bytes: float = inf) -> None:
-        client = self._client_of(call)
+    def defer(self, pending: Pending, dropped_bytes: float = inf) -> None:
+        client = self._client_of(pending)
 
         def resend(has_slot: bool) -> None:
-            new_sequence = self._reads.resend(call, is_deferrable=not has_slot)
+            new_sequence = self._reads.resend(pending, is_deferrable=not has_slot)
             if has_slot:
                 self.admitted[new_sequence] = client
 
-        self._wait(client, call.sink, call.token, dropped_bytes, resend)
+        self._wait(client, pending.call, dropped_bytes, resend)
 
-    def _wait_if_known(self, sink: Sink, token: int, body: bytes, flags: int, user: bytes, address: bytes) -> bool:
+    def _wait_if_known(self, call: ServerCall, body: bytes, flags: int, user: bytes, address: bytes) -> bool:
         """Returns whether it has taken over this Range call, which it passes to `Reads` again with a reservation."""
         size_bytes = self._budget.known_sizes.size_of(address, body)
-        if size_bytes is None or sink.grpc_connection is None or not flags & DEFERRABLE:
+        if size_bytes is None or call.connection is None or not flags & DEFERRABLE:
             return False
-        client = self._client_at(sink, address)
-        if is_call_closed(sink, token) or self._budget.reserved_for(client, sink, token):
+        client = self._client_at(call, address)
+        if call.is_closed or self._budget.reserved_for(client, call):
             return False
 
         def read(_has_slot: bool) -> None:
-            self._reads.read(sink, token, Op.RANGE, body, flags, user, address)
+            self._reads.read(call, Op.RANGE, body, flags, user, address)
 
-        self._wait(client, sink, token, size_bytes, read)
+        self._wait(client, call, size_bytes, read)
         return True
 
-    def _wait(self, client: Hashable, sink: Sink, token: int, size_bytes: float, send: Callable[[bool], None]) -> None:
+    def _wait(self, client: Hashable, call: ServerCall, size_bytes: float, send: Callable[[bool], None]) -> None:
         key = object()
-        self._deferred[key] = sink, token
-        if not self._budget.defer(client, sink, token, size_bytes, partial(self._start, key, send)):
+        self._deferred[key] = call
+        if not self._budget.defer(client, call, size_bytes, partial(self._start, key, send)):
             del self._deferred[key]
-            sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
+            call.fail(*errors.REQUEST_TOO_MANY_REQUESTS)
 
     def _start(self, key: Hashable, send: Callable[[bool], None], has_slot: bool) -> bool:
-        if (waiting := self._deferred.pop(key, None)) is None:
+        if (call := self._deferred.pop(key, None)) is None:
             return False
-        sink, token = waiting
-        if is_call_closed(sink, token):
-            sink.fail(token, errors.Code.CANCELLED, CANCELLED_TEXT)  # ends its trace
+        if call.is_closed:
+            call.fail(errors.Code.CANCELLED, CANCELLED_TEXT)  # ends its trace
             return False
         send(has_slot)
         return True
@@ -150,39 +147,38 @@ class LargeReplies:
 
     def fail_deferred(self, status: Status) -> None:
         deferred, self._deferred = self._deferred, {}
-        for sink, token in deferred.values():
-            sink.fail(token, *status)
+        for call in deferred.values():
+            call.fail(*status)
 
-    def on_piece(self, sequence: int, call: Call, size_bytes: int, offset: int, piece: memoryview) -> Status | None:
+    def on_piece(
+        self, sequence: int, pending: Pending, size_bytes: int, offset: int, piece: memoryview
+    ) -> Status | None:
         """Handles the piece that begins at `offset` of a reply of this size. Returns an error to fail the call with."""
-        sink, token, is_last = call.sink, call.token, offset + len(piece) == size_bytes
-        if not offset and (error := self._begin(sequence, call, size_bytes)) is not None:
+        call, is_last = pending.call, offset + len(piece) == size_bytes
+        if not offset and (error := self._begin(sequence, pending, size_bytes)) is not None:
             return error
         if (buffered := self._buffered.get(sequence)) is None:
-            sink.reply_piece(token, piece, is_last)
+            call.reply_piece(piece, is_last)
         else:
             buffered.append(piece)
         if is_last:
             self.discard_pieces(sequence)
             if buffered is not None:
-                sink.reply(token, b"".join(buffered))
+                call.reply(b"".join(buffered))
                 self._budget.output.charge(size_bytes)
         else:
             before = self._unacknowledged_bytes[sequence]
             self._unacknowledged_bytes[sequence] += len(piece)
             if before < CREDIT_BYTES <= before + len(piece):
-                self._await_reader(sequence, call)
+                self._await_reader(sequence, pending)
         return None
 
-    def _begin(self, sequence: int, call: Call, size_bytes: int) -> Status | None:
-        sink, token = call.sink, call.token
+    def _begin(self, sequence: int, pending: Pending, size_bytes: int) -> Status | None:
+        call = pending.call
         cancel = partial(self._reads.credit_stream, sequence, keep_going=False)
-        if is_call_closed(sink, token):
-            cancel()
-        else:
-            sink.on_abandon(token, cancel)
+        call.on_abandon(cancel)
         self._unacknowledged_bytes[sequence] = 0
-        if not sink.begin_reply(token, size_bytes):
+        if not call.begin_reply(size_bytes):
             self._buffered[sequence] = []
             if size_bytes > max(shares.whole_response, MAX_GZIP_BYTES):
                 cancel()
@@ -190,16 +186,16 @@ class LargeReplies:
                 return error if sequence >= FIRST_READ_SEQUENCE else errors.undelivered_response(error.message)
         elif sequence in self.admitted:  # a slow client must not keep the slot
             client = self.admitted.pop(sequence)
-            self._budget.track_reply(client, sink, token, CREDIT_WINDOW * CREDIT_BYTES)
+            self._budget.track_reply(client, call, CREDIT_WINDOW * CREDIT_BYTES)
             self._budget.release(client)
         return None
 
-    def _await_reader(self, sequence: int, call: Call) -> None:
+    def _await_reader(self, sequence: int, pending: Pending) -> None:
         grant = partial(self._grant, sequence)
         if sequence in self._buffered:
             grant()
         else:
-            call.sink.when_writable(call.token, partial(self._budget.output.run, Level.LIGHT, CREDIT_BYTES, grant))
+            pending.call.when_writable(partial(self._budget.output.run, Level.LIGHT, CREDIT_BYTES, grant))
 
     def _grant(self, sequence: int) -> None:
         if sequence not in self._unacknowledged_bytes:
@@ -213,9 +209,9 @@ class LargeReplies:
         self._unacknowledged_bytes.pop(sequence, None)
 
 
-def _flags_of(read: Call) -> int:
+def _flags_of(read: Pending) -> int:
     return int(READ.unpack_from(read.record)[2])
 
 
-def _address_of(read: Call) -> bytes:
+def _address_of(read: Pending) -> bytes:
     return read.record[READ.size : READ.size + ADDRESS.size] if _flags_of(read) & IN_KEYSPACE else b""

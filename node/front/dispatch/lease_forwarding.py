@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum import errors
 from kvorum.base.timers import CallSoon
-from kvorum.base.wire.routes import Sink
+from kvorum.base.wire.call import ServerCall
 from kvorum.errors import Status
-from kvorum.node.front.dispatch.table import Send, new_call
+from kvorum.node.front.dispatch.table import Send, new_pending
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.ops import UNARY_RPCS
 from kvorum.node.links.requests import FIRST_FORWARD_SEQUENCE, IN_KEYSPACE, NOT_LEADER, Op, pack_read
@@ -32,9 +32,12 @@ RETRY_S: Final = 1.0
 
 
 @dataclass(slots=True)
-class _PendingQuery:
-    sink: Sink
-    token: int
+class _PendingQuery(ServerCall):
+    """It receives the leader's response to each attempt."""
+
+    forwarder: LeaseForwarder
+    request_id: int
+    call: ServerCall
     op: int
     body: bytes
     flags: int
@@ -44,13 +47,19 @@ class _PendingQuery:
     sent_to: int = NO_MEMBER
     sent_at: float = 0.0
 
+    def reply(self, message: bytes) -> None:
+        self.forwarder.finish(self.request_id, 0, "", message)
+
+    def fail(self, code: int, text: str) -> None:
+        if code == NOT_LEADER:
+            self.sent_to = NO_MEMBER  # retried at the next leader change or tick
+        else:
+            self.forwarder.finish(self.request_id, code, text)
+
 
 @dataclass(eq=False)
-class LeaseForwarder(Sink):
-    """A front's pending lease queries, and the Sink for their responses, with the request number as token.
-
-    `header` is the front's FORWARD header.
-    """
+class LeaseForwarder:
+    """A front's pending lease queries. `header` is the front's FORWARD header."""
 
     calls: PendingCalls
     member_id: int
@@ -69,21 +78,21 @@ class LeaseForwarder(Sink):
         return len(self._pending)
 
     def query(
-        self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"", address: bytes = b""
+        self, call: ServerCall, op: int, body: bytes, flags: int = 0, user: bytes = b"", address: bytes = b""
     ) -> None:
-        """Queries the leader on behalf of `user`. The sink gets the response.
+        """Queries the leader on behalf of `user`. The call gets the response.
 
         A timeout fails with `request timed out`, or `no leader` if there was none (L12).
         """
         if len(self._pending) + (self._by_address[address] if self.calls.admission.has_tenants else 0) >= MAX_REQUESTS:
-            sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
+            call.fail(*errors.REQUEST_TOO_MANY_REQUESTS)
             return
         if address:
             flags, user = flags | IN_KEYSPACE, address + user
         request_id = self._next_request_id
         self._next_request_id += 1
         now = self.calls.now()
-        pending = _PendingQuery(sink, token, op, body, flags, user, address, now + self.calls.timeout_s)
+        pending = _PendingQuery(self, request_id, call, op, body, flags, user, address, now + self.calls.timeout_s)
         self._pending[request_id] = pending
         self._by_address[address] += 1
         self._send_to_leader(request_id, pending, now)
@@ -113,27 +122,16 @@ class LeaseForwarder(Sink):
     def fail_all(self, status: Status) -> None:
         self._fail_requests(list(self._pending), status)
 
-    def reply(self, request_id: int, message: bytes) -> None:
-        if (query := self._remove(request_id)) is not None:
-            query.sink.reply(query.token, message)
-            self._log_if_slow(query)
-
-    def fail(self, request_id: int, code: int, text: str) -> None:
-        if code != NOT_LEADER:
-            self._fail_requests([request_id], Status(code, text))
-        elif request_id in self._pending:
-            self._pending[request_id].sent_to = NO_MEMBER  # retried at the next leader change or tick
-
     def _send_to_leader(self, request_id: int, query: _PendingQuery, now: float) -> None:
         query.sent_to = self._leader
         if not self._leader:
             return
         if self._leader == self.member_id:
-            self.calls.reads.read(self, request_id, query.op, query.body, query.flags, query.user)
+            self.calls.reads.read(query, query.op, query.body, query.flags, query.user)
             return
         query.sent_at = now
         sequence = FIRST_FORWARD_SEQUENCE + request_id
-        self.calls.table[sequence] = new_call(self, request_id, b"", now)
+        self.calls.table[sequence] = new_pending(query, b"", now)
         if not self._records:
             self.call_soon(self._flush)
         self._records.append(pack_read(query.op, sequence, query.body, query.flags, query.user))
@@ -145,21 +143,16 @@ class LeaseForwarder(Sink):
 
     def _fail_requests(self, request_ids: list[int], status: Status) -> None:
         for request_id in request_ids:
-            if (query := self._remove(request_id)) is not None:
-                query.sink.fail(query.token, *status)
-                self._log_if_slow(query)
+            self.finish(request_id, *status)
 
-    def _remove(self, request_id: int) -> _PendingQuery | None:
-        query = self._pending.pop(request_id, None)
-        if query is not None:
-            self.calls.table.pop(FIRST_FORWARD_SEQUENCE + request_id, None)
-            self._by_address[query.address] -= 1
-            if not self._by_address[query.address]:
-                del self._by_address[query.address]
-        return query
-
-    def _log_if_slow(self, query: _PendingQuery) -> None:
-        """Times a completed request. Keep-alives belong to a stream and are not timed."""
-        if query.op == Op.LEASE_TIME_TO_LIVE:
+    def finish(self, request_id: int, code: int, text: str, message: bytes = b"") -> None:
+        if (query := self._pending.pop(request_id, None)) is None:
+            return
+        self.calls.table.pop(FIRST_FORWARD_SEQUENCE + request_id, None)
+        self._by_address[query.address] -= 1
+        if not self._by_address[query.address]:
+            del self._by_address[query.address]
+        query.call.respond(code, text, message)
+        if query.op == Op.LEASE_TIME_TO_LIVE:  # keep-alives belong to a stream, and are not timed
             took_s = self.calls.now() - query.deadline + self.calls.timeout_s
-            self.calls.slow_calls.on_call_finished(query.sink, UNARY_RPCS[query.op], took_s)
+            self.calls.slow_calls.on_call_finished(query.call.peer, UNARY_RPCS[query.op], took_s)

@@ -17,12 +17,13 @@ from typing import Final
 
 from kvorum import errors
 from kvorum.base.runtime.memory import shares
-from kvorum.base.wire.routes import RequestContext, Sink
+from kvorum.base.wire.call import ServerCall
+from kvorum.base.wire.routes import RequestContext
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.admission import Admission
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_PROPOSALS, Batcher
 from kvorum.node.front.dispatch.reads import MAX_READS
-from kvorum.node.front.dispatch.table import Call, CallTable, Send, Timeouts, new_call, with_timeout
+from kvorum.node.front.dispatch.table import CallTable, Pending, Send, Timeouts, new_pending, with_timeout
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.ops import REQUEST_TYPES, Op
 from kvorum.node.links.requests import FIRST_CHANGE_SEQUENCE, NEVER_PROPOSED, URGENT, USER, AuthMethod, pack_record
@@ -95,19 +96,19 @@ class Proposals:
     def oldest_at(self) -> float | None:
         return min((batches[0].opened_at for batches in (self._overtaken, self._sent) if batches), default=None)
 
-    def propose(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"", address: bytes = b"") -> None:
-        """Proposes a validated request for `user` (`pack_user`; empty: anonymous). The sink gets the response."""
+    def propose(self, call: ServerCall, op: int, body: bytes, user: bytes = b"", address: bytes = b"") -> None:
+        """Proposes a validated request for `user` (`pack_user`; empty: anonymous). The call gets the response."""
         has_tenants, batcher = self.admission.has_tenants, self.batcher
         # Where tenants exist, one's open reads must not use up the others' writes.
         is_full = len(self.table) >= (MAX_PROPOSALS + MAX_READS if has_tenants else MAX_PROPOSALS)
         if is_full or self._sent_bytes + self._size_bytes >= shares.requests or (user and user[0] == _REJECTED):
-            self._reject(sink, token, user)
+            self._reject(call, user)
             return
-        if has_tenants and not self.admission.admit(self.next_sequence, sink, token, op, body, None, user, address):
+        if has_tenants and not self.admission.admit(self.next_sequence, call, op, body, None, user, address):
             return
         if self._size_bytes + len(body) > BATCH_BYTES:
             self._send_batch()
-        self._append(sink, token, op, len(body), pack_record(op, body, user, address))
+        self._append(call, op, len(body), pack_record(op, body, user, address))
         if not batcher.is_scheduled:
             batcher.schedule(
                 self._opened_at, is_only_request=len(self.table) == 1 and not self.request_context.has_more
@@ -115,43 +116,41 @@ class Proposals:
         elif len(self._records) == batcher.target_size:
             self._send_batch()
 
-    def propose_urgently(
-        self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"", address: bytes = b""
-    ) -> None:
+    def propose_urgently(self, call: ServerCall, op: int, body: bytes, user: bytes = b"", address: bytes = b"") -> None:
         """As `propose`, in a separate batch that raft accepts even under overload (P5)."""
         if len(self.table) >= 2 * MAX_PROPOSALS or (user and user[0] == _REJECTED):
-            self._reject(sink, token, user)
+            self._reject(call, user)
             return
         self._send_batch()
-        self._append(sink, token, op, len(body), pack_record(op, body, user, address))
+        self._append(call, op, len(body), pack_record(op, body, user, address))
         self._send_batch(URGENT)
 
-    def send_change(self, sink: Sink, token: int, op: int, body: bytes) -> None:
+    def send_change(self, call: ServerCall, op: int, body: bytes) -> None:
         """Sends a membership change or leadership transfer in a batch of its own, because raft inspects each one."""
         self._changes = [sequence for sequence in self._changes if sequence in self.table]
         if len(self._changes) >= MAX_CHANGES:
-            sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
+            call.fail(*errors.REQUEST_TOO_MANY_REQUESTS)
             return
         sequence, record = self._next_change, pack_record(op, body)
         self._next_change += 1
         self._changes.append(sequence)
-        self.table[sequence] = new_call(sink, token, record, self.now())
+        self.table[sequence] = new_pending(call, record, self.now())
         self.send(Process.RAFT, Kind.CHANGES, self.pack_batch(sequence, [record], 0))
 
-    def _reject(self, sink: Sink, token: int, user: bytes) -> None:
+    def _reject(self, call: ServerCall, user: bytes) -> None:
         if user and user[0] == _REJECTED:
-            sink.fail(token, USER.unpack_from(user)[1], user[USER.size :].decode())
+            call.fail(USER.unpack_from(user)[1], user[USER.size :].decode())
         else:
             self.failed += 1
-            sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
+            call.fail(*errors.REQUEST_TOO_MANY_REQUESTS)
 
-    def _append(self, sink: Sink, token: int, op: int, size_bytes: int, record: bytes) -> None:
+    def _append(self, call: ServerCall, op: int, size_bytes: int, record: bytes) -> None:
         if not self._records:
             self._opened_at = self.now()
         if op is not _PUT:
             self._non_put_ops.append(op)
         self._records.append(record)
-        self.table[self.next_sequence] = new_call(sink, token, record, self._opened_at)
+        self.table[self.next_sequence] = new_pending(call, record, self._opened_at)
         self.next_sequence += 1
         self._size_bytes += size_bytes
 
@@ -181,12 +180,12 @@ class Proposals:
     def _keep_unfinished(self, batch: ProposalBatch, now: float) -> None:
         """Parked proposals are counted and timed singly from now on. Raft has lost or delayed any others."""
         calls = {sequence: self.table[sequence] for sequence in self.table.keys() & batch.sequences}
-        parked = {sequence: call for sequence, call in calls.items() if call.is_accepted}
+        parked = {sequence: pending for sequence, pending in calls.items() if pending.is_accepted}
         self.parked |= parked
-        for call in parked.values():
-            self._sent_bytes += len(call.record)
-            if call.op in batch.non_put_ops:
-                batch.non_put_ops.remove(call.op)
+        for pending in parked.values():
+            self._sent_bytes += len(pending.record)
+            if pending.op in batch.non_put_ops:
+                batch.non_put_ops.remove(pending.op)
         if len(parked) < len(calls):
             self._overtaken.append(batch)
         else:
@@ -194,9 +193,9 @@ class Proposals:
 
     def release_parked(self, finished: Iterable[int], now: float) -> None:
         for sequence in self.parked.keys() & finished:
-            call = self.parked.pop(sequence)
-            self._sent_bytes -= len(call.record)
-            self._observe_latency(now - call.arrived_at, 1, [call.op])
+            pending = self.parked.pop(sequence)
+            self._sent_bytes -= len(pending.record)
+            self._observe_latency(now - pending.arrived_at, 1, [pending.op])
 
     def _observe_latency(self, took_s: float, count: int, non_put_ops: list[int]) -> None:
         """Records the latency of proposals that completed together, whatever their results."""
@@ -206,10 +205,10 @@ class Proposals:
         if count > len(non_put_ops):
             self._put_s.observe(took_s, count - len(non_put_ops))
 
-    def count_failure(self, sequence: int, call: Call, now: float) -> None:
+    def count_failure(self, sequence: int, pending: Pending, now: float) -> None:
         self.failed += 1
-        if sequence < FIRST_CHANGE_SEQUENCE and call.op in REQUEST_TYPES:
-            self.request_s.labels(REQUEST_TYPES[call.op], "false").observe(now - call.arrived_at)
+        if sequence < FIRST_CHANGE_SEQUENCE and pending.op in REQUEST_TYPES:
+            self.request_s.labels(REQUEST_TYPES[pending.op], "false").observe(now - pending.arrived_at)
 
     def take_overdue(self, cutoff: float) -> Timeouts:
         """The proposals that arrived before `cutoff`. Their outcome is unknown (P12)."""

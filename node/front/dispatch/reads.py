@@ -18,11 +18,12 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Final
 
 from kvorum import errors
-from kvorum.base.wire.routes import RequestContext, Sink
+from kvorum.base.wire.call import ServerCall
+from kvorum.base.wire.routes import RequestContext
 from kvorum.node.front.dispatch.admission import Admission
 from kvorum.node.front.dispatch.apply_stall import ApplyStall
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_READS, Batcher
-from kvorum.node.front.dispatch.table import Call, CallTable, Send, Timeouts, new_call, with_timeout
+from kvorum.node.front.dispatch.table import CallTable, Pending, Send, Timeouts, new_pending, with_timeout
 from kvorum.node.links.frames import HELD_READS, Kind, Process
 from kvorum.node.links.linearizable import split_linearizable
 from kvorum.node.links.requests import DEFERRABLE, FIRST_READ_SEQUENCE, OP_OFFSET, READ, STREAM_CREDIT, Op, pack_read
@@ -76,27 +77,25 @@ class Reads:
         self._last_held = ReadBatch(0.0, range(0))
         self._apply_stall = ApplyStall(self.indexes)
         self.known_sizes: dict[int, int] = {}
-        self.wait_if_known: Callable[[Sink, int, bytes, int, bytes, bytes], bool]
+        self.wait_if_known: Callable[[ServerCall, bytes, int, bytes, bytes], bool]
         """`LargeReplies` sets these two. No size is known unless reads wait for memory."""
 
     def read(
-        self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"", address: bytes = b""
+        self, call: ServerCall, op: int, body: bytes, flags: int = 0, user: bytes = b"", address: bytes = b""
     ) -> None:
-        """Sends apply a request that bypasses the Raft log, on behalf of `user`. The sink gets the response."""
-        if self.known_sizes and op == _RANGE and self.wait_if_known(sink, token, body, flags, user, address):
+        """Sends apply a request that bypasses the Raft log, on behalf of `user`. The call gets the response."""
+        if self.known_sizes and op == _RANGE and self.wait_if_known(call, body, flags, user, address):
             return
         table, batcher, sequence = self.table, self.batcher, self.next_sequence
         if len(table) + self._apply_stall.abandoned >= MAX_READS:
-            sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
+            call.fail(*errors.REQUEST_TOO_MANY_REQUESTS)
             return
-        if self.admission.has_tenants and not self.admission.admit(
-            sequence, sink, token, op, body, flags, user, address
-        ):
+        if self.admission.has_tenants and not self.admission.admit(sequence, call, op, body, flags, user, address):
             return
         if not batcher.is_scheduled:
             self._opened_at = self.now()
         record = pack_read(op, sequence, body, flags, user, address)
-        table[sequence] = new_call(sink, token, record, self._opened_at)
+        table[sequence] = new_pending(call, record, self._opened_at)
         self._records.append(record)
         self.next_sequence = sequence + 1
         if not batcher.is_scheduled:
@@ -104,14 +103,14 @@ class Reads:
         elif len(self._records) == batcher.target_size:
             self._send_batch()
 
-    def resend(self, call: Call, *, is_deferrable: bool) -> int:
+    def resend(self, pending: Pending, *, is_deferrable: bool) -> int:
         """Sends a deferred read again. Returns its new sequence."""
-        length, op, flags, user_bytes, _ = READ.unpack_from(call.record)
+        length, op, flags, user_bytes, _ = READ.unpack_from(pending.record)
         sequence = self.next_sequence
         flags = flags if is_deferrable else flags & ~DEFERRABLE
-        call.record = READ.pack(length, op, flags, user_bytes, sequence) + call.record[READ.size :]
-        self.table[sequence] = call
-        self._append(call.record)
+        pending.record = READ.pack(length, op, flags, user_bytes, sequence) + pending.record[READ.size :]
+        self.table[sequence] = pending
+        self._append(pending.record)
         return sequence
 
     def credit_stream(self, sequence: int, *, keep_going: bool, credits: int = 1) -> None:

@@ -7,9 +7,8 @@ from datetime import UTC, datetime
 from math import inf
 from typing import NamedTuple
 
-from kvorum.base.wire.peer import NO_PEER
-from kvorum.base.wire.routes import Sink
-from kvorum.node.front.dispatch.table import Call
+from kvorum.base.wire.peer import NO_PEER, Peer
+from kvorum.node.front.dispatch.table import Pending
 from kvorum.node.links.ops import UNARY_RPCS
 from kvorum.node.links.request_text import format_request, format_serialized_request, range_count, second_field
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, READ, RECORD, Op
@@ -37,26 +36,25 @@ class SlowCallLog:
         return -inf if self._slow_log.is_over_limit else now - self.limit_s
 
     def on_reply(
-        self, sequence: int, call: Call, now: float, parts: Sequence[bytes | memoryview] = (), size_bytes: int = 0
+        self, sequence: int, pending: Pending, now: float, parts: Sequence[bytes | memoryview] = (), size_bytes: int = 0
     ) -> None:
         """Records a finished request of raft or apply. See `call_stats` for the reply, which `parts` make up."""
-        if now - call.arrived_at > self.limit_s and call.record and call.op in UNARY_RPCS:
+        if now - pending.arrived_at > self.limit_s and pending.record and pending.op in UNARY_RPCS:
 
             def stats() -> CallStats:
                 head = READ if sequence >= FIRST_READ_SEQUENCE else RECORD
-                request = call.record[head.size + head.unpack_from(call.record)[3] :]
-                return call_stats(call.op, request, b"".join(parts), size_bytes)
+                request = pending.record[head.size + head.unpack_from(pending.record)[3] :]
+                return call_stats(pending.op, request, b"".join(parts), size_bytes)
 
-            self.on_call_finished(call.sink, UNARY_RPCS[call.op], now - call.arrived_at, stats)
+            self.on_call_finished(pending.call.peer, UNARY_RPCS[pending.op], now - pending.arrived_at, stats)
 
     def on_call_finished(
-        self, sink: Sink, method: str, took_s: float, stats: Callable[[], CallStats] = CallStats
+        self, peer: Peer, method: str, took_s: float, stats: Callable[[], CallStats] = CallStats
     ) -> None:
-        """Records a finished call. A sink without a peer is a stream or an internal request, and is not logged."""
-        if took_s > self.limit_s and sink.peer is not NO_PEER:
-            peer = sink.peer.address
+        """Records a finished call. The server's own requests have no peer, and are not logged."""
+        if took_s > self.limit_s and peer is not NO_PEER:
             started = self._slow_log.unix_s() - took_s
-            self._slow_log.write("request stats", lambda: _log_fields(peer, method, started, took_s, stats()))
+            self._slow_log.write("request stats", lambda: _log_fields(peer.address, method, started, took_s, stats()))
 
 
 def _log_fields(peer: str, method: str, started: float, took_s: float, stats: CallStats) -> dict[str, object]:

@@ -12,11 +12,10 @@ NO_TIMEOUT_OPS: Final = ops.having(ops.NO_TIMEOUT)
 
 
 @dataclass(slots=True, init=False)
-class Call:
-    """The response goes to `sink` under `token`. `record` is the packed request, or empty if it was forwarded."""
+class Pending:
+    """The response goes to `call`. `record` is the packed request, or empty if it was forwarded."""
 
-    sink: Any
-    token: int
+    call: Any
     record: bytes
     arrived_at: float
     is_accepted: bool
@@ -27,19 +26,18 @@ class Call:
         return self.record[OP_OFFSET]
 
 
-def new_call(sink: object, token: int, record: bytes, arrived_at: float) -> Call:
+def new_pending(call: object, record: bytes, arrived_at: float) -> Pending:
     """Every request makes one, and Python 3.11 calls a function at half the cost of an `__init__`."""
-    call = Call()
-    call.sink = sink
-    call.token = token
-    call.record = record
-    call.arrived_at = arrived_at
-    call.is_accepted = False
-    return call
+    pending = Pending()
+    pending.call = call
+    pending.record = record
+    pending.arrived_at = arrived_at
+    pending.is_accepted = False
+    return pending
 
 
-CallTable = dict[int, Call]
-"""The calls by sequence. A call leaves the table before its sink gets the result, so it completes exactly once, and a
+CallTable = dict[int, Pending]
+"""The calls by sequence. A call leaves the table before it gets the result, so it completes exactly once, and a
 response that arrives after a timeout is dropped."""
 
 Timeouts = Iterable[tuple[list[int], Status]]
@@ -51,4 +49,8 @@ Send = Callable[[int, int, bytes], None]
 
 def with_timeout(table: CallTable, sequences: Iterable[int]) -> list[int]:
     """Selects the calls that are still in flight and to which the request timeout applies."""
-    return [n for n in sequences if (call := table.get(n)) and not call.is_accepted and call.op not in NO_TIMEOUT_OPS]
+    return [
+        n
+        for n in sequences
+        if (pending := table.get(n)) and not pending.is_accepted and pending.op not in NO_TIMEOUT_OPS
+    ]

@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import NOT_ACTIVE, Status
-from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.http.health_checks import OutcomeCallback
 from kvorum.node.front.member import Member
 from kvorum.node.links.frames import Process
@@ -69,7 +69,7 @@ class LocalMemberView:
             on_done(result.message if isinstance(result, Status) and not is_live else None)
 
         probe = SERIALIZABLE_PROBE if serializable else LINEARIZABLE_PROBE
-        self._member.calls.read(CallbackSink(on_result), 0, Op.RANGE, probe, PROBE, INTERNAL_USER)
+        self._member.calls.read(CallbackCall(on_result), Op.RANGE, probe, PROBE, INTERNAL_USER)
 
     def fetch_alarms(self, on_done: Callable[[Sequence[int] | None], None]) -> None:
 

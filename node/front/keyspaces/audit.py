@@ -11,9 +11,9 @@ from google.protobuf.message import DecodeError
 from kvorum.base.protocol import methods
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.tenancy.tenant_settings import settings_text
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.errors import Status
 from kvorum.node.front.auth.tokens import read_with_retry
 from kvorum.node.front.keyspaces.operators import OperatorAuth, credential_of
@@ -47,26 +47,24 @@ class OperatorLog:
     def wrap_creation(self, handlers: Mapping[str, Callable[..., None]]) -> dict[str, Callable[..., None]]:
         """Wraps the two methods among the default keyspace's that create a keyspace."""
 
-        def create(
-            handler: Callable[..., None], sink: ServerConnection, token: int, head: Head, message: bytes
-        ) -> None:
+        def create(handler: Callable[..., None], call: ServerCall, head: Head, message: bytes) -> None:
             def log(operator: str) -> None:
                 if fields := _creation_fields(message):
                     self._logger.audit(_MESSAGE, operator=operator, **fields)
-                handler(sink, token, head, message)
+                handler(call, head, message)
 
-            self._identify(sink, token, head, log)
+            self._identify(call, head, log)
 
         return {path: partial(create, handlers[path]) for path in (methods.OPERATOR_CREATE, methods.OPERATOR_PROVISION)}
 
-    def _identify(self, sink: ServerConnection, token: int, head: Head, proceed: Callable[[str], None]) -> None:
+    def _identify(self, call: ServerCall, head: Head, proceed: Callable[[str], None]) -> None:
         def on_done(operator: str | Status) -> None:
             if isinstance(operator, Status):
-                sink.fail(token, *operator)
+                call.fail(*operator)
             else:
                 proceed(operator)
 
-        self._operators.identify(credential_of(sink, head, is_operator=True), on_done)
+        self._operators.identify(credential_of(call.peer, head, is_operator=True), on_done)
 
     def wrap_scoped(self, scope: Scope, method: str, handler: Callable[..., Any]) -> Callable[..., Any]:
         if not scope.is_operator:
@@ -85,14 +83,14 @@ class OperatorLog:
             def on_identified(operator: str | Status) -> None:  # the router has admitted it in either case
                 log({"request": "snapshot"}, lambda: None, "" if isinstance(operator, Status) else operator)
 
-            self._operators.identify(credential_of(stream, head, is_operator=True), on_identified)
+            self._operators.identify(credential_of(stream.peer, head, is_operator=True), on_identified)
             return handler(stream, head)
 
-        def unary(sink: ServerConnection, token: int, head: Head, message: bytes) -> None:
+        def unary(call: ServerCall, head: Head, message: bytes) -> None:
             if fields := _audit_fields(method, message):
-                self._identify(sink, token, head, partial(log, fields, partial(handler, sink, token, head, message)))
+                self._identify(call, head, partial(log, fields, partial(handler, call, head, message)))
             else:
-                handler(sink, token, head, message)
+                handler(call, head, message)
 
         if method == methods.OPERATOR_SNAPSHOT:
             return stream

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvorum import errors
 from kvorum.base.protocol.keyspaces import ANY_EPOCH
-from kvorum.base.wire.routes import Sink
+from kvorum.base.wire.call import ServerCall
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.links.requests import ADDRESS, INTERNAL_USER
@@ -32,24 +32,24 @@ class KeyspaceCalls:
     def next_read_sequence(self) -> int:
         return self._reads.next_sequence
 
-    def propose(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"") -> None:
-        self._proposals.propose(sink, token, op, body, self._user or user, self._address)
+    def propose(self, call: ServerCall, op: int, body: bytes, user: bytes = b"") -> None:
+        self._proposals.propose(call, op, body, self._user or user, self._address)
 
-    def propose_urgently(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"") -> None:
-        self._proposals.propose_urgently(sink, token, op, body, self._user or user, self._address)
+    def propose_urgently(self, call: ServerCall, op: int, body: bytes, user: bytes = b"") -> None:
+        self._proposals.propose_urgently(call, op, body, self._user or user, self._address)
 
-    def propose_addressed(self, sink: Sink, token: int, op: int, message: bytes) -> None:
+    def propose_addressed(self, call: ServerCall, op: int, message: bytes) -> None:
         """For the operator. See `Keyspaces.replace`."""
-        self._proposals.propose(sink, token, op, self._address + message, self._user)
+        self._proposals.propose(call, op, self._address + message, self._user)
 
-    def read(self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
-        self._reads.read(sink, token, op, body, flags, self._user or user, self._address)
+    def read(self, call: ServerCall, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
+        self._reads.read(call, op, body, flags, self._user or user, self._address)
 
-    def query_leader(self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
-        self._leader_reads.query(sink, token, op, body, flags, self._user or user, self._address)
+    def query_leader(self, call: ServerCall, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
+        self._leader_reads.query(call, op, body, flags, self._user or user, self._address)
 
-    def send_change(self, sink: Sink, token: int, op: int, body: bytes) -> None:
+    def send_change(self, call: ServerCall, op: int, body: bytes) -> None:
         if self.keyspace_id:
-            sink.fail(token, *errors.NOT_IN_KEYSPACE)
+            call.fail(*errors.NOT_IN_KEYSPACE)
         else:
-            self._proposals.send_change(sink, token, op, body)
+            self._proposals.send_change(call, op, body)

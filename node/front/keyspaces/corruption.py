@@ -15,6 +15,7 @@ import orjson
 from kvorum import errors
 from kvorum.base.protocol.keyspaces import ANY_EPOCH
 from kvorum.base.telemetry.log import Level, Logger
+from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import ApiError
 from kvorum.node.corruption import (
     CheckResult,
@@ -24,7 +25,6 @@ from kvorum.node.corruption import (
     compare_compaction,
     compare_current_hashes,
 )
-from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.corruption_checks import CheckDriver, FindOutvoted, Steps
 from kvorum.node.front.member import Member
 from kvorum.node.links.hashes import decode_hash_reply
@@ -33,7 +33,7 @@ from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ListRequest
 
 MAX_PASS_S: Final = 10.0
 
-Read = Callable[[CallbackSink, int, int, bytes, int, bytes, bytes], None]
+Read = Callable[[CallbackCall, int, bytes, int, bytes, bytes], None]
 """`Reads.read`."""
 
 PeerHashes = Callable[[int, Callable[[PeerResponses], None], int], None]
@@ -125,9 +125,7 @@ class KeyspaceChecker:
     def _query(self, keyspace_id: int, op: Op, body: bytes = b"", flags: int = 0) -> Steps[bytes]:
         """Reads from this member. Raises ApiError."""
         address = ADDRESS.pack(keyspace_id, ANY_EPOCH) if keyspace_id else b""
-        reply: bytes = yield lambda on_done: self.read(
-            CallbackSink(on_done), 0, op, body, flags, INTERNAL_USER, address
-        )
+        reply: bytes = yield lambda on_done: self.read(CallbackCall(on_done), op, body, flags, INTERNAL_USER, address)
         return reply
 
     def _query_peers(self, keyspace_id: int, revision: int, on_done: Callable[[PeerResponses], None]) -> None:

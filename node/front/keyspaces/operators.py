@@ -7,12 +7,11 @@ from typing import Final
 
 from kvorum.base.protocol import keyspaces
 from kvorum.base.timers import CallLater
+from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.peer import Peer
 from kvorum.errors import Status
-from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.member import BEARER, Caller, Member, authorize, resolve_user
 from kvorum.node.links.requests import USER, Op
 
@@ -21,9 +20,6 @@ RECHECK_INTERVAL_S: Final = 1.0
 
 Credential = tuple[tuple[str | bytes, ...] | None, str | None]
 """The values of the token's metadata field, and the certificate's common name."""
-
-CallSource = ServerConnection | ServerStream
-"""The source of a unary or streaming call."""
 
 CheckCallback = Callable[[Status | None], None]
 
@@ -96,7 +92,7 @@ class OperatorAuth:
             self._call_later(RECHECK_INTERVAL_S, self._rotate_cache)
 
 
-def credential_of(sink: CallSource, head: Head, is_operator: bool) -> Credential:
+def credential_of(peer: Peer, head: Head, is_operator: bool) -> Credential:
     """A tenant's call has the operator's token in a field of its own."""
     metadata = head.metadata
     token = (
@@ -104,7 +100,7 @@ def credential_of(sink: CallSource, head: Head, is_operator: bool) -> Credential
         if is_operator
         else metadata.get(keyspaces.OPERATOR_TOKEN)
     )
-    return token, sink.peer.auth_name
+    return token, peer.auth_name
 
 
 def may_list_keyspaces(member: Member, request: Request, on_done: Callable[[bool], None]) -> None:
@@ -121,5 +117,5 @@ def check_root(member: Member, request: Request, on_done: CheckCallback) -> None
     caller = (
         Caller(token=token.removeprefix(BEARER)) if token else Caller(common_name=request.exchange.peer.common_name)
     )
-    sink = CallbackSink(lambda reply: on_done(reply if isinstance(reply, Status) else None))
-    resolve_user(member, caller, lambda user: member.calls.read(sink, 0, Op.IS_ROOT, b"", 0, user))
+    call = CallbackCall(lambda reply: on_done(reply if isinstance(reply, Status) else None))
+    resolve_user(member, caller, lambda user: member.calls.read(call, Op.IS_ROOT, b"", 0, user))

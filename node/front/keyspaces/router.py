@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final
 
 from kvorum import errors
 from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.call_window import CALL_OVERHEAD_BYTES
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.held_stream import HeldStream
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.peer import Peer
 from kvorum.errors import Code, Status
-from kvorum.node.front.keyspaces.operators import CallSource, OperatorAuth, credential_of
+from kvorum.node.front.keyspaces.operators import OperatorAuth, credential_of
 from kvorum.node.front.keyspaces.scope import OPERATOR_STREAMS, OPERATOR_UNARY, Scope
 from kvorum.node.front.keyspaces.scopes import Scopes
 from kvorum.node.front.member import Member, is_proxy
@@ -36,51 +36,49 @@ class KeyspaceRouter:
         self._operator_auth = operator_auth
         self._held_bytes = 0
 
-    def handle_unary(self, sink: ServerConnection, token: int, head: Head, message: bytes) -> None:
-        handler = self._cached_handler(sink, head)
+    def handle_unary(self, call: ServerCall, head: Head, message: bytes) -> None:
+        handler = self._cached_handler(call.peer, head)
         if handler is not None:
-            if not isinstance(head, JsonHead):  # the console's calls have no gRPC connection
-                sink.trust()
-            handler(sink, token, head, message)
+            if call.connection is not None:  # the console's calls have none
+                call.connection.trust()
+            handler(call, head, message)
             return
-        abandoned: list[bool] = []
 
         def resume(resolved: Callable[..., Any] | Status) -> None:
             if isinstance(resolved, Status):
-                sink.fail(token, *resolved)
-            elif not abandoned:
-                resolved(sink, token, head, message)
+                call.fail(*resolved)
+            elif not call.is_closed:
+                resolved(call, head, message)
 
-        sink.on_abandon(token, partial(abandoned.append, True))
-        self._resolve(sink, head, len(message), resume)
+        self._resolve(call.peer, head, len(message), resume)
 
     def open_stream(self, stream: ServerStream, head: Head) -> Any:
-        handler = self._cached_handler(stream, head)
+        handler = self._cached_handler(stream.peer, head)
         if handler is not None:
             if not isinstance(head, JsonHead):
                 stream.connection.trust()
             return handler(stream, head)
         held = HeldStream(stream, head)
-        self._resolve(stream, head, 0, held.release)
+        self._resolve(stream.peer, head, 0, held.release)
         return held
 
-    def _cached_handler(self, sink: CallSource, head: Head) -> Callable[..., Any] | None:
+    def _cached_handler(self, peer: Peer, head: Head) -> Callable[..., Any] | None:
         cached = self._scopes.handlers.get(head.path)
         if cached is None:
             return None
         scope, handler = cached
-        if not self._is_admitted(sink, head, scope.is_operator):
+        if not self._is_admitted(peer, head, scope.is_operator):
             return None
-        scope.was_used, sink.peer.session.keyspace = True, scope.name
+        scope.was_used, peer.session.keyspace = True, scope.name
         return handler
 
-    def _is_admitted(self, sink: CallSource, head: Head, is_operator: bool) -> bool:
+    def _is_admitted(self, peer: Peer, head: Head, is_operator: bool) -> bool:
         """Whether the caller needs no check now. A proxy may relay tenants' calls, but is no operator."""
-        if not self._member.calls.auth_enabled or (not is_operator and is_proxy(self._member, sink)):
+        if not self._member.calls.auth_enabled or (not is_operator and is_proxy(self._member, peer)):
             return True
-        return self._operator_auth.is_cached_valid(credential_of(sink, head, is_operator))
+        return self._operator_auth.is_cached_valid(credential_of(peer, head, is_operator))
 
-    def _resolve(self, sink: CallSource, head: Head, size_bytes: int, on_done: HandlerCallback) -> None:
+    def _resolve(self, peer: Peer, head: Head, size_bytes: int, on_done: HandlerCallback) -> None:
         keyspace_id, epoch, method = keyspaces.split_path(head.path) or (0, 0, "")
         is_operator = epoch == keyspaces.ANY_EPOCH
         size_bytes += CALL_OVERHEAD_BYTES
@@ -88,7 +86,7 @@ class KeyspaceRouter:
         def on_scope(scope: Scope | Status) -> None:
             self._held_bytes -= size_bytes
             if isinstance(scope, Scope):
-                sink.peer.session.keyspace = scope.name
+                peer.session.keyspace = scope.name
             on_done(scope if isinstance(scope, Status) else self._scopes.handler(scope, head.path, method))
 
         def on_checked(status: Status | None) -> None:
@@ -104,7 +102,7 @@ class KeyspaceRouter:
             on_done(errors.REQUEST_TOO_MANY_REQUESTS)
         else:
             self._held_bytes += size_bytes
-            if self._is_admitted(sink, head, is_operator):
+            if self._is_admitted(peer, head, is_operator):
                 on_checked(None)
             else:
-                self._operator_auth.check(credential_of(sink, head, is_operator), on_checked)
+                self._operator_auth.check(credential_of(peer, head, is_operator), on_checked)

@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.base.wire.routes import Sink
+from kvorum.base.wire.call import ServerCall
 from kvorum.errors import Status, unmarshal_error
 from kvorum.node.front.auth.passwords import PasswordQueue, cost_of
 from kvorum.node.front.auth.tokens import Tokens, read_with_retry
@@ -90,51 +90,51 @@ class PasswordHasher(Protocol):
 def unary_handlers(member: Member, passwords: PasswordHasher) -> dict[str, UnaryHandler]:
     calls = member.calls
 
-    def propose(op: Op, sink: Sink, token: int, caller: Caller, body: bytes, _request: object = None) -> None:
+    def propose(op: Op, call: ServerCall, caller: Caller, body: bytes, _request: object = None) -> None:
         if is_too_large(member.limits, body):
-            sink.fail(token, *errors.REQUEST_TOO_LARGE)
+            call.fail(*errors.REQUEST_TOO_LARGE)
         else:
-            calls.propose(sink, token, op, body, caller.user)
+            calls.propose(call, op, body, caller.user)
 
-    def hash_and_propose(request: Any, op: Op, sink: Sink, token: int, caller: Caller) -> None:
+    def hash_and_propose(request: Any, op: Op, call: ServerCall, caller: Caller) -> None:
         """Proposes a request with its password replaced by the hash (A51)."""
 
         def on_hash(result: str | Status) -> None:
             if isinstance(result, Status):
-                sink.fail(token, *result)
+                call.fail(*result)
             else:
                 request.hashedPassword = b64encode(result.encode()).decode()
                 request.password = ""
-                propose(op, sink, token, caller, request.SerializeToString())
+                propose(op, call, caller, request.SerializeToString())
 
         # Only root may spend the member's CPU on hashing.
         start_hashing = partial(passwords.hash, request.password, on_hash)
-        authorize_unary(member, caller, Op.IS_ROOT, sink, token, start_hashing)
+        authorize_unary(member, caller, Op.IS_ROOT, call, start_hashing)
 
-    def add_user(sink: Sink, token: int, caller: Caller, message: bytes, request: AuthUserAddRequest) -> None:
+    def add_user(call: ServerCall, caller: Caller, message: bytes, request: AuthUserAddRequest) -> None:
         if len(request.name.encode()) > MAX_NAME_BYTES:
-            sink.fail(token, *errors.REQUEST_TOO_LARGE)
+            call.fail(*errors.REQUEST_TOO_LARGE)
         elif request.options.no_password:
-            propose(Op.USER_ADD, sink, token, caller, message)
+            propose(Op.USER_ADD, call, caller, message)
         else:
-            hash_and_propose(request, Op.USER_ADD, sink, token, caller)
+            hash_and_propose(request, Op.USER_ADD, call, caller)
 
-    def add_pattern(sink: Sink, token: int, caller: Caller, message: bytes, request: AddPatternRequest) -> None:
+    def add_pattern(call: ServerCall, caller: Caller, message: bytes, request: AddPatternRequest) -> None:
         if len(request.name.encode()) > MAX_NAME_BYTES:
-            sink.fail(token, *errors.REQUEST_TOO_LARGE)
+            call.fail(*errors.REQUEST_TOO_LARGE)
         else:
-            propose(Op.USER_ADD_PATTERN, sink, token, caller, message)
+            propose(Op.USER_ADD_PATTERN, call, caller, message)
 
     def change_password(
-        sink: Sink, token: int, caller: Caller, message: bytes, request: AuthUserChangePasswordRequest
+        call: ServerCall, caller: Caller, message: bytes, request: AuthUserChangePasswordRequest
     ) -> None:
         if request.password:
-            hash_and_propose(request, Op.USER_CHANGE_PASSWORD, sink, token, caller)
+            hash_and_propose(request, Op.USER_CHANGE_PASSWORD, call, caller)
         elif (cost := _cost_of(request.hashedPassword)) > passwords.max_cost:
             text = f"auth: hashedPassword has cost {cost}, above the maximum of {passwords.max_cost}"
-            sink.fail(token, errors.Code.INVALID_ARGUMENT, text)
+            call.fail(errors.Code.INVALID_ARGUMENT, text)
         else:  # the client may supply a hash, or no password (A52, A53)
-            propose(Op.USER_CHANGE_PASSWORD, sink, token, caller, message)
+            propose(Op.USER_CHANGE_PASSWORD, call, caller, message)
 
     methods = {
         "UserAdd": parsing(AuthUserAddRequest, add_user),
@@ -160,14 +160,14 @@ class Authenticator:
         self.tokens = tokens
         self.passwords = passwords
 
-    def authenticate(self, sink: Sink, token: int, _caller: Caller, message: bytes) -> None:
+    def authenticate(self, call: ServerCall, _caller: Caller, message: bytes) -> None:
         try:
             request = AuthenticateRequest.FromString(message)
         except DecodeError as error:
-            sink.fail(token, *unmarshal_error(error))
+            call.fail(*unmarshal_error(error))
         else:
-            login = LoginAttempt(self, request, partial(_respond, sink, token))
-            sink.on_abandon(token, login.cancel)
+            login = LoginAttempt(self, request, partial(_respond, call))
+            call.on_abandon(login.cancel)
             read_with_retry(self.calls, Op.PASSWORD, request.name.encode(), LINEARIZABLE, login.on_hash)
 
 
@@ -208,8 +208,8 @@ class LoginAttempt:
             self._authenticator.tokens.issue(self._request.name, self._hash, self._revision, self._on_done)
 
 
-def _respond(sink: Sink, token: int, result: bytes | Status) -> None:
+def _respond(call: ServerCall, result: bytes | Status) -> None:
     if isinstance(result, Status):
-        sink.fail(token, *result)
+        call.fail(*result)
     else:
-        sink.reply(token, result)
+        call.reply(result)

@@ -9,7 +9,7 @@ from typing import Any, Final
 from kvorum import errors
 from kvorum.base.net.urls import Url, parse_url
 from kvorum.base.protocol.methods import JOIN_RELEASE
-from kvorum.base.wire.routes import Sink
+from kvorum.base.wire.call import ServerCall
 from kvorum.errors import ApiError, Code, Status
 from kvorum.node.front.member import (
     Caller,
@@ -41,19 +41,17 @@ def unary_handlers(
     """The unary methods of etcdserverpb.Cluster by path; an added member's id depends on the time `unix_s` (M3)."""
 
     def change_handler(message_type: Any, op: Op, to_change: Callable[[Any], MemberChange]) -> Handler:
-        def handle(sink: Sink, token: int, caller: Caller, _message: bytes, request: Any) -> None:
+        def handle(call: ServerCall, caller: Caller, _message: bytes, request: Any) -> None:
             try:
                 change = to_change(request)
             except ApiError as error:
-                sink.fail(token, *error.status)
+                call.fail(*error.status)
                 return
             body = change.SerializeToString()
             if is_too_large(member.limits, body):
-                sink.fail(token, *errors.REQUEST_TOO_LARGE)
+                call.fail(*errors.REQUEST_TOO_LARGE)
             else:
-                authorize_unary(
-                    member, caller, Op.IS_ROOT, sink, token, partial(member.calls.send_change, sink, token, op, body)
-                )
+                authorize_unary(member, caller, Op.IS_ROOT, call, partial(member.calls.send_change, call, op, body))
 
         return parsing(message_type, handle)
 
@@ -102,10 +100,8 @@ def unary_handlers(
 
 def member_list_handler(member: Member) -> UnaryHandler:
 
-    def handle(sink: Sink, token: int, caller: Caller, message: bytes, request: MemberListRequest) -> None:
-        member.calls.read(
-            sink, token, Op.MEMBER_LIST, message, LINEARIZABLE if request.linearizable else 0, caller.user
-        )
+    def handle(call: ServerCall, caller: Caller, message: bytes, request: MemberListRequest) -> None:
+        member.calls.read(call, Op.MEMBER_LIST, message, LINEARIZABLE if request.linearizable else 0, caller.user)
 
     return with_admission(member, parsing(MemberListRequest, handle))
 

@@ -11,7 +11,8 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from kvorum.base.wire.routes import ReplyStream, Sink
+from kvorum.base.wire.call import ServerCall
+from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import Code, unmarshal_error
 from kvorum.node.front.member import CallHeaders, Member, UnaryHandler, register_stream
 from kvorum.node.front.services.streams import StreamedCall
@@ -40,16 +41,16 @@ class Health:
 
 def unary_handlers(health: Health) -> dict[str, UnaryHandler]:
 
-    def check(sink: Sink, token: int, _head: CallHeaders, message: bytes) -> None:
+    def check(call: ServerCall, _head: CallHeaders, message: bytes) -> None:
         try:
             request = HealthCheckRequest.FromString(message)
         except DecodeError as error:
-            sink.fail(token, *unmarshal_error(error))
+            call.fail(*unmarshal_error(error))
             return
         if request.service:
-            sink.fail(token, Code.NOT_FOUND, "unknown service")
+            call.fail(Code.NOT_FOUND, "unknown service")
         else:
-            sink.reply(token, health.state)
+            call.reply(health.state)
 
     return {CHECK: check}
 

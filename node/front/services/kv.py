@@ -14,7 +14,8 @@ from kvorum.base.protocol.usage import MAX_DEPTH, MAX_SEPARATOR_BYTES
 from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.call_window import CALL_OVERHEAD_BYTES
 from kvorum.base.tenancy.time_slices import Steps
-from kvorum.base.wire.routes import ReplyStream, Sink
+from kvorum.base.wire.call import ServerCall
+from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import ApiError, Status, unmarshal_error
 from kvorum.node import check
 from kvorum.node.front.member import (
@@ -45,7 +46,7 @@ INVALID_GROUPING: Final = Status(
 )
 
 
-class RangeStreamCall(StreamedCall, Sink):
+class RangeStreamCall(StreamedCall, ServerCall):
     """One RangeStream call: a single request, then chunks from apply as fast as the client reads them."""
 
     request_type = RangeRequest
@@ -64,7 +65,7 @@ class RangeStreamCall(StreamedCall, Sink):
 
     def _read(self, message: bytes, flags: int, user: bytes) -> None:
         self._sequence = self._member.calls.next_read_sequence
-        self._member.calls.read(self, 0, Op.RANGE_STREAM, message, flags, user)
+        self._member.calls.read(self, Op.RANGE_STREAM, message, flags, user)
 
     def on_cancel(self, reason: object) -> None:
         super().on_cancel(reason)
@@ -78,19 +79,19 @@ class RangeStreamCall(StreamedCall, Sink):
             self._unacknowledged_chunks -= 1
             self._member.calls.credit_stream(self._sequence, keep_going=not self._closed)
 
-    def partial_reply(self, _token: int, message: bytes) -> None:
+    def partial_reply(self, message: bytes) -> None:
         if not self._closed:
             self._stream.send(message)
         self._unacknowledged_chunks += 1
         self.on_writable()
 
-    def reply(self, _token: int, message: bytes) -> None:
+    def reply(self, message: bytes) -> None:
         if not self._closed:
             self.on_cancel(None)
             self._stream.send(message)
             self._stream.end(0, "")
 
-    def fail(self, _token: int, code: int, text: str) -> None:
+    def fail(self, code: int, text: str) -> None:
         self.stop(Status(code, text))
 
 
@@ -99,62 +100,62 @@ def handlers(member: Member) -> dict[str, Handler]:
     calls = member.calls
     limits = member.limits
 
-    def range_(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+    def range_(call: ServerCall, caller: Caller, message: bytes) -> None:
         # Not parsed here: apply validates it and decides whether it needs a read index.
-        calls.read(sink, token, RANGE, message, DEFERRABLE, caller.user)
+        calls.read(call, RANGE, message, DEFERRABLE, caller.user)
 
     def proposal_handler(message_type: Any, check_fields: Callable[[Any], None], op: Op) -> Handler:
 
-        def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+        def handle(call: ServerCall, caller: Caller, message: bytes) -> None:
             try:
                 check_fields(message_type.FromString(message))
             except DecodeError as error:
-                sink.fail(token, *unmarshal_error(error))
+                call.fail(*unmarshal_error(error))
             except ApiError as error:
-                sink.fail(token, *error.status)
+                call.fail(*error.status)
             else:
                 if is_too_large(limits, message):
-                    sink.fail(token, *errors.REQUEST_TOO_LARGE)
+                    call.fail(*errors.REQUEST_TOO_LARGE)
                 else:
-                    calls.propose(sink, token, op, message, caller.user)
+                    calls.propose(call, op, message, caller.user)
 
         return handle
 
-    def txn(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+    def txn(call: ServerCall, caller: Caller, message: bytes) -> None:
         if parse_guarded_put(message) and limits.max_txn_ops > 0 and not is_too_large(limits, message):
-            calls.propose(sink, token, TXN, message, caller.user)
+            calls.propose(call, TXN, message, caller.user)
         elif (share := member.time_share) is None:
-            for _ in check_and_send_txn(sink, token, caller, message):
+            for _ in check_and_send_txn(call, caller, message):
                 pass
         elif share.queued_bytes >= shares.queues // 3:
-            sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
+            call.fail(*errors.REQUEST_TOO_MANY_REQUESTS)
         else:
-            share.run(check_and_send_txn(sink, token, caller, message), len(message) + CALL_OVERHEAD_BYTES)
+            share.run(check_and_send_txn(call, caller, message), len(message) + CALL_OVERHEAD_BYTES)
 
-    def check_and_send_txn(sink: Sink, token: int, caller: Caller, message: bytes) -> Steps:
+    def check_and_send_txn(call: ServerCall, caller: Caller, message: bytes) -> Steps:
         try:
             request = TxnRequest.FromString(message)
             yield from check.check_txn_steps(request, limits.max_txn_ops)
         except DecodeError as error:
-            sink.fail(token, *unmarshal_error(error))
+            call.fail(*unmarshal_error(error))
         except ApiError as error:
-            sink.fail(token, *error.status)
+            call.fail(*error.status)
         else:
             if check.is_read_only(request):
                 flags = 0 if check.is_serializable(request) else LINEARIZABLE
-                calls.read(sink, token, Op.TXN_READ, message, flags | DEFERRABLE, caller.user)
+                calls.read(call, Op.TXN_READ, message, flags | DEFERRABLE, caller.user)
             elif is_too_large(limits, message):
-                sink.fail(token, *errors.REQUEST_TOO_LARGE)
+                call.fail(*errors.REQUEST_TOO_LARGE)
             else:
-                calls.propose(sink, token, TXN, message, caller.user)
+                calls.propose(call, TXN, message, caller.user)
 
-    def usage(sink: Sink, token: int, caller: Caller, message: bytes, request: UsageRequest) -> None:
+    def usage(call: ServerCall, caller: Caller, message: bytes, request: UsageRequest) -> None:
         if not request.key:
-            sink.fail(token, *errors.EMPTY_KEY)
+            call.fail(*errors.EMPTY_KEY)
         elif request.depth > MAX_DEPTH or len(request.separator) > MAX_SEPARATOR_BYTES:
-            sink.fail(token, *INVALID_GROUPING)
+            call.fail(*INVALID_GROUPING)
         else:
-            calls.read(sink, token, Op.USAGE, message, LINEARIZABLE, caller.user)
+            calls.read(call, Op.USAGE, message, LINEARIZABLE, caller.user)
 
     return {
         methods.USAGE: parsing(UsageRequest, usage),
@@ -198,22 +199,22 @@ def parse_error(message_type: Any, message: bytes) -> Status | None:
     return None
 
 
-def parsing(message_type: Any, handler: Callable[[Sink, int, Caller, bytes, Any], None]) -> Handler:
+def parsing(message_type: Any, handler: Callable[[ServerCall, Caller, bytes, Any], None]) -> Handler:
     """Fails a malformed request. `handler` gets the parsed one after a Handler's arguments."""
 
-    def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+    def handle(call: ServerCall, caller: Caller, message: bytes) -> None:
         try:
             request = message_type.FromString(message)
         except DecodeError as error:
-            sink.fail(token, *unmarshal_error(error))
+            call.fail(*unmarshal_error(error))
         else:
-            handler(sink, token, caller, message, request)
+            handler(call, caller, message, request)
 
     return handle
 
 
 def read_handler(member: Member, message_type: Any, op: Op, flags: int = 0) -> Handler:
-    def read(sink: Sink, token: int, caller: Caller, message: bytes, _request: object) -> None:
-        member.calls.read(sink, token, op, message, flags, caller.user)
+    def read(call: ServerCall, caller: Caller, message: bytes, _request: object) -> None:
+        member.calls.read(call, op, message, flags, caller.user)
 
     return parsing(message_type, read)

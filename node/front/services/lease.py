@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
@@ -14,7 +14,8 @@ from kvorum.base.protocol import methods
 from kvorum.base.protocol.identities import FORWARDED_TOKEN
 from kvorum.base.protocol.relayed_renewals import MAX_TOKEN_BYTES, PER_RENEWAL_TOKEN, encode_error, with_number
 from kvorum.base.timers import CallLater
-from kvorum.base.wire.routes import CancelReason, ReplyStream, Sink
+from kvorum.base.wire.call import ServerCall
+from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.errors import Code, Status, unmarshal_error
 from kvorum.node.front.member import (
     ANONYMOUS,
@@ -41,7 +42,7 @@ from kvorum.pb.rpc_pb2 import (
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
 )
-from kvorum.server.clients.renewals import GrantSink
+from kvorum.server.clients.renewals import note_grant
 
 MAX_TTL_S: Final = 9_000_000_000
 
@@ -74,26 +75,27 @@ def handlers(
     calls = member.calls
     revoke = calls.propose_urgently if prioritises_revokes else calls.propose
 
-    def grant(sink: Sink, token: int, caller: Caller, _message: bytes, request: LeaseGrantRequest) -> None:
+    def grant(call: ServerCall, caller: Caller, _message: bytes, request: LeaseGrantRequest) -> None:
         if request.TTL > MAX_TTL_S:
-            sink.fail(token, *errors.LEASE_TTL_TOO_LARGE)
+            call.fail(*errors.LEASE_TTL_TOO_LARGE)
             return
         # The ID and TTL are settled here and logged, so that applying the entry is deterministic.
         while request.ID == 0:
             request.ID = random_lease_id()
         if request.TTL < member.limits.min_lease_ttl_s:
             request.TTL = member.limits.min_lease_ttl_s
-        calls.propose(cast(Sink, GrantSink(sink)), token, Op.LEASE_GRANT, request.SerializeToString(), caller.user)
+        note_grant(call)
+        calls.propose(call, Op.LEASE_GRANT, request.SerializeToString(), caller.user)
 
     def forwarding_handler(message_type: Any, op: Op) -> Handler:
-        def handle(sink: Sink, token: int, caller: Caller, message: bytes, _request: object) -> None:
+        def handle(call: ServerCall, caller: Caller, message: bytes, _request: object) -> None:
             if op is Op.LEASE_REVOKE:
-                revoke(sink, token, op, message, caller.user)
+                revoke(call, op, message, caller.user)
             elif op is Op.LEASE_TIME_TO_LIVE:  # a linearizable read at the leader
                 request = strip_unknown_fields(message_type, message)
-                calls.query_leader(sink, token, op, request, LINEARIZABLE, caller.user)
+                calls.query_leader(call, op, request, LINEARIZABLE, caller.user)
             else:
-                calls.read(sink, token, op, message, 0, caller.user)
+                calls.read(call, op, message, 0, caller.user)
 
         return parsing(message_type, handle)
 
@@ -141,7 +143,20 @@ class RenewalBatch:
             renew()
 
 
-class KeepAliveStream(Sink):
+class _Renewal(ServerCall):
+    __slots__ = ("_stream", "_token")
+
+    def __init__(self, stream: KeepAliveStream, token: int) -> None:
+        self._stream, self._token = stream, token
+
+    def reply(self, message: bytes) -> None:
+        self._stream.on_renewed(self._token, message)
+
+    def fail(self, code: int, text: str) -> None:
+        self._stream.on_failed(self._token, code, text)
+
+
+class KeepAliveStream:
     """One LeaseKeepAlive stream: one response per request, in request order (L7).
 
     Apply may delay a response while a revocation is in flight, so later ones are buffered here.
@@ -202,10 +217,10 @@ class KeepAliveStream(Sink):
     def _renew_relayed(self, token: int, lease_id: int, auth_token: bytes) -> None:
         self._relayed[token] = lease_id
         if len(auth_token) > MAX_TOKEN_BYTES:  # no header limit applies, and a lookup would retain it
-            self.fail(token, *errors.INVALID_AUTH_TOKEN)
+            self.on_failed(token, *errors.INVALID_AUTH_TOKEN)
             return
         text = auth_token.decode("latin-1")
-        if text.startswith(FORWARDED_TOKEN) and is_proxy(self._member, self._stream):
+        if text.startswith(FORWARDED_TOKEN) and is_proxy(self._member, self._stream.peer):
             caller = Caller(self.caller.needs_leader, forwarded_name=auth_token[len(FORWARDED_TOKEN) :])
         else:
             caller = Caller(self.caller.needs_leader, token=text.removeprefix(BEARER))
@@ -223,7 +238,9 @@ class KeepAliveStream(Sink):
     def _renew(self, caller: Caller, token: int, request: bytes) -> None:
         query_leader = self._member.calls.query_leader
         resolve_user(
-            self._member, caller, lambda user: query_leader(self, token, Op.LEASE_KEEP_ALIVE, request, 0, user)
+            self._member,
+            caller,
+            lambda user: query_leader(_Renewal(self, token), Op.LEASE_KEEP_ALIVE, request, 0, user),
         )
 
     def on_half_close(self) -> None:
@@ -243,7 +260,7 @@ class KeepAliveStream(Sink):
     def on_writable(self) -> None:
         self._send_ready_responses()
 
-    def reply(self, token: int, message: bytes) -> None:
+    def on_renewed(self, token: int, message: bytes) -> None:
         if token < self._newest_served_token:
             self._newest_served_token = token
         peer = self._stream.peer
@@ -251,7 +268,7 @@ class KeepAliveStream(Sink):
             self._member.renewals.record(self._member.calls.keyspace_id, peer.session, message)
         self._respond(token, message)
 
-    def fail(self, token: int, code: int, text: str) -> None:
+    def on_failed(self, token: int, code: int, text: str) -> None:
         is_callers_error = code in CALLER_ERROR_CODES and self.caller.token == PER_RENEWAL_TOKEN
         # A later renewal has reached the leader, so only this one waits, for a parked change of its lease.
         is_overtaken = self._newest_served_token < token < 0 and (code, text) == errors.TIMEOUT

@@ -15,9 +15,11 @@ from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.wire.budgets.shedding import SAMPLE_S, QueueEstimate
+from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.base.wire.grpc import codec
+from kvorum.base.wire.grpc.server_calls import UnaryCall
 from kvorum.base.wire.peer import NO_PEER
-from kvorum.base.wire.routes import ReplyStream, Sink
+from kvorum.base.wire.routes import ReplyStream
 from kvorum.client.recipes import protocol
 from kvorum.client.recipes.protocol import NextEvent, Notify, Recipe
 from kvorum.errors import ApiError, Code, Status
@@ -94,12 +96,13 @@ class RecipeListener(Protocol):
     def on_finished(self, status: Status | None, /) -> None: ...
 
 
-class RecipeRun(Sink):
-    """A running recipe, with one operation in flight at a time. It is the Sink of the recipe's requests."""
+class RecipeRun:
+    """A running recipe, with one operation in flight at a time."""
 
     def __init__(self, locks: LockService, caller: Caller, recipe: Recipe, listener: RecipeListener) -> None:
         self._locks = locks
-        self.handlers = locks.handlers
+        self.audit: Any = None
+        """Set if its call is audited."""
         self._caller = caller
         self._recipe = recipe
         self._listener = listener
@@ -128,15 +131,15 @@ class RecipeRun(Sink):
 
     # responses
 
-    def reply(self, _token: int, message: bytes) -> None:
+    def _on_response(self, message: bytes) -> None:
         self._locks.on_request_finished()
         self._advance(self._reply_type.FromString(message))
 
-    def fail(self, _token: int, code: int, text: str) -> None:
-        """See Sink. Errors inside a recipe become UNKNOWN, except CANCELLED and DEADLINE_EXCEEDED (LE10)."""
+    def _on_error(self, status: Status) -> None:
+        """Errors inside a recipe become UNKNOWN, except CANCELLED and DEADLINE_EXCEEDED (LE10)."""
         self._locks.on_request_finished()
-        keeps_code = code in (Code.CANCELLED, Code.DEADLINE_EXCEEDED) or (code, text) in errors.NOT_ACTIVE
-        self._advance(None, ApiError(Status(code if keeps_code else Code.UNKNOWN, text)))
+        keeps_code = status.code in (Code.CANCELLED, Code.DEADLINE_EXCEEDED) or status in errors.NOT_ACTIVE
+        self._advance(None, ApiError(status if keeps_code else Status(Code.UNKNOWN, status.message)))
 
     def on_event(self, reply: WatchResponse) -> None:
         self._wait = None
@@ -183,7 +186,10 @@ class RecipeRun(Sink):
                 # A member that resumes may time out a request before it notices that the client has left.
                 operation = _unless_first(operation)
             self._locks.requests.length += 1
-            self.handlers[path](self, 0, caller, operation.SerializeToString())
+            step, message = CallbackCall(self._on_response, self._on_error), operation.SerializeToString()
+            if self.audit is not None:
+                self.audit.audit_step(step, path, message)
+            self._locks.handlers[path](step, caller, message)
         elif self._is_aborted:
             self._advance(None, ApiError(errors.CANCELED))
         else:
@@ -252,20 +258,19 @@ class EventWait:
 
 
 class UnaryResponder:
-    __slots__ = ("_sink", "_token")
+    __slots__ = ("_call",)
 
-    def __init__(self, sink: Sink, token: int) -> None:
-        self._sink = sink
-        self._token = token
+    def __init__(self, call: ServerCall) -> None:
+        self._call = call
 
     def send_response(self, message: bytes) -> bool:
-        self._sink.reply(self._token, message)
+        self._call.reply(message)
         return True
 
     def on_finished(self, status: Status | None) -> None:
         """See RecipeListener. An abandoned call gets no response."""
         if status is not None:
-            self._sink.fail(self._token, *status)
+            self._call.fail(*status)
 
 
 class ObserveStream(StreamedCall):
@@ -324,25 +329,23 @@ class LockService:
         self.requests.length -= 1
         self._finished += 1
 
-    def _would_time_out(self, sink: Sink, token: int) -> bool:
+    def _would_time_out(self, call: ServerCall) -> bool:
         """An attempt may need two requests in a row. One that times out costs two writes, and achieves nothing."""
-        connection = sink.grpc_connection
-        call = None if connection is None else connection.streams.get(token)
-        if connection is None or call is None or not call.route.is_blocking or call.head.timeout_s is None:
+        if not isinstance(call, UnaryCall) or not call.route.is_blocking or call.head.timeout_s is None:
             return False
-        if (now := connection.now) >= self._sample_at:
+        if (now := call.connection.now) >= self._sample_at:
             self.requests.sample(self._finished, now)
             self._finished, self._sample_at = 0, now + SAMPLE_S
         return not self.requests.admits(call.head.timeout_s / 2, now)
 
     def _recipe_handler(self, request_type: Any, recipe: Callable[[Any], Recipe]) -> Handler:
-        def handle(sink: Sink, token: int, caller: Caller, _message: bytes, request: Message) -> None:
-            if self._would_time_out(sink, token):
-                sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
+        def handle(call: ServerCall, caller: Caller, _message: bytes, request: Message) -> None:
+            if self._would_time_out(call):
+                call.fail(*errors.REQUEST_TOO_MANY_REQUESTS)
                 return
-            run = RecipeRun(self, caller, recipe(request), UnaryResponder(sink, token))
-            run.handlers = sink.audit_steps(self.handlers)
-            sink.on_abandon(token, run.abort)
+            run = RecipeRun(self, caller, recipe(request), UnaryResponder(call))
+            run.audit = call.hooks and call.hooks.audit
+            call.on_abandon(run.abort)
             run.start()
 
         return kv.parsing(request_type, handle)

@@ -11,9 +11,8 @@ from typing import Any, Final
 
 from kvorum import API_VERSION, errors
 from kvorum.base.protocol.methods import STATUS
-from kvorum.base.wire.routes import Sink
+from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.errors import Code, Status
-from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.member import Caller, Handler, Member, UnaryHandler, authorize_unary, with_admission
 from kvorum.node.front.services.kv import parsing, read_handler
 from kvorum.node.links.frames import Process
@@ -47,48 +46,48 @@ VERSION: Final = re.compile(
 def unary_handlers(member: Member, states: StateQueries) -> dict[str, UnaryHandler]:
     calls = member.calls
 
-    def alarm(sink: Sink, token: int, caller: Caller, message: bytes, request: AlarmRequest) -> None:
+    def alarm(call: ServerCall, caller: Caller, message: bytes, request: AlarmRequest) -> None:
         if request.action not in AlarmRequest.AlarmAction.values():
-            sink.fail(token, *UNKNOWN_ALARM_ACTION)
+            call.fail(*UNKNOWN_ALARM_ACTION)
         elif calls.keyspace_id and request.action != AlarmRequest.GET and request.alarm == AlarmType.CORRUPT:
-            sink.fail(token, *errors.NOT_IN_KEYSPACE)
+            call.fail(*errors.NOT_IN_KEYSPACE)
         elif calls.keyspace_id and request.action == AlarmRequest.DEACTIVATE:
-            on_done = partial(disarm_below_quota, sink, token, caller, message)
-            describe = partial(calls.read, CallbackSink(on_done), 0, Op.DESCRIBE, b"", LINEARIZABLE, INTERNAL_USER)
-            authorize_unary(member, caller, Op.IS_ROOT, sink, token, describe)
+            on_done = partial(disarm_below_quota, call, caller, message)
+            describe = partial(calls.read, CallbackCall(on_done), Op.DESCRIBE, b"", LINEARIZABLE, INTERNAL_USER)
+            authorize_unary(member, caller, Op.IS_ROOT, call, describe)
         else:
-            calls.propose(sink, token, Op.ALARM, message, caller.user)
+            calls.propose(call, Op.ALARM, message, caller.user)
 
-    def disarm_below_quota(sink: Sink, token: int, caller: Caller, message: bytes, reply: bytes | Status) -> None:
+    def disarm_below_quota(call: ServerCall, caller: Caller, message: bytes, reply: bytes | Status) -> None:
         """Only the alarm enforces a quota. Apply cannot decide this: members compact at their own pace."""
         if isinstance(reply, Status):
-            sink.fail(token, *reply)
+            call.fail(*reply)
         elif 0 < (usage := Description.FromString(reply)).quota_bytes <= usage.used_bytes:
-            sink.fail(token, *errors.NO_SPACE)
+            call.fail(*errors.NO_SPACE)
         else:
-            calls.propose(sink, token, Op.ALARM, message, caller.user)
+            calls.propose(call, Op.ALARM, message, caller.user)
 
-    def status(sink: Sink, token: int, caller: Caller, _message: bytes, _request: StatusRequest) -> None:
+    def status(call: ServerCall, caller: Caller, _message: bytes, _request: StatusRequest) -> None:
         started = calls.now()
 
         def on_done(reports: States) -> None:
-            calls.slow_calls.on_call_finished(sink, STATUS, calls.now() - started)
+            calls.slow_calls.on_call_finished(call.peer, STATUS, calls.now() - started)
             if Process.RAFT not in reports or Process.APPLY not in reports:
-                sink.fail(token, *errors.TIMEOUT)
+                call.fail(*errors.TIMEOUT)
                 return
             response = status_response(reports[Process.RAFT], reports[Process.APPLY])
             if calls.keyspace_id:
-                on_described = partial(_respond_with_keyspace_status, sink, token, response)
-                calls.read(CallbackSink(on_described), 0, Op.DESCRIBE, b"", 0, INTERNAL_USER)
+                on_described = partial(_respond_with_keyspace_status, call, response)
+                calls.read(CallbackCall(on_described), Op.DESCRIBE, b"", 0, INTERNAL_USER)
             else:
-                sink.reply(token, response)
+                call.reply(response)
 
         query_states = partial(states.query_shared, {Process.RAFT, Process.APPLY}, on_done)
-        authorize_unary(member, caller, Op.IS_USER, sink, token, query_states)
+        authorize_unary(member, caller, Op.IS_USER, call, query_states)
 
-    def move_leader(sink: Sink, token: int, caller: Caller, message: bytes, _request: MoveLeaderRequest) -> None:
-        move = partial(calls.send_change, sink, token, Op.MOVE_LEADER, message)
-        authorize_unary(member, caller, Op.IS_ROOT, sink, token, move)
+    def move_leader(call: ServerCall, caller: Caller, message: bytes, _request: MoveLeaderRequest) -> None:
+        move = partial(calls.send_change, call, Op.MOVE_LEADER, message)
+        authorize_unary(member, caller, Op.IS_ROOT, call, move)
 
     methods = {
         "Alarm": parsing(AlarmRequest, alarm),
@@ -133,9 +132,9 @@ def status_response(raft: dict[str, Any], apply: dict[str, Any]) -> bytes:
     return response.SerializeToString()
 
 
-def _respond_with_keyspace_status(sink: Sink, token: int, member_status: bytes, description: bytes | Status) -> None:
+def _respond_with_keyspace_status(call: ServerCall, member_status: bytes, description: bytes | Status) -> None:
     if isinstance(description, Status):
-        sink.fail(token, *description)
+        call.fail(*description)
         return
     response, keyspace = StatusResponse.FromString(member_status), Description.FromString(description)
     response.header.revision = keyspace.header.revision
@@ -143,7 +142,7 @@ def _respond_with_keyspace_status(sink: Sink, token: int, member_status: bytes, 
     response.dbSizeQuota = keyspace.quota_bytes or -1
     response.errors[:] = [] if response.leader else [errors.NO_LEADER.message]
     response.errors.extend(map(_alarm_text, keyspace.alarms))
-    sink.reply(token, response.SerializeToString())
+    call.reply(response.SerializeToString())
 
 
 def _alarm_text(alarm: AlarmMember) -> str:
@@ -161,22 +160,22 @@ def parse_target_version(version: str) -> str | None:
 def downgrade_handler(member: Member) -> Handler:
     """Downgrade: apply serves VALIDATE, while ENABLE and CANCEL go through the Raft log (MA26 to MA32)."""
 
-    def downgrade(sink: Sink, token: int, caller: Caller, message: bytes, request: DowngradeRequest) -> None:
+    def downgrade(call: ServerCall, caller: Caller, message: bytes, request: DowngradeRequest) -> None:
         if request.action == DowngradeRequest.CANCEL:
-            member.calls.propose(sink, token, Op.DOWNGRADE, message, caller.user)
+            member.calls.propose(call, Op.DOWNGRADE, message, caller.user)
             return
         if request.action not in (DowngradeRequest.VALIDATE, DowngradeRequest.ENABLE):
-            sink.fail(token, *UNKNOWN_METHOD)
+            call.fail(*UNKNOWN_METHOD)
             return
         target = parse_target_version(request.version)
         if target is None:
-            sink.fail(token, *errors.WRONG_DOWNGRADE_VERSION_FORMAT)
+            call.fail(*errors.WRONG_DOWNGRADE_VERSION_FORMAT)
             return
         request.version = target
         body = request.SerializeToString()
         if request.action == DowngradeRequest.ENABLE:
-            member.calls.propose(sink, token, Op.DOWNGRADE, body, caller.user)
+            member.calls.propose(call, Op.DOWNGRADE, body, caller.user)
         else:
-            member.calls.read(sink, token, Op.DOWNGRADE_VALIDATE, body, LINEARIZABLE, caller.user)
+            member.calls.read(call, Op.DOWNGRADE_VALIDATE, body, LINEARIZABLE, caller.user)
 
     return parsing(DowngradeRequest, downgrade)

@@ -9,9 +9,8 @@ from typing import Any, Final
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.tenancy.tenant_settings import has_tenant_settings
-from kvorum.base.wire.routes import Sink
+from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.errors import Status
-from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Caller, Member, UnaryHandler, is_too_large, with_admission
 from kvorum.node.front.services.kv import parse_error
@@ -38,39 +37,39 @@ def unary_handlers(member: Member, unix_s: Callable[[], float]) -> dict[str, Una
     """The unary methods of kvorum.Operator by path."""
     calls = member.calls
 
-    def propose(op: Op, sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+    def propose(op: Op, call: ServerCall, caller: Caller, message: bytes) -> None:
         op = _logged_op(op, message, is_named=calls.keyspace_id != 0)
         if calls.keyspace_id and op in (Op.KEYSPACE_REPLACE, Op.KEYSPACE_CONFIGURE):
-            calls.propose_addressed(sink, token, op, message)
+            calls.propose_addressed(call, op, message)
         else:
-            calls.propose(sink, token, op, message, caller.user)
+            calls.propose(call, op, message, caller.user)
 
-    def revoke(sink: Sink, token: int, caller: Caller, request: RevokeRequest) -> None:
-        if any(entry.digest == sink.peer.certificate for entry in request.certificates):
-            sink.fail(token, *_OWN_CERTIFICATE)
+    def revoke(call: ServerCall, caller: Caller, request: RevokeRequest) -> None:
+        if any(entry.digest == call.peer.certificate for entry in request.certificates):
+            call.fail(*_OWN_CERTIFICATE)
         else:
             request.now_s = min(request.now_s, int(unix_s()))  # one clock that is ahead must not delete entries
-            calls.propose(sink, token, Op.REVOKE_CERTIFICATES, request.SerializeToString(), caller.user)
+            calls.propose(call, Op.REVOKE_CERTIFICATES, request.SerializeToString(), caller.user)
 
-    def handle(message_type: Any, op: Op, sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+    def handle(message_type: Any, op: Op, call: ServerCall, caller: Caller, message: bytes) -> None:
         def read(barrier: bytes | Status = b"") -> None:
             if isinstance(barrier, Status):
-                sink.fail(token, *barrier)
+                call.fail(*barrier)
             else:
-                calls.read(sink, token, op, message, LINEARIZABLE, caller.user)
+                calls.read(call, op, message, LINEARIZABLE, caller.user)
 
         if (status := parse_error(message_type, message)) is not None:
-            sink.fail(token, *status)
+            call.fail(*status)
         elif is_too_large(member.limits, message):
-            sink.fail(token, *errors.REQUEST_TOO_LARGE)
+            call.fail(*errors.REQUEST_TOO_LARGE)
         elif op == Op.REVOKE_CERTIFICATES:
-            revoke(sink, token, caller, RevokeRequest.FromString(message))
+            revoke(call, caller, RevokeRequest.FromString(message))
         elif op < Op.RANGE:
-            propose(op, sink, token, caller, message)
+            propose(op, call, caller, message)
         elif op == Op.SHARE_RATES:
-            share_rates(calls, sink, token, message, caller.user)
+            share_rates(calls, call, message, caller.user)
         elif op == Op.DESCRIBE and DescribeRequest.FromString(message).leases:
-            calls.query_leader(CallbackSink(read), 0, Op.LEADER_BARRIER, b"", LINEARIZABLE, caller.user)
+            calls.query_leader(CallbackCall(read), Op.LEADER_BARRIER, b"", LINEARIZABLE, caller.user)
         else:
             read()
 
@@ -91,16 +90,27 @@ def unary_handlers(member: Member, unix_s: Callable[[], float]) -> dict[str, Una
     return {path: with_admission(member, partial(handle, *row)) for path, row in table.items()}
 
 
-def share_rates(calls: KeyspaceCalls, sink: Sink, token: int, message: bytes, user: bytes) -> None:
+def share_rates(calls: KeyspaceCalls, call: ServerCall, message: bytes, user: bytes) -> None:
     """The local apply first checks the leader's release: an earlier one drops the whole frame, with keep-alives."""
 
     def on_error(status: Status) -> None:
         if status.code == NOT_LEADER:
-            calls.query_leader(sink, token, Op.SHARE_RATES, message, 0, user)
+            calls.query_leader(call, Op.SHARE_RATES, message, 0, user)
         else:
-            sink.fail(token, *status)
+            call.fail(*status)
 
-    calls.read(CallbackSink(partial(sink.reply, token), on_error), 0, Op.SHARE_RATES, message, 0, user)
+    calls.read(
+        CallbackCall(
+            partial(
+                call.reply,
+            ),
+            on_error,
+        ),
+        Op.SHARE_RATES,
+        message,
+        0,
+        user,
+    )
 
 
 def _logged_op(op: Op, message: bytes, *, is_named: bool) -> Op:

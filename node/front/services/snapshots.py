@@ -69,7 +69,7 @@ class SnapshotService:
         if not isinstance(caller, Caller):
             stream.end(*caller)
             return None
-        call = SnapshotCall(self, stream, with_credentials(member, caller, head, stream), member)
+        call = SnapshotCall(self, stream, with_credentials(member, caller, head, stream.peer), member)
         member.streams[call] = None
         if caller.needs_leader:
             member.leader_streams[call] = None

@@ -28,9 +28,10 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from kvorum.base.net.urls import split_host_port
 from kvorum.base.protocol import methods
 from kvorum.base.telemetry.log import Logger
-from kvorum.base.wire.grpc.interceptors import ObservedHandler, ObservedSink, ObservedStream
+from kvorum.base.wire.call import ServerCall
+from kvorum.base.wire.grpc.interceptors import ObservedHandler, ObservedStream
 from kvorum.base.wire.peer import Peer
-from kvorum.base.wire.routes import ReplyStream, Sink, StreamHandler
+from kvorum.base.wire.routes import ReplyStream, StreamHandler
 from kvorum.errors import Code
 from kvorum.node.config import Tracing
 from kvorum.node.front.member import CallHeaders, UnaryHandler
@@ -119,22 +120,23 @@ class Traces:
     def _trace_unary(self, path: str, handler: UnaryHandler) -> UnaryHandler:
         detail = DETAILS.get(path)
 
-        def handle(sink: Sink, token: int, head: CallHeaders, message: bytes) -> None:
-            call = self._start_call_span(path, head, sink.peer)
-            if call is None:
-                handler(sink, token, head, message)
+        def handle(call: ServerCall, head: CallHeaders, message: bytes) -> None:
+            span = self._start_call_span(path, head, call.peer)
+            if span is None:
+                handler(call, head, message)
                 return
             attributes = detail.attributes(message) if detail is not None else None
             child_span = None
             if detail is not None and attributes is not None:  # otherwise the handler reports the parse error
-                child_span = self._start_child_span(call, detail.name, attributes)
+                child_span = self._start_child_span(span, detail.name, attributes)
 
             def on_finished(code: int, text: str) -> None:
                 if child_span is not None:
                     child_span.end()
-                end_call_span(call, code, text)
+                end_call_span(span, code, text)
 
-            handler(ObservedSink(sink, on_finished), token, head, message)
+            call.observe().on_end.append(on_finished)
+            handler(call, head, message)
 
         return handle
 

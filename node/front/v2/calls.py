@@ -12,8 +12,9 @@ from typing import Final, NamedTuple
 from kvorum import errors
 from kvorum.base.runtime.memory import shares
 from kvorum.base.wire.budgets.clients import COUNTED_REQUEST_BYTES, ClientBudgets
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.exchange import Exchange
-from kvorum.base.wire.routes import RequestContext, Sink
+from kvorum.base.wire.routes import RequestContext
 from kvorum.errors import Code, Status
 from kvorum.node.front.auth.passwords import PasswordQueue
 from kvorum.node.front.auth.tokens import read_with_retry
@@ -91,17 +92,17 @@ class V2Calls:
                 on_done(*error_response(KeysError(v2.INTERNAL, errors.REQUEST_TOO_MANY_REQUESTS.message)))
                 return
             on_done = partial(self._on_counted_response, call_bytes, on_done)
-        sink = _Call(self, request, credentials, on_done, quorum)
+        call = _Call(self, request, credentials, on_done, quorum)
         # HTTP/1.1 clients have a connection per request, so others probably arrive in the same loop iteration.
         self._request_context.has_more = True
         if self.member.calls.rejection and request.action in v2.KEY_WRITES and not request.flags & v2.ANY_STATE:
             # This member may not have applied a promotion yet.
-            read_with_retry(self.member.calls, Op.ACCESS, b"", LINEARIZABLE, sink.on_access)
+            read_with_retry(self.member.calls, Op.ACCESS, b"", LINEARIZABLE, call.on_access)
         elif request.action < _FIRST_READ:
-            self.member.calls.propose(sink, 0, _V2_WRITE, body)
+            self.member.calls.propose(call, _V2_WRITE, body)
         else:
             flags = (LINEARIZABLE if quorum else 0) | (DEFERRABLE if request.action == _FIRST_READ else 0)
-            self.member.calls.read(sink, 0, _V2_READ, body, flags)
+            self.member.calls.read(call, _V2_READ, body, flags)
         self._request_context.has_more = False
 
     def _on_counted_response(
@@ -123,7 +124,7 @@ class V2Calls:
         return credentials._replace(caller=v2.PASSWORD + proof + credentials.caller[1 + len(proof) :])
 
 
-class _Call(Sink):
+class _Call(ServerCall):
     __slots__ = ("_calls", "_credentials", "_is_overwrite", "_on_done", "_quorum", "_request")
 
     def __init__(
@@ -141,24 +142,24 @@ class _Call(Sink):
         if status is None:
             self._propose(Op.V2_WRITE)
         else:
-            self.fail(0, *status)
+            self.fail(*status)
 
     def _propose(self, op: Op) -> None:
-        self._calls.member.calls.propose(self, 0, op, pack_request(self._request, self._credentials.caller))
+        self._calls.member.calls.propose(self, op, pack_request(self._request, self._credentials.caller))
 
-    def reply(self, _token: int, message: bytes) -> None:
+    def reply(self, message: bytes) -> None:
         status, index, raft_index = REPLY.unpack_from(message)
         body = message[REPLY.size :]
         if status != v2.CHECK_PASSWORD:
             self._on_done(status, index, raft_index, body)
         elif self._calls.unverified_bytes >= shares.queues // 3:
-            self.fail(0, *errors.REQUEST_TOO_MANY_REQUESTS)
+            self.fail(*errors.REQUEST_TOO_MANY_REQUESTS)
         else:
             self._calls.unverified_bytes += len(self._request.value) + len(self._request.previous)
             password, user = v2.as_text(self._credentials.password), self._credentials.user
             self._calls.passwords.verify(password, body, partial(self._on_checked, body), user)
 
-    def fail(self, _token: int, code: int, text: str) -> None:
+    def fail(self, code: int, text: str) -> None:
         if (code, text) == errors.NO_SPACE and not self._is_overwrite and self._request.action in _OVERWRITES:
             # Only now, so that a log without NOSPACE stays readable for earlier releases.
             self._is_overwrite = True
@@ -171,7 +172,7 @@ class _Call(Sink):
     def _on_checked(self, password_hash: bytes, result: bool | Status) -> None:
         self._calls.unverified_bytes -= len(self._request.value) + len(self._request.previous)
         if isinstance(result, Status):
-            self.fail(0, *result)
+            self.fail(*result)
         elif result:
             credentials = self._calls.cache_verified(self._credentials, password_hash)
             self._calls.send(self._request, credentials, self._on_done, quorum=self._quorum)

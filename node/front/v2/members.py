@@ -12,8 +12,8 @@ from google.protobuf.message import Message
 
 from kvorum import errors
 from kvorum.base.net.urls import parse_url
+from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.exchange import TEXT, Request
-from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.member import Member, UnaryHandler
 from kvorum.node.front.v2.auth import AuthRoutes
 from kvorum.node.front.v2.responder import Responder
@@ -74,11 +74,11 @@ class MemberRoutes:
             self._responder.send_error(request, HttpError(404, "Not found"))
 
     def _list_members(self, request: Request, on_members: Callable[[Sequence[pb.Member]], None]) -> None:
-        sink = CallbackSink(
+        call = CallbackCall(
             lambda reply: on_members(pb.MemberListResponse.FromString(reply).members),
             partial(self._fail, request, 0),
         )
-        self._member.calls.read(sink, 0, Op.MEMBER_LIST, b"", user=INTERNAL_USER)
+        self._member.calls.read(call, Op.MEMBER_LIST, b"", user=INTERNAL_USER)
 
     def _respond_with_members(self, request: Request, members: Sequence[pb.Member]) -> None:
         self._responder.send_json(request, 200, v2.json_line({"members": [_member_json(member) for member in members]}))
@@ -127,9 +127,9 @@ class MemberRoutes:
             else:
                 self._responder.send_json(request, 204, b"")
 
-        # This sink has no peer, whose certificate would name a v3 user. The change proceeds if the client disconnects.
-        sink = CallbackSink(on_reply, partial(self._fail, request, member_id))
-        self._cluster[f"/etcdserverpb.Cluster/{method}"](sink, 0, _ANONYMOUS, message.SerializeToString())
+        # This call has no peer, whose certificate would name a v3 user. The change proceeds if the client disconnects.
+        call = CallbackCall(on_reply, partial(self._fail, request, member_id))
+        self._cluster[f"/etcdserverpb.Cluster/{method}"](call, _ANONYMOUS, message.SerializeToString())
 
     def _fail(self, request: Request, member_id: int, status: errors.Status) -> None:
         if status == errors.MEMBER_NOT_FOUND and request.method == "DELETE" and member_id in self._removed:

@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvorum.base.protocol.watch_replies import PiecewiseReply
-from kvorum.base.wire.routes import ReplyStream, Sink
+from kvorum.base.wire.call import ServerCall
+from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import Status
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.watch.groups import ClientWatch, WatchSpec
 from kvorum.node.links.requests import DEFERRABLE, INTERNAL_USER, REVISION_EVENTS, Op
 
 
-class RevisionTransfer(Sink):
+class RevisionTransfer(ServerCall):
     """The read for one watch, whose stream is paused meanwhile.
 
     `header` is that of the response, and `fragment_bytes` the size of its fragments, or 0. `on_done` gets an error, or
@@ -41,7 +42,7 @@ class RevisionTransfer(Sink):
         """The watch was authorized when it was created."""
         key, range_end, flags = spec
         body = REVISION_EVENTS.pack(revision, flags, len(key)) + key + range_end
-        calls.read(self, 0, Op.REVISION_EVENTS, body, DEFERRABLE, INTERNAL_USER)
+        calls.read(self, Op.REVISION_EVENTS, body, DEFERRABLE, INTERNAL_USER)
 
     def cancel(self) -> None:
         """The stream has closed."""
@@ -53,19 +54,19 @@ class RevisionTransfer(Sink):
     def _is_wanted(self) -> bool:
         return self._on_done is not None and self._watch.registration is not None
 
-    def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
+    def on_abandon(self, on_cancel: Callable[[], None]) -> None:
         if self._on_done is None:
             on_cancel()
         else:
             self._on_cancel = on_cancel
 
-    def reply(self, _token: int, message: bytes) -> None:
+    def reply(self, message: bytes) -> None:
         events = _without_header(memoryview(message))
         if events and self._is_wanted:
             self._wire.send_framed(b"".join(self._new_reply(len(events)).frame(events, True)), 1)
         self._finish(bool(events))
 
-    def begin_reply(self, _token: int, size_bytes: int) -> bool:
+    def begin_reply(self, size_bytes: int) -> bool:
         self._size_bytes = size_bytes
         if not self._is_wanted:  # no event may follow the response to a cancellation
             on_cancel = self._on_cancel
@@ -76,7 +77,7 @@ class RevisionTransfer(Sink):
         self.has_begun = self._wire.begin_pieces()
         return self.has_begun
 
-    def reply_piece(self, _token: int, piece: memoryview, is_last: bool) -> None:
+    def reply_piece(self, piece: memoryview, is_last: bool) -> None:
         if self._on_done is None:
             return
         if self._reply is None:
@@ -88,11 +89,11 @@ class RevisionTransfer(Sink):
         if is_last:
             self._finish(True)
 
-    def when_writable(self, _token: int, callback: Callable[[], None]) -> None:
+    def when_writable(self, callback: Callable[[], None]) -> None:
         if self._on_done is not None:
             self._wire.when_writable(callback)
 
-    def fail(self, _token: int, code: int, text: str) -> None:
+    def fail(self, code: int, text: str) -> None:
         self._finish(Status(code, text))
 
     def _new_reply(self, events_bytes: int) -> PiecewiseReply:

@@ -7,9 +7,9 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Final, Protocol
 
 from kvorum.base.telemetry.log import Level
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.http2.frames import ErrorCode, ProtocolViolation
 from kvorum.base.wire.limits import MIB, ServerLimits
 from kvorum.base.wire.routes import CancelReason, StreamHandler, StreamOpen, UnaryHandler
@@ -159,7 +159,7 @@ class IncomingStreams:
                 if sender not in unknown_peers and len(unknown_peers) >= MAX_UNKNOWN_PEERS:
                     raise StreamRejected(Code.RESOURCE_EXHAUSTED, "too many unknown members")
         except StreamRejected as rejection:
-            peer = stream.connection.peer.address
+            peer = stream.peer.address
             context.log_limited(Level.WARN, 0, "rejected a peer stream", address=peer, error=rejection.text)
             stream.end(rejection.code, rejection.text)
             return None
@@ -207,7 +207,7 @@ class Receiver:
     def _malformed_error(self, text: str) -> ProtocolViolation:
         self._counts.failures += 1
         context = self._incoming.context
-        peer = self.stream.connection.peer.address
+        peer = self.stream.peer.address
         context.log_limited(
             Level.WARN, self.sender, "received a malformed message from a peer", address=peer, error=text
         )
@@ -242,5 +242,5 @@ class ForwardReceiver(Receiver):
         self._incoming.context.on_forward(self.sender, message)
 
 
-def _handle_probe(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-    connection.reply(stream_id, CLOCK.pack(time.time_ns()))
+def _handle_probe(call: ServerCall, head: Head, message: bytes) -> None:
+    call.reply(CLOCK.pack(time.time_ns()))

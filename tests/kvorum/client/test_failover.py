@@ -33,22 +33,20 @@ class Member:
         self.fails_after = None
         """The number of snapshot responses after which the stream fails."""
 
-    def grant(self, connection, stream_id, _head, message):
+    def grant(self, call, _head, message):
         request = rpc.LeaseGrantRequest.FromString(message)
-        connection.reply(stream_id, rpc.LeaseGrantResponse(ID=request.ID, TTL=request.TTL).SerializeToString())
+        call.reply(rpc.LeaseGrantResponse(ID=request.ID, TTL=request.TTL).SerializeToString())
 
-    def revoke(self, connection, stream_id, _head, _message):
-        connection.reply(stream_id, rpc.LeaseRevokeResponse().SerializeToString())
+    def revoke(self, call, _head, _message):
+        call.reply(rpc.LeaseRevokeResponse().SerializeToString())
 
-    def read(self, connection, stream_id, _head, _message):
+    def read(self, call, _head, _message):
         if not self.is_hung:
-            connection.reply(stream_id, rpc.RangeResponse().SerializeToString())
+            call.reply(rpc.RangeResponse().SerializeToString())
 
-    def authenticate(self, connection, stream_id, _head, _message):
+    def authenticate(self, call, _head, _message):
         self.login_count += 1
-        self.logins.append(
-            partial(connection.reply, stream_id, rpc.AuthenticateResponse(token="t").SerializeToString())
-        )
+        self.logins.append(partial(call.reply, rpc.AuthenticateResponse(token="t").SerializeToString()))
 
     def snapshot(self, stream, _head):
         self.snapshots += 1

@@ -334,11 +334,11 @@ def test_system_exit_in_one_task_does_not_drop_responses_of_other_tasks():
     responses."""
     waiting = []
 
-    def respond_to_both(connection, stream_id, head, message):
-        waiting.append(stream_id)
+    def respond_to_both(call, head, message):
+        waiting.append(call)
         if len(waiting) == 2:
             for one in waiting:
-                connection.reply(one, PutResponse(header=ResponseHeader(revision=7)).SerializeToString())
+                one.reply(PutResponse(header=ResponseHeader(revision=7)).SerializeToString())
 
     async def put(db, done):
         done.append((await db.put("a", "x")).revision)

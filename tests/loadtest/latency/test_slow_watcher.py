@@ -22,14 +22,14 @@ def test_benchmark_measures_event_latency_during_large_reads(monkeypatch) -> Non
             streams.append(self.stream)
             self.stream.send(WatchResponse(created=True).SerializeToString())
 
-    def put(connection, stream_id, _head, message) -> None:
+    def put(call, _head, message) -> None:
         value = PutRequest.FromString(message).value
         event = WatchResponse(events=[Event(kv=KeyValue(key=slow_watcher.KEY, value=value))])
         streams[-1].send(event.SerializeToString())
-        connection.reply(stream_id, b"")
+        call.reply(b"")
 
-    def read(connection, stream_id, _head, _message) -> None:
-        connection.reply(stream_id, bytes(1 << 20))
+    def read(call, _head, _message) -> None:
+        call.reply(bytes(1 << 20))
 
     class WaitingClient(slow_watcher.SlowClient):
         def run(self, seconds):

@@ -7,7 +7,7 @@ import pytest
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
-from kvorum.base.wire.routes import Sink
+from kvorum.base.wire.call import ServerCall
 from kvorum.node.front.keyspaces.audit import OperatorLog
 from kvorum.node.front.keyspaces.operators import OperatorAuth
 from kvorum.node.links.requests import USER, Op
@@ -17,7 +17,7 @@ HEAD = SimpleNamespace(metadata={"token": ("token",)})
 DELETE = ChangeRequest(action="DELETE").SerializeToString()
 
 
-class Front(Sink):
+class Front(ServerCall):
     """Its cache of checked logins is empty, as after a request has waited for a leader."""
 
     auth_enabled = True
@@ -29,13 +29,13 @@ class Front(Sink):
         logger = Logger((lambda _level, line: self.lines.append(line),), Level.INFO, LogFormat.JSON, lambda: 0)
         self.audit = OperatorLog(OperatorAuth(SimpleNamespace(calls=self), lambda *_: None), logger)
 
-    def read(self, sink, token, op, *_, **__):
+    def read(self, call, op, *_, **__):
         if op == Op.IS_ROOT and not self.is_root:
-            sink.fail(token, *errors.PERMISSION_DENIED)
+            call.fail(*errors.PERMISSION_DENIED)
         else:
-            sink.reply(token, Description(entry={"name": "alpha"}).SerializeToString())
+            call.reply(Description(entry={"name": "alpha"}).SerializeToString())
 
-    def fail(self, _token, *status):
+    def fail(self, *status):
         self.failures.append(status)
 
     def execute(self, *call):
@@ -49,7 +49,7 @@ def front(monkeypatch):
 
 def delete_keyspace(front):
     scope = SimpleNamespace(is_operator=True, keyspace_id=1, member=SimpleNamespace(calls=front))
-    front.audit.wrap_scoped(scope, methods.OPERATOR_CHANGE, front.execute)(front, 1, HEAD, DELETE)
+    front.audit.wrap_scoped(scope, methods.OPERATOR_CHANGE, front.execute)(front, HEAD, DELETE)
 
 
 def test_burst_of_requests_is_logged_without_sampling(front):
@@ -57,7 +57,7 @@ def test_burst_of_requests_is_logged_without_sampling(front):
         dict.fromkeys((methods.OPERATOR_CREATE, methods.OPERATOR_PROVISION), front.execute)
     )
     for _ in range(150):
-        handlers[methods.OPERATOR_CREATE](front, 1, HEAD, CreateRequest(name="alpha").SerializeToString())
+        handlers[methods.OPERATOR_CREATE](front, HEAD, CreateRequest(name="alpha").SerializeToString())
         delete_keyspace(front)
     assert len(front.lines) == len(front.executed) == 300
 

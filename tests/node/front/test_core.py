@@ -27,7 +27,7 @@ from kvorum.node.links.requests import ACCESS, ACCESS_SEQUENCE, ADDRESS, MORE, R
 from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.links.watches import encode_events
 from kvorum.pb.operator_pb2 import CatalogEntry
-from tests.fakes import Clock, Head, Sink, Stream
+from tests.fakes import Clock, Head, Responses, Stream
 from tests.sim.member import base_config
 
 HAS_LEADER = {"hasleader": ("true",)}
@@ -80,8 +80,8 @@ class Harness:
 
     @property
     def is_healthy(self):
-        sink = Sink()
-        self.front.handlers.unary[health.CHECK](sink, 0, Head(), b"")
+        sink = Responses()
+        self.front.handlers.unary[health.CHECK](sink(0), Head(), b"")
         return sink.responses == [(0, health.SERVING)]
 
 

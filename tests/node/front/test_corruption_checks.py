@@ -142,7 +142,7 @@ def test_corrupt_alarm_is_proposed_with_internal_user_only_if_auth_is_enabled(
     """With auth enabled it needs no permission; with auth disabled it names no user, for releases without auth."""
     proposed: list[tuple[int, bytes, bytes]] = []
     under_test = CheckerUnderTest()
-    under_test.member.calls.propose = lambda _sink, _token, op, body, user: proposed.append((op, body, user))  # type: ignore[method-assign]
+    under_test.member.calls.propose = lambda call, op, body, user: proposed.append((op, body, user))  # type: ignore[method-assign]
     under_test.member.calls.auth_enabled = with_users
     corrupt_alarm_raiser(under_test.member, under_test.log)(OTHER)
     ((op, body, user),) = proposed

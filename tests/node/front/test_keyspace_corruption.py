@@ -88,15 +88,15 @@ def test_keyspace_check_pass_is_time_bounded_and_next_pass_resumes():
     under_test, queried = CheckerUnderTest(), []
     under_test.member.calls.now = lambda: len(queried) * MAX_PASS_S / 2
 
-    def read(sink, token, op, body, _flags, _user, address):
+    def read(call, op, body, _flags, _user, address):
         if op == Op.KEYSPACE_LIST:
             ids = range(ListRequest.FromString(body).after_id + 1, 8)
             page = Catalog(keyspaces=[{"entry": {"id": candidate}} for candidate in ids[:2]], more=len(ids) > 2)
-            sink.reply(token, page.SerializeToString())
+            call.reply(page.SerializeToString())
         elif status := {2: errors.NO_KEYSPACE, 6: errors.TIMEOUT}.get(ADDRESS.unpack(address)[0]):
-            sink.fail(token, *status)
+            call.fail(*status)
         else:
-            sink.reply(token, b"")
+            call.reply(b"")
 
     def peer_hashes(_revision, done, keyspace_id):
         queried.append(keyspace_id)

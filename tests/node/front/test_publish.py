@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum import errors
-from kvorum.base.wire.routes import Sink
+from kvorum.base.wire.call import ServerCall
 from kvorum.node.capabilities import published_version
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Limits, Member
@@ -19,12 +19,12 @@ OWN = Publish(member_id=ME, name="m1", client_urls=["http://127.0.0.1:2379"], ve
 
 class Proposals:
     def __init__(self) -> None:
-        self.proposed: list[tuple[Sink, int, bytes]] = []
+        self.proposed: list[tuple[ServerCall, int, bytes]] = []
 
-    def propose(self, sink: Sink, _token: int, op: int, body: bytes) -> None:
-        self.proposed.append((sink, op, body))
+    def propose(self, call, op: int, body: bytes) -> None:
+        self.proposed.append((call, op, body))
 
-    def take(self) -> Sink:
+    def take(self) -> ServerCall:
         ((sink, op, body),) = self.proposed
         self.proposed.clear()
         expected = Publish.FromString(OWN.SerializeToString())
@@ -65,7 +65,7 @@ def test_first_front_publishes_member_attributes_after_catching_up(first: Publis
     first.publisher.advance()
     sink = first.proposals.take()
     assert first.events == [], "what an earlier start published does not count"
-    sink.reply(0, b"")
+    sink.reply(b"")
     assert first.events == ["published", "ready"]
     first.publisher.advance()
     first.members("m1")
@@ -74,19 +74,19 @@ def test_first_front_publishes_member_attributes_after_catching_up(first: Publis
 
 def test_failed_publish_is_retried_until_applied(first: PublisherUnderTest) -> None:
     first.publisher.on_caught_up()
-    first.proposals.take().fail(0, *errors.TIMEOUT)
+    first.proposals.take().fail(*errors.TIMEOUT)
     assert first.proposals.proposed == []
     first.publisher.advance()
     sink = first.proposals.take()
     first.members("m1")
-    sink.reply(0, b"")
+    sink.reply(b"")
     assert first.events == ["published", "ready"]
 
 
 def test_M29_member_is_not_ready_without_cluster_version_and_leader(first: PublisherUnderTest) -> None:
     first.member.leader = 0
     first.publisher.on_caught_up()
-    first.proposals.take().reply(0, b"")
+    first.proposals.take().reply(b"")
     first.members("m1", version="")
     assert first.events == ["published"]
     first.members("m1")

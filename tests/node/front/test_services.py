@@ -37,7 +37,7 @@ from kvorum.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from tests.fakes import Clock, Head, Sink, Stream
+from tests.fakes import Clock, Head, Responses, Stream
 from tests.node.front.calls import make_calls
 from tests.node.front.services.harness import CLUSTER, MEMBER
 
@@ -49,7 +49,7 @@ class Front:
         self.member = Member(
             MEMBER, CLUSTER, Limits(1_572_864, 128, 2, 7.0), KeyspaceCalls(calls), term=2, leader=MEMBER
         )
-        self.sink = Sink()
+        self.sink = Responses()
         self.health = health.Health()
         states = StateQueries(lambda *_: None, lambda *_: None)
         self.unary: dict[str, UnaryHandler] = {
@@ -60,7 +60,7 @@ class Front:
         }
 
     def call(self, path: str, message: bytes, head: Head | None = None) -> list[tuple[object, ...]]:
-        self.unary[path](self.sink, 5, head or Head(), message)
+        self.unary[path](self.sink(5), head or Head(), message)
         results = self.sink.take()
         assert all(token == 5 for token, *_ in results)
         return [tuple(response) for _, *response in results]
@@ -167,12 +167,12 @@ PING = LeaseKeepAliveRequest(ID=7).SerializeToString()
 def test_periodic_renewals_of_a_fleet_are_held_and_sent_together(streams, previous_id, period_s, is_held):
     front, clock, queried = Front(), Clock(100.0), []
     front.member.calls.now = clock.time
-    front.member.calls.query_leader = lambda sink, *_: queried.append(sink)
+    front.member.calls.query_leader = lambda renewal, *_: queried.append(renewal._stream)
     front.member.hold_renewal = lease.RenewalBatch(clock.call_later).add
     handlers = [keep_alive(front)[0] for _ in range(streams)]
     for handler in handlers:
         handler.on_message(LeaseKeepAliveRequest(ID=previous_id).SerializeToString())
-        handler.reply(0, LeaseKeepAliveResponse(ID=previous_id, TTL=30).SerializeToString())
+        handler.on_renewed(0, LeaseKeepAliveResponse(ID=previous_id, TTL=30).SerializeToString())
     assert queried == handlers
     clock.advance(period_s)
     for handler in handlers:
@@ -194,27 +194,27 @@ def test_relayed_renewal_with_oversized_token_fails_without_a_lookup() -> None:
 
 
 def test_numbered_renewals_get_their_responses_in_any_order() -> None:
-    front, tokens = Front(), []
-    front.member.calls.query_leader = lambda _sink, token, *_: tokens.append(token)
+    front, renewals = Front(), []
+    front.member.calls.query_leader = lambda call, *_: renewals.append(call)
     handler, stream = keep_alive(front)
     for number in (5, 6):
         handler.on_message(RelayedRenewalRequest(ID=7, number=number).SerializeToString())
     handler.on_half_close()
-    handler.reply(tokens[1], PING)
+    renewals[1].reply(PING)
     assert stream.sent == [with_number(PING, 6)] and handler in front.member.streams
-    handler.reply(tokens[0], PING)
+    renewals[0].reply(PING)
     assert stream.sent == [with_number(PING, 6), with_number(PING, 5)] and handler not in front.member.streams
 
 
 @pytest.mark.parametrize("is_overtaken", [True, False])
 def test_timeout_of_a_numbered_renewal_closes_the_stream_unless_a_later_one_succeeded(is_overtaken: bool) -> None:
-    front, tokens = Front(), []
-    front.member.calls.query_leader = lambda _sink, token, *_: tokens.append(token)
+    front, renewals = Front(), []
+    front.member.calls.query_leader = lambda call, *_: renewals.append(call)
     handler, stream = keep_alive(front)
     for number in (1, 2, 3):
         handler.on_message(RelayedRenewalRequest(ID=10 + number, number=number).SerializeToString())
-    handler.reply(tokens[2 if is_overtaken else 0], PING)
-    handler.fail(tokens[1], *errors.TIMEOUT)
+    renewals[2 if is_overtaken else 0].reply(PING)
+    renewals[1].fail(*errors.TIMEOUT)
     assert (handler in front.member.streams) == is_overtaken
     assert stream.sent[1:] == [with_number(encode_error(12, *errors.TIMEOUT), 2)] * is_overtaken
 
@@ -226,10 +226,10 @@ def test_l7_l9_keep_alive_responses_keep_request_order() -> None:
     handler, stream = keep_alive(Front())
     for _ in range(3):
         handler.on_message(PING)
-    handler.reply(2, THIRD)
-    handler.reply(1, SECOND)
+    handler.on_renewed(2, THIRD)
+    handler.on_renewed(1, SECOND)
     assert stream.sent == []
-    handler.reply(0, FIRST)
+    handler.on_renewed(0, FIRST)
     assert stream.sent == [FIRST, SECOND, THIRD]
 
 
@@ -268,7 +268,7 @@ def test_l10_half_closed_keep_alive_stream_closes_ok_after_last_response() -> No
     handler.on_message(PING)
     handler.on_half_close()
     assert not stream.end_status
-    handler.reply(0, ANSWER)
+    handler.on_renewed(0, ANSWER)
     assert stream.sent == [ANSWER]
     assert stream.end_status == (0, "")
 
@@ -278,7 +278,7 @@ def test_keep_alive_stream_pauses_reading_at_pending_limit() -> None:
     for _ in range(MAX_PENDING_KEEP_ALIVES):
         handler.on_message(PING)
     assert not stream.reading
-    handler.reply(0, ANSWER)
+    handler.on_renewed(0, ANSWER)
     assert stream.reading
 
 
@@ -286,7 +286,7 @@ def test_keep_alive_responses_are_held_until_stream_is_writable() -> None:
     handler, stream = keep_alive(Front())
     stream.writable = False
     handler.on_message(PING)
-    handler.reply(0, ANSWER)
+    handler.on_renewed(0, ANSWER)
     assert stream.sent == []
     stream.writable = True
     handler.on_writable()
@@ -315,7 +315,7 @@ def test_wp11_hasleader_streams_close_when_leader_is_lost() -> None:
     assert alive.end_status == ranged.end_status == health_watch.end_status == tuple(errors.NO_LEADER)
     assert world.front.member.leader_streams == world.front.member.streams == {}
     handler.on_message(PING)
-    handler.reply(0, LATE)
+    handler.on_renewed(0, LATE)
     assert alive.sent == []
 
 
@@ -465,6 +465,6 @@ def test_p16_shutdown_closes_each_stream_once() -> None:
         open_stream.stop(errors.STOPPED)
     assert stream.end_status == watching.end_status == tuple(errors.STOPPED)
     handler.on_message(PING)
-    handler.reply(0, LATE)
+    handler.on_renewed(0, LATE)
     assert stream.sent == []
     assert front.member.streams == {}

@@ -38,14 +38,14 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from tests.fakes import Head, Sink, Stream
+from tests.fakes import Head, Responses, Stream
 
 TRACE, PARENT = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
 TRACED = Head({"traceparent": (f"00-{TRACE}-{PARENT}-01",), "tracestate": ("vendor=1",)})
 NOT_RECORDED = Head({"traceparent": (f"00-{TRACE}-{PARENT}-00",)})
 
 
-class Client(Sink):
+class Client(Responses):
     peer = Peer("[2001:db8::1]:4711")
 
 
@@ -64,14 +64,14 @@ class Harness:
     def call(
         self, path: str, message: bytes, head: CallHeaders = TRACED, status: errors.Status | None = None
     ) -> Client:
-        def handler(sink: Any, token: int, _head: CallHeaders, message: bytes) -> None:
+        def handler(call, _head: CallHeaders, message: bytes) -> None:
             if status is None:
-                sink.reply(token, message)
+                call.reply(message)
             else:
-                sink.fail(token, *status)
+                call.fail(*status)
 
         client = Client()
-        self.traces.wrap_unary({path: handler})[path](client, 7, head, message)
+        self.traces.wrap_unary({path: handler})[path](client(7), head, message)
         return client
 
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 from kvorum import errors
 from kvorum.base.protocol.methods import RANGE, STATUS, TXN
 from kvorum.base.upstream.upstream import encode_metadata
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.base.wire.peer import Peer
-from kvorum.base.wire.routes import Sink
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse, StatusResponse, TxnRequest, TxnResponse
@@ -107,7 +107,7 @@ class ReadingUpstream(FakeUpstream):
         return response
 
 
-class ListClient(Sink):
+class ListClient(ServerCall):
     """A connection with one Range call."""
 
     now = 0.0
@@ -117,13 +117,13 @@ class ListClient(Sink):
         self.outcome: RangeResponse | Status | None = None
         self._on_done = on_done
 
-    def reply(self, _stream_id: int, message: bytes) -> None:
+    def reply(self, message: bytes) -> None:
         self._complete(RangeResponse.FromString(message))
 
-    def fail(self, _stream_id: int, code: int, text: str) -> None:
+    def fail(self, code: int, text: str) -> None:
         self._complete(Status(code, text))
 
-    def on_abandon(self, _stream_id: int, _on_cancel: object) -> None:
+    def on_abandon(self, _on_cancel: object) -> None:
         """This client never leaves."""
 
     def _complete(self, outcome: RangeResponse | Status) -> None:
@@ -160,7 +160,7 @@ class ListWorld(ProxyWorld):
         client = ListClient(token, on_done)
         caller = Caller(token, False, encode_metadata({"token": token}), tenant and tenant.namespace, tenant)
         head: Any = SimpleNamespace(caller=caller, timeout_s=None)
-        self._handle(cast(Any, client), 1, head, RangeRequest(**PREFIX | fields).SerializeToString())
+        self._handle(client, head, RangeRequest(**PREFIX | fields).SerializeToString())
         return client
 
     def reject(self, token: str, status: Status | None) -> None:

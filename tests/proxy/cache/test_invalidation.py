@@ -26,7 +26,6 @@ from kvorum.base.upstream.interfaces import Transport
 from kvorum.base.wire.grpc.calls import CallHandler
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.peer import Peer
 from kvorum.errors import ApiError, Code
 from kvorum.pb.election_pb2 import CampaignResponse, LeaderKey, ProclaimRequest, ProclaimResponse, ResignRequest
@@ -55,7 +54,7 @@ from kvorum.proxy.cache.reads import CachedReads, InvalidatingUpstream
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.large_reads import LargeReads
 from kvorum.proxy.namespaces.namespace import Namespace
-from tests.fakes import Clock, Sink, budgets_on
+from tests.fakes import Clock, Responses, budgets_on
 
 
 def header(revision: int) -> ResponseHeader:
@@ -123,13 +122,13 @@ class Upstream:
         return handler
 
 
-class Connection(Sink):
+class Connection(Responses):
     """A client's connection; `now` is the start of its loop iteration."""
 
     now = 0.0
     peer = Peer("client")
 
-    def on_abandon(self, _stream_id: int, _on_cancel: object) -> None:
+    def on_abandon(self, _on_cancel: object) -> None:
         """This client never leaves."""
 
 
@@ -159,7 +158,7 @@ class Proxy:
 
     def read(self, message: bytes, reply: bytes | None = None) -> bytes | None:
         """Returns the response to a read, if any. An upstream call gets `reply`."""
-        self.handler(cast(ServerConnection, self.connection), 1, self.head, message)
+        self.handler(self.connection(1), self.head, message)
         if self.upstream.calls and reply is not None:
             self.upstream.respond(reply)
         if not self.connection.responses:
@@ -239,10 +238,10 @@ def test_authenticated_or_require_leader_read_is_not_cached_but_invalidates(
 
 
 def test_upstream_and_caller_resolution_errors_reach_the_client(proxy: Proxy) -> None:
-    proxy.handler(cast(ServerConnection, proxy.connection), 3, proxy.head, range_request(b"k"))
+    proxy.handler(proxy.connection(3), proxy.head, range_request(b"k"))
     proxy.upstream.respond(b"", *errors.NO_LEADER)
     proxy.rejection = errors.PERMISSION_DENIED
-    proxy.handler(cast(ServerConnection, proxy.connection), 5, proxy.head, range_request(b"k"))
+    proxy.handler(proxy.connection(5), proxy.head, range_request(b"k"))
     assert proxy.connection.responses == [(3, *errors.NO_LEADER), (5, *errors.PERMISSION_DENIED)]
 
 
@@ -251,7 +250,7 @@ def test_compacted_error_evicts_cached_historical_reads(proxy: Proxy) -> None:
     past = range_request(b"k", serializable=True, revision=2)
     proxy.read(past, range_reply(5, b"k"))
     assert proxy.is_cached(past)
-    proxy.handler(cast(ServerConnection, proxy.connection), 1, proxy.head, range_request(b"x", revision=2))
+    proxy.handler(proxy.connection(1), proxy.head, range_request(b"x", revision=2))
     proxy.upstream.respond(b"", *errors.COMPACTED)
     assert not proxy.is_cached(past) and proxy.is_cached(old)
 
@@ -259,7 +258,7 @@ def test_compacted_error_evicts_cached_historical_reads(proxy: Proxy) -> None:
 def test_user_empty_error_clears_cache(proxy: Proxy) -> None:
     """Authentication is now enabled, so earlier anonymous responses may no longer be served."""
     first, other = proxy.cache_key(b"k"), proxy.cache_key(b"l")
-    proxy.handler(cast(ServerConnection, proxy.connection), 1, proxy.head, range_request(b"x"))
+    proxy.handler(proxy.connection(1), proxy.head, range_request(b"x"))
     proxy.upstream.respond(b"", *errors.USER_EMPTY)
     assert not proxy.is_cached(first) and not proxy.is_cached(other)
 
@@ -377,7 +376,7 @@ def test_serializable_ordering_retries_stale_response_as_linearizable() -> None:
     proxy = Proxy(ordered=True)
     proxy.read(range_request(b"other"), range_reply(9, b"other"))
     message = range_request(b"k", range_end=b"l", serializable=True)
-    proxy.handler(cast(ServerConnection, proxy.connection), 1, proxy.head, message)
+    proxy.handler(proxy.connection(1), proxy.head, message)
     proxy.upstream.respond(range_reply(8, b"k"))
     assert proxy.connection.responses == []
     assert proxy.upstream.respond(range_reply(9, b"k")) == range_request(b"k", range_end=b"l")

@@ -61,8 +61,7 @@ def test_single_client_gets_no_extra_round_trip_or_watch(world: ListWorld) -> No
 
 
 def test_connections_to_a_unix_socket_count_as_several(world: ListWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ListClient, "grpc_connection", property(lambda self: self), raising=False)
-    monkeypatch.setattr(ListClient, "streams", {1: None}, raising=False)
+    monkeypatch.setattr(ListClient, "connection", property(lambda self: self))
     clients = [listed(world, "same address") for _ in range(3)]
     assert ([client.keys for client in clients], world.upstream.reads) == ([[b"k1"]] * 3, 2)
 

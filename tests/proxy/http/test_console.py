@@ -15,7 +15,6 @@ from kvorum.pb.rpc_pb2 import PutResponse, RangeRequest, RangeResponse
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import Relays, pass_through
 from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
-from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
 from kvorum.proxy.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
@@ -65,8 +64,8 @@ class HttpHarness:
         self.callers = Callers(b"", tenants, tokens)
         unary = pass_through(self.member.call, self.callers, (RANGE, PUT, LEASE_LEASES))
         gateway = JsonGateway(
-            unary=unary_for_json(unary),
-            streams=streams_for_json(Relays(self.member, self.callers).handlers_for((OBSERVE,))),
+            unary=dict(unary),
+            streams=dict(Relays(self.member, self.callers).handlers_for((OBSERVE,))),
             call_later=self.clock.call_later,
             run_in_thread=run_inline,
             message_bytes=1000,

@@ -71,7 +71,7 @@ class Proxy:
 
 
 def connection(common_name, certificate):
-    return SimpleNamespace(context=None, peer=Peer("", common_name, certificate))
+    return Peer("", common_name, certificate)
 
 
 def cluster(**fields):
@@ -170,7 +170,9 @@ def test_new_identity_closes_the_streams_of_its_clients_at_other_tenants(proxy, 
 
 def test_connection_with_a_revoked_certificate_does_not_count_for_the_tenant(proxy):
     proxy.poll("a", copy(common_names=["cn"], revoked_certificates=[OLD]))
-    valid, revoked = (proxy.callers().tenant_of(connection("cn", digest)) for digest in (b"new", b"old"))
+    valid, revoked = (
+        proxy.callers().tenant_of(SimpleNamespace(peer=connection("cn", digest))) for digest in (b"new", b"old")
+    )
     assert (valid.keyspace, revoked) == ("a", "cn")
 
 

@@ -17,7 +17,6 @@ from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.routes import CancelReason
 from kvorum.errors import ApiError, Code
 from kvorum.pb.relay_pb2 import RelayedRenewalRequest
@@ -35,7 +34,7 @@ from kvorum.proxy.lease.keep_alive import (
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.pools import Pools
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
-from tests.fakes import Clock, Sink, Stream, budgets_on
+from tests.fakes import Clock, Responses, Stream, budgets_on
 
 
 class KeepAliveStream(Stream):
@@ -360,10 +359,10 @@ def test_revoke_discards_cached_renewal(proxy: Proxy, outcome: tuple[int, str, b
     send_keep_alive(first, 1)
     proxy.run_once()
     proxy.upstream.respond((1, 9))
-    connection = Sink()
+    connection = Responses()
     revoke = proxy.service.unary()[LEASE_REVOKE]
     message = LeaseRevokeRequest(ID=1).SerializeToString()
-    revoke(cast(ServerConnection, connection), 5, make_head(), message)
+    revoke(connection(5), make_head(), message)
     ((path, sent, done),) = proxy.calls
     assert (path, sent) == (LEASE_REVOKE, message)
     done(*outcome)
@@ -574,13 +573,13 @@ def test_client_disconnect_discards_its_pending_keep_alives(proxy: Proxy) -> Non
 
 
 def test_revoke_errors_reach_the_client(proxy: Proxy) -> None:
-    connection = Sink()
+    connection = Responses()
     revoke = proxy.service.unary()[LEASE_REVOKE]
-    revoke(cast(ServerConnection, connection), 5, make_head(), b"\xff\xff")
+    revoke(connection(5), make_head(), b"\xff\xff")
     ((_, _, done),) = proxy.calls
     done(Code.INTERNAL, "as the member says", b"")
     proxy.rejection = errors.PERMISSION_DENIED
-    revoke(cast(ServerConnection, connection), 7, make_head(), b"")
+    revoke(connection(7), make_head(), b"")
     assert connection.responses == [(5, Code.INTERNAL, "as the member says"), (7, *errors.PERMISSION_DENIED)]
 
 

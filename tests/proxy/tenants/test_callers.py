@@ -7,7 +7,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.base.protocol.methods import AUTH_STATUS, RANGE, USER_GET
-from kvorum.base.wire.peer import NO_PEER, Peer
+from kvorum.base.wire.peer import Peer
 from kvorum.errors import ApiError, Status
 from kvorum.pb.rpc_pb2 import AuthStatusResponse, AuthUserGetResponse
 from kvorum.proxy.callers import Caller, Callers
@@ -52,7 +52,7 @@ class CallersHarness:
         **metadata: str,
     ) -> Caller:
         if connection is None:
-            connection = SimpleNamespace(context=None, peer=Peer("", name))
+            connection = Peer("", name)
         head: Any = SimpleNamespace(
             metadata={key: (value,) for key, value in metadata.items()}, authority=authority, path=path
         )
@@ -82,7 +82,7 @@ def test_tenant_precedence_is_user_then_certificate_then_authority() -> None:
 
 
 def test_whitespace_around_metadata_values_is_stripped() -> None:
-    connection: Any = SimpleNamespace(context=None, peer=NO_PEER)
+    connection: Any = Peer("")
     head: Any = SimpleNamespace(
         metadata={"token": ("\v\fa b \t", "\xe9"), "authorization": (" ",), "hasleader": (" true",)},
         authority="h:1",
@@ -148,7 +148,7 @@ def test_jwt_is_admitted_only_after_cluster_verifies_it() -> None:
 def test_non_waiting_resolve_fails_until_token_is_verified() -> None:
     harness = CallersHarness()
     head: Any = SimpleNamespace(metadata={"token": (JWT,)}, authority="h:1", path=RANGE)
-    connection: Any = SimpleNamespace(context=None, peer=NO_PEER)
+    connection: Any = Peer("")
     with pytest.raises(ApiError) as raised:
         harness.callers.resolve(connection, head)
     assert raised.value.status == NOT_CHECKED
@@ -159,17 +159,17 @@ def test_non_waiting_resolve_fails_until_token_is_verified() -> None:
 
 def test_authenticate_needs_no_tenant_and_grants_none() -> None:
     harness = CallersHarness()
-    connection = SimpleNamespace(context=None, peer=NO_PEER)
+    connection = Peer("")
     anonymous = harness.caller(path="/etcdserverpb.Auth/Authenticate", connection=connection)
     assert anonymous.tenant is None
-    assert connection.context is None
+    assert connection.caller is None
     with pytest.raises(ApiError):
         harness.caller(connection=connection)
 
 
 def test_reload_invalidates_cached_caller_of_connection() -> None:
     harness = CallersHarness(FILE + DEFAULT)
-    connection = SimpleNamespace(context=None, peer=NO_PEER)
+    connection = Peer("")
     metadata: Any = {}
     head: Any = SimpleNamespace(metadata=metadata, authority="h:1", path=RANGE)
     first = harness.callers.resolve(connection, head)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Transparent wrappers that report a gRPC call's messages and completion to an observer.
+"""Transparent wrappers that report a gRPC stream's messages and completion to an observer.
 
 They cost each call some microseconds, so they are used only for features such as tracing.
 """
@@ -8,9 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.routes import CancelReason, ReplyStream, Sink, StreamHandler
+from kvorum.base.wire.routes import CancelReason, ReplyStream, StreamHandler
 from kvorum.errors import Code
 
 S = TypeVar("S", bound=ReplyStream)
@@ -22,45 +21,6 @@ OnWatch = Callable[[bytes, bytes, int, str], None]
 """(key, range end, gRPC code, text) of a watch that is created or rejected."""
 
 _CODES: Final = {CancelReason.DEADLINE: Code.DEADLINE_EXCEEDED, CancelReason.RETIRED: Code.UNAVAILABLE}
-
-
-class ObservedSink:
-    __slots__ = ("_on_end", "_sink", "peer")
-
-    def __init__(self, sink: Sink, on_end: OnEnd) -> None:
-        self._sink: Any = sink  # the wrapper forwards whatever else this kind of sink has
-        self.peer = sink.peer
-        self._on_end = on_end
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._sink, name)
-
-    @property
-    def context(self) -> Any:
-        return self._sink.context
-
-    @context.setter
-    def context(self, value: object) -> None:
-        self._sink.context = value
-
-    def reply(self, token: int, message: bytes) -> object:
-        return self._report_result(self._sink.reply(token, message), 0, "")
-
-    def reply_piece(self, token: int, piece: memoryview, is_last: bool) -> None:
-        connection = self._sink.grpc_connection
-        is_open = connection is None or token in connection.streams
-        self._sink.reply_piece(token, piece, is_last)
-        if is_last:
-            self._report_result(is_open, 0, "")
-
-    def fail(self, token: int, code: int, text: str) -> object:
-        return self._report_result(self._sink.fail(token, code, text), code, text)
-
-    def _report_result(self, accepted: object, code: int, text: str) -> object:
-        if accepted is False:
-            code, text = Code.CANCELLED, CANCELLED_TEXT
-        self._on_end(code, text)
-        return accepted
 
 
 class ObservedStream:

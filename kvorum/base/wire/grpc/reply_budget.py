@@ -14,11 +14,11 @@ from typing import Any, Final
 from kvorum.base.timers import CallLater
 from kvorum.base.wire.budgets.known_sizes import KnownSizes
 from kvorum.base.wire.budgets.output import SMALL_BYTES, Level, OutputBudget
-from kvorum.base.wire.grpc.server_calls import UnaryCall
+from kvorum.base.wire.call import ServerCall
+from kvorum.base.wire.grpc.server_calls import ServerStream, UnaryCall
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.http2.flow import Stream
 from kvorum.base.wire.limits import KIB, MIB
-from kvorum.base.wire.routes import Sink
 
 LARGE_REPLY_BYTES: Final = 256 * KIB
 """Smaller replies wait only while the output budget is nearly full."""
@@ -50,26 +50,22 @@ MAX_WAITING: Final = 10_000
 POLL_S: Final = 0.005
 """Queues are polled while reads wait, so that the write path needs no callbacks."""
 
+Reader = ServerCall | ServerStream
+
 Start = Callable[[], bool]
 """Executes a read, which then holds a slot until `release`. Returns False if it needs no slot, or its call is
 closed."""
 
 
-def is_call_closed(sink: Sink, stream_id: int) -> bool:
-    """Whether a call is known to be cancelled, expired or disconnected."""
-    connection = sink.grpc_connection
-    return connection is not None and stream_id not in connection.streams
-
-
-def reply_shared(sink: Any, token: int, prefix: bytes, body: bytes) -> None:
-    """Replies with the message `prefix + body`. A sink that takes pieces gets a view of `body`, so that slow readers
+def reply_shared(call: ServerCall, prefix: bytes, body: bytes) -> None:
+    """Replies with the message `prefix + body`. A call that takes pieces gets a view of `body`, so that slow readers
     share one copy."""
     size_bytes = len(prefix) + len(body)
-    if size_bytes > SMALL_BYTES and sink.begin_reply(token, size_bytes):
-        sink.reply_piece(token, memoryview(prefix), False)
-        sink.reply_piece(token, memoryview(body), True)
+    if size_bytes > SMALL_BYTES and call.begin_reply(size_bytes):
+        call.reply_piece(memoryview(prefix), False)
+        call.reply_piece(memoryview(body), True)
     else:
-        sink.reply(token, prefix + body)
+        call.reply(prefix + body)
 
 
 class _Waiters(dict[Hashable, dict[ServerConnection | None, deque[Start]]]):
@@ -132,11 +128,11 @@ class ReplyBudget:
         """A larger reply needs `has_capacity`."""
         return LARGE_REPLY_BYTES if self.output.used_bytes < self._pressure_bytes else SMALL_BYTES
 
-    def has_capacity(self, client: Hashable, sink: Sink, size_bytes: int) -> bool:
+    def has_capacity(self, client: Hashable, call: ServerCall, size_bytes: int) -> bool:
         """Whether a reply that is already built may be sent."""
         if self._has_waiters and not self._building:
             self._admit()  # those that wait go first
-        connection = sink.grpc_connection
+        connection = call.connection
         if size_bytes > MEDIUM_REPLY_BYTES:
             return self._fits(client, connection)
         # A proxy that reads slowly can keep the budget full indefinitely, so its new reads must not pass older ones.
@@ -147,89 +143,83 @@ class ReplyBudget:
                 return False
         return self._fits_medium(client, connection)
 
-    def can_share(self, client: Hashable, sink: Sink, stream_id: int, body: bytes) -> bool:
+    def can_share(self, client: Hashable, call: ServerCall, body: bytes) -> bool:
         """`has_capacity` for a shared body. One that other calls are still sending takes no more memory, unless this
         call needs its own copy."""
         if len(body) <= self.max_unchecked_bytes:
             return True
-        is_held = _takes_views(sink, stream_id) and self.output.holds(body)
-        return is_held or self.may_send(client, sink, stream_id, len(body))
+        is_held = _takes_views(call) and self.output.holds(body)
+        return is_held or self.may_send(client, call, len(body))
 
-    def send_shared(self, client: Hashable, sink: Sink, stream_id: int, prefix: bytes, body: bytes) -> None:
+    def send_shared(self, client: Hashable, call: ServerCall, prefix: bytes, body: bytes) -> None:
         """`reply_shared` and `track_reply` in one."""
-        if not _takes_views(sink, stream_id):
-            reply_shared(sink, stream_id, prefix, body)
-            self.track_reply(client, sink, stream_id, len(body))
+        if not _takes_views(call):
+            reply_shared(call, prefix, body)
+            self.track_reply(client, call, len(body))
             return
         if not self.output.holds(body):
             self.output.charge(len(body), body)
-        reply_shared(sink, stream_id, prefix, body)
+        reply_shared(call, prefix, body)
 
-    def acquire(self, client: Hashable, sink: Sink) -> bool:
+    def acquire(self, client: Hashable, call: ServerCall) -> bool:
         """Takes a slot if one is free now."""
         self._admit()
-        if not self._fits(client, sink.grpc_connection) or client in self._building or len(self._building) >= SLOTS:
+        if not self._fits(client, call.connection) or client in self._building or len(self._building) >= SLOTS:
             return False
         self._building.add(client)
         return True
 
-    def add_waiter(self, client: Hashable, sink: Sink, start: Start, dropped_bytes: float = inf) -> bool:
+    def add_waiter(self, client: Hashable, call: Reader, start: Start, dropped_bytes: float = inf) -> bool:
         """Calls `start` when a slot is free, possibly now. False: too many reads of this client wait.
 
         `dropped_bytes` is the size of the reply that the read has had, if that is known.
         """
-        return self._add(self._medium if dropped_bytes <= MEDIUM_REPLY_BYTES else self._large, client, sink, start)
+        return self._add(self._medium if dropped_bytes <= MEDIUM_REPLY_BYTES else self._large, client, call, start)
 
-    def defer(
-        self, client: Hashable, sink: Sink, stream_id: int, size_bytes: float, start: Callable[[bool], bool]
-    ) -> bool:
+    def defer(self, client: Hashable, call: ServerCall, size_bytes: float, start: Callable[[bool], bool]) -> bool:
         """As `add_waiter`, for a unary call whose reply is expected to have this size. `start` gets whether it holds a
         slot. Otherwise the size is reserved until the call has its reply, is closed, or is deferred again.
 
         A read whose reservation was too small gets a slot, so that it is not dropped a third time.
         """
-        connection = sink.grpc_connection
-        if connection is not None and self.reserved_for(client, sink, stream_id):
-            del self._unsent[client, connection][connection.streams[stream_id]]
-        elif connection is not None and size_bytes <= MEDIUM_REPLY_BYTES:
+        if isinstance(call, UnaryCall):
+            connection = call.connection
+            if self.reserved_for(client, call):
+                del self._unsent[client, connection][call]
+            elif size_bytes <= MEDIUM_REPLY_BYTES:
 
-            def reserve() -> bool:
-                if (call := connection.streams.get(stream_id)) is not None:
-                    self._unsent.setdefault((client, connection), {})[call] = int(size_bytes)
-                    self._count(client, connection, call, int(size_bytes))
-                return start(False)
+                def reserve() -> bool:
+                    if not call.is_closed:
+                        self._unsent.setdefault((client, connection), {})[call] = int(size_bytes)
+                        self._count(client, connection, call, int(size_bytes))
+                    return start(False)
 
-            return self._add(self._reserving, client, sink, reserve)
-        return self.add_waiter(client, sink, partial(start, True), size_bytes)
+                return self._add(self._reserving, client, call, reserve)
+        return self.add_waiter(client, call, partial(start, True), size_bytes)
 
-    def reserved_for(self, client: Hashable, sink: Sink, stream_id: int) -> int:
-        connection = sink.grpc_connection
-        if connection is None or (call := connection.streams.get(stream_id)) is None:
-            return 0
-        return self._unsent.get((client, connection), {}).get(call, 0)
+    def reserved_for(self, client: Hashable, call: ServerCall) -> int:
+        return self._unsent.get((client, call.connection), {}).get(call, 0) if isinstance(call, UnaryCall) else 0
 
-    def may_send(self, client: Hashable, sink: Sink, stream_id: int, size_bytes: int) -> bool:
+    def may_send(self, client: Hashable, call: ServerCall, size_bytes: int) -> bool:
         """`has_capacity`, for a call that may have a reservation."""
-        reserved_bytes = self.reserved_for(client, sink, stream_id)
-        return size_bytes <= MAX_GROWTH * reserved_bytes or self.has_capacity(client, sink, size_bytes)
+        reserved_bytes = self.reserved_for(client, call)
+        return size_bytes <= MAX_GROWTH * reserved_bytes or self.has_capacity(client, call, size_bytes)
 
-    def _add(self, waiters: _Waiters, client: Hashable, sink: Sink, start: Start) -> bool:
+    def _add(self, waiters: _Waiters, client: Hashable, call: Reader, start: Start) -> bool:
         if sum(queue.count(client) for queue in (self._large, self._medium, self._reserving)) >= MAX_WAITING:
             return False
-        is_behind_own = waiters is self._reserving and waiters.has(client, sink.grpc_connection)
-        waiters.add(client, sink.grpc_connection, start)
+        is_behind_own = waiters is self._reserving and waiters.has(client, call.connection)
+        waiters.add(client, call.connection, start)
         if not is_behind_own:  # otherwise the next poll is soon enough, and measuring for each read would be costly
             self._admit()
         return True
 
-    def track_reply(
-        self, client: Hashable, sink: Sink, stream_id: int, size_bytes: int, reserved_bytes: int = 0
-    ) -> None:
-        """A reply, or its first part, has been written to the sink: it counts for the client until it has left. A
+    def track_reply(self, client: Hashable, call: Reader, size_bytes: int, reserved_bytes: int = 0) -> None:
+        """A reply, or its first part, has been written to the call: it counts for the client until it has left. A
         stream whose next messages are buffered elsewhere counts from its start, with `reserved_bytes` on top."""
         self.output.charge(size_bytes)
-        connection = sink.grpc_connection
-        if connection is not None and (call := connection.streams.get(stream_id)) is not None:
+        if isinstance(call, UnaryCall | ServerStream) and not call.local_closed:
+            connection = call.connection
             self._unsent.setdefault((client, connection), {})[call] = reserved_bytes
             self._unsent_bytes[client] += size_bytes
             self._medium_bytes[client, connection] += size_bytes if call.tail else 0
@@ -277,8 +267,7 @@ class ReplyBudget:
         self._unsent_bytes, self._medium_bytes, self._expected_bytes = Counter(), Counter(), Counter()
         self._reserved_bytes = self._all_expected_bytes = 0
         for key, calls in unsent.items():
-            streams = key[1].streams  # a small reply removes its call without marking it closed
-            if calls := {call: size for call, size in calls.items() if call.id in streams and not call.local_closed}:
+            if calls := {call: size for call, size in calls.items() if not call.local_closed}:
                 self._unsent[key] = calls
                 for call, reserved_bytes in calls.items():
                     self._count(*key, call, reserved_bytes)
@@ -370,10 +359,8 @@ class ReplyBudget:
                 self.output.drop_stalled(calls)
 
 
-def _takes_views(sink: Sink, stream_id: int) -> bool:
-    connection = sink.grpc_connection
-    call = None if connection is None else connection.streams.get(stream_id)
-    return call is not None and not call.head.gzip
+def _takes_views(call: ServerCall) -> bool:
+    return isinstance(call, UnaryCall) and not call.is_closed and not call.head.gzip
 
 
 def _move_to_end(queues: dict[Any, Any], key: Hashable) -> None:

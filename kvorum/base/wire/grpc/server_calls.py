@@ -2,14 +2,18 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from struct import Struct
+from typing import TYPE_CHECKING, Final
 
 from kvorum.base.protocol.keyspaces import split_path
 from kvorum.base.wire.budgets.clients import CALL_BYTES
 from kvorum.base.wire.budgets.output import Level
 from kvorum.base.wire.budgets.requests import SMALL_BYTES, Reservation
+from kvorum.base.wire.call import ServerCall
+from kvorum.base.wire.deadlines import NEAR_DEADLINE_S, SLOTS_PER_S
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.head import Head
+from kvorum.base.wire.http2 import frames, hpack
 from kvorum.base.wire.http2.flow import Stream
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import CancelReason, Route, StreamHandler, UnaryRoute
@@ -18,23 +22,49 @@ from kvorum.errors import Code
 if TYPE_CHECKING:
     from kvorum.base.wire.grpc.server_connection import ServerConnection
 
+REPLY_BLOCK: Final = hpack.encode_stateless([(b":status", b"200"), (b"content-type", codec.CONTENT_TYPE)])
+_OK_BLOCK: Final = hpack.encode_stateless([(b"grpc-status", b"0")])
+
+# A reply is HEADERS, DATA, HEADERS. The parts around the message are constant but for stream id and size, so each is
+# one struct call: 0.35 us for both, against 1.1 us for concatenating frames.
+_pack_reply: Final = Struct(f">5sI{len(REPLY_BLOCK)}sIBIBI").pack
+_pack_ok: Final = Struct(f">5sI{len(_OK_BLOCK)}s").pack
+_REPLY_HEAD: Final = frames.head(frames.HEADERS, frames.END_HEADERS, 0, len(REPLY_BLOCK))[:5]
+_OK_HEAD: Final = frames.head(frames.HEADERS, frames.END_HEADERS | frames.END_STREAM, 0, len(_OK_BLOCK))[:5]
+
+_MAX_COPIED_BYTES: Final = 256 << 10
+"""A larger reply is not copied behind its prefix, which gets a frame of its own."""
+
 _MESSAGES_PER_STEP = 128
 """A frame or a paused stream's window can hold thousands. A tenant's further ones wait for its next time slice."""
 
 
-class UnaryCall(Stream):
+class UnaryCall(Stream, ServerCall):
     """A unary call between its headers and its reply."""
 
+    connection: "ServerConnection"
     on_writable: Callable[[], None] | None
     """Set only for a response in pieces."""
 
-    __slots__ = ("head", "on_cancel", "on_writable", "reader", "route", "size_bytes", "slot")
+    __slots__ = (
+        "connection",
+        "head",
+        "hooks",
+        "on_cancel",
+        "on_writable",
+        "peer",
+        "reader",
+        "recover",
+        "route",
+        "size_bytes",
+        "slot",
+    )
 
-    def __init__(self, stream_id: int, send_window: int, recv_window: int, head: Head, route: UnaryRoute) -> None:
+    def __init__(self, connection: "ServerConnection", stream_id: int, head: Head, route: UnaryRoute) -> None:
         # The base class's fields are set here: a second call of __init__ costs 0.15 us for each request.
         self.id = stream_id
-        self.send_window = send_window
-        self.recv_window = recv_window
+        self.send_window = connection.peer_initial_window
+        self.recv_window = connection.windows.stream_window
         self.remote_closed = False
         self.local_closed = False
         self.reading = True
@@ -43,6 +73,9 @@ class UnaryCall(Stream):
         self.queue_offset = 0
         self.queued_bytes = 0
         self.tail = None
+        self.connection = connection
+        self.peer = connection.peer
+        self.hooks = self.recover = None
         self.head = head
         self.route = route
         self.slot = 0
@@ -52,9 +85,122 @@ class UnaryCall(Stream):
         self.size_bytes = CALL_BYTES
         """What it counts in `ClientBudgets.call_bytes`."""
 
+    # For the handler: see `ServerCall`.
+
+    @property
+    def is_closed(self) -> bool:
+        return self.local_closed
+
+    def reply(self, message: bytes) -> None:
+        if self.hooks is not None:
+            self.report_end(0, "", message)
+        if self.local_closed or self.tail is not None:
+            return
+        connection, size = self.connection, len(message) + 5
+        self.on_cancel = None
+        if (
+            size <= connection.credit
+            and size <= self.send_window
+            and size <= connection.fast_reply_limit
+            and self.remote_closed
+            and self.reader is None
+            and not self.head.gzip
+        ):
+            stream_id, self.local_closed = self.id, True
+            del connection.streams[stream_id]
+            connection.shared.budgets.call_bytes -= self.size_bytes
+            if self.slot:
+                connection.shared.deadlines.discard(self, self.slot)
+            connection.credit -= size
+            connection.out += (
+                _pack_reply(_REPLY_HEAD, stream_id, REPLY_BLOCK, size << 8, 0, stream_id, 0, size - 5),
+                message,
+                _pack_ok(_OK_HEAD, stream_id, _OK_BLOCK),
+            )
+            self.route.ok += 1
+            if not connection.dirty:
+                connection.dirty = True
+                connection.wake(connection)
+        elif size > _MAX_COPIED_BYTES and self.begin_reply(len(message)):
+            self._send_piece(memoryview(message), True)
+        else:
+            self._send_headers()
+            self._send_piece(codec.frame_gzip(message) if self.head.gzip else codec.frame(message), True)
+
+    def begin_reply(self, size_bytes: int) -> bool:
+        """gzip needs the whole message."""
+        if self.local_closed or self.tail is not None:
+            return True
+        if self.head.gzip and self.connection.may_compress(size_bytes):
+            return False
+        self._send_headers()
+        self._send_piece(codec.pack_prefix(0, size_bytes), False)
+        return True
+
+    def reply_piece(self, piece: memoryview, is_last: bool) -> None:
+        self.report_piece(piece, is_last)
+        if self.tail == b"" and not self.local_closed:
+            self._send_piece(piece, is_last)
+
+    def _send_headers(self) -> None:
+        self.connection.on_finished(self)
+        self.tail, self.on_writable = b"", None
+        self.connection.send_reply_headers(self)
+
+    def _send_piece(self, piece: bytes | memoryview, is_last: bool) -> None:
+        self.connection.send_reply_data(self, piece)
+        if is_last:
+            self.route.ok += 1
+            self.on_cancel = self.on_writable = None
+            self.connection.send_tail(self, _pack_ok(_OK_HEAD, self.id, _OK_BLOCK))
+
+    def when_writable(self, callback: Callable[[], None]) -> None:
+        if self.throttled and not self.local_closed:
+            self.on_writable = callback
+        else:
+            callback()
+
+    def fail(self, code: int, text: str) -> None:
+        if self.has_recovered(code, text):
+            return
+        self.report_end(code, text)
+        if code in (Code.CANCELLED, Code.DEADLINE_EXCEEDED) and self.route.is_write and self.tail is None:
+            if code == Code.CANCELLED:  # see WRITE_GRACE_S
+                code = Code.UNAVAILABLE
+            elif self.slot and self.deadline_at - self.connection.shared.clock() < NEAR_DEADLINE_S:
+                return  # the client cancels the call, or it expires
+        if self.tail is None:
+            self.on_cancel = None
+        self.end(code, text)
+
+    def on_abandon(self, on_cancel: Callable[[], None]) -> None:
+        if self.local_closed:
+            on_cancel()
+        else:
+            self.on_cancel = on_cancel
+
+    def detach_reservation(self) -> Callable[[], None] | None:
+        return self.connection.shared.budgets.requests.detach(self)
+
+    # For the connection.
+
     @property
     def response_started(self) -> bool:
         return self.tail is not None
+
+    @property
+    def deadline_at(self) -> float:
+        """Only while it has a `slot`."""
+        return self.slot / SLOTS_PER_S - self.route.grace_s
+
+    def end(self, code: int, text: str) -> None:
+        """Sends an error, unless the response is complete. The hooks still wait for the handler's outcome."""
+        if self.local_closed or self.tail:
+            return
+        if self.tail is None:
+            self.connection.end_stream(self, code, text, False)
+        else:
+            self.connection.abort_response(self, code, text)
 
     def on_data(self, connection: "ServerConnection", data: bytes, start: int, end: int, end_stream: bool) -> None:
         if end_stream and self.reader is None and end - start >= 5:
@@ -83,7 +229,7 @@ class UnaryCall(Stream):
                 text = "unexpected EOF" if reader.held_bytes else "grpc: no message in a unary request"
                 raise codec.MessageError(Code.INTERNAL, text)
         except codec.MessageError as error:
-            connection.fail(self.id, error.code, error.text)
+            self.fail(error.code, error.text)
             return
         if self not in connection.shared.budgets.requests:
             self._reserve_if_large(connection, size_bytes or reader.announced_bytes)
@@ -128,7 +274,7 @@ class UnaryCall(Stream):
         try:
             message = reader.next()
         except codec.MessageError as error:
-            connection.fail(self.id, error.code, error.text)
+            self.fail(error.code, error.text)
             return
         assert message is not None
         self._handle(connection, message)
@@ -138,7 +284,7 @@ class UnaryCall(Stream):
             self.size_bytes += len(message)
             connection.shared.budgets.call_bytes += len(message)
         self.route.received += 1
-        self.route.handler(connection, self.id, self.head, message)
+        self.route.handler(self, self.head, message)
 
     def on_end_without_data(self, connection: "ServerConnection") -> None:
         """END_STREAM came with headers or trailers."""

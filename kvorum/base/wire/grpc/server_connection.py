@@ -10,12 +10,12 @@ from kvorum.base.wire.budgets.clients import BUSY_STREAMS, CALL_BYTES, COUNTED_R
 from kvorum.base.wire.budgets.output import Level
 from kvorum.base.wire.budgets.requests import SMALL_BYTES
 from kvorum.base.wire.budgets.shedding import DELAY_PING, MIN_CALLS
-from kvorum.base.wire.deadlines import NEAR_DEADLINE_S, SLOTS_PER_S
+from kvorum.base.wire.deadlines import SLOTS_PER_S
 from kvorum.base.wire.exchange import respond_denied
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.codec import DEADLINE_TEXT
 from kvorum.base.wire.grpc.head import Head, Rejection
-from kvorum.base.wire.grpc.server_calls import ServerStream, UnaryCall
+from kvorum.base.wire.grpc.server_calls import REPLY_BLOCK, ServerStream, UnaryCall
 from kvorum.base.wire.http2 import frames, hpack
 from kvorum.base.wire.http2.connection import Connection
 from kvorum.base.wire.http2.exchange import DiscardedRequest, Http2Exchange, RequestBodies
@@ -28,7 +28,6 @@ from kvorum.base.wire.routes import (
     CancelReason,
     Route,
     ServerShared,
-    Sink,
     StreamHandler,
     StreamOpen,
     StreamRoute,
@@ -41,23 +40,11 @@ from kvorum.errors import NO_MEMORY_FOR_STREAM, REQUEST_TOO_MANY_REQUESTS, TIMEO
 __all__ = ["CancelReason", "Route", "ServerConnection", "ServerStream", "StreamHandler", "StreamOpen", "UnaryHandler"]
 
 
-_REPLY_BLOCK: Final = hpack.encode_stateless([(b":status", b"200"), (b"content-type", codec.CONTENT_TYPE)])
-_REPLY_BLOCK_GZIP: Final = _REPLY_BLOCK + hpack.encode_stateless([(b"grpc-encoding", b"gzip")])
-_OK_BLOCK: Final = hpack.encode_stateless([(b"grpc-status", b"0")])
-
-# A reply is HEADERS, DATA, HEADERS. The parts around the message are constant but for stream id and size, so each is
-# one struct call: 0.35 us for both, against 1.1 us for concatenating frames.
-_pack_reply: Final = Struct(f">5sI{len(_REPLY_BLOCK)}sIBIBI").pack
-_pack_ok: Final = Struct(f">5sI{len(_OK_BLOCK)}s").pack
-_REPLY_HEAD: Final = frames.head(frames.HEADERS, frames.END_HEADERS, 0, len(_REPLY_BLOCK))[:5]
-_OK_HEAD: Final = frames.head(frames.HEADERS, frames.END_HEADERS | frames.END_STREAM, 0, len(_OK_BLOCK))[:5]
+_REPLY_BLOCK_GZIP: Final = REPLY_BLOCK + hpack.encode_stateless([(b"grpc-encoding", b"gzip")])
 
 _unpack_message: Final = Struct(">IBIBI").unpack_from
 """Unpacks a DATA frame header and a gRPC message prefix."""
 _MESSAGE_OFFSET: Final = frames.HEADER_SIZE + codec.PREFIX_SIZE
-
-_MAX_COPIED_BYTES: Final = 256 << 10
-"""A larger reply is not copied behind its prefix, which gets a frame of its own."""
 
 MAX_GZIP_BYTES: Final = 8 << 20
 _MAX_TENANT_GZIP_BYTES: Final = 256 << 10
@@ -73,17 +60,16 @@ OpenStream = UnaryCall | ServerStream | Http2Exchange | DiscardedRequest
 """The kinds of stream that a server's connection has."""
 
 
-class ServerConnection(Connection, Sink):
+class ServerConnection(Connection):
     """Parses and sends. Flood budgets, window sizing, keep-alive and the header cache are objects of their own, none of
     which refers back to the connection."""
 
     __slots__ = (
         "_bodies",
         "_congested_bytes",
-        "_fast_reply_limit",
         "_largest_reply",
-        "context",
         "direct_write_flush_count",
+        "fast_reply_limit",
         "is_relay",
         "keepalive",
         "peer",
@@ -97,15 +83,13 @@ class ServerConnection(Connection, Sink):
     def __init__(self, shared: ServerShared, wake: Callable[[Any], None], now: float, peer: Peer = NO_PEER) -> None:
         self.shared = shared
         self.peer = peer
-        self.context: Any = None
-        """The handlers' per-connection state."""
         self.time_share: TimeShare | None = None
         """Its tenant's, if the server has tenants."""
         self.write_direct: Callable[[bytes], None] | None = None
         """The transport's `write`, for frames that bypass `out`; None once the connection is closed."""
         self.direct_write_flush_count = 0
         """The server's `flush_count` at the last direct write."""
-        self._fast_reply_limit = 0
+        self.fast_reply_limit = 0
         """The largest DATA for the response fast path: 0 until the first block is sent, then the peer's frame size."""
         self._largest_reply: Stream | None = None
         """The unary call that had the most bytes queued when one was last written to."""
@@ -122,10 +106,6 @@ class ServerConnection(Connection, Sink):
     @property
     def alive(self) -> bool:
         return not self.closed
-
-    @property
-    def grpc_connection(self) -> "ServerConnection":
-        return self
 
     @property
     def is_trusted(self) -> bool:
@@ -166,77 +146,8 @@ class ServerConnection(Connection, Sink):
             elif isinstance(stream, ServerStream):
                 stream.cancel(*status, CancelReason.DENIED)
             elif not (stream.route.is_write and stream.remote_closed and stream.id not in self.windows.waiting):
-                self.fail(stream.id, *status)
+                stream.end(*status)
                 stream.notify_cancelled()
-
-    def reply(self, stream_id: int, message: bytes) -> bool:
-        """Completes a unary call with OK and this message; False if the call is already closed."""
-        call = self.streams.get(stream_id)
-        if call is None or call.tail is not None:
-            return False
-        size = len(message) + 5
-        if (
-            size <= self.credit
-            and size <= call.send_window
-            and size <= self._fast_reply_limit
-            and call.remote_closed
-            and call.reader is None
-            and not call.head.gzip
-        ):
-            del self.streams[stream_id]
-            self.shared.budgets.call_bytes -= call.size_bytes
-            if call.slot:
-                self.shared.deadlines.discard(call, call.slot)
-            self.credit -= size
-            self.out += (
-                _pack_reply(_REPLY_HEAD, stream_id, _REPLY_BLOCK, size << 8, 0, stream_id, 0, size - 5),
-                message,
-                _pack_ok(_OK_HEAD, stream_id, _OK_BLOCK),
-            )
-            call.route.ok += 1
-            if not self.dirty:
-                self.dirty = True
-                self.wake(self)
-            return True
-        if size > _MAX_COPIED_BYTES and self.begin_reply(stream_id, len(message)):
-            self.reply_piece(stream_id, memoryview(message), True)
-            return True
-        self._on_finished(call)
-        call.route.ok += 1
-        self.send_reply_headers(call)
-        self._send(call, codec.frame_gzip(message) if call.head.gzip else codec.frame(message))
-        self._track_largest_reply(call)
-        self.send_tail(call, _pack_ok(_OK_HEAD, stream_id, _OK_BLOCK))
-        return True
-
-    def begin_reply(self, stream_id: int, size: int) -> bool:
-        """See `Sink`. gzip needs the whole message."""
-        call = self.streams.get(stream_id)
-        if call is None or call.tail is not None:
-            return True
-        if call.head.gzip and self.may_compress(size):
-            return False
-        self._on_finished(call)
-        call.tail, call.on_writable = b"", None
-        self.send_reply_headers(call)
-        self._send(call, codec.pack_prefix(0, size))
-        return True
-
-    def reply_piece(self, stream_id: int, piece: memoryview, is_last: bool) -> None:
-        call = self.streams.get(stream_id)
-        if call is not None and call.tail == b"":
-            self._send(call, piece)
-            self._track_largest_reply(call)
-            if is_last:
-                call.route.ok += 1
-                call.on_cancel = call.on_writable = None
-                self.send_tail(call, _pack_ok(_OK_HEAD, stream_id, _OK_BLOCK))
-
-    def when_writable(self, stream_id: int, callback: Callable[[], None]) -> None:
-        if (call := self.streams.get(stream_id)) is not None and call.throttled:
-            call.on_writable = callback
-        else:
-            callback()
 
     def abort_response(self, stream: UnaryCall | ServerStream, code: int, text: str) -> None:
         """Discards the rest of a response that has begun. The trailers keep it from looking complete."""
@@ -255,35 +166,14 @@ class ServerConnection(Connection, Sink):
         if not has_status:
             stream.on_aborted(self, CancelReason.OVERFLOW, code)
 
-    def fail(self, stream_id: int, code: int, text: str) -> bool:
-        """Fails a unary call; False if it is already closed."""
-        call = self.streams.get(stream_id)
-        if call is None or call.tail:
-            return False
-        if call.tail is not None:
-            self.abort_response(call, code, text)
-            return True
-        if code in (Code.CANCELLED, Code.DEADLINE_EXCEEDED) and call.route.is_write:  # see WRITE_GRACE_S
-            if code == Code.CANCELLED:
-                code = Code.UNAVAILABLE
-            elif call.slot and call.slot / SLOTS_PER_S - call.route.grace_s - self.shared.clock() < NEAR_DEADLINE_S:
-                return True  # the client cancels the call, or it expires
-        self.end_stream(call, code, text, False)
-        return True
-
-    def on_abandon(self, stream_id: int, on_cancel: Callable[[], None]) -> None:
-        self.streams[stream_id].on_cancel = on_cancel
-
-    def detach_reservation(self, stream_id: int) -> Callable[[], None] | None:
-        return self.shared.budgets.requests.detach(self.streams.get(stream_id))
-
     @property
     def backlog_bytes(self) -> int:
         """Queued bytes without the largest reply: one reply of any size does not show that a client has stopped
         reading, and must not hold up its other calls."""
         return self.queued_bytes - (self._largest_reply.queued_bytes if self._largest_reply is not None else 0)
 
-    def _track_largest_reply(self, call: Stream) -> None:
+    def send_reply_data(self, call: Stream, data: bytes | memoryview) -> None:
+        self._send(call, data)
         if call.queued_bytes > self.queued_bytes - self.backlog_bytes:
             self._largest_reply = call
 
@@ -300,7 +190,7 @@ class ServerConnection(Connection, Sink):
         super().set_congested(congested)
 
     def send_reply_headers(self, stream: UnaryCall | ServerStream) -> None:
-        block = self._take_first_block() + (_REPLY_BLOCK_GZIP if stream.head.gzip else _REPLY_BLOCK)
+        block = self._take_first_block() + (_REPLY_BLOCK_GZIP if stream.head.gzip else REPLY_BLOCK)
         self.out.append(frames.frame(frames.HEADERS, frames.END_HEADERS, stream.id, block))
 
     def send_data(self, stream: Stream, data: bytes | memoryview) -> None:
@@ -332,7 +222,7 @@ class ServerConnection(Connection, Sink):
             route.count_failed(code)
         else:
             route.ok += 1
-        self._on_finished(stream)
+        self.on_finished(stream)
         block = (_cached_trailer_block if len(text) <= 256 else _trailer_block)(code, text, headers_sent)
         if not headers_sent:
             block = self._take_first_block() + block
@@ -377,7 +267,7 @@ class ServerConnection(Connection, Sink):
         if isinstance(stream, ServerStream):
             stream.cancel(code, text, CancelReason.BAD_MESSAGE)
         else:
-            self.fail(stream.id, code, text)
+            stream.end(code, text)
 
     def on_reserved(self) -> None:
         """A request has stopped waiting, so the shell may have to read the socket again."""
@@ -401,7 +291,7 @@ class ServerConnection(Connection, Sink):
         if isinstance(call, ServerStream):
             call.cancel(Code.DEADLINE_EXCEEDED, DEADLINE_TEXT, CancelReason.DEADLINE)
         else:
-            self.fail(call.id, *(TIMEOUT if call.route.is_write else (Code.DEADLINE_EXCEEDED, DEADLINE_TEXT)))
+            call.end(*(TIMEOUT if call.route.is_write else (Code.DEADLINE_EXCEEDED, DEADLINE_TEXT)))
             call.notify_cancelled()
 
     # For the shell.
@@ -515,8 +405,8 @@ class ServerConnection(Connection, Sink):
     def _on_settings(self, values: list[tuple[int, int]]) -> None:
         super()._on_settings(values)
         self.is_relay = self.is_relay or (frames.IS_RELAY, 1) in values
-        if self._fast_reply_limit:
-            self._fast_reply_limit = self.peer_max_frame
+        if self.fast_reply_limit:
+            self.fast_reply_limit = self.peer_max_frame
 
     def _on_headers(self, stream_id: int, head: Head, end_stream: bool) -> None:
         self._on_block(stream_id, head, end_stream, b"", 0)
@@ -549,7 +439,7 @@ class ServerConnection(Connection, Sink):
             ):
                 budgets.call_bytes -= CALL_BYTES
                 return self._reject_call(stream_id, head, route, end_stream, data, end)
-            call = UnaryCall(stream_id, self.peer_initial_window, self.windows.stream_window, head, route)
+            call = UnaryCall(self, stream_id, head, route)
             self.streams[stream_id] = call
             if timeout_s is not None:
                 call.slot = self.shared.deadlines.add(call, self, self.now, timeout_s + route.grace_s)
@@ -575,7 +465,7 @@ class ServerConnection(Connection, Sink):
                     end = start + size
                     request_context = self.shared.request_context
                     request_context.has_more = end < len(data)
-                    route.handler(self, stream_id, head, data[start:end])
+                    route.handler(call, head, data[start:end])
                     request_context.has_more = False
         else:
             self._open_stream(stream_id, head, end_stream)
@@ -764,7 +654,7 @@ class ServerConnection(Connection, Sink):
             elif not isinstance(stream, DiscardedRequest):
                 self.shared.budgets.connection_bytes -= STREAM_BYTES
         super()._remove_stream(stream)
-        self._on_finished(stream)
+        self.on_finished(stream)
         if stream.reader is not None:
             held_bytes = stream.reader.held_bytes
             if held_bytes:
@@ -774,11 +664,11 @@ class ServerConnection(Connection, Sink):
     def _take_first_block(self) -> bytes:
         """The server's blocks never use the dynamic table. The first one sets its size to 0, which is valid under any
         limit that the peer sets later (RFC 7541, section 4.2), so the constant blocks stay correct."""
-        prefix = b"" if self._fast_reply_limit else b"\x20"
-        self._fast_reply_limit = self.peer_max_frame
+        prefix = b"" if self.fast_reply_limit else b"\x20"
+        self.fast_reply_limit = self.peer_max_frame
         return prefix
 
-    def _on_finished(self, call: OpenStream) -> None:
+    def on_finished(self, call: OpenStream) -> None:
         """The call's outcome is decided. It may stay open until its response is sent."""
         if call.reader is not None:
             self.shared.budgets.requests.release(call)
@@ -794,7 +684,7 @@ def _trailer_block(code: int, text: str, headers_sent: bool) -> bytes:
     fields = [(b"grpc-status", b"%d" % code)]
     if text:
         fields.append((b"grpc-message", codec.encode_status_message(text)))
-    return (b"" if headers_sent else _REPLY_BLOCK) + hpack.encode_stateless(fields)
+    return (b"" if headers_sent else REPLY_BLOCK) + hpack.encode_stateless(fields)
 
 
 _cached_trailer_block: Final = lru_cache(256)(_trailer_block)  # short error texts are few

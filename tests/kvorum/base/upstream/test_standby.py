@@ -13,7 +13,7 @@ from tests.waiting import poll_until
 
 
 def reject(member, status):
-    member.on_call = lambda connection, stream_id, path, message: connection.fail(stream_id, *status)
+    member.on_call = lambda call, path, message: call.fail(*status)
 
 
 @with_members(2)

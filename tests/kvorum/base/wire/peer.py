@@ -3,6 +3,7 @@
 import struct
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from unittest.mock import Mock
 
 import h2.config
@@ -15,6 +16,7 @@ from kvorum.base.wire import peer
 from kvorum.base.wire.budgets.clients import ClientBudgets
 from kvorum.base.wire.grpc.calls import ClientCall
 from kvorum.base.wire.grpc.client_connection import ClientConnection
+from kvorum.base.wire.grpc.server_calls import UnaryCall
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.connection import Connection
@@ -126,6 +128,11 @@ CLIENT = peer.Peer("peer", "alice", b"digest", is_grpc=True)
 SETTINGS = frames.settings({})
 
 
+def _remember(calls, handler, call, head, request):
+    calls[call.id] = call
+    handler(call, head, request)
+
+
 class ServerPeer(Peer):
     """The client of a server connection. `started` completes the handshake."""
 
@@ -140,9 +147,14 @@ class ServerPeer(Peer):
         budgets: ClientBudgets | None = None,
     ) -> None:
         super().__init__()
+        self.calls: dict[int, UnaryCall] = {}
+        """The calls that have reached their handlers, by stream ID."""
         default: dict[str, UnaryHandler] = {"/t.S/Echo": echo}
         self.shared = ServerShared(
-            dict(unary if unary is not None else default),
+            {
+                path: partial(_remember, self.calls, handler)
+                for path, handler in (default if unary is None else unary).items()
+            },
             dict(streams or {}),
             limits or ServerLimits(),
             budgets or budgets_on(),

@@ -14,7 +14,6 @@ from kvorum.base.net.listeners import bind_tcp, bind_unix
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.routes import CancelReason, StreamOpen, UnaryHandler
 from kvorum.base.wire.server import Server
@@ -46,8 +45,8 @@ class Echo:
         pass
 
 
-def echo(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-    connection.reply(stream_id, message)
+def echo(call, head: Head, message: bytes) -> None:
+    call.reply(message)
 
 
 def accept(sock: socket.socket, protocol: ProtocolFactory, context: ssl.SSLContext | None) -> Acceptor:

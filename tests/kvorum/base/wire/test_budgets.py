@@ -27,7 +27,9 @@ class Server:
         self.handled = []
 
     def connect(self):
-        unary = dict.fromkeys((PUT, RANGE, LOCK, HEALTH_CHECK), lambda *call: self.handled.append(call[:2]))
+        unary = dict.fromkeys(
+            (PUT, RANGE, LOCK, HEALTH_CHECK), lambda *call: self.handled.append((call[0].connection, call[0].id))
+        )
         return ServerPeer(unary=unary, streams=dict.fromkeys((WATCH, KEEP_ALIVE), Echo), budgets=self.budgets).started()
 
     def announce(self, size_bytes, path=PUT):
@@ -63,8 +65,8 @@ def waiting(server):
 
 def responding(server):
     peer = executing(RANGE, 10)(server)
-    peer.core.begin_reply(1, 2 * MIB)
-    peer.core.reply_piece(1, memoryview(bytes(MIB)), False)
+    peer.calls[1].begin_reply(2 * MIB)
+    peer.calls[1].reply_piece(memoryview(bytes(MIB)), False)
     peer.drain()
     server.budgets.output.track(Output(peer))
     server.clock.advance(IDLE_SWEEP_S)
@@ -86,7 +88,7 @@ STATES = {
 
 def fail(peer):
     stream = peer.core.streams[1]
-    stream.end(Code.INTERNAL, "") if stream.route.is_endless else peer.core.fail(1, Code.INTERNAL, "")
+    stream.end(Code.INTERNAL, "") if stream.route.is_endless else stream.fail(Code.INTERNAL, "")
 
 
 ENDINGS = {
@@ -110,7 +112,7 @@ def test_every_budget_returns_to_zero(server, state, ending):
 
 @pytest.mark.parametrize("size_bytes", [10, 5000, 40_000])
 def test_response_frees_the_request(server, size_bytes):
-    executing(PUT, size_bytes)(server).core.reply(1, b"")
+    executing(PUT, size_bytes)(server).calls[1].reply(b"")
     assert not any(server.budgets.usage().values())
 
 

@@ -14,7 +14,6 @@ from kvorum.base.wire import client
 from kvorum.base.wire.client import Channel, RpcError
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import ClientLimits, ServerLimits
 from kvorum.base.wire.routes import CancelReason
@@ -23,26 +22,26 @@ from tests.virtual_time import LOOPS, run
 from tests.waiting import DEADLINE_S
 
 
-def echo_metadata(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+def echo_metadata(call, head: Head, message: bytes) -> None:
     text = repr(sorted((name, value) for name, value in head.metadata.items()))
-    connection.reply(stream_id, text.encode())
+    call.reply(text.encode())
 
 
-def failing(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-    connection.fail(stream_id, 9, message.decode())
+def failing(call, head: Head, message: bytes) -> None:
+    call.fail(9, message.decode())
 
 
 class KvorumServer:
     """kvorum's server, in a thread."""
 
     def __init__(self) -> None:
-        self.held_calls: list[tuple[ServerConnection, int]] = []
+        self.held_calls: list = []
         self.cancelled: list[CancelReason] = []
         unary = {"/t.S/Echo": echo, "/t.S/Headed": echo_metadata, "/t.S/Fail": failing, "/t.S/Silent": self.hold}
         self.serving = Serving(unary=unary, streams={"/t.S/Chat": self.chat})
 
-    def hold(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-        self.held_calls.append((connection, stream_id))
+    def hold(self, call, head: Head, message: bytes) -> None:
+        self.held_calls.append(call)
 
     def chat(self, stream: ServerStream, head: Head) -> Echo:
         reasons = self.cancelled
@@ -354,11 +353,12 @@ def test_goaway_moves_new_calls_to_a_new_connection() -> None:
         channel = Channel(f"127.0.0.1:{peer.serving.port}")
         old = asyncio.create_task(channel.unary("/t.S/Silent", b""))
         await asyncio.to_thread(peer.serving.wait, lambda: len(peer.held_calls) == 1)
-        connection, stream_id = peer.held_calls[0]
+        held = peer.held_calls[0]
+        connection = held.connection
         peer.serving.call(lambda: connection.drain(connection.now))
         await asyncio.to_thread(peer.serving.wait, lambda: connection.keepalive.final_stream_id is not None)
         assert await channel.unary("/t.S/Echo", b"new") == b"new"
-        assert peer.serving.call(lambda: connection.reply(stream_id, b"old")) is True
+        peer.serving.call(lambda: held.reply(b"old"))
         assert await old == b"old"
         await asyncio.to_thread(peer.serving.wait, lambda: peer.serving.server.connections_open == 1)
         assert peer.serving.server.connections_accepted == 2

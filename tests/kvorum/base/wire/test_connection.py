@@ -4,7 +4,6 @@ import pytest
 
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.frames import ErrorCode
 from kvorum.base.wire.limits import ServerLimits
@@ -13,7 +12,7 @@ from tests.kvorum.base.wire.peer import SETTINGS, Frame, ServerPeer, data, goawa
 from tests.kvorum.base.wire.serving import Echo, echo
 
 
-def hold(core: ServerConnection, stream_id: int, head: Head, text: bytes) -> None:
+def hold(call, head: Head, text: bytes) -> None:
     """A handler that leaves the call open."""
 
 
@@ -45,7 +44,7 @@ def test_max_concurrent_streams_is_advertised_and_enforced() -> None:
     assert b"\x00\x03\x00\x00\x00\x02" in settings
     assert peer.feed(peer.request(1), peer.request(3)) == []
     assert reset(peer.feed(peer.request(5)), 5) is ErrorCode.REFUSED_STREAM
-    assert peer.core.reply(1, b"")
+    peer.calls[1].reply(b"")
     peer.drain()
     assert peer.feed(peer.request(7)) == []
 
@@ -150,7 +149,7 @@ def test_stream_errors_reset_the_stream_but_keep_the_connection(
 ) -> None:
     assert peer.feed(peer.request(1, path="/t.S/Keep")) == []
     assert reset(peer.feed(octets), 1) is code
-    assert peer.core.reply(1, b"") is False
+    peer.calls[1].reply(b"")
     assert peer.echo(3) == b"hello"
 
 
@@ -432,8 +431,8 @@ def test_graceful_two_step_goaway_serves_all_in_flight_requests(peer: ServerPeer
     assert peer.feed(peer.request(5, path="/t.S/Keep")) == []
     assert not peer.core.drained
     assert not peer.core.is_idle_since_goaway
-    assert peer.core.reply(1, b"one")
-    assert peer.core.reply(3, b"three")
+    peer.calls[1].reply(b"one")
+    peer.calls[3].reply(b"three")
     assert len(peer.drain()) == 6
     assert peer.core.drained
 
@@ -475,6 +474,6 @@ def test_server_sends_goaway_before_stream_ids_run_out_and_serves_the_last_id(pe
     assert (first.kind, first.payload) == (frames.GOAWAY, b"\x7f\xff\xff\xff\0\0\0\0stream ids are running out")
     assert peer.echo(frames.MAX_STREAM_ID) == b"hello"
     peer.feed(frames.ping(ping.payload, ack=True))
-    assert peer.core.reply(frames.MAX_STREAM_ID - 2, b"done")
+    peer.calls[frames.MAX_STREAM_ID - 2].reply(b"done")
     assert len(peer.drain()) == 3
     assert peer.core.drained

@@ -21,7 +21,7 @@ def padded(kind, flags, stream_id, payload):
 def test_cached_heads_equal_decoded_ones_while_the_hpack_table_changes():
     def heads(is_cached):
         seen = []
-        peer = ServerPeer(unary={"/t.S/Echo": lambda _core, _id, head, _text: seen.append(head)}).started()
+        peer = ServerPeer(unary={"/t.S/Echo": lambda _call, head, _text: seen.append(head)}).started()
         for number in range(120):
             if not is_cached:
                 for cache in (peer.core._heads.by_block, peer.core._heads._by_key, peer.shared._heads):
@@ -41,7 +41,7 @@ def test_whole_request_and_packed_reply_equal_fragments_and_single_frames(path, 
     fast, split, general = peers = [ServerPeer(streams={"/t.S/Chat": Echo}).started() for _ in range(3)]
     for peer in peers:
         peer.echo(1)
-    general.core._fast_reply_limit = 1
+    general.core.fast_reply_limit = 1
     block, body = encode_stateless(request_fields(path)), message(bytes(size))
     expected = general.feed(padded(1, 4, 3, block), padded(0, 0, 3, body[:2]), padded(0, 1, 3, body[2:]))
     assert expected[1].payload == body
@@ -52,7 +52,7 @@ def test_whole_request_and_packed_reply_equal_fragments_and_single_frames(path, 
 
 
 def test_cached_trailers_equal_encoded_ones():
-    peer = ServerPeer(unary={"/t.S/Echo": lambda core, call, _head, text: core.fail(call, 5, text.decode())}).started()
+    peer = ServerPeer(unary={"/t.S/Echo": lambda call, _head, text: call.fail(5, text.decode())}).started()
     for number, text in enumerate(["a", "b", "a", "a" * 300]):
         assert peer.status(*peer.feed(peer.request(2 * number + 1, text.encode()))) == (5, text)
 

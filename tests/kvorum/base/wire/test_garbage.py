@@ -44,6 +44,7 @@ def test_server_calls_and_connections_leave_no_reference_cycles() -> None:
         peer.feed(peer.headers(1001, request_fields("/t.S/Chat")))
         peer.core.on_connection_lost("gone")
         peer.feed(b"more")
+        peer.calls.clear()
     assert garbage() == []
 
 

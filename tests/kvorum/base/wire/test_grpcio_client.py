@@ -10,7 +10,6 @@ import pytest
 
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.routes import CancelReason
 from tests.kvorum.base.wire.serving import Echo, Serving, echo
@@ -39,18 +38,18 @@ class Service:
 
     def __init__(self) -> None:
         self.heads: list[Head] = []
-        self.held_calls: list[tuple[ServerConnection, int]] = []
+        self.held_calls: list = []
         self.recorders: list[RecordingEcho] = []
 
-    def record_head(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+    def record_head(self, call, head: Head, message: bytes) -> None:
         self.heads.append(head)
-        connection.reply(stream_id, message)
+        call.reply(message)
 
-    def failing(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-        connection.fail(stream_id, 11, message.decode())
+    def failing(self, call, head: Head, message: bytes) -> None:
+        call.fail(11, message.decode())
 
-    def hold(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-        self.held_calls.append((connection, stream_id))
+    def hold(self, call, head: Head, message: bytes) -> None:
+        self.held_calls.append(call)
 
     def open_recorder(self, stream: ServerStream, head: Head) -> RecordingEcho:
         self.recorders.append(RecordingEcho(stream, head))
@@ -189,9 +188,10 @@ def test_grpcio_deadline_closes_the_call_and_late_response_is_dropped(
         unary(channel, "Silent")(b"", timeout=0.2)
     assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
     serving.wait(lambda: bool(service.held_calls) and serving.streams_open == 0)
-    connection, stream_id = service.held_calls[0]
-    assert serving.call(lambda: connection.reply(stream_id, b"late")) is False
-    assert serving.call(lambda: connection.fail(stream_id, 13, "late")) is False
+    held = service.held_calls[0]
+    serving.call(lambda: held.reply(b"late"))
+    serving.call(lambda: held.fail(13, "late"))
+    assert held.is_closed and held.route.ok == 0 and 13 not in held.route.failed
 
 
 def test_grpcio_unary_cancel_closes_the_call_and_counts_as_cancelled(
@@ -282,9 +282,9 @@ def test_graceful_shutdown_lets_open_calls_finish(channel: grpc.Channel, service
     call = unary(channel, "Silent").future(b"", timeout=DEADLINE_S)
     serving.wait(lambda: bool(service.held_calls))
     done = serving.shutdown(DEADLINE_S)
-    connection, stream_id = service.held_calls[0]
-    serving.wait(lambda: connection.keepalive.final_stream_id is not None)
-    assert serving.call(lambda: connection.reply(stream_id, b"kept")) is True
+    held = service.held_calls[0]
+    serving.wait(lambda: held.connection.keepalive.final_stream_id is not None)
+    serving.call(lambda: held.reply(b"kept"))
     assert call.result() == b"kept"
     done.result(DEADLINE_S)
     assert serving.server.connections_open == 0

@@ -6,7 +6,6 @@ import pytest
 
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.frames import ErrorCode
 from kvorum.base.wire.limits import ServerLimits
@@ -15,7 +14,7 @@ from tests.kvorum.base.wire.peer import Peer, ServerPeer, body, data, goaway, me
 from tests.kvorum.base.wire.serving import Echo
 
 
-def hold(core: ServerConnection, stream_id: int, head: Head, text: bytes) -> None:
+def hold(call, head: Head, text: bytes) -> None:
     """A handler that leaves the call open."""
 
 
@@ -201,8 +200,8 @@ def test_mass_cancel_of_streams_that_got_responses_keeps_the_connection() -> Non
 
 
 def test_mass_cancel_during_large_responses_keeps_the_connection() -> None:
-    def large(core: ServerConnection, stream_id: int, head: Head, text: bytes) -> None:
-        core.reply(stream_id, b"x" * 100_000)
+    def large(call, head: Head, text: bytes) -> None:
+        call.reply(b"x" * 100_000)
 
     peer = ServerPeer(unary={"/t.S/Keep": large}, limits=ServerLimits(resets_burst=100)).started()
     ids = range(1, 1_001, 2)
@@ -300,9 +299,9 @@ def test_buffered_partial_messages_per_connection_are_bounded() -> None:
 def test_one_byte_data_frames_are_reassembled_into_one_message() -> None:
     received: list[bytes] = []
 
-    def collect(core: ServerConnection, stream_id: int, head: Head, text: bytes) -> None:
+    def collect(call, head: Head, text: bytes) -> None:
         received.append(text)
-        core.reply(stream_id, b"")
+        call.reply(b"")
 
     peer = ServerPeer(unary={"/t.S/Echo": collect}).started()
     payload = message(bytes(range(256)) * 20)

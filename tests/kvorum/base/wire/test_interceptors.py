@@ -2,43 +2,28 @@
 
 from typing import Any
 
-from kvorum.base.wire.grpc.interceptors import ObservedHandler, ObservedSink, ObservedStream
-from kvorum.base.wire.routes import CancelReason, Sink
+import pytest
+
+from kvorum.base.wire.grpc.interceptors import ObservedHandler, ObservedStream
+from kvorum.base.wire.routes import CancelReason
 from kvorum.errors import Code
 from tests.fakes import Stream
+from tests.kvorum.base.wire.peer import ServerPeer
 
 
-class Connection(Sink):
-    """A fake connection whose client may have disconnected."""
-
-    context = "before"
-
-    def __init__(self, is_connected: bool) -> None:
-        self._is_connected = is_connected
-
-    def reply(self, token: int, message: bytes) -> bool:
-        return self._is_connected
-
-    def fail(self, token: int, code: int, text: str) -> bool:
-        return self._is_connected
-
-
-def test_interceptor_records_unary_call_as_cancelled_if_client_disconnected() -> None:
-    for is_connected, code in ((True, 0), (False, Code.CANCELLED)):
-        statuses: list[Any] = []
-        sink = ObservedSink(Connection(is_connected), lambda *status, statuses=statuses: statuses.append(status))
-        assert sink.reply(1, b"") is is_connected
-        assert statuses[0][0] == code
-    assert sink.fail(1, Code.INTERNAL, "x") is False
-    assert statuses[1][0] == Code.CANCELLED
-
-
-def test_interceptor_forwards_the_connection_context_to_handlers() -> None:
-    connection = Connection(True)
-    sink = ObservedSink(connection, lambda _code, _text: None)
-    assert sink.context == "before"
-    sink.context = "after"
-    assert connection.context == "after"
+@pytest.mark.parametrize("is_closed", [False, True])
+@pytest.mark.parametrize("outcome", [(0, "", b"response"), (Code.INTERNAL, "x", b"")])
+def test_hooks_get_the_outcome_and_the_clients_status_once(outcome, is_closed) -> None:
+    peer, outcomes, statuses = ServerPeer(unary={"/t.S/Echo": lambda *_: None}).started(), [], []
+    peer.feed(peer.request(1))
+    hooks = peer.calls[1].observe()
+    hooks.on_outcome.append(lambda *seen: outcomes.append(seen))
+    hooks.on_end.append(lambda code, _text: statuses.append(code))
+    if is_closed:
+        peer.core.on_connection_lost("closed")
+    for _ in range(2):
+        peer.calls[1].respond(*outcome)
+    assert (outcomes, statuses) == ([outcome], [Code.CANCELLED if is_closed else outcome[0]])
 
 
 def test_interceptor_records_the_end_of_a_stream_only_once() -> None:

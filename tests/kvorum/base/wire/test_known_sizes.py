@@ -47,7 +47,7 @@ class Server:
         calls = self.calls = make_calls(
             send=send, call_soon=lambda f: later(0, f), call_later=later, output=self.output
         )
-        return lambda sink, token, _, body: calls.reads.read(sink, token, Op.RANGE, body, DEFERRABLE, b"user", address)
+        return lambda call, _, body: calls.reads.read(call, Op.RANGE, body, DEFERRABLE, b"user", address)
 
     def _proxy(self):
         callers = Mock(resolve_or_wait=lambda *_: Caller("", False, (), None, None))

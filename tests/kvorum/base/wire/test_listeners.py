@@ -23,8 +23,7 @@ from kvorum.base.wire.client import Channel, RpcError
 from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.grpc.calls import ignore
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.interceptors import ObservedSink, ObservedStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.grpc.interceptors import ObservedStream
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.tls import client_context, server_context
@@ -65,8 +64,8 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Files:
     )
 
 
-def echo_common_name(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-    connection.reply(stream_id, (connection.peer.auth_name or "nobody").encode())
+def echo_common_name(call, head: Head, message: bytes) -> None:
+    call.reply((call.peer.auth_name or "nobody").encode())
 
 
 UNARY = {"/t.S/Echo": echo, "/t.S/Who": echo_common_name}
@@ -109,9 +108,9 @@ def test_mtls_client_is_served_and_handler_sees_its_common_name(files: Files, lo
 def test_A55_json_call_shows_its_certificate_but_has_no_name_for_authentication(files: Files, version: str) -> None:
     peers = []
 
-    def handle(sink, token, _head, _message):
-        peers.append(ObservedSink(sink, ignore).peer)
-        sink.reply(token, b"")
+    def handle(call, _head, _message):
+        peers.append(call.peer)
+        call.reply(b"")
 
     def open_stream(stream, _head):
         peers.append(ObservedStream(stream, ignore).peer)
@@ -253,10 +252,10 @@ def test_server_stops_reading_from_a_peer_that_does_not_read_responses() -> None
     limits = ServerLimits(queued_bytes=4 * 1024 * 1024)
     served = 0
 
-    def large(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+    def large(call, head: Head, message: bytes) -> None:
         nonlocal served
         served += 1
-        connection.reply(stream_id, b"x" * 500_000)
+        call.reply(b"x" * 500_000)
 
     requests = ServerPeer()
     with Serving(unary={"/t.S/Large": large, "/t.S/Echo": echo}, limits=limits) as serving:
@@ -290,11 +289,11 @@ needs_etcd = pytest.mark.skipif(not (BINARIES / "etcdctl").exists(), reason="etc
 @needs_etcd
 @pytest.mark.parametrize("tls", [False, True])
 def test_etcdctl_works_against_the_wire_server(files: Files, tls: bool) -> None:
-    def get(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+    def get(call, head: Head, message: bytes) -> None:
         request = rpc_pb2.RangeRequest.FromString(message)
         reply = rpc_pb2.RangeResponse(count=1)
         reply.kvs.add(key=request.key, value=b"v" * 300_000)
-        connection.reply(stream_id, reply.SerializeToString())
+        call.reply(reply.SerializeToString())
 
     class Watch(Echo):
         def on_message(self, message: bytes) -> None:
@@ -309,8 +308,8 @@ def test_etcdctl_works_against_the_wire_server(files: Files, tls: bool) -> None:
             event.kv.mod_revision = 2
             self.stream.send(response.SerializeToString())
 
-    def lease(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-        connection.fail(stream_id, 9, "etcdserver: lease already exists")
+    def lease(call, head: Head, message: bytes) -> None:
+        call.fail(9, "etcdserver: lease already exists")
 
     unary = {"/etcdserverpb.KV/Range": get, "/etcdserverpb.Lease/LeaseGrant": lease}
     context = server_context(files.server, files.server_key) if tls else None

@@ -36,7 +36,7 @@ class Page:
 @contextlib.asynccontextmanager
 async def serving(files=None):
     """Yields the server, its address, and a function that opens a connection and returns its request function."""
-    unary = {"/s/m": lambda connection, stream_id, _head, message: connection.reply(stream_id, message)}
+    unary = {"/s/m": lambda call, _head, message: call.reply(message)}
     server, log = Server(unary=unary, streams={}, http1=Page(), http2=Page()), Logger((), Level.FATAL, LogFormat.JSON)
     sock, writers = socket.create_server(("127.0.0.1", 0)), []
     if files is None:

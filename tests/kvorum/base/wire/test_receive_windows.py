@@ -32,14 +32,14 @@ class Member:
         client.round_trip()
         return client
 
-    def hold(self, connection, stream_id, _head, request):
-        self.held.append((connection, stream_id, len(request)))
+    def hold(self, call, _head, request):
+        self.held.append((call, len(request)))
         self.peak_bytes = max(self.peak_bytes, sum(size for *_, size in self.held))
 
     def respond(self):
         held, self.held = self.held, []
-        for connection, stream_id, _ in held:
-            connection.reply(stream_id, b"")
+        for call, _ in held:
+            call.reply(b"")
         self.clock.advance(0)
 
 
@@ -132,7 +132,7 @@ def test_small_request_does_not_wait_behind_a_throttled_burst():
     small = client.start(10_000)
     client.round_trip()
     client.round_trip()
-    assert member.held[-1][1:] == (small, 10_000)
+    assert (member.held[-1][0].id, member.held[-1][1]) == (small, 10_000)
 
 
 def test_cancelled_throttled_writes_release_their_memory_and_queue_position():

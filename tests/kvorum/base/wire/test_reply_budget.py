@@ -23,7 +23,7 @@ from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import MIB, ServerLimits
 from kvorum.errors import RESPONSE_NOT_READ
 from kvorum.pb.rpc_pb2 import RangeRequest
-from tests.fakes import Clock, Sink, budgets_on
+from tests.fakes import Clock, Responses, budgets_on
 from tests.kvorum.base.wire.peer import Output, ServerPeer, request_fields, reset
 from tests.kvorum.base.wire.serving import Echo
 
@@ -35,9 +35,9 @@ def unread_reply(limits: ServerLimits | None = None, piece_bytes: int = REPLY_BY
     """A client that has not read the large response on stream 1."""
     peer = ServerPeer(unary={"/t.S/Echo": lambda *_: None}, streams={"/t.S/Stream": Echo}, limits=limits).started()
     peer.feed(peer.request(1))
-    peer.core.begin_reply(1, REPLY_BYTES)
+    peer.calls[1].begin_reply(REPLY_BYTES)
     for end in range(piece_bytes, REPLY_BYTES + 1, piece_bytes):
-        peer.core.reply_piece(1, memoryview(bytes(piece_bytes)), end == REPLY_BYTES)
+        peer.calls[1].reply_piece(memoryview(bytes(piece_bytes)), end == REPLY_BYTES)
     peer.drain()
     return peer
 
@@ -46,23 +46,30 @@ def read(peer: ServerPeer, size_bytes: int) -> None:
     peer.feed(frames.window_update(0, size_bytes), frames.window_update(1, size_bytes))
 
 
+def on(connection=None):
+    """A new call on this connection, or else a JSON call."""
+    call = Responses()()
+    call.connection = connection
+    return call
+
+
 class BudgetHarness:
     def __init__(self) -> None:
         self.clock = Clock()
         self.budget = ReplyBudget(self.clock.call_later, budgets_on(self.clock).output)
         self.started: list[Hashable] = []
 
-    def request(self, client: Hashable, sink: object = None, dropped_bytes: float = inf) -> bool:
+    def request(self, client: Hashable, connection: object = None, dropped_bytes: float = inf) -> bool:
         def start() -> bool:
             self.started.append(client)
             return True
 
-        sink = sink or (Sink() if isinstance(client, str) else client)
-        return self.budget.add_waiter(client, sink, start, dropped_bytes)
+        connection = connection or (None if isinstance(client, str) else client)
+        return self.budget.add_waiter(client, on(connection), start, dropped_bytes)
 
     def unread(self, tenant: str | None = None) -> ServerPeer:
         peer = unread_reply()
-        self.budget.track_reply(tenant or peer.core, peer.core, 1, REPLY_BYTES)
+        self.budget.track_reply(tenant or peer.core, peer.core.streams[1], REPLY_BYTES)
         self.measure(peer)
         return peer
 
@@ -90,9 +97,9 @@ def test_waiting_large_reads_are_started_round_robin_across_clients(harness: Bud
 
 
 def test_cancelled_large_read_does_not_occupy_a_slot(harness: BudgetHarness) -> None:
-    harness.budget.add_waiter("a", Sink(), lambda: False)
-    assert harness.budget.acquire("a", Sink())
-    assert not harness.budget.acquire("a", Sink())
+    harness.budget.add_waiter("a", on(), lambda: False)
+    assert harness.budget.acquire("a", on())
+    assert not harness.budget.acquire("a", on())
 
 
 def test_waiting_large_reads_per_client_are_bounded(harness: BudgetHarness) -> None:
@@ -160,7 +167,7 @@ def test_stalled_connection_does_not_starve_other_reads_of_its_tenant(harness: B
 def test_one_response_above_the_queue_limit_does_not_block_other_calls() -> None:
     peer = unread_reply(ServerLimits(queued_bytes=MIB))
     assert peer.feed(peer.request(3)) == []
-    peer.core.reply(3, bytes(2 * MIB))
+    peer.calls[3].reply(bytes(2 * MIB))
     peer.drain()
     assert reset(peer.feed(peer.request(5)), 5) == frames.ErrorCode.REFUSED_STREAM
 
@@ -180,8 +187,8 @@ def test_slow_readers_do_not_block_reads_on_a_connection_without_unsent_data(
 ) -> None:
     slow, *_ = [harness.unread(tenant)] if tenant else [harness.unread(), harness.unread()]
     idle = ServerPeer().core
-    assert harness.budget.has_capacity(tenant or idle, idle, MEDIUM_REPLY_BYTES)
-    assert not harness.budget.has_capacity(tenant or slow.core, slow.core, MEDIUM_REPLY_BYTES)
+    assert harness.budget.has_capacity(tenant or idle, on(idle), MEDIUM_REPLY_BYTES)
+    assert not harness.budget.has_capacity(tenant or slow.core, on(slow.core), MEDIUM_REPLY_BYTES)
     harness.request(tenant or slow.core, slow.core)
     harness.request(tenant or idle, idle)
     read(slow, MIB // 4)
@@ -192,7 +199,7 @@ def test_slow_readers_do_not_block_reads_on_a_connection_without_unsent_data(
 
 def test_waiting_medium_read_starts_at_the_level_that_admits_new_ones(harness: BudgetHarness) -> None:
     harness.budget.output.charge(int(shares.responses * Level.LARGE.value) + MIB)
-    assert harness.budget.has_capacity("new", Sink(), MEDIUM_REPLY_BYTES)
+    assert harness.budget.has_capacity("new", on(), MEDIUM_REPLY_BYTES)
     harness.request("large", dropped_bytes=MEDIUM_REPLY_BYTES + 1)
     harness.request("medium", dropped_bytes=MEDIUM_REPLY_BYTES)
     assert harness.started == ["medium"]
@@ -212,23 +219,23 @@ def test_new_medium_reads_of_a_proxy_pass_its_waiting_ones_only_with_ample_capac
     proxy, other_proxy = (ServerPeer().started({frames.IS_RELAY: 1}).core for _ in range(2))
     for _ in range(2):
         harness.request("shop", proxy, MIB)
-    assert harness.budget.has_capacity("shop", proxy, MIB)
+    assert harness.budget.has_capacity("shop", on(proxy), MIB)
     harness.budget.output.charge(int(shares.responses * Level.LARGE.value) + MIB)
-    assert not harness.budget.has_capacity("shop", proxy, MIB)
-    assert harness.budget.has_capacity("blog", proxy, MIB)
-    assert harness.budget.has_capacity("shop", other_proxy, MIB)
+    assert not harness.budget.has_capacity("shop", on(proxy), MIB)
+    assert harness.budget.has_capacity("blog", on(proxy), MIB)
+    assert harness.budget.has_capacity("shop", on(other_proxy), MIB)
     harness.budget.release("shop")
-    assert harness.budget.has_capacity("shop", proxy, MIB)
+    assert harness.budget.has_capacity("shop", on(proxy), MIB)
 
 
 def test_client_that_keeps_up_gets_further_medium_replies_before_one_that_does_not(harness: BudgetHarness) -> None:
     quick, slow = unread_reply(piece_bytes=MIB), harness.unread()
     read(quick, REPLY_BYTES - MIB)
-    harness.budget.track_reply(quick.core, quick.core, 1, MIB)
+    harness.budget.track_reply(quick.core, quick.core.streams[1], MIB)
     for level, expected in ((Level.HEAVY, True), (Level.LARGE, False)):
         harness.budget.output.used_bytes = int(shares.responses * level.value) + 1
-        assert harness.budget.has_capacity(quick.core, quick.core, MIB) == expected
-        assert not harness.budget.has_capacity(slow.core, slow.core, MIB)
+        assert harness.budget.has_capacity(quick.core, on(quick.core), MIB) == expected
+        assert not harness.budget.has_capacity(slow.core, on(slow.core), MIB)
 
 
 class Lister:
@@ -249,7 +256,7 @@ class Lister:
             self.started.append((stream_id, has_slot))
             return True
 
-        assert self.harness.budget.defer(self.client, self.peer.core, stream_id, size_bytes, start)
+        assert self.harness.budget.defer(self.client, self.peer.calls[stream_id], size_bytes, start)
 
     def wait(self, count: int) -> "Lister":
         for _ in range(count):
@@ -258,8 +265,8 @@ class Lister:
         return self
 
     def reply(self, stream_id: int) -> None:
-        self.peer.core.reply(stream_id, bytes(MIB))
-        self.harness.budget.track_reply(self.client, self.peer.core, stream_id, MIB)
+        self.peer.calls[stream_id].reply(bytes(MIB))
+        self.harness.budget.track_reply(self.client, self.peer.core.streams[stream_id], MIB)
         self.peer.drain()
         self.harness.budget.output.track(Output(self.peer))
 
@@ -277,13 +284,13 @@ def test_medium_reads_start_together_and_every_outcome_frees_their_reservations(
     assert lister.started == [(stream_id, False) for stream_id in range(1, 2 * CLIENT_BYTES // MIB, 2)]
     for stream_id, _ in lister.started:  # it grows meanwhile
         if outcome == "read":
-            assert harness.budget.may_send("shop", lister.peer.core, stream_id, MIB)
+            assert harness.budget.may_send("shop", lister.peer.core.streams[stream_id], MIB)
             lister.reply(stream_id)
             lister.read(stream_id)
         elif outcome == "small":
-            lister.peer.core.reply(stream_id, b"")
+            lister.peer.calls[stream_id].reply(b"")
         elif outcome == "error":
-            lister.peer.core.fail(stream_id, 2, "failed")
+            lister.peer.calls[stream_id].fail(2, "failed")
         elif outcome == "reset":
             lister.peer.feed(frames.rst_stream(stream_id, frames.ErrorCode.CANCEL))
         else:
@@ -297,7 +304,7 @@ def test_medium_reads_start_together_and_every_outcome_frees_their_reservations(
 def test_reads_that_are_stuck_with_reservations_delay_other_clients_only_briefly(harness: BudgetHarness) -> None:
     stuck = [Lister(harness, f"stuck {number}").wait(100) for number in range(10)]
     assert sum(len(lister.started) for lister in stuck) * MIB <= shares.responses / 2
-    assert harness.budget.has_capacity("other", ServerPeer().core, MEDIUM_REPLY_BYTES)
+    assert harness.budget.has_capacity("other", on(ServerPeer().core), MEDIUM_REPLY_BYTES)
     other = Lister(harness, "other").wait(1)
     harness.clock.advance(2 * RESERVATION_S)
     assert other.started
@@ -307,7 +314,9 @@ def test_long_queue_of_reads_that_wait_again_when_they_start_is_served_without_r
     lister = Lister(harness, "shop")
     harness.budget.output.charge(shares.responses)
     for stream_id in [lister.open() for _ in range(500)]:
-        harness.budget.defer("shop", lister.peer.core, stream_id, MIB, lambda _, n=stream_id: lister.defer(n, inf))
+        harness.budget.defer(
+            "shop", lister.peer.core.streams[stream_id], MIB, lambda _, n=stream_id: lister.defer(n, inf)
+        )
     for _ in range(500):
         harness.clock.advance(2 * POLL_S)
         harness.budget.release("shop")
@@ -317,8 +326,8 @@ def test_long_queue_of_reads_that_wait_again_when_they_start_is_served_without_r
 def test_read_that_outgrows_its_reservation_gives_it_up_and_gets_a_slot(harness: BudgetHarness) -> None:
     lister = Lister(harness, "shop").wait(1)
     harness.budget.output.charge(shares.responses)
-    assert harness.budget.may_send("shop", lister.peer.core, 1, MIB + 1)
-    assert not harness.budget.may_send("shop", lister.peer.core, 1, 2 * MIB)
+    assert harness.budget.may_send("shop", lister.peer.core.streams[1], MIB + 1)
+    assert not harness.budget.may_send("shop", lister.peer.core.streams[1], 2 * MIB)
     lister.defer(1, 2 * MIB)
     harness.clock.advance(2 * POLL_S)
     assert lister.started == [(1, False), (1, True)] and not harness.budget._reserved_bytes
@@ -329,7 +338,7 @@ def test_medium_reads_that_keep_a_proxy_busy_do_not_starve_its_large_read(harnes
     lister, unread = Lister(harness, "shop"), []
 
     def list_once() -> None:
-        if harness.budget.may_send("shop", lister.peer.core, stream_id := lister.open(), MIB):
+        if harness.budget.may_send("shop", lister.peer.core.streams[(stream_id := lister.open())], MIB):
             lister.started.append((stream_id, False))
         else:
             lister.defer(stream_id)
@@ -371,7 +380,7 @@ def test_idle_open_streams_hold_memory_budget_until_they_end_and_are_not_reset(h
     peer = ServerPeer(streams={"/t.S/Stream": Echo}).started()
     for stream_id in range(1, 2 * CLIENT_BYTES // STREAM_BYTES, 2):
         peer.feed(peer.headers(stream_id, request_fields("/t.S/Stream")))
-        harness.budget.track_reply("tenant", peer.core, stream_id, 0, STREAM_BYTES)
+        harness.budget.track_reply("tenant", peer.core.streams[stream_id], 0, STREAM_BYTES)
     harness.request("tenant", peer.core)
     harness.clock.advance(2 * STALL_S)
     assert not harness.started
@@ -384,8 +393,8 @@ def unread_shared(harness: BudgetHarness, body: bytes) -> ServerPeer:
     """A client that has not read the shared body on stream 1."""
     peer = ServerPeer(unary={"/t.S/Echo": lambda *_: None}).started()
     peer.feed(peer.request(1))
-    assert harness.budget.can_share(peer.core, peer.core, 1, body)
-    harness.budget.send_shared(peer.core, peer.core, 1, b"head", body)
+    assert harness.budget.can_share(peer.core, peer.core.streams[1], body)
+    harness.budget.send_shared(peer.core, peer.core.streams[1], b"head", body)
     peer.drain()
     harness.measure(peer)
     return peer
@@ -396,12 +405,12 @@ def test_shared_reply_is_the_prefix_followed_by_the_body(size_bytes: int) -> Non
     body = bytes(range(100)) * (size_bytes // 100)
     peer = ServerPeer(unary={"/t.S/Echo": lambda *_: None}).started()
     peer.feed(peer.request(1))
-    reply_shared(peer.core, 1, b"head", body)
+    reply_shared(peer.core.streams[1], b"head", body)
     received = b"".join(frame.payload for frame in peer.drain() if frame.kind == frames.DATA)
     assert received == codec.frame(b"head" + body)
     assert not peer.core.streams
-    sink = Sink()
-    reply_shared(sink, 7, b"head", body)
+    sink = Responses()
+    reply_shared(sink(7), b"head", body)
     assert sink.responses == [(7, b"head" + body)]
 
 
@@ -417,10 +426,10 @@ def test_shared_body_counts_until_its_last_reader_has_finished(harness: BudgetHa
     bodies = [bytes(REPLY_BYTES) for _ in range(3)]
     readers = [[unread_shared(harness, body) for _ in range(3)] for body in bodies]
     for peer in readers[0]:
-        assert not harness.budget.can_share("other", Sink(), 1, bytes(CLIENT_BYTES))
+        assert not harness.budget.can_share("other", on(), bytes(CLIENT_BYTES))
         peer.core.on_connection_lost("closed")
         harness.clock.advance(IDLE_SWEEP_S)
-    assert harness.budget.can_share("other", Sink(), 1, bytes(CLIENT_BYTES))
+    assert harness.budget.can_share("other", on(), bytes(CLIENT_BYTES))
 
 
 def test_gzip_and_json_calls_need_capacity_for_their_copy_of_a_shared_body(harness: BudgetHarness) -> None:
@@ -429,6 +438,6 @@ def test_gzip_and_json_calls_need_capacity_for_their_copy_of_a_shared_body(harne
     harness.fill()
     peer = ServerPeer(unary={"/t.S/Echo": lambda *_: None}).started()
     peer.feed(peer.request(1), peer.headers(3, request_fields(extra=[(b"grpc-encoding", b"gzip")])))
-    assert harness.budget.can_share(peer.core, peer.core, 1, body)
-    assert not harness.budget.can_share(peer.core, peer.core, 3, body)
-    assert not harness.budget.can_share("json", Sink(), 1, body)
+    assert harness.budget.can_share(peer.core, peer.core.streams[1], body)
+    assert not harness.budget.can_share(peer.core, peer.core.streams[3], body)
+    assert not harness.budget.can_share("json", on(), body)

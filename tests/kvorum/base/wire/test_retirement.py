@@ -50,7 +50,7 @@ def test_watch_of_a_retired_connection_is_closed_after_its_unary_calls() -> None
     peer = watching()
     peer.feed(peer.request(3))
     assert retire(peer) == tick(peer) == []
-    assert peer.core.reply(3, b"done")
+    peer.calls[3].reply(b"done")
     assert [frame.stream_id for frame in tick(peer) if frame.flags & frames.END_STREAM] == [3, 1]
     assert peer.core.drained
 
@@ -65,7 +65,7 @@ def test_snapshot_outlives_the_grace_period_of_a_retired_connection() -> None:
 
 def test_slow_client_of_a_retired_connection_gets_all_of_its_last_response() -> None:
     reply = bytes(900_000) + b"end"
-    unary = {"/t.S/Echo": lambda connection, stream_id, *_: connection.reply(stream_id, reply)}
+    unary = {"/t.S/Echo": lambda call, *_: call.reply(reply)}
     with Serving(unary=unary) as serving, socket.create_connection(("127.0.0.1", serving.port), DEADLINE_S) as sock:
         sock.sendall(frames.PREFACE + frames.frame(frames.SETTINGS, 0, 0, b"\0\4" + (1 << 30).to_bytes(4)))
         serving.wait(lambda: bool(serving.server._grpc_protocols()))

@@ -21,7 +21,7 @@ def run(phases, *, timeout=b"1S", path=PUT, settings=None):
     """A phase is its seconds, and the calls that arrive and that can complete per second. Returns, for each phase, how
     many calls completed within their deadline, and how many were rejected."""
     queue, results = deque(), []
-    peer = ServerPeer(unary={path: lambda _, stream_id, *__: queue.append((stream_id, peer.now))}).started(settings)
+    peer = ServerPeer(unary={path: lambda call, *_: queue.append((call.id, peer.now))}).started(settings)
     peer.feed(frames.window_update(0, 1 << 30))
     block, stream_id = hpack.encode_stateless(request_fields(path, [(b"grpc-timeout", timeout)])), 1
     route = peer.shared.routes[path]
@@ -33,7 +33,7 @@ def run(phases, *, timeout=b"1S", path=PUT, settings=None):
             peer.feed(*(frames.frame(frames.HEADERS, 4, n, block) + data(n, message(b""), end=True) for n in ids))
             for _ in range(min(len(queue), round(capacity * STEP_S))):
                 completed, arrived_at = queue.popleft()
-                peer.core.reply(completed, b"")
+                peer.calls[completed].reply(b"")
                 in_time += peer.now - arrived_at <= int(timeout[:-1])
         results.append((in_time, sum(route.failed.values()) - rejected))
     return results
@@ -68,7 +68,7 @@ class Caller:
 
     def __init__(self):
         self.admitted, self.stream_id = deque(), -1
-        self.peer = ServerPeer(unary={PUT: lambda _, stream_id, *__: self.admitted.append(stream_id)}).started()
+        self.peer = ServerPeer(unary={PUT: lambda call, *_: self.admitted.append(call.id)}).started()
         self.peer.feed(frames.window_update(0, 1 << 30))
         self.block = hpack.encode_stateless(request_fields(PUT, [(b"grpc-timeout", b"1S")]))
 
@@ -90,7 +90,7 @@ def test_client_with_a_fixed_number_of_calls_in_flight_is_not_rejected(in_flight
         caller.peer.now += per_step / 50  # a call waits for about 0.35 s
         caller.peer.feed(*(caller.put() for _ in range(in_flight - len(caller.admitted))))
         for _ in range(per_step):
-            caller.peer.core.reply(caller.admitted.popleft(), b"")
+            caller.peer.calls[caller.admitted.popleft()].reply(b"")
     assert caller.rejected == 0
 
 
@@ -102,7 +102,7 @@ def test_burst_is_not_rejected_by_a_distant_server_that_has_the_capacity():
         caller.peer.feed(*(caller.put() for _ in range(count)))
         arrivals.append(count)
         for _ in range(min(len(caller.admitted), arrivals.popleft()) if step >= 20 else 0):
-            caller.peer.core.reply(caller.admitted.popleft(), b"")
+            caller.peer.calls[caller.admitted.popleft()].reply(b"")
     assert caller.rejected == 0
 
 
@@ -114,7 +114,7 @@ def test_connection_with_a_small_part_of_the_capacity_completes_most_of_it_in_ti
         for _ in range(3):
             caller.peer.feed(caller.put())
             arrived_at[caller.stream_id] = caller.peer.now
-        caller.peer.core.reply(stream_id := caller.admitted.popleft(), b"")
+        caller.peer.calls[stream_id := caller.admitted.popleft()].reply(b"")
         in_time += step >= 50 and caller.peer.now - arrived_at[stream_id] <= 1
     assert in_time > 0.75 * 200
 
@@ -132,7 +132,7 @@ def test_shedding_ends_after_a_slowdown_however_bursty_or_distant_the_client_is(
             due += [step + (150 if step < 300 else latency_steps)] * (len(caller.admitted) - before)
         while due and due[0] <= step:
             due.popleft()
-            caller.peer.core.reply(caller.admitted.popleft(), b"")
+            caller.peer.calls[caller.admitted.popleft()].reply(b"")
     assert caller.rejected == rejected > 0
 
 
@@ -152,7 +152,7 @@ def run_at_a_busy_server(rate, *, backlog=0):
         work_s = 0.001 * len(caller.admitted) + 0.00005 * (caller.rejected - rejected)
         peer.now += max(work_s, 0.001)
         while caller.admitted:
-            peer.core.reply(stream_id := caller.admitted.popleft(), b"")
+            peer.calls[stream_id := caller.admitted.popleft()].reply(b"")
             in_time += peer.now - written_at[stream_id] <= 1
     return in_time, caller.rejected
 

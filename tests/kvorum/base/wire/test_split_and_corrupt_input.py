@@ -10,7 +10,6 @@ from kvorum.base.wire.grpc.calls import ClientStream, UnaryClientCall
 from kvorum.base.wire.grpc.codec import Metadata, frame, frame_gzip
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.hpack import encode_stateless
 from kvorum.base.wire.limits import ServerLimits
@@ -28,9 +27,9 @@ class Log:
     def __init__(self) -> None:
         self.lines: list[Any] = []
 
-    def unary(self, core: ServerConnection, stream_id: int, head: Head, text: bytes) -> None:
-        self.lines.append((stream_id, head.path, dict(head.metadata), head.timeout_s, text))
-        core.reply(stream_id, text[::-1])
+    def unary(self, call, head: Head, text: bytes) -> None:
+        self.lines.append((call.id, head.path, dict(head.metadata), head.timeout_s, text))
+        call.reply(text[::-1])
 
     def stream(self, stream: ServerStream, head: Head) -> Echo:
         lines = self.lines
@@ -268,9 +267,9 @@ def check_byte_counters(peer: Peer) -> None:
 def test_grpc_message_split_across_data_frames_at_any_byte_is_reassembled(gzip: bool) -> None:
     received: list[bytes] = []
 
-    def collect(core: ServerConnection, stream_id: int, head: Head, text: bytes) -> None:
+    def collect(call, head: Head, text: bytes) -> None:
         received.append(text)
-        core.reply(stream_id, b"")
+        call.reply(b"")
 
     text = b"some message, " * 5
     payload = frame_gzip(text) if gzip else frame(text)

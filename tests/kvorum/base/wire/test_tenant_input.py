@@ -23,7 +23,7 @@ class Peer:
         self.is_paused, self.replies = False, []
         self.protocol = GrpcProtocol(server, self, 0.0)
         self.protocol._time = lambda: 0.0
-        self.protocol.connection.context = tenant
+        self.protocol.connection.peer.caller = tenant
         options = {"authority": "a", "scheme": "http", "user_agent": "t"}
         self.client = ClientConnection(
             ClientLimits(), lambda _: None, 0.0, **options, on_ready=lambda: None, on_unprocessed=lambda _: False
@@ -57,11 +57,11 @@ def serve(check, respond=lambda message: message):
     """Each request takes a tenth of a slice."""
     state = SimpleNamespace(time=0.0, soon=[], handled=[], violations=[])
 
-    def handle(connection, stream_id, _head, message):
+    def handle(call, _head, message):
         state.time += SLICE_S / 10
         state.handled.append(message)
         if (reply := respond(message)) is not None:
-            connection.reply(stream_id, reply)
+            call.reply(reply)
 
     def open_stream(_stream, _head):
         return SimpleNamespace(on_message=state.handled.append, on_half_close=lambda: state.handled.append("end"))
@@ -73,7 +73,7 @@ def serve(check, respond=lambda message: message):
             on_violation=lambda _, text: state.violations.append(text),
         )
         server.tenant_input = TenantInput(
-            TimeSlices(state.soon.append, lambda: state.time), lambda connection: connection.context, lambda _: 2
+            TimeSlices(state.soon.append, lambda: state.time), lambda connection: connection.peer.caller, lambda _: 2
         )
         check(server, state)
 

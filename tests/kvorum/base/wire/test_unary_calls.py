@@ -5,12 +5,11 @@ from hpack import NeverIndexedHeaderTuple
 
 from kvorum.base.wire.deadlines import SLOTS_PER_S
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.http2 import frames
 from tests.kvorum.base.wire.peer import ServerPeer, data, message, request_fields
 
 
-def hold(core: ServerConnection, stream_id: int, head: Head, text: bytes) -> None:
+def hold(call, head: Head, text: bytes) -> None:
     """A handler that leaves the call open."""
 
 
@@ -18,20 +17,22 @@ def test_deferred_responses_request_one_flush_and_each_call_responds_once() -> N
     peer = ServerPeer(unary={"/t.S/Keep": hold}).started()
     peer.feed(peer.request(1, path="/t.S/Keep"), peer.request(3, path="/t.S/Keep"))
     assert peer.wake_count == 0
-    assert peer.core.reply(1, b"a")
-    assert peer.core.fail(3, 14, "no leader")
+    peer.calls[1].reply(b"a")
+    peer.calls[3].fail(14, "no leader")
     assert peer.wake_count == 1
     assert [frame.kind for frame in peer.drain()] == [frames.HEADERS, frames.DATA, frames.HEADERS, frames.HEADERS]
-    assert not peer.core.reply(1, b"again")
-    assert not peer.core.fail(3, 14, "again")
-    assert not peer.core.reply(99, b"never")
+    peer.calls[1].reply(b"again")
+    peer.calls[3].fail(14, "again")
+    assert peer.drain() == []
 
 
 def test_call_with_response_blocked_by_flow_control_cannot_respond_again() -> None:
     peer = ServerPeer().started({frames.INITIAL_WINDOW_SIZE: 0})
     peer.feed(peer.request(1, b"x"))
-    assert not peer.core.reply(1, b"second")
-    assert not peer.core.fail(1, 13, "second")
+    peer.calls[1].reply(b"second")
+    peer.calls[1].fail(13, "second")
+    response, trailers = peer.feed(frames.window_update(1, 100))
+    assert (response.payload, peer.status(trailers)) == (message(b"x"), (0, ""))
 
 
 def test_unary_deadline_sends_deadline_exceeded_and_drops_the_late_response() -> None:
@@ -39,13 +40,14 @@ def test_unary_deadline_sends_deadline_exceeded_and_drops_the_late_response() ->
     fields = request_fields("/t.S/Keep", [(b"grpc-timeout", b"100m")])
     peer.feed(peer.headers(1, fields), data(1, message(b""), end=True))
     peer.feed(peer.headers(3, fields), data(3, message(b""), end=True))
-    assert peer.core.reply(3, b"in time")
+    peer.calls[3].reply(b"in time")
     peer.drain()
     assert peer.shared.deadlines.expire(peer.now + 0.1) == []
     ((call, core),) = peer.shared.deadlines.expire(peer.now + 0.12)
     core.expire(call)
     assert peer.status(peer.drain()[0]) == (4, "context deadline exceeded")
-    assert not peer.core.reply(1, b"late")
+    peer.calls[1].reply(b"late")
+    assert peer.drain() == []
     assert peer.shared.deadlines.next_at() is None
     assert peer.shared.routes["/t.S/Keep"].failed == {4: 1}
 
@@ -73,8 +75,8 @@ def test_requests_with_identical_cached_headers_get_their_own_deadlines() -> Non
 def test_unary_handler_is_notified_of_reset_disconnect_or_deadline(end: str) -> None:
     recorded: list[int] = []
 
-    def wait(connection: ServerConnection, stream_id: int, _head: Head, _message: bytes) -> None:
-        connection.on_abandon(stream_id, lambda: recorded.append(stream_id))
+    def wait(call, _head: Head, _message: bytes) -> None:
+        call.on_abandon(lambda: recorded.append(call.id))
 
     peer = ServerPeer(unary={"/t.S/Wait": wait}).started()
     fields = request_fields("/t.S/Wait", [(b"grpc-timeout", b"100m")])
@@ -82,7 +84,7 @@ def test_unary_handler_is_notified_of_reset_disconnect_or_deadline(end: str) -> 
     if end == "reset":
         peer.feed(frames.rst_stream(1, 8))
     elif end == "answer":
-        assert peer.core.reply(1, b"")
+        peer.calls[1].reply(b"")
     elif end == "deadline":
         for call, core in peer.shared.deadlines.expire(peer.now + 0.12):
             core.expire(call)
@@ -111,8 +113,8 @@ def test_varying_grpc_timeouts_do_not_evict_other_cached_header_blocks() -> None
 def test_handler_can_see_whether_more_input_follows_its_request() -> None:
     recorded: list[bool] = []
 
-    def record_has_more(core: ServerConnection, _stream_id: int, _head: Head, _message: bytes) -> None:
-        recorded.append(core.shared.request_context.has_more)
+    def record_has_more(call, _head: Head, _message: bytes) -> None:
+        recorded.append(call.connection.shared.request_context.has_more)
 
     peer = ServerPeer(unary={"/t.S/Echo": record_has_more}).started()
     peer.feed(peer.request(1), peer.request(3), peer.request(5))
@@ -125,9 +127,9 @@ def test_handler_can_see_whether_more_input_follows_its_request() -> None:
 def test_parsed_headers_are_shared_between_calls_but_timeouts_are_not() -> None:
     heads: list[Head] = []
 
-    def collect(core: ServerConnection, stream_id: int, head: Head, text: bytes) -> None:
+    def collect(call, head: Head, text: bytes) -> None:
         heads.append(head)
-        core.reply(stream_id, b"")
+        call.reply(b"")
 
     peer = ServerPeer(unary={"/t.S/Echo": collect}).started()
     for number in range(4):

@@ -4,26 +4,20 @@ import json
 from types import SimpleNamespace
 
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
+from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.peer import Peer
-from kvorum.base.wire.routes import Sink
 from kvorum.server.audit.calls import Auditor
 from kvorum.server.audit.log import AuditLog
 from kvorum.server.audit.settings import AuditSettings
 
+CLIENT = Peer("10.0.0.1:5000", "app", is_grpc=True)
 
-class Client(Sink):
-    """A connection whose client has left: it accepts no response."""
 
-    peer = Peer("10.0.0.1:5000", "app", is_grpc=True)
+class Call(CallbackCall):
+    """A call whose client has left."""
 
-    def reply(self, _token, _message):
-        return False
-
-    def fail(self, _token, _code, _text):
-        return False
-
-    def reply_piece(self, _token, _piece, _is_last):
-        pass
+    is_closed = True
+    reply_piece = CallbackCall.report_piece
 
 
 class Log(Auditor):
@@ -38,20 +32,20 @@ class Log(Auditor):
         call.user = "alice"
 
     def begin(self, method, request):
-        """The sink that the handler gets."""
-        sinks = []
+        """The call that the handler gets."""
+        calls = []
         message = request if isinstance(request, bytes) else request.SerializeToString()
-        handler = self.wrap_unary({method: lambda sink, *_: sinks.append(sink)})[method]
-        handler(Client(), 1, SimpleNamespace(path=method), message)
-        return sinks[0]
+        handler = self.wrap_unary({method: lambda call, *_: calls.append(call)})[method]
+        handler(Call(lambda _: None, peer=CLIENT), SimpleNamespace(path=method), message)
+        return calls[0]
 
     def call(self, method, request, outcome=b""):
         """`outcome` is a response or a Status."""
-        sink = self.begin(method, request)
+        call = self.begin(method, request)
         if isinstance(outcome, tuple):
-            sink.fail(1, *outcome)
+            call.fail(*outcome)
         else:
-            sink.reply(1, outcome if isinstance(outcome, bytes) else outcome.SerializeToString())
+            call.reply(outcome if isinstance(outcome, bytes) else outcome.SerializeToString())
 
     def lines(self):
         self.log.flush()

@@ -112,9 +112,9 @@ def test_nested_transaction_lists_only_the_branches_taken(log, piece_bytes):
     ]
     reply = rpc.TxnResponse(header=HEADER, succeeded=True, responses=responses).SerializeToString()
     if piece_bytes:
-        sink = log.begin(methods.TXN, request)
+        call = log.begin(methods.TXN, request)
         for start in range(0, len(reply), piece_bytes):
-            sink.reply_piece(1, memoryview(reply)[start : start + piece_bytes], start + piece_bytes >= len(reply))
+            call.reply_piece(memoryview(reply)[start : start + piece_bytes], start + piece_bytes >= len(reply))
     else:
         log.call(methods.TXN, request, reply)
     (line,) = log.lines()
@@ -123,10 +123,11 @@ def test_nested_transaction_lists_only_the_branches_taken(log, piece_bytes):
 
 
 def test_large_response_is_not_retained(log):
-    sink = log.begin(methods.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"a", range_end=b"b", prev_kv=True))
+    call = log.begin(methods.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"a", range_end=b"b", prev_kv=True))
     reply = rpc.DeleteRangeResponse(header=HEADER, deleted=5, prev_kvs=[{"value": bytes(1 << 20)}])
-    sink.reply(1, reply.SerializeToString())
-    assert len(sink.audited_call.reply) <= 128
+    record = call.hooks.audit.record
+    call.reply(reply.SerializeToString())
+    assert len(record.reply) <= 128
     assert log.lines()[0]["ops"][0]["deleted"] == 5
 
 

@@ -51,13 +51,13 @@ class KvorumGateway:
         self._channel.close()
 
     def _forward(self, route: JsonRoute) -> Any:
-        call = self._channel.unary_unary(route.path)
+        send = self._channel.unary_unary(route.path)
 
-        def handle(sink: Any, token: int, _head: object, message: bytes) -> None:
+        def handle(call, _head: object, message: bytes) -> None:
             try:
-                sink.reply(token, call(message, timeout=DEADLINE_S))
+                call.reply(send(message, timeout=DEADLINE_S))
             except grpc.RpcError as error:
-                sink.fail(token, error.code().value[0], error.details())
+                call.fail(error.code().value[0], error.details())
 
         return handle
 

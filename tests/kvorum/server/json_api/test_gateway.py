@@ -225,7 +225,7 @@ def test_j21_and_j22_authorization_and_grpc_metadata_headers_become_metadata(har
         "Host": "127.0.0.1:2379",
     }
     harness.send("/v3/kv/put", b"{}", headers=headers)
-    head = harness.put.calls[0][2]
+    head = harness.put.calls[0][1]
     assert head.metadata == {"authorization": ("TOKEN",), "hasleader": ("true",), "client-api-version": ("3.7",)}
     assert (head.path, head.authority) == ("/etcdserverpb.KV/Put", "127.0.0.1:2379")
 
@@ -251,11 +251,11 @@ def test_j22_grpc_timeout_sets_the_deadline(harness: GatewayHarness) -> None:
     exchange = harness.send("/v3/kv/put", b"{}", headers={"Grpc-Timeout": "250m"})
     (timer,) = harness.clock.running
     assert timer.delay_s == 0.25
-    assert harness.put.calls[0][2].timeout_s == 0.25
+    assert harness.put.calls[0][1].timeout_s == 0.25
     timer.fire()
     assert (exchange.status, exchange.json) == (504, {"code": 4, "message": "context deadline exceeded"})
-    sink, token, _, _ = harness.put.calls[0]
-    sink.reply(token, b"")  # too late, so it is dropped
+    call, _, _ = harness.put.calls[0]
+    call.reply(b"")  # too late, so it is dropped
 
 
 def test_j22_response_cancels_the_deadline_timer(harness: GatewayHarness) -> None:
@@ -280,8 +280,8 @@ def test_handler_can_respond_asynchronously(harness: GatewayHarness) -> None:
     harness.put.response = None
     exchange = harness.send("/v3/kv/put", b"{}")
     assert not exchange.finished
-    sink, token, _, _ = harness.put.calls[0]
-    sink.fail(token, *errors.TIMEOUT)
+    call, _, _ = harness.put.calls[0]
+    call.fail(*errors.TIMEOUT)
     assert (exchange.status, exchange.json["code"]) == (503, 14)
 
 
@@ -289,8 +289,8 @@ def test_response_after_client_disconnect_is_dropped(harness: GatewayHarness) ->
     harness.put.response = None
     exchange = harness.send("/v3/kv/put", b"{}", headers={"Grpc-Timeout": "1S"})
     exchange.disconnect()
-    sink, token, _, _ = harness.put.calls[0]
-    sink.reply(token, b"")
+    call, _, _ = harness.put.calls[0]
+    call.reply(b"")
     assert exchange.status is None
     assert not harness.clock.running
 
@@ -301,15 +301,15 @@ def test_handler_is_notified_when_its_call_is_cancelled_by_disconnect_or_deadlin
 ) -> None:
     harness.put.response = None
     exchange = harness.send("/v3/kv/put", b"{}", headers={"Grpc-Timeout": "1S"})
-    sink, token, _, _ = harness.put.calls[0]
+    call, _, _ = harness.put.calls[0]
     notified: list[str] = []
-    sink.on_abandon(token, lambda: notified.append(end))
+    call.on_abandon(lambda: notified.append(end))
     if end == "disconnect":
         exchange.disconnect()
     elif end == "deadline":
         harness.clock.running[0].fire()
     else:
-        sink.reply(token, b"")
+        call.reply(b"")
     assert notified == ([] if end == "answer" else [end])
     assert not harness.clock.running
 
@@ -368,7 +368,7 @@ def test_every_unary_json_path_is_routed_to_its_rpc() -> None:
         gateway.handle(request)
         exchange.body()
         assert (exchange.status, exchange.reply) == (200, b"{}"), http_path
-        assert unary.calls[0][2].path == route.path
+        assert unary.calls[0][1].path == route.path
 
 
 def test_ma18_defragment_route_uses_defragment_response() -> None:

@@ -19,16 +19,16 @@ class Front:
         self.enabler = AuthEnabler(self, Mock(), self.listen)
         self.enabler.advance()
 
-    def propose(self, sink, _token, op, _body, _user):
-        self.pending.append((sink, op))
+    def propose(self, call, op, _body, _user):
+        self.pending.append((call, op))
 
     def respond(self, error=None):
         self.enabler.advance()
         ((sink, op),), self.pending = self.pending, []
         if error:
-            sink.fail(0, *error)
+            sink.fail(*error)
         else:
-            sink.reply(0, b"")
+            sink.reply(b"")
         return op
 
 

@@ -13,8 +13,8 @@ from tests.virtual_time import run
 from tests.waiting import DEADLINE_S
 
 
-def respond_with_report(connection, stream_id, head, message):
-    connection.reply(stream_id, b'{"term": 3}')
+def respond_with_report(call, head, message):
+    call.reply(b'{"term": 3}')
 
 
 def test_console_connections_to_members_use_rotated_certificates(tmp_path):

@@ -1,5 +1,6 @@
 """Admission control among keyspaces, and requests that apply has parked."""
 
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -8,7 +9,7 @@ import pytest
 from kvorum import errors
 from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy import call_window
-from kvorum.base.wire.routes import Sink
+from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import Code
 from kvorum.node.front.dispatch import admission, lease_forwarding
 from kvorum.node.front.dispatch.admission import WINDOW_BYTES
@@ -30,16 +31,15 @@ from kvorum.node.links.requests import (
 )
 from kvorum.node.links.state import StateQueries
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, Description, Settings
+from tests.kvorum.base.wire.peer import ServerPeer
 from tests.node.front.calls import make_calls
 
 NOISY, QUIET = ADDRESS.pack(1, 1), ADDRESS.pack(2, 1)
 WINDOW = 4
 
 
-class Front(Sink):
-    """It is the sink of all calls. `sent` has the sequences by request body, and `results` the outcomes by token."""
-
-    grpc_connection = None
+class Front:
+    """`sent` has the sequences by request body, and `results` the outcomes by token."""
 
     def __init__(self, has_tenants=True):
         self.sent, self.ops, self.results, self.soon, self.time = {}, {}, {}, [], 0.0
@@ -65,11 +65,8 @@ class Front(Sink):
             self.sent[data[READ.size + user_bytes : READ.size + length]] = self.ops[op] = sequence
             data = data[READ.size + length :]
 
-    def reply(self, token, message):
-        self.results[token] = message
-
-    def fail(self, token, code, text):
-        self.results[token] = (code, text)
+    def __call__(self, token):
+        return CallbackCall(partial(self.results.__setitem__, token))
 
     def run(self):
         while self.soon:
@@ -77,7 +74,7 @@ class Front(Sink):
 
     def put(self, tokens, address=NOISY, user=b""):
         for token in tokens:
-            self.calls.proposals.propose(self, token, Op.PUT, b"%d" % token, user, address)
+            self.calls.proposals.propose(self(token), Op.PUT, b"%d" % token, user, address)
         self.run()
 
     def respond(self, *sequences, code=0, body=b""):
@@ -120,14 +117,14 @@ def test_open_range_streams_do_not_block_a_neighbours_write(monkeypatch):
     monkeypatch.setattr("kvorum.node.front.dispatch.proposals.MAX_PROPOSALS", 3)
     front = Front()
     for token in range(5):
-        front.calls.reads.read(front, token, Op.RANGE_STREAM, b"", 0, b"", NOISY)
+        front.calls.reads.read(front(token), Op.RANGE_STREAM, b"", 0, b"", NOISY)
     front.put([100], QUIET)
     assert front.sent_tokens == [100]
 
 
 def test_large_write_fills_window():
     front = Front()
-    front.calls.proposals.propose(front, 0, Op.PUT, bytes(WINDOW_BYTES), b"", NOISY)
+    front.calls.proposals.propose(front(0), Op.PUT, bytes(WINDOW_BYTES), b"", NOISY)
     front.put([1])
     assert not front.sent_tokens
     front.respond(1, code=Code.NOT_FOUND)
@@ -149,9 +146,9 @@ def test_full_queue_rejects_and_counts_only_its_keyspace(monkeypatch):
 def test_keep_alives_and_operator_bypass_full_window():
     front = Front()
     for token in range(WINDOW + 1):
-        front.calls.reads.read(front, token, Op.RANGE, b"%d" % token, 0, b"", NOISY)
-    front.calls.reads.read(front, 10, Op.LEASE_KEEP_ALIVE, b"10", 0, b"", NOISY)
-    front.calls.reads.read(front, 11, Op.HASH_KV, b"11", 0, INTERNAL_USER, NOISY)
+        front.calls.reads.read(front(token), Op.RANGE, b"%d" % token, 0, b"", NOISY)
+    front.calls.reads.read(front(10), Op.LEASE_KEEP_ALIVE, b"10", 0, b"", NOISY)
+    front.calls.reads.read(front(11), Op.HASH_KV, b"11", 0, INTERNAL_USER, NOISY)
     front.run()
     assert front.sent_tokens == [0, 1, 2, 3, 10, 11]
 
@@ -160,8 +157,8 @@ def test_keep_alives_and_operator_bypass_full_window():
 def test_login_bypasses_only_the_window_of_the_default_keyspace(address, sent):
     front = Front()
     for token in range(WINDOW + 1):
-        front.calls.reads.read(front, token, Op.RANGE, b"%d" % token, 0, b"", address)
-    front.calls.reads.read(front, 10, Op.PASSWORD, b"10", 0, b"", address)
+        front.calls.reads.read(front(token), Op.RANGE, b"%d" % token, 0, b"", address)
+    front.calls.reads.read(front(10), Op.PASSWORD, b"10", 0, b"", address)
     front.run()
     assert front.sent_tokens == [0, 1, 2, 3, *sent]
 
@@ -191,7 +188,7 @@ def test_default_keyspace_is_limited_once_a_named_one_exists():
 
 def test_parked_write_outlives_timeout_and_is_timed_once():
     front = Front(has_tenants=False)
-    front.calls.reads.read(front, 9, Op.RANGE, b"9")  # so that the puts share a batch
+    front.calls.reads.read(front(9), Op.RANGE, b"9")  # so that the puts share a batch
     front.put(range(3), b"")
     front.respond(2, code=MORE)
     front.respond(3, 1)
@@ -208,14 +205,14 @@ def test_parked_write_outlives_timeout_and_is_timed_once():
 
 @pytest.mark.parametrize("leaves_first", [True, False])
 def test_queued_read_is_cancelled_when_its_client_leaves(leaves_first):
-    front, callbacks = Front(), []
-    front.grpc_connection = SimpleNamespace(streams=[] if leaves_first else [1])
-    front.on_abandon = lambda _token, callback: callbacks.append(callback)
-    front.calls.reads.read(front, 1, Op.HASH_KV, b"1", 0, b"", NOISY)
+    front, peer = Front(), ServerPeer(unary={"/t.S/Echo": lambda *_: None}).started()
+    peer.feed(peer.request(1))
+    front.calls.reads.read(peer.calls[1], Op.HASH_KV, b"1", 0, b"", NOISY)
+    if leaves_first:
+        peer.core.on_connection_lost("closed")
     front.respond(front.sent[b"1"], code=MORE)
     assert (Op.STREAM_CREDIT in front.ops) == leaves_first
-    for callback in callbacks:
-        callback()
+    peer.core.on_connection_lost("closed")
     front.run()
     assert STREAM_CREDIT.pack(front.sent[b"1"], False) in front.sent
 
@@ -223,7 +220,7 @@ def test_queued_read_is_cancelled_when_its_client_leaves(leaves_first):
 def test_keyspace_holds_one_slot_of_reply_budget():
     front = Front()
     for token, address in enumerate((NOISY, NOISY, NOISY, QUIET)):
-        front.calls.reads.read(front, token, Op.RANGE, b"%d" % token, DEFERRABLE, b"", address)
+        front.calls.reads.read(front(token), Op.RANGE, b"%d" % token, DEFERRABLE, b"", address)
     front.run()
     first = dict(front.sent)
     front.respond(*first.values(), code=DEFERRED)
@@ -234,7 +231,7 @@ def test_keyspace_leaves_half_of_lease_queries_to_others(monkeypatch):
     monkeypatch.setattr(lease_forwarding, "MAX_REQUESTS", 8)
     front = Front()
     for token in range(7):
-        front.calls.leader_reads.query(front, token, Op.LEASE_KEEP_ALIVE, b"", 0, b"", NOISY if token < 6 else QUIET)
+        front.calls.leader_reads.query(front(token), Op.LEASE_KEEP_ALIVE, b"", 0, b"", NOISY if token < 6 else QUIET)
     assert front.results == dict.fromkeys((4, 5), errors.REQUEST_TOO_MANY_REQUESTS)
 
 

@@ -10,7 +10,6 @@ import pytest
 
 from kvorum import errors
 from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.http2 import frames
 from kvorum.errors import Code, Status
 from kvorum.node.front.dispatch import proposals as module
@@ -18,7 +17,7 @@ from kvorum.node.front.dispatch.batching import MIN_PIPELINED_READS
 from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.front.dispatch.proposals import BATCH_BYTES, MAX_CHANGES
 from kvorum.node.front.dispatch.reads import MAX_HELD_BYTES, MAX_HELD_READS
-from kvorum.node.front.dispatch.table import new_call
+from kvorum.node.front.dispatch.table import new_pending
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame
 from kvorum.node.links.requests import (
     ACCESS,
@@ -47,7 +46,7 @@ from kvorum.node.links.requests import (
 )
 from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.pb.rpc_pb2 import RangeRequest
-from tests.fakes import Sink
+from tests.fakes import Responses
 from tests.kvorum.base.wire.peer import ServerPeer, message, request_fields
 from tests.kvorum.base.wire.peer import body as body_of
 from tests.node.front.calls import make_calls
@@ -63,7 +62,7 @@ class Harness:
         self.sent: list[tuple[int, int, bytes]] = []
         self.soon: list[Callable[[], None]] = []
         self.time = 0.0
-        self.sink = Sink()
+        self.sink = Responses()
         self.indexes = SharedIndexes()
         self.calls = make_calls(
             indexes=self.indexes,
@@ -80,7 +79,7 @@ class Harness:
 
     def make_busy(self) -> None:
         """Leaves one call pending for ever, so that later calls are batched until the end of the iteration."""
-        self.calls.reads.read(Sink(), 0, Op.RANGE, b"")
+        self.calls.reads.read(Responses()(0), Op.RANGE, b"")
         self.sent.clear()
 
     def run_once(self) -> None:
@@ -102,7 +101,7 @@ def test_proposals_of_one_iteration_form_one_batch_with_first_sequence() -> None
     h.make_busy()
     for iteration, bodies in enumerate([[b"a", b"bb"], [b"ccc"]]):
         for body in bodies:
-            h.calls.proposals.propose(h.sink, iteration, Op.PUT, body)
+            h.calls.proposals.propose(h.sink(iteration), Op.PUT, body)
         assert len(h.soon) == 1
         h.run_once()
     assert [(process, kind) for process, kind, _ in h.sent] == [(Process.RAFT, Kind.PROPOSALS)] * 2
@@ -117,9 +116,9 @@ def test_proposals_of_one_iteration_form_one_batch_with_first_sequence() -> None
 
 def test_call_on_idle_front_is_sent_immediately() -> None:
     h = Harness()
-    h.calls.proposals.propose(h.sink, 1, Op.PUT, b"alone")
+    h.calls.proposals.propose(h.sink(1), Op.PUT, b"alone")
     assert len(h.sent) == 1
-    h.calls.proposals.propose(h.sink, 2, Op.PUT, b"one of two")
+    h.calls.proposals.propose(h.sink(2), Op.PUT, b"one of two")
     assert len(h.sent) == 1
     h.run_once()
     assert len(h.sent) == 2
@@ -128,10 +127,10 @@ def test_call_on_idle_front_is_sent_immediately() -> None:
 def test_batcher_awaits_clients_only_after_whole_batch_is_replied() -> None:
     h = Harness()
     for token in range(3):
-        h.calls.reads.read(h.sink, token, Op.RANGE, b"")
+        h.calls.reads.read(h.sink(token), Op.RANGE, b"")
     h.run_once()
     for token in (3, 4):
-        h.calls.reads.read(h.sink, token, Op.RANGE, b"")
+        h.calls.reads.read(h.sink(token), Op.RANGE, b"")
     batcher = h.calls.reads.batcher
     h.reply(*[(FIRST_READ_SEQUENCE + number, 0, b"") for number in (0, 1)])
     assert batcher.target_size == MIN_PIPELINED_READS
@@ -151,8 +150,8 @@ def pieces(sequence: int, *parts: bytes) -> list[bytes]:
 
 def test_large_reply_is_reassembled_for_non_streaming_sink() -> None:
     h = Harness()
-    h.calls.reads.read(h.sink, 5, Op.RANGE, b"r")
-    h.calls.reads.read(h.sink, 6, Op.RANGE, b"r")
+    h.calls.reads.read(h.sink(5), Op.RANGE, b"r")
+    h.calls.reads.read(h.sink(6), Op.RANGE, b"r")
     for frame in pieces(FIRST_READ_SEQUENCE, b"one ", b"two ", b"three"):
         assert h.sink.responses == []
         h.calls.on_piece(frame)
@@ -163,7 +162,7 @@ def test_large_reply_is_reassembled_for_non_streaming_sink() -> None:
 def test_shared_replies_are_joined_with_their_own_headers() -> None:
     h = Harness()
     for token in (5, 6):
-        h.calls.reads.read(h.sink, token, Op.RANGE, b"r", DEFERRABLE)
+        h.calls.reads.read(h.sink(token), Op.RANGE, b"r", DEFERRABLE)
     h.reply((9, SHARED_BODY, b"body"), (FIRST_READ_SEQUENCE, SHARED_REPLY, SHARED_ID.pack(9) + b"first "))
     h.reply((FIRST_READ_SEQUENCE + 1, SHARED_REPLY, SHARED_ID.pack(9) + b"second "), (9, SHARED_BODY, b""))
     assert h.sink.responses == [(5, b"first body"), (6, b"second body")]
@@ -173,8 +172,8 @@ def test_shared_replies_are_joined_with_their_own_headers() -> None:
 def test_large_reply_is_streamed_to_grpc_connection_piece_by_piece() -> None:
     h = Harness()
 
-    def serve(connection: ServerConnection, stream_id: int, _head: object, message: bytes) -> None:
-        h.calls.reads.read(connection, stream_id, Op.RANGE, message)
+    def serve(call, _head: object, message: bytes) -> None:
+        h.calls.reads.read(call, Op.RANGE, message)
 
     peer = ServerPeer(unary={"/t.S/Echo": serve}).started()
     peer.feed(peer.request(1), peer.request(3))
@@ -195,8 +194,8 @@ def test_large_reply_is_streamed_to_grpc_connection_piece_by_piece() -> None:
 def test_large_reply_is_reassembled_for_gzip_client() -> None:
     h = Harness()
 
-    def serve(connection: ServerConnection, stream_id: int, _head: object, message: bytes) -> None:
-        h.calls.reads.read(connection, stream_id, Op.RANGE, message)
+    def serve(call, _head: object, message: bytes) -> None:
+        h.calls.reads.read(call, Op.RANGE, message)
 
     peer = ServerPeer(unary={"/t.S/Echo": serve}).started()
     peer.feed(peer.headers(1, request_fields(extra=[(b"grpc-encoding", b"gzip")])), body_of(1, message(b"")))
@@ -208,8 +207,8 @@ def test_large_reply_is_reassembled_for_gzip_client() -> None:
 
 def test_reads_and_proposals_use_separate_sequence_ranges() -> None:
     h = Harness()
-    h.calls.reads.read(h.sink, 1, Op.RANGE, b"r")
-    h.calls.proposals.propose(h.sink, 2, Op.PUT, b"p")
+    h.calls.reads.read(h.sink(1), Op.RANGE, b"r")
+    h.calls.proposals.propose(h.sink(2), Op.PUT, b"p")
     h.run_once()
     assert h.sent[0] == (
         Process.APPLY,
@@ -223,8 +222,8 @@ def test_reads_and_proposals_use_separate_sequence_ranges() -> None:
 
 def test_errors_and_partial_replies_reach_sink_and_unknown_replies_are_dropped() -> None:
     h = Harness()
-    h.calls.reads.read(h.sink, 5, Op.RANGE_STREAM, b"")
-    h.calls.reads.read(h.sink, 6, Op.RANGE, b"")
+    h.calls.reads.read(h.sink(5), Op.RANGE_STREAM, b"")
+    h.calls.reads.read(h.sink(6), Op.RANGE, b"")
     h.run_once()
     stream, failing = FIRST_READ_SEQUENCE, FIRST_READ_SEQUENCE + 1
     h.reply((stream, MORE, b"1"), (failing, 11, b"no"), (stream, 0, b"2"), (stream, 0, b"late"), (999, 0, b"?"))
@@ -236,7 +235,7 @@ def test_proposals_are_split_into_batches_below_size_limit() -> None:
     h.make_busy()
     body = b"x" * (BATCH_BYTES // 3)
     for _ in range(7):
-        h.calls.proposals.propose(h.sink, 0, Op.PUT, body)
+        h.calls.proposals.propose(h.sink(0), Op.PUT, body)
     h.run_once()
     sizes = [batch.size for _, _, payload in h.sent for batch in iter_batches(payload)]
     assert sizes == [3, 3, 1] or sizes == [2, 2, 2, 1]
@@ -249,7 +248,7 @@ def test_proposals_are_split_into_batches_below_size_limit() -> None:
 def test_oversized_proposal_gets_its_own_batch() -> None:
     h = Harness()
     for body in (b"a", b"x" * (BATCH_BYTES + 1), b"b"):
-        h.calls.proposals.propose(h.sink, 0, Op.PUT, body)
+        h.calls.proposals.propose(h.sink(0), Op.PUT, body)
     h.run_once()
     assert [batch.size for _, _, payload in h.sent for batch in iter_batches(payload)] == [1, 1, 1]
 
@@ -257,11 +256,11 @@ def test_oversized_proposal_gets_its_own_batch() -> None:
 def test_proposal_over_pending_limit_is_rejected_without_affecting_others() -> None:
     h = Harness()
     for n in range(module.MAX_PROPOSALS + 1):
-        h.calls.proposals.propose(h.sink, n, Op.PUT, b"")
+        h.calls.proposals.propose(h.sink(n), Op.PUT, b"")
     h.run_once()
     assert h.sink.responses == [(module.MAX_PROPOSALS, *errors.REQUEST_TOO_MANY_REQUESTS)]
     h.reply((1, 0, b"ok"))
-    h.calls.proposals.propose(h.sink, 7, Op.PUT, b"")
+    h.calls.proposals.propose(h.sink(7), Op.PUT, b"")
     h.run_once()
     h.reply((module.MAX_PROPOSALS + 1, 0, b"ok"))
     assert h.sink.responses[1:] == [(0, b"ok"), (7, b"ok")]
@@ -270,9 +269,9 @@ def test_proposal_over_pending_limit_is_rejected_without_affecting_others() -> N
 def test_P5_urgent_proposal_gets_own_batch_and_extra_capacity() -> None:
     h = Harness()
     h.make_busy()
-    h.calls.proposals.propose(h.sink, 1, Op.PUT, b"a")
-    h.calls.proposals.propose_urgently(h.sink, 2, Op.LEASE_REVOKE, b"b")
-    h.calls.proposals.propose(h.sink, 3, Op.PUT, b"c")
+    h.calls.proposals.propose(h.sink(1), Op.PUT, b"a")
+    h.calls.proposals.propose_urgently(h.sink(2), Op.LEASE_REVOKE, b"b")
+    h.calls.proposals.propose(h.sink(3), Op.PUT, b"c")
     h.run_once()
     payloads = [payload for _, _, payload in h.sent]
     assert [is_urgent(payload) for payload in payloads] == [False, True, False]
@@ -284,10 +283,10 @@ def test_P5_urgent_proposal_gets_own_batch_and_extra_capacity() -> None:
     h.reply((1, 0, b"ok"), (2, 0, b"gone"), (3, 0, b"ok"))
     assert h.sink.take() == [(1, b"ok"), (2, b"gone"), (3, b"ok")]
     for n in range(module.MAX_PROPOSALS):
-        h.calls.proposals.propose(h.sink, n, Op.PUT, b"")
+        h.calls.proposals.propose(h.sink(n), Op.PUT, b"")
     assert len(h.sink.take()) == 1, "another call is pending"
     for n in range(module.MAX_PROPOSALS + 1):
-        h.calls.proposals.propose_urgently(h.sink, n, Op.LEASE_REVOKE, b"")
+        h.calls.proposals.propose_urgently(h.sink(n), Op.LEASE_REVOKE, b"")
     assert h.sink.take() == [(module.MAX_PROPOSALS, *errors.REQUEST_TOO_MANY_REQUESTS)]
 
 
@@ -295,17 +294,17 @@ def test_pending_proposal_bytes_are_bounded() -> None:
     h = Harness()
     body = b"x" * (1 << 20)
     for n in range(65):
-        h.calls.proposals.propose(h.sink, n, Op.PUT, body)
+        h.calls.proposals.propose(h.sink(n), Op.PUT, body)
     assert h.sink.responses == [(64, *errors.REQUEST_TOO_MANY_REQUESTS)]
 
 
 def test_p12_proposal_times_out_and_late_reply_is_dropped() -> None:
     h = Harness(timeout_s=7.0)
-    h.calls.proposals.propose(h.sink, 1, Op.PUT, b"old")
+    h.calls.proposals.propose(h.sink(1), Op.PUT, b"old")
     h.run_once()
     h.time = 5.0
-    h.calls.proposals.propose(h.sink, 2, Op.PUT, b"young")
-    h.calls.reads.read(h.sink, 3, Op.RANGE, b"reads of any size may take their time")
+    h.calls.proposals.propose(h.sink(2), Op.PUT, b"young")
+    h.calls.reads.read(h.sink(3), Op.RANGE, b"reads of any size may take their time")
     h.run_once()
     h.time = 7.5
     h.calls.expire()
@@ -323,7 +322,7 @@ def test_p12_lost_batch_times_out_although_later_batches_completed() -> None:
     for iteration, bodies in enumerate(([b"lost", b"lost too"], [b"answered"], [b"overtaken"], [b"answered"])):
         h.time = float(iteration)
         for body in bodies:
-            h.calls.proposals.propose(h.sink, iteration, Op.PUT, body)
+            h.calls.proposals.propose(h.sink(iteration), Op.PUT, body)
         h.run_once()
     h.reply((3, 0, b""), (5, 0, b""))
     assert (proposal_bytes(h.calls), h.calls.proposals.oldest_at) == (0, 0.0)
@@ -342,12 +341,12 @@ def test_p12_lost_batch_times_out_although_later_batches_completed() -> None:
 
 def test_p12_timeout_error_depends_on_send_time() -> None:
     h = Harness(timeout_s=7.0, late=lambda sent_at: Status(Code.UNAVAILABLE, f"sent at {sent_at:g}"))
-    h.calls.proposals.propose(h.sink, 1, Op.PUT, b"")
+    h.calls.proposals.propose(h.sink(1), Op.PUT, b"")
     h.run_once()
     h.time = 1.0
-    h.calls.proposals.propose(h.sink, 2, Op.COMPACT, b"")
-    h.calls.proposals.send_change(h.sink, 3, Op.MEMBER_ADD, b"")
-    h.calls.reads.read(h.sink, 4, Op.TXN_READ, b"")
+    h.calls.proposals.propose(h.sink(2), Op.COMPACT, b"")
+    h.calls.proposals.send_change(h.sink(3), Op.MEMBER_ADD, b"")
+    h.calls.reads.read(h.sink(4), Op.TXN_READ, b"")
     h.run_once()
     h.time = 20.0
     h.calls.expire()
@@ -363,7 +362,7 @@ def test_p11_only_raft_can_report_that_a_write_was_never_proposed() -> None:
     """A paused raft process may still propose the write, and the Go client retries on DEADLINE_EXCEEDED."""
     h = Harness(timeout_s=7.0, late=lambda _sent_at: NEVER_PROPOSED)
     for token in (1, 2):
-        h.calls.proposals.propose(h.sink, token, Op.PUT, b"")
+        h.calls.proposals.propose(h.sink(token), Op.PUT, b"")
         h.run_once()
     h.time = 7.5
     h.calls.expire()
@@ -377,7 +376,7 @@ def test_p11_only_raft_can_report_that_a_write_was_never_proposed() -> None:
 def test_c7_applied_physical_compaction_does_not_time_out() -> None:
     h = Harness(timeout_s=7.0)
     for token in (1, 2):
-        h.calls.proposals.propose(h.sink, token, Op.COMPACT, b"physical")
+        h.calls.proposals.propose(h.sink(token), Op.COMPACT, b"physical")
         h.run_once()
     h.reply((2, MORE, b""))
     h.time = 20.0
@@ -389,8 +388,8 @@ def test_c7_applied_physical_compaction_does_not_time_out() -> None:
 
 def test_p16_shutdown_fails_pending_calls_with_stopped() -> None:
     h = Harness()
-    h.calls.proposals.propose(h.sink, 1, Op.PUT, b"")
-    h.calls.reads.read(h.sink, 2, Op.RANGE, b"")
+    h.calls.proposals.propose(h.sink(1), Op.PUT, b"")
+    h.calls.reads.read(h.sink(2), Op.RANGE, b"")
     h.run_once()
     h.calls.fail_all()
     assert h.sink.responses == [(1, *errors.STOPPED), (2, *errors.STOPPED)]
@@ -398,7 +397,7 @@ def test_p16_shutdown_fails_pending_calls_with_stopped() -> None:
 
 def test_empty_reply_at_end_of_frame_is_delivered() -> None:
     h = Harness()
-    h.calls.proposals.propose(h.sink, 1, Op.PUT, b"")
+    h.calls.proposals.propose(h.sink(1), Op.PUT, b"")
     h.run_once()
     frame = pack_frame(Process.APPLY, Kind.REPLIES, 0, REPLY.pack(1, 0, 0))
     assert len(frame) == HEADER_BYTES + REPLY.size
@@ -409,9 +408,9 @@ def test_empty_reply_at_end_of_frame_is_delivered() -> None:
 def test_membership_change_is_sent_immediately_in_own_batch() -> None:
     h = Harness()
     h.make_busy()
-    h.calls.proposals.propose(h.sink, 1, Op.PUT, b"a")
-    h.calls.proposals.send_change(h.sink, 2, Op.MEMBER_ADD, b"m")
-    h.calls.proposals.send_change(h.sink, 3, Op.MOVE_LEADER, b"l")
+    h.calls.proposals.propose(h.sink(1), Op.PUT, b"a")
+    h.calls.proposals.send_change(h.sink(2), Op.MEMBER_ADD, b"m")
+    h.calls.proposals.send_change(h.sink(3), Op.MOVE_LEADER, b"l")
     assert h.sent == [
         (
             Process.RAFT,
@@ -430,10 +429,10 @@ def test_membership_change_is_sent_immediately_in_own_batch() -> None:
 def test_completed_membership_change_does_not_cancel_timeouts_of_older_calls() -> None:
     """A change can be rejected long before an earlier request is executed."""
     h = Harness(timeout_s=7)
-    h.calls.proposals.propose(h.sink, 1, Op.PUT, b"a")
-    h.calls.reads.read(h.sink, 2, Op.MEMBER_LIST, b"")
+    h.calls.proposals.propose(h.sink(1), Op.PUT, b"a")
+    h.calls.reads.read(h.sink(2), Op.MEMBER_LIST, b"")
     h.run_once()
-    h.calls.proposals.send_change(h.sink, 3, Op.MEMBER_ADD, b"m")
+    h.calls.proposals.send_change(h.sink(3), Op.MEMBER_ADD, b"m")
     h.reply((FIRST_CHANGE_SEQUENCE, 0, b"yes"))
     assert proposal_bytes(h.calls) == 1
     h.time = 7.1
@@ -443,14 +442,14 @@ def test_completed_membership_change_does_not_cancel_timeouts_of_older_calls() -
 
 def test_membership_change_times_out_but_move_leader_does_not() -> None:
     h = Harness(timeout_s=7)
-    h.calls.proposals.send_change(h.sink, 1, Op.MEMBER_ADD, b"m")
-    h.calls.proposals.send_change(h.sink, 2, Op.MOVE_LEADER, b"l")
+    h.calls.proposals.send_change(h.sink(1), Op.MEMBER_ADD, b"m")
+    h.calls.proposals.send_change(h.sink(2), Op.MOVE_LEADER, b"l")
     h.time = 7.1
     h.calls.expire()
     assert h.sink.responses == [(1, *errors.TIMEOUT)]
     h.reply((FIRST_CHANGE_SEQUENCE, 0, b"late"), (FIRST_CHANGE_SEQUENCE + 1, 0, b"moved"))
     assert h.sink.responses[1:] == [(2, b"moved")]
-    h.calls.proposals.send_change(h.sink, 3, Op.MEMBER_ADD, b"m")
+    h.calls.proposals.send_change(h.sink(3), Op.MEMBER_ADD, b"m")
     h.calls.fail_all()
     h.time = 20.0
     h.calls.expire()
@@ -460,11 +459,11 @@ def test_membership_change_times_out_but_move_leader_does_not() -> None:
 def test_pending_membership_changes_are_bounded() -> None:
     h = Harness()
     for token in range(MAX_CHANGES + 1):
-        h.calls.proposals.send_change(h.sink, token, Op.MEMBER_ADD, b"m")
+        h.calls.proposals.send_change(h.sink(token), Op.MEMBER_ADD, b"m")
     assert h.sink.responses == [(MAX_CHANGES, *errors.REQUEST_TOO_MANY_REQUESTS)]
     assert len(h.sent) == MAX_CHANGES
     h.reply((FIRST_CHANGE_SEQUENCE, 0, b""))
-    h.calls.proposals.send_change(h.sink, 0, Op.MEMBER_ADD, b"m")
+    h.calls.proposals.send_change(h.sink(0), Op.MEMBER_ADD, b"m")
     assert len(h.sent) == MAX_CHANGES + 1
 
 
@@ -472,12 +471,12 @@ def test_proposal_durations_are_recorded_per_batch_and_labelled_by_type() -> Non
     h = Harness(timeout_s=7)
     h.make_busy()
     for op in (Op.PUT, Op.PUT, Op.TXN, Op.PUT, Op.LEASE_GRANT):
-        h.calls.proposals.propose(h.sink, 1, op, b"")
+        h.calls.proposals.propose(h.sink(1), op, b"")
     h.run_once()
     h.time = 0.5
     h.reply(*[(sequence, 0, b"") for sequence in range(1, 4)])
     h.reply((4, 5, b"an error is an answer"), (5, 0, b""))
-    h.calls.proposals.propose(h.sink, 1, Op.DELETE_RANGE, b"")
+    h.calls.proposals.propose(h.sink(1), Op.DELETE_RANGE, b"")
     h.run_once()
     h.time = 8
     h.calls.expire()
@@ -508,9 +507,9 @@ SERIALIZABLE_GET = RangeRequest(key=b"k", serializable=True).SerializeToString()
 def test_only_small_linearizable_batch_in_a_cluster_goes_to_raft(single_voter, bodies, receiver) -> None:
     h = Harness()
     h.calls.on_leadership(single_voter=single_voter)
-    h.calls.table[1] = new_call(Sink(), 0, b"", 0.0)  # otherwise the first read would be sent alone
+    h.calls.table[1] = new_pending(Responses()(0), b"", 0.0)  # otherwise the first read would be sent alone
     for body in bodies:
-        h.calls.reads.read(h.sink, 0, Op.RANGE, body)
+        h.calls.reads.read(h.sink(0), Op.RANGE, body)
     h.run_once()
     assert [process for process, _, _ in h.sent] == [receiver]
 
@@ -518,7 +517,7 @@ def test_only_small_linearizable_batch_in_a_cluster_goes_to_raft(single_voter, b
 def test_range_stream_never_goes_to_raft() -> None:
     h = Harness()
     h.calls.on_leadership(single_voter=False)
-    h.calls.reads.read(h.sink, 0, Op.RANGE_STREAM, LINEARIZABLE_GET, LINEARIZABLE)
+    h.calls.reads.read(h.sink(0), Op.RANGE_STREAM, LINEARIZABLE_GET, LINEARIZABLE)
     assert [process for process, _, _ in h.sent] == [Process.APPLY]
 
 
@@ -526,11 +525,11 @@ def test_range_stream_never_goes_to_raft() -> None:
 def test_range_times_out_and_later_ones_bypass_raft_only_while_raft_holds_it(is_raft_hung) -> None:
     h = Harness()
     h.calls.on_leadership(single_voter=False)
-    h.calls.reads.read(h.sink, 0, Op.RANGE, LINEARIZABLE_GET)
+    h.calls.reads.read(h.sink(0), Op.RANGE, LINEARIZABLE_GET)
     if not is_raft_hung:
         h.indexes.count_released_batch(ORIGIN)
     h.time = 6.0
-    h.calls.reads.read(h.sink, 1, Op.RANGE, LINEARIZABLE_GET)
+    h.calls.reads.read(h.sink(1), Op.RANGE, LINEARIZABLE_GET)
     h.run_once()
     assert [process for process, _, _ in h.sent] == [Process.RAFT, Process.APPLY if is_raft_hung else Process.RAFT]
     h.calls.expire()
@@ -544,12 +543,12 @@ def test_range_times_out_and_later_ones_bypass_raft_only_while_raft_holds_it(is_
 @pytest.mark.parametrize("op", [Op.RANGE, Op.RANGE_STREAM, Op.V2_READ, Op.LEASE_TIME_TO_LIVE])
 def test_read_times_out_only_after_apply_was_blocked_for_the_whole_timeout(op) -> None:
     h = Harness()
-    h.calls.reads.read(h.sink, 0, op, b"", LINEARIZABLE)
+    h.calls.reads.read(h.sink(0), op, b"", LINEARIZABLE)
     for h.time in range(0, 61, 6):
         h.indexes.count_apply_tick()
         h.calls.expire()
     h.time = 66.0
-    h.calls.reads.read(h.sink, 1, op, b"", LINEARIZABLE)
+    h.calls.reads.read(h.sink(1), op, b"", LINEARIZABLE)
     for h.time, in_flight in ((66.5, 2), (67.5, 1), (73.5, 0)):
         h.calls.expire()
         assert len(h.calls.table) == in_flight
@@ -566,7 +565,7 @@ def test_notices_keep_their_order_among_replies() -> None:
     h = Harness()
     h.calls.notices.on_access = h.calls.notices.on_v2_event = h.sink.responses.append
     for token in (1, 2):
-        h.calls.proposals.propose(h.sink, token, Op.PUT, b"")
+        h.calls.proposals.propose(h.sink(token), Op.PUT, b"")
     h.run_once()
     h.reply((1, 0, b"a"), (ACCESS_SEQUENCE, MORE, ACCESS.pack(True, 0)), (2, 0, b"b"), (V2_EVENTS_SEQUENCE, MORE, b"e"))
     assert h.sink.responses == [(1, b"a"), (True, 0, 0, 0), (2, b"b"), b"e"]
@@ -580,8 +579,8 @@ def random_run(seed: int, *, has_fast_path: bool):
     if not has_fast_path:
         h.calls.slow_calls.slow_before = lambda _now: inf
     for token in range(0, 400, 2):
-        proposals.propose(h.sink, token, random.choice((Op.PUT, Op.TXN)), b"write")
-        h.calls.reads.read(h.sink, token + 1, random.choice((Op.RANGE, Op.MEMBER_LIST)), b"read", DEFERRABLE)
+        proposals.propose(h.sink(token), random.choice((Op.PUT, Op.TXN)), b"write")
+        h.calls.reads.read(h.sink(token + 1), random.choice((Op.RANGE, Op.MEMBER_LIST)), b"read", DEFERRABLE)
         if random.random() < 0.4:
             h.run_once()
             seen = [*h.calls.table, random.choice(seen)]

@@ -8,7 +8,7 @@ from kvorum.node.front.dispatch import lease_forwarding as module
 from kvorum.node.front.dispatch.lease_forwarding import RETRY_S
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Kind, Process, pack_frame
 from kvorum.node.links.requests import FIRST_FORWARD_SEQUENCE, LINEARIZABLE, NOT_LEADER, READ, REPLY, Op
-from tests.fakes import Sink
+from tests.fakes import Responses
 from tests.node.front.calls import make_calls
 
 ME, OTHER, THIRD = 7, 8, 9
@@ -21,7 +21,7 @@ class Harness:
     def __init__(self) -> None:
         self.now = 100.0
         self.sent: list[tuple[int, int, bytes]] = []
-        self.sink = Sink()
+        self.sink = Responses()
         self.calls = make_calls(
             origin=FRONT,
             member=ME,
@@ -36,7 +36,7 @@ class Harness:
         self.reads = self.calls.leader_reads
 
     def request(self, token: int, *, flags: int = 0) -> None:
-        self.reads.query(self.sink, token, Op.LEASE_KEEP_ALIVE, b"body%d" % token, flags)
+        self.reads.query(self.sink(token), Op.LEASE_KEEP_ALIVE, b"body%d" % token, flags)
 
     def run_once(self) -> None:
         soon, self.soon = self.soon, []

@@ -40,7 +40,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from loadtest.harness.launcher import wait_until
 from tests.calls import Api
-from tests.fakes import Sink
+from tests.fakes import Responses
 from tests.node.front.calls import make_calls
 from tests.servers import start_kvorum
 from tests.waiting import DEADLINE_S
@@ -50,7 +50,7 @@ pytestmark = pytest.mark.live
 HEADER = ResponseHeader(cluster_id=1 << 63, member_id=7, revision=300, raft_term=2)
 
 
-class Client(Sink):
+class Client(Responses):
     """The sink of a client's calls."""
 
     peer = Peer("192.0.2.1:4711")
@@ -98,7 +98,7 @@ def message(request: Message) -> bytes:
 
 def test_slow_call_is_logged_with_etcd_request_stats_fields() -> None:
     h = Harness()
-    h.calls.proposals.propose(h.client, 1, Op.PUT, message(PutRequest(key=b"foo", value=b"secret")))
+    h.calls.proposals.propose(h.client(1), Op.PUT, message(PutRequest(key=b"foo", value=b"secret")))
     h.time += 0.5
     h.reply((1, 0, message(PutResponse(header=HEADER))))
     assert h.lines == [
@@ -128,7 +128,7 @@ def test_every_unary_client_op_has_grpc_method_name() -> None:
 def test_call_within_threshold_is_not_logged() -> None:
     h = Harness()
     for n in range(10):
-        h.calls.reads.read(h.client, n, Op.RANGE, b"\n\1a")
+        h.calls.reads.read(h.client(n), Op.RANGE, b"\n\1a")
         h.time += 0.3
         h.reply((FIRST_READ_SEQUENCE + n, 0, b""))
     assert h.lines == []
@@ -136,9 +136,9 @@ def test_call_within_threshold_is_not_logged() -> None:
 
 def test_slow_read_is_logged_but_faster_later_reads_are_not() -> None:
     h = Harness()
-    h.calls.reads.read(h.client, 0, Op.RANGE, b"\n\1a")
+    h.calls.reads.read(h.client(0), Op.RANGE, b"\n\1a")
     for n in range(1, 20):
-        h.calls.reads.read(h.client, n, Op.RANGE, b"\n\1b")
+        h.calls.reads.read(h.client(n), Op.RANGE, b"\n\1b")
         h.run_once()
         h.time += 0.05
         h.reply((FIRST_READ_SEQUENCE + n, 0, b""))
@@ -146,7 +146,7 @@ def test_slow_read_is_logged_but_faster_later_reads_are_not() -> None:
     h.reply((FIRST_READ_SEQUENCE, 0, b""))
     ((logged,), h.lines) = (h.lines, [])
     assert (logged["request content"], logged["time spent"]) == ('key:"a"', "950ms")
-    h.calls.reads.read(h.client, 20, Op.RANGE, b"\n\1c")
+    h.calls.reads.read(h.client(20), Op.RANGE, b"\n\1c")
     h.time += 0.31
     h.reply((FIRST_READ_SEQUENCE + 20, 0, b""))
     assert h.methods() == ["Range"]
@@ -154,9 +154,9 @@ def test_slow_read_is_logged_but_faster_later_reads_are_not() -> None:
 
 def test_failed_and_timed_out_calls_are_logged_but_partial_replies_are_not() -> None:
     h = Harness()
-    h.calls.proposals.propose(h.client, 1, Op.COMPACT, message(CompactionRequest(revision=1, physical=True)))
-    h.calls.proposals.propose(h.client, 2, Op.PUT, b"\n\1a")
-    h.calls.proposals.send_change(h.client, 3, Op.MEMBER_ADD, b"")
+    h.calls.proposals.propose(h.client(1), Op.COMPACT, message(CompactionRequest(revision=1, physical=True)))
+    h.calls.proposals.propose(h.client(2), Op.PUT, b"\n\1a")
+    h.calls.proposals.send_change(h.client(3), Op.MEMBER_ADD, b"")
     h.run_once()
     h.time += 1
     h.reply((1, MORE, b""))
@@ -170,9 +170,9 @@ def test_failed_and_timed_out_calls_are_logged_but_partial_replies_are_not() -> 
 
 def test_streams_and_internal_requests_are_not_logged() -> None:
     h = Harness()
-    h.calls.reads.read(h.client, 0, Op.RANGE_STREAM, b"\n\1a")
-    h.calls.reads.read(Sink(), 1, Op.RANGE, b"\n\1a")
-    h.calls.proposals.propose(Sink(), 2, Op.PUBLISH, b"")
+    h.calls.reads.read(h.client(0), Op.RANGE_STREAM, b"\n\1a")
+    h.calls.reads.read(Responses()(1), Op.RANGE, b"\n\1a")
+    h.calls.proposals.propose(Responses()(2), Op.PUBLISH, b"")
     h.run_once()
     h.time += 1
     h.reply((FIRST_READ_SEQUENCE, 0, b""), (FIRST_READ_SEQUENCE + 1, 0, b""), (1, 0, b""))
@@ -181,15 +181,15 @@ def test_streams_and_internal_requests_are_not_logged() -> None:
 
 def test_forwarded_lease_request_duration_includes_wait_for_leader() -> None:
     h = Harness()
-    h.calls.leader_reads.query(h.client, 1, Op.LEASE_TIME_TO_LIVE, message(LeaseTimeToLiveRequest(ID=1)))
-    h.calls.leader_reads.query(h.client, 2, Op.LEASE_KEEP_ALIVE, b"")
+    h.calls.leader_reads.query(h.client(1), Op.LEASE_TIME_TO_LIVE, message(LeaseTimeToLiveRequest(ID=1)))
+    h.calls.leader_reads.query(h.client(2), Op.LEASE_KEEP_ALIVE, b"")
     h.time += 2
     h.calls.leader_reads.on_leader(1)  # this member
     h.reply((FIRST_READ_SEQUENCE, 0, b""), (FIRST_READ_SEQUENCE + 1, 0, b""))
     ((logged,), h.lines) = (h.lines, [])
     assert (logged["response type"], logged["time spent"]) == ("/etcdserverpb.Lease/LeaseTimeToLive", "2s")
     h.calls.leader_reads.on_leader(0)
-    h.calls.leader_reads.query(h.client, 1, Op.LEASE_TIME_TO_LIVE, b"")
+    h.calls.leader_reads.query(h.client(1), Op.LEASE_TIME_TO_LIVE, b"")
     h.time += 7
     h.calls.expire()
     assert h.methods() == ["LeaseTimeToLive"]
@@ -198,13 +198,13 @@ def test_forwarded_lease_request_duration_includes_wait_for_leader() -> None:
 def test_slow_call_log_is_rate_limited() -> None:
     h = Harness()
     for n in range(3 * MAX_LINES_PER_S):
-        h.calls.proposals.propose(h.client, n, Op.PUT, b"\n\1a")
+        h.calls.proposals.propose(h.client(n), Op.PUT, b"\n\1a")
     h.run_once()
     h.time += 1
     for n in range(3 * MAX_LINES_PER_S):
         h.reply((n + 1, 0, b""))
     assert len(h.methods()) == MAX_LINES_PER_S
-    h.calls.proposals.propose(h.client, 0, Op.PUT, b"\n\1a")
+    h.calls.proposals.propose(h.client(0), Op.PUT, b"\n\1a")
     h.time += 1
     h.reply((3 * MAX_LINES_PER_S + 1, 0, b""))
     assert h.methods() == ["Put"]

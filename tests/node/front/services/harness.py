@@ -11,7 +11,7 @@ from kvorum.node.links.frames import HEADER_BYTES, Kind, Process
 from kvorum.node.links.requests import READ, REPLY, Op
 from kvorum.node.links.state import StateQueries
 from kvorum.node.raft.changes import decode_requests
-from tests.fakes import Clock, Head, Sink
+from tests.fakes import Clock, Head, Responses
 from tests.node.front.calls import make_calls
 
 MEMBER, CLUSTER = 0x8E9E05C52164694D, 0xCDF818194E3A8C32
@@ -31,7 +31,7 @@ class Front:
             lambda process, _kind, payload: self.queries.append((process, payload)), self.clock.call_later
         )
         member = self.member = Member(MEMBER, CLUSTER, Limits(1_572_864, 128, 2, 7.0), KeyspaceCalls(calls))
-        self.sink = Sink()
+        self.sink = Responses()
         self.unary: dict[str, UnaryHandler] = {
             **cluster.unary_handlers(member, max_learners=3, unix_s=lambda: NOW_S),
             **maintenance.unary_handlers(member, self.states),
@@ -39,7 +39,7 @@ class Front:
 
     def call(self, method: str, request: Message | bytes) -> list[tuple[object, ...]]:
         body = request if isinstance(request, bytes) else request.SerializeToString()
-        self.unary[f"/etcdserverpb.{method}"](self.sink, 5, Head(), body)
+        self.unary[f"/etcdserverpb.{method}"](self.sink(5), Head(), body)
         results = self.sink.take()
         assert all(token == 5 for token, *_ in results)
         return [tuple(response) for _, *response in results]

@@ -32,7 +32,7 @@ from kvorum.node.links.requests import (
     pack_user,
 )
 from kvorum.pb import rpc_pb2 as rpc
-from tests.fakes import Head, Sink, Stream
+from tests.fakes import Head, Responses, Stream
 from tests.node.front.calls import make_calls
 
 ANN = pack_user("ann", 3, AuthMethod.LOGIN)
@@ -59,16 +59,12 @@ class Passwords:
         on_done(f"hash of {password}")
 
 
-class ClientSink(Sink):
+class ClientSink(Responses):
     """A connection with a client's certificate."""
 
     def __init__(self, common_name: str | None = None) -> None:
         super().__init__()
         self.peer = Peer("", common_name, is_grpc=True)
-        self.on_closed: Callable[[], None] | None = None
-
-    def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
-        self.on_closed = on_cancel
 
 
 class Front:
@@ -92,7 +88,7 @@ class Front:
 
     def call(self, path: str, request: Message, **metadata: str) -> None:
         head = Head({name: (value,) for name, value in metadata.items()})
-        self.unary[path](self.sink, 5, head, request.SerializeToString())
+        self.unary[path](self.sink(5), head, request.SerializeToString())
 
     def take(self) -> tuple[int, bytes, bytes]:
         """Op, user and body of the one request that was sent."""
@@ -176,8 +172,7 @@ def test_call_waits_for_token_lookup(front: Front) -> None:
 
 def test_call_is_dropped_if_client_disconnects_during_token_lookup(front: Front) -> None:
     front.call(methods.PUT, PUT, token="new")
-    assert front.sink.on_closed is not None
-    front.sink.on_closed()
+    front.sink.close()
     front.tokens.lookups["new"](ANN)
     assert not front.sent
 
@@ -254,16 +249,16 @@ def test_a15_cached_caller_is_still_counted_and_checked_for_leader_and_token(fro
     body = rpc.PutRequest(key=b"k").SerializeToString()
     put = front.unary[methods.PUT]
     for _ in range(3):
-        put(front.sink, 5, head, body)
+        put(front.sink(5), head, body)
         assert front.take() == (Op.PUT, ANN, body)
     assert front.member.requests_by_version == {("3.7", "unary"): 3}
     front.member.leader = 0
-    put(front.sink, 5, head, body)
+    put(front.sink(5), head, body)
     assert front.sink.take() == [(5, *errors.NO_LEADER)]
     front.member.leader = 1
     front.tokens.cached_user = lambda _text: None  # type: ignore[method-assign]
     front.tokens.epoch += 1
-    put(front.sink, 5, head, body)
+    put(front.sink(5), head, body)
     front.tokens.lookups.pop("hers")(errors.INVALID_AUTH_TOKEN)
     assert front.sink.take() == [(5, *errors.INVALID_AUTH_TOKEN)] and not front.sent
 
@@ -272,7 +267,7 @@ def test_caller_cache_distinguishes_certificate_users_with_equal_metadata(front:
     front.member.client_cert_auth = True
     head = Head({})
     for name in ("ann", "bob", None) * 2:
-        front.unary[methods.PUT](ClientSink(name), 5, head, PUT.SerializeToString())
+        front.unary[methods.PUT](ClientSink(name)(5), head, PUT.SerializeToString())
         assert front.take()[1] == (pack_user(name, 0, AuthMethod.CERTIFICATE) if name else b"")
 
 

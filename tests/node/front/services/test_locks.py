@@ -13,7 +13,9 @@ from google.protobuf.message import Message
 
 from kvorum import errors
 from kvorum.base.protocol import methods
-from kvorum.base.wire.routes import Sink
+from kvorum.base.wire.call import ServerCall
+from kvorum.base.wire.grpc.server_calls import UnaryCall
+from kvorum.base.wire.peer import NO_PEER
 from kvorum.errors import Code
 from kvorum.node.front.grpc_latency import GrpcLatency
 from kvorum.node.front.services.locks import LockService, ObserveStream
@@ -35,20 +37,20 @@ from tests.node.watch.assembly import World
 OWN, OLDER = b"n/1f", b"n/a"
 
 
-class Caller(Sink):
+class Caller(ServerCall):
     """A unary call and its responses."""
 
     def __init__(self) -> None:
         self.disconnect: Callable[[], None] = lambda: None
         self.responses: list[Any] = []
 
-    def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
+    def on_abandon(self, on_cancel: Callable[[], None]) -> None:
         self.disconnect = on_cancel
 
-    def reply(self, _token: int, message: bytes) -> None:
+    def reply(self, message: bytes) -> None:
         self.responses.append(message)
 
-    def fail(self, _token: int, code: int, text: str) -> None:
+    def fail(self, code: int, text: str) -> None:
         self.responses.append((code, text))
 
 
@@ -61,7 +63,7 @@ class Front:
         self.service = front.service
         self.member = front.member
         self.locks = LockService(front.member, front.service, lambda: 0x1F)
-        self.requests: list[tuple[Sink, int, Message]] = []
+        self.requests: list[tuple[ServerCall, int, Message]] = []
         for path, kind in (
             (methods.TXN, TxnRequest),
             (methods.RANGE, RangeRequest),
@@ -71,26 +73,26 @@ class Front:
         self.unary = self.locks.unary_handlers()
 
     def _recording_handler(self, kind: Any) -> Any:
-        return lambda sink, token, _caller, message: self.requests.append((sink, token, kind.FromString(message)))
+        return lambda call, _caller, message: self.requests.append((call, kind.FromString(message)))
 
     def take(self) -> Any:
         """The single pending request, which stays pending."""
-        ((_, _, request),) = self.requests
+        ((_, request),) = self.requests
         return request
 
     def reply(self, reply: Message | errors.Status) -> None:
-        sink, token, _ = self.requests.pop(0)
+        call, _ = self.requests.pop(0)
         if isinstance(reply, errors.Status):
-            sink.fail(token, *reply)
+            call.fail(*reply)
         else:
-            sink.reply(token, reply.SerializeToString())
+            call.reply(reply.SerializeToString())
         self.world.run()
 
     def lock(self, *, hasleader: bool = False) -> Caller:
         """A Lock call that has sent its first request."""
         caller = Caller()
         head = Head({"hasleader": ("true",)} if hasleader else None)
-        self.unary[methods.LOCK](caller, 1, head, LockRequest(name=b"n", lease=0x1F).SerializeToString())
+        self.unary[methods.LOCK](caller, head, LockRequest(name=b"n", lease=0x1F).SerializeToString())
         return caller
 
     def start_waiting_lock(self, **options: bool) -> Caller:
@@ -257,7 +259,7 @@ def test_WP11_lock_wait_with_hasleader_fails_when_leader_is_lost(front: Front) -
 
 def test_G8_malformed_unlock_request_is_rejected(front: Front) -> None:
     caller = Caller()
-    front.unary[methods.UNLOCK](caller, 1, Head(), b"\xff")
+    front.unary[methods.UNLOCK](caller, Head(), b"\xff")
     assert caller.responses[0][0] == Code.INTERNAL and not front.requests
 
 
@@ -306,7 +308,7 @@ def test_finished_lock_call_leaves_no_reference_cycle(front: Front, waits: bool)
 
 def test_unlock_deletes_key_and_reports_kv_error_as_unknown(front: Front) -> None:
     caller = Caller()
-    front.unary[methods.UNLOCK](caller, 1, Head(), UnlockRequest(key=OWN).SerializeToString())
+    front.unary[methods.UNLOCK](caller, Head(), UnlockRequest(key=OWN).SerializeToString())
     assert front.take() == DeleteRangeRequest(key=OWN)
     front.reply(errors.EMPTY_KEY)
     assert caller.responses == [(Code.UNKNOWN, errors.EMPTY_KEY.message)]
@@ -324,14 +326,14 @@ def test_lock_attempt_is_rejected_only_if_the_queue_would_outlast_its_deadline(t
     """100 attempts wait for their first request, and 20 of those finish per second."""
     front, connection = Front(), SimpleNamespace(now=0.0, streams={})
 
-    class TimedCaller(Caller):
-        grpc_connection = connection
+    class TimedCaller(Caller, UnaryCall):
+        peer, hooks = NO_PEER, None
 
     def attempt(timeout_s):
-        head = SimpleNamespace(timeout_s=timeout_s)
-        connection.streams[1] = SimpleNamespace(route=SimpleNamespace(is_blocking=True), head=head)
         caller = TimedCaller()
-        front.unary[methods.LOCK](caller, 1, Head(None), LockRequest(name=b"n", lease=0x1F).SerializeToString())
+        caller.connection, caller.route = connection, SimpleNamespace(is_blocking=True)
+        caller.head = SimpleNamespace(timeout_s=timeout_s)
+        front.unary[methods.LOCK](caller, Head(None), LockRequest(name=b"n", lease=0x1F).SerializeToString())
         return caller.responses
 
     assert not any(attempt(1000.0) for _ in range(100))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pytest
 
 from kvorum import errors
@@ -15,33 +13,22 @@ from kvorum.node.front.services.auth import Authenticator
 from kvorum.node.links.requests import Op
 from kvorum.pb.internal_pb2 import Login
 from kvorum.pb.rpc_pb2 import AuthenticateRequest
-from tests.fakes import Sink
+from tests.fakes import Responses
 from tests.node.front.auth.fakes import FakeApply, Worker
-
-
-class Connection(Sink):
-    """A sink whose client may leave."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.disconnect: Callable[[], None] = lambda: None
-
-    def on_abandon(self, _token: int, on_cancel: Callable[[], None]) -> None:
-        self.disconnect = on_cancel
 
 
 class Front:
     def __init__(self) -> None:
         self.apply = FakeApply()
         self.worker = Worker()
-        self.connection = Connection()
+        self.connection = Responses()
         tokens = SimpleTokenProvider(self.apply.calls, self.apply.clock.call_later, 300)
         self.logins = Authenticator(self.apply.calls, tokens, self.worker.passwords)
 
     def begin(self) -> int:
         """Starts a login; returns the sequence of the read for the password hash."""
         request = AuthenticateRequest(name="älice", password="secret")
-        self.logins.authenticate(self.connection, 5, ANONYMOUS, request.SerializeToString())
+        self.logins.authenticate(self.connection(5), ANONYMOUS, request.SerializeToString())
         sequence, op, body = self.apply.read()
         assert (op, body) == (Op.PASSWORD, "älice".encode())
         return sequence
@@ -78,7 +65,7 @@ def test_a7_wrong_password_and_unknown_user_get_same_error(front: Front) -> None
 def test_concurrent_logins_do_not_reveal_that_two_users_are_unknown(front: Front) -> None:
     for token, name in enumerate(("nobody", "other")):
         request = AuthenticateRequest(name=name, password="guess")
-        front.logins.authenticate(front.connection, token, ANONYMOUS, request.SerializeToString())
+        front.logins.authenticate(front.connection(token), ANONYMOUS, request.SerializeToString())
         front.apply.reply(front.apply.read()[0], HASH[:8])
     assert len(front.worker.jobs) == 2
 
@@ -90,7 +77,7 @@ def test_login_errors_from_apply_worker_or_parsing_reach_client(front: Front) ->
     front.apply.reply(front.begin(), HASH)
     front.worker.passwords.on_worker_exit()
     assert front.connection.take() == [(5, *WORKER_EXITED)]
-    front.logins.authenticate(front.connection, 5, ANONYMOUS, b"\xff\xff")
+    front.logins.authenticate(front.connection(5), ANONYMOUS, b"\xff\xff")
     ((_, code, _),) = front.connection.take()
     assert code == Code.INTERNAL
 
@@ -109,12 +96,12 @@ def test_login_and_a_token_lookup_survive_a_leader_change(front: Front) -> None:
 
 def test_disconnected_client_leaves_password_queue(front: Front) -> None:
     sequence = front.begin()
-    front.connection.disconnect()
+    front.connection.close()
     front.apply.reply(sequence, HASH)
     assert front.worker.passwords.waiting == 0
     front.apply.reply(front.begin(), HASH)
     assert front.worker.passwords.waiting == 1
-    front.connection.disconnect()
+    front.connection.close()
     assert front.worker.passwords.waiting == 0
     front.worker.complete(True)
     assert front.connection.responses == []

@@ -33,7 +33,7 @@ class FrontUnderTest:
     """The service, with the test acting as apply. Thread work waits for `run`."""
 
     def __init__(self, directory: Path) -> None:
-        calls: Any = SimpleNamespace(keyspace_id=0, auth_enabled=False, read=lambda sink, *_, **__: sink.reply(0, b""))
+        calls: Any = SimpleNamespace(keyspace_id=0, auth_enabled=False, read=lambda sink, *_, **__: sink.reply(b""))
         self.member = Member(1, 2, Limits(1 << 20, 128, 2, 5.0), calls)
         self.requests: list[int] = []
         self.thread_work: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []

@@ -20,14 +20,14 @@ class Front:
         self.budgets = budgets_on()
         self.calls = calls.V2Calls(self.member, SimpleNamespace(verify=self._check), self.budgets)
 
-    def _read(self, sink, token, _op, body, _flags):
+    def _read(self, call, _op, body, _flags):
         request, caller = v2.unpack_request(body)
         if request.action == v2.Action.WATCH:
-            sink.reply(token, v2.REPLY.pack(v2.WAITING, 1, 1) + b"\0")
+            call.reply(v2.REPLY.pack(v2.WAITING, 1, 1) + b"\0")
         elif caller.startswith(v2.PASSWORD + v2.password_proof(self.hash)):
-            sink.reply(token, v2.REPLY.pack(200, 1, 1))
+            call.reply(v2.REPLY.pack(200, 1, 1))
         else:
-            sink.reply(token, v2.REPLY.pack(v2.CHECK_PASSWORD, 0, 0) + self.hash)
+            call.reply(v2.REPLY.pack(v2.CHECK_PASSWORD, 0, 0) + self.hash)
 
     def _check(self, password, hashed, done, _user):
         self.checks.append(password)
@@ -58,9 +58,9 @@ def test_open_writes_count_in_the_calls_share_until_they_finish(monkeypatch):
         request = v2.Request(v2.Action.SET, b"/k", value=bytes(size))
         front.calls.send(request, calls.GUEST, lambda status, *_: front.statuses.append(status))
     assert (len(proposed), front.statuses) == (5, [500])
-    proposed.pop(0).reply(0, v2.REPLY.pack(200, 1, 1))
+    proposed.pop(0).reply(v2.REPLY.pack(200, 1, 1))
     for sink in proposed:
-        sink.fail(0, 14, "no leader")
+        sink.fail(14, "no leader")
     assert front.budgets.call_bytes == 0
 
 

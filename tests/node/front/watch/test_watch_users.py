@@ -29,7 +29,7 @@ def test_A30_authorized_watch_create_succeeds_with_auth_enabled(
 ) -> None:
     calls = world.fronts[0].member.calls
     monkeypatch.setattr(calls, "auth_enabled", True)
-    monkeypatch.setattr(calls, "read", lambda sink, *_args, **_options: sink.reply(0, b""))
+    monkeypatch.setattr(calls, "read", lambda sink, *_args, **_options: sink.reply(b""))
     world.with_users = True
     assert not create_watch(world, client, key=b"a").canceled
 
@@ -39,7 +39,7 @@ def test_permission_check_failing_with_leader_changed_closes_stream(
 ) -> None:
     calls = world.fronts[0].member.calls
     monkeypatch.setattr(calls, "auth_enabled", True)
-    monkeypatch.setattr(calls, "read", lambda sink, *_args, **_options: sink.fail(0, *errors.LEADER_CHANGED))
+    monkeypatch.setattr(calls, "read", lambda sink, *_args, **_options: sink.fail(*errors.LEADER_CHANGED))
     client.create()
     world.run()
     assert (client.take(), client.status) == ([], errors.LEADER_CHANGED)

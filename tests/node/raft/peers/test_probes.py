@@ -5,7 +5,6 @@ import time
 import pytest
 
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.node.front.http.exporter import render
 from kvorum.node.links.stats import SERIES
 from kvorum.node.raft.peers import incoming, transport
@@ -45,8 +44,8 @@ def test_peer_round_trip_times_are_measured(monkeypatch: pytest.MonkeyPatch) -> 
 def test_clock_drift_warning_is_logged_and_rate_limited(monkeypatch: pytest.MonkeyPatch, drift_s: float) -> None:
     monkeypatch.setattr(transport, "PROBE_INTERVAL_S", 0.01)
 
-    def fake_probe(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-        connection.reply(stream_id, CLOCK.pack(time.time_ns() + int(drift_s * 1e9)))
+    def fake_probe(call, head: Head, message: bytes) -> None:
+        call.reply(CLOCK.pack(time.time_ns() + int(drift_s * 1e9)))
 
     monkeypatch.setattr(incoming, "_handle_probe", fake_probe)
 
@@ -66,13 +65,13 @@ def test_invalid_probe_response_is_not_counted_and_keeps_connection(monkeypatch:
     monkeypatch.setattr(transport, "PROBE_INTERVAL_S", 0.01)
     probes = 0
 
-    def fake_probe(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+    def fake_probe(call, head: Head, message: bytes) -> None:
         nonlocal probes
         probes += 1
         if probes % 2:
-            connection.reply(stream_id, b"later")
+            call.reply(b"later")
         else:
-            connection.fail(stream_id, 13, "no clock")
+            call.fail(13, "no clock")
 
     monkeypatch.setattr(incoming, "_handle_probe", fake_probe)
 
