@@ -162,6 +162,12 @@ NO_MEMORY_FOR_STREAM: Final = Status(
     Code.UNAVAILABLE,
     "kvorum: connections and watches fill their share of --memory-limit; use another server, or raise the limit",
 )
+"""From releases before 0.23, whose rejection of a watch a proxy must recognize."""
+NO_MEMORY: Final = Status(
+    Code.UNAVAILABLE, "kvorum: the server is short of memory (--memory-limit); retry, or use another server"
+)
+LOGIN_DEFERRED: Final = Status(Code.UNAVAILABLE, "kvorum: the server is too busy for this login; retry")
+"""The Go client retries it. After `too many requests`, it would close its watches for good."""
 UNDELIVERED: Final = "kvorum: the request was applied, but its response was not sent: "
 
 

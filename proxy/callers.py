@@ -17,7 +17,7 @@ from kvorum.base.wire.grpc.calls import Fields
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.grpc.server_connection import ServerConnection
-from kvorum.base.wire.peer import Peer
+from kvorum.base.wire.peer import NO_PEER, Peer
 from kvorum.errors import ApiError, Status
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, rewrite_request
@@ -115,7 +115,7 @@ class Callers:
         try:
             return self.resolve_or_wait(peer, head)
         except AdmissionPending as pending:
-            pending.enqueue(_ignore_retry, 0)
+            pending.enqueue(_ignore_retry)
             raise ApiError(NOT_CHECKED) from None
 
     def resolve_or_wait(self, peer: Peer, head: Head) -> Caller:
@@ -135,6 +135,8 @@ class Callers:
             peer.caller = _CachedCaller(head.metadata, head.authority, self.generation, caller)
             session = peer.session
             session.keyspace = caller.keyspace
+            if caller.tenant is not None and peer is not NO_PEER:
+                session.account.move_to(caller.tenant)
             if session.user is None and caller.token[:1] not in ("", FORWARDED_TOKEN):
                 session.user = ""  # only a member knows it, unless the client has logged in on this connection
         return caller

@@ -14,7 +14,7 @@ from kvorum.base.protocol.methods import CAMPAIGN, HASH, HASH_KV, HEALTH_WATCH, 
 from kvorum.base.upstream.interfaces import Call, Transport
 from kvorum.base.upstream.standby import DEADLINE_MARGIN_S
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
-from kvorum.base.wire.budgets.requests import SMALL_BYTES
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientStream, UnaryDone
@@ -22,7 +22,7 @@ from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.routes import CancelReason, StreamHandler, StreamOpen, UnaryHandler
-from kvorum.errors import NOT_ACTIVE_MESSAGES, REQUEST_TOO_MANY_REQUESTS, ApiError, Code, Status
+from kvorum.errors import NOT_ACTIVE_MESSAGES, ApiError, Code, Status
 from kvorum.pb.election_pb2 import CampaignRequest
 from kvorum.pb.lock_pb2 import LockRequest
 from kvorum.proxy.callers import Caller, Callers
@@ -48,11 +48,6 @@ def respond_filtered(response_filter: ResponseFilter, call: ServerCall, code: in
     call.respond(*response_filter.filter_unary(code, text, message))
 
 
-def _release_and_call(release: Callable[[], None], done: UnaryDone, code: int, text: str, message: bytes) -> None:
-    release()
-    done(code, text, message)
-
-
 Serve = Callable[[ServerCall, Head, bytes, Caller, bytes, ResponseFilter | None], None]
 """Takes the arguments of a handler, the caller, and the results of `Caller.admit`."""
 
@@ -69,7 +64,7 @@ def with_admission(callers: Callers, path: str, serve: Serve) -> UnaryHandler:
             call.fail(*error.status)
         except AdmissionPending as pending:
             again = with_admission(callers, path, serve)  # naming `handle` here would be a cycle
-            pending.enqueue(retry_callback(again, call, head, message), len(message))
+            pending.enqueue(retry_callback(again, call, head, message))
         else:
             serve(call, head, message, caller, request, response_filter)
 
@@ -93,8 +88,6 @@ def _forwarder(send: Call, path: str) -> Serve:
         response_filter: ResponseFilter | None,
     ) -> None:
         done: UnaryDone = call.respond if response_filter is None else partial(respond_filtered, response_filter, call)
-        if len(request) > SMALL_BYTES and (release := call.detach_reservation()) is not None:
-            done = partial(_release_and_call, release, done)
         sent = send(path, request, done, caller.metadata, head.timeout_s)
         if is_long_read and sent is not None:
             call.on_abandon(sent.abandon)
@@ -178,14 +171,14 @@ class Relay:
         except ApiError as error:
             self.end(error.status)
         except AdmissionPending as pending:
-            pending.enqueue(partial(self._retry_admission, message), len(message))
+            pending.enqueue(partial(self._retry_admission, message))
         else:
             if self._caller.tenant is not None:
                 self._caller.tenant.streams[self] = self.end, self._caller.credentials
             if self._budget is None:
                 self._open_upstream()
             elif not self._budget.add_waiter(self._caller.budget_client(self.stream), self.stream, self._start):
-                self.end(REQUEST_TOO_MANY_REQUESTS)
+                self.end(reject(Reason.CALL_LIMIT))
 
     def _start(self) -> bool:
         """A stream lasts as long as its client likes, so it reserves bytes instead of holding a slot."""

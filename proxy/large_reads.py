@@ -19,7 +19,7 @@ from kvorum import errors
 from kvorum.base.protocol.methods import DELETE_RANGE, TXN
 from kvorum.base.runtime.memory import shares
 from kvorum.base.upstream.interfaces import Call, SentCall, Transport
-from kvorum.base.wire.budgets.requests import SMALL_BYTES
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT, PIECEWISE_BYTES, ClientCall, PieceConsumer, PieceReceiver
 from kvorum.base.wire.grpc.codec import MessageError
@@ -105,7 +105,6 @@ class BudgetedCall(PieceReceiver):
         "_held_since",
         "_pieces",
         "_reads",
-        "_release_request",
         "_request",
         "_response_filter",
         "_sent",
@@ -129,7 +128,6 @@ class BudgetedCall(PieceReceiver):
         self._request = request
         self._response_filter = response_filter
         self._has_slot = False
-        self._release_request: Callable[[], None] | None = None
         self._held_since = 0.0  # of its first rejection
         self._sent: SentCall | None = None
         self._pieces: FilteredPieces | None = None
@@ -150,15 +148,11 @@ class BudgetedCall(PieceReceiver):
         if reads.known_large and not self._has_slot and hash(self._request) in reads.known_large:
             self.defer()
         else:
-            if len(self._request) > SMALL_BYTES:
-                self._release_request = self._call.detach_reservation()
             call = reads.call_with_slot if self._has_slot else reads.call
             self._sent = call(self.path, self._request, self, self._caller.metadata, self._head.timeout_s)
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:
         self._sent = None  # it holds the response
-        if self._release_request is not None:
-            self._release_request()
         if self._pieces is not None and self._finish_pieces(code, text):
             return
         if len(reply) <= self._reads.budget.max_unchecked_bytes and not self._has_slot:
@@ -182,8 +176,6 @@ class BudgetedCall(PieceReceiver):
     # Responses in pieces.
 
     def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
-        if self._release_request is not None:
-            self._release_request()  # a slow reader must not keep it
         self._record_size(size_bytes)
         self._has_slot = self._has_slot or self._reads.budget.acquire(self._client, self._call)
         self._pieces, self._forwarder = FilteredPieces(self._response_filter), None
@@ -261,7 +253,7 @@ class BudgetedCall(PieceReceiver):
     def _wait(self, size_bytes: float, send: Callable[[], None]) -> None:
         start = partial(self._start, send)
         if not self._reads.budget.defer(self._client, self._call, size_bytes, start):
-            self._respond(*errors.REQUEST_TOO_MANY_REQUESTS, b"")
+            self._respond(*reject(Reason.CALL_LIMIT), b"")
 
     def _start(self, send: Callable[[], None], has_slot: bool) -> bool:
         if self._call.is_closed:

@@ -8,7 +8,7 @@ from typing import Final
 from kvorum.base.protocol.methods import HEALTH_WATCH, KEEP_ALIVE, OBSERVE, RANGE_STREAM, SNAPSHOT, WATCH
 from kvorum.base.runtime.collector import COLLECTED
 from kvorum.base.telemetry.series import MetricValues, counter, gauge
-from kvorum.base.wire.budgets.clients import MEMORY_SERIES
+from kvorum.base.wire.admission.pool import MEMORY_SERIES
 from kvorum.base.wire.routes import Route
 from kvorum.errors import CODE_NAMES
 

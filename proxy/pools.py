@@ -7,7 +7,7 @@ from weakref import WeakValueDictionary
 
 from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
-from kvorum.base.wire.budgets.clients import ClientBudgets, usage_metrics
+from kvorum.base.wire.admission.pool import MemoryPool, usage_metrics
 from kvorum.proxy.forwarding import WINDOW_BYTES
 from kvorum.server.clients.renewals import Renewals
 
@@ -77,8 +77,8 @@ class RelaySlots:
 
 
 class Pools:
-    def __init__(self, budgets: ClientBudgets) -> None:
-        self.budgets = budgets
+    def __init__(self, memory: MemoryPool) -> None:
+        self.memory = memory
         self.renewals = Renewals()
         self.relays = RelaySlots()
         self.events = Pool(shares.events)
@@ -94,7 +94,7 @@ class Pools:
     def metrics(self) -> MetricValues:
         usage = usage_metrics({"events": self.events.size_bytes, "lists": self.lists.size_bytes}, set())
         return {
-            **sum_metrics([self.budgets.metrics(), usage]),
+            **sum_metrics([self.memory.metrics(), usage]),
             "kvorum_grpc_proxy_event_buffer_bytes": self.events.size_bytes,
             "kvorum_grpc_proxy_shared_list_bytes": self.lists.size_bytes,
             "kvorum_grpc_proxy_upstream_events_total": self.upstream_events,

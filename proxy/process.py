@@ -28,7 +28,7 @@ from kvorum.base.upstream.endpoint_sync import EndpointSync
 from kvorum.base.upstream.endpoints import Endpoint, Endpoints
 from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.upstream import Upstream
-from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.grpc.calls import Fields, UnaryDone
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
@@ -128,7 +128,7 @@ class Proxy:
             http2=http if self._listen_tls is not None else None,
             on_violation=RejectionLog(logger, CLOSED_FOR_VIOLATION, time.monotonic).report,
             is_ready=self._can_serve,
-            budgets=self.services.budgets,
+            pool=self.services.pool,
         )
         if worker.namespaces is not None:
             slices = TimeSlices(self._loop.call_soon, time.monotonic)
@@ -267,7 +267,7 @@ class Proxy:
             call_later=self._loop.call_later,
             run_in_thread=self._side_thread.run,
             message_bytes=limits.message_bytes,
-            budgets=services.budgets,
+            pool=services.pool,
         )
         usage = UsageEndpoint(services.callers, services.unary[RANGE], self._worker_metrics.metrics, self.spawn, now)
         return ConsoleHttp(pages, self._gateway, usage, has_tenants=self._worker.namespaces is not None)
@@ -284,7 +284,7 @@ class Proxy:
             is_for_monitoring=not is_client_port,
             has_siblings=is_client_port and self._config.workers > 1,
             has_tenants=self._has_tenants,
-            budgets=self.services.budgets,
+            pool=self.services.pool,
         )
         self._listeners[server] = acceptor
 
@@ -365,10 +365,10 @@ def run(worker: WorkerContext, logger: Logger, control: Control) -> None:
         runner.run(_run(worker, logger, control))
 
 
-def _tick(collector: Collector, budgets: ClientBudgets) -> None:
+def _tick(collector: Collector, pool: MemoryPool) -> None:
     collector.tick(time.monotonic())
-    budgets.tick()
-    asyncio.get_running_loop().call_later(2 * YOUNG_INTERVAL_S, _tick, collector, budgets)
+    pool.tick()
+    asyncio.get_running_loop().call_later(2 * YOUNG_INTERVAL_S, _tick, collector, pool)
 
 
 async def _run(worker: WorkerContext, logger: Logger, control: Control) -> None:
@@ -387,7 +387,7 @@ async def _run(worker: WorkerContext, logger: Logger, control: Control) -> None:
     control.attach(lambda: (drained if stopped.is_set() else stopped).set(), proxy.reload)
     await proxy.listen()
     control.ready()
-    _tick(Collector(), proxy.services.budgets)
+    _tick(Collector(), proxy.services.pool)
     await stopped.wait()
     if worker.config.drain_period_s and not drained.is_set():
         draining = proxy.spawn(proxy.drain())

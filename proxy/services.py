@@ -19,7 +19,7 @@ from kvorum.base.protocol.methods import AUTHENTICATE, LEASE_GRANT, LEASE_REVOKE
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.upstream.upstream import Upstream
-from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
@@ -98,13 +98,13 @@ class Services:
                 logger=LeasingLog(logger),
             )
         callers = self.callers if tenants is None else self.callers.for_keyspace("")
-        self.budgets = ClientBudgets(loop.call_later, loop.time)
-        pools = Pools(self.budgets)
+        self.pool = MemoryPool(loop.call_later, loop.time)
+        pools = Pools(self.pool)
         backend = Backend(
             self.leasing or upstream,
             callers,
             cache,
-            ReplyBudget(loop.call_later, self.budgets.output),
+            ReplyBudget(loop.call_later, self.pool.output),
             pools,
             ordered=config.serializable_ordering,
             open_elsewhere=upstream.open_elsewhere,

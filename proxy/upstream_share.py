@@ -11,10 +11,13 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from kvorum import errors
-from kvorum.base.tenancy.call_window import CallWindow, QueueMemory
+from kvorum.base.protocol.keyspaces import ROUTES, route_of
+from kvorum.base.protocol.methods import AUTHENTICATE
+from kvorum.base.protocol.releases import is_release
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S, PendingCall, Upstream
+from kvorum.base.wire.admission.call_window import CallWindow
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.grpc.calls import (
     CANCELLED_TEXT,
     ClientCall,
@@ -37,17 +40,17 @@ MAX_STREAMS: Final = 25_000
 """Of one keyspace; a member accepts 100,000 on the connection. The first limit applies to locks, elections, snapshots
 and range streams, and so leaves the rest to watches and keep-alives."""
 
+MAX_SESSION_WAIT_S: Final = 60.0
+
 SWEEP_INTERVAL_S: Final = 0.5
 
 
 class UpstreamShare:
-    """`on_rejected` is called for each call that finds the queue full or waits in it for too long."""
+    """`on_rejected` is called for each call that waits in the queue for too long."""
 
-    def __init__(
-        self, upstream: Upstream, memory: QueueMemory, slices: TimeSlices, on_rejected: Callable[[], None]
-    ) -> None:
+    def __init__(self, upstream: Upstream, slices: TimeSlices, on_rejected: Callable[[], None]) -> None:
         self.upstream = upstream
-        self.window = CallWindow(WINDOW_CALLS, WINDOW_BYTES, memory)
+        self.window = CallWindow(WINDOW_CALLS, WINDOW_BYTES)
         self.on_rejected = on_rejected
         self._loop = asyncio.get_running_loop()
         self._time = TimeShare(slices)
@@ -56,7 +59,7 @@ class UpstreamShare:
     def call(self, path: str, message: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None) -> WindowCall:
         """See `Upstream.call`."""
         call, window = WindowCall(self, done, len(message)), self.window
-        if not window.queue and window.has_capacity:
+        if not window.queue and window.has_capacity():
             call.send(path, message, metadata, timeout_s)
             return call
         queued_at = time.monotonic()
@@ -69,17 +72,18 @@ class UpstreamShare:
                 call.send(path, message, metadata, remaining_s)
             else:
                 self.on_rejected()
-                call.finish(*errors.REQUEST_TOO_MANY_REQUESTS, b"")
+                call.finish(*(error or reject(Reason.QUEUE_TIMEOUT)), b"")
 
-        if not window.enqueue(resume, len(message), queued_at):
-            self._loop.call_soon(resume, errors.REQUEST_TOO_MANY_REQUESTS)
-        elif not self._is_sweeping:
+        # A release or login waits for as long as its client does.
+        keeps_session = (method := route_of(path).removeprefix(ROUTES)) == AUTHENTICATE or is_release(method, message)
+        window.queue.add(resume, queued_at + ((timeout_s or MAX_SESSION_WAIT_S) if keeps_session else RETRY_TIMEOUT_S))
+        if not self._is_sweeping:
             self._is_sweeping = True
             self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
         return call
 
     def _sweep(self) -> None:
-        self.window.reject_queued(time.monotonic() - RETRY_TIMEOUT_S)
+        self.window.queue.expire(time.monotonic())
         self._is_sweeping = bool(self.window.queue)
         if self._is_sweeping:
             self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)

@@ -7,7 +7,8 @@ import io
 import sys
 from collections.abc import Callable, Mapping
 
-from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.admission.accounts import UNCHARGED
+from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.codec import Metadata
 from kvorum.base.wire.peer import NO_PEER
@@ -73,6 +74,7 @@ class Stream:
     """The server side of a stream. It is writable for `capacity` messages; sending after the end fails."""
 
     peer = NO_PEER
+    account = UNCHARGED
 
     def __init__(self, capacity: int = sys.maxsize) -> None:
         self.capacity = capacity
@@ -136,9 +138,9 @@ class Timer:
         callback()
 
 
-def budgets_on(clock: Clock | None = None) -> ClientBudgets:
+def pool_on(clock: Clock | None = None) -> MemoryPool:
     clock = clock or Clock()
-    return ClientBudgets(clock.call_later, clock.time)
+    return MemoryPool(clock.call_later, clock.time)
 
 
 class Clock:

@@ -1,16 +1,23 @@
-"""Reads and writes large HTTP bodies, within the memory budgets that gRPC calls have too."""
+"""Reads and writes large HTTP bodies, within the memory pool that gRPC calls use too."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from functools import partial
-from math import inf
 from typing import Final
 
-from kvorum.base.wire.budgets.clients import COUNTED_REQUEST_BYTES, ClientBudgets
-from kvorum.base.wire.budgets.output import STALL_S, Backlog
-from kvorum.base.wire.budgets.requests import SMALL_BYTES, Reservation
+from kvorum.base.wire.admission.accounts import (
+    COUNTED_REQUEST_BYTES,
+    REQUEST_COPIES,
+    REQUESTS,
+    SMALL_BYTES,
+    WAIT,
+    Charge,
+)
+from kvorum.base.wire.admission.output import Backlog
+from kvorum.base.wire.admission.pool import MemoryPool
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.exchange import Exchange, field_value
 from kvorum.base.wire.transport.socket_transport import READ_BYTES
 
@@ -22,78 +29,62 @@ MAX_STALL_S: Final = 300.0
 
 
 class Upload:
-    """The reservation for one request's body. The handler reports each chunk, and must call `release` at the end.
+    """Charges one request's body, until `charge` is resized or freed.
 
-    `on_rejected` must fail the request. It is called if the client stalls, or too much input or too many calls wait
-    already.
+    The handler reports each chunk. `on_rejected` must fail the request, and is called if memory is short.
     """
 
-    def __init__(self, budgets: ClientBudgets, exchange: Exchange, limit_bytes: int, on_rejected: Callable[[], None]):
-        self._budgets = budgets
+    def __init__(self, pool: MemoryPool, exchange: Exchange, limit_bytes: int, on_rejected: Callable[[], None]):
+        self._pool = pool
         self._exchange = exchange
+        self._account = exchange.peer.session.account
         self._limit_bytes = limit_bytes
         self._on_rejected: Callable[[], None] | None = on_rejected
-        self._received_bytes = 0
-        self._waiting_bytes = 0
-        self._call_bytes = 0
-        """What a body that is too small for a reservation counts among the open calls."""
-        self.is_complete = False
+        self.charge = Charge(self._account, REQUESTS)
+        self._is_waiting = self.is_complete = False
 
     def on_chunk(self, received_bytes: int) -> None:
         """`received_bytes` is the size of the body so far."""
-        self._received_bytes, requests = received_bytes, self._budgets.requests
-        if received_bytes <= COUNTED_REQUEST_BYTES or self in requests or self._on_rejected is None:
+        if received_bytes <= COUNTED_REQUEST_BYTES or self._on_rejected is None:
             return
-        self._release_call_bytes()
-        if received_bytes <= SMALL_BYTES:
-            self._call_bytes = self._budgets.add_http_body(received_bytes)
-            if not self._call_bytes:
-                self._fail()
-            return
-        length = field_value(self._exchange.headers, b"content-length") or ""
-        size_bytes = min(int(length), self._limit_bytes) if length.isdecimal() else self._limit_bytes
-        stalled = partial(self._reject, "requests")
-        if not requests.reserve(self, Reservation(None, size_bytes, self._on_reserved, self._received, stalled)):
-            self._waiting_bytes = READ_BYTES  # the connection may hold the rest of a read
-            requests.buffered_bytes += READ_BYTES
-            if requests.must_reject(is_small=False):
-                self._reject("input")
-            else:
-                self._exchange.pause_reading()
+        self.charge.resize(REQUEST_COPIES * received_bytes)
+        self._pool.output.track(self, 0)
+        has_grant = self in self._pool.waiters.grants
+        if not self._pool.waiters.may_receive(self, self._account):
+            self._reject(Reason.INPUT_MEMORY)
+        elif (
+            received_bytes > SMALL_BYTES
+            and not (has_grant or self._is_waiting)
+            and not self._account.fits(WAIT, is_large=True)
+        ):
+            self._is_waiting = True
+            self.charge.resize(self.charge.size_bytes + READ_BYTES)  # the connection may hold the rest of a read
+            self._pool.waiters.add(self, self._account, self._try_resume, self.charge.size_bytes)
+            self._exchange.pause_reading()
 
     def release(self) -> None:
+        """The request no longer arrives or waits. The charge remains."""
         self._on_rejected = None
-        self._budgets.requests.release(self)
-        self._stop_waiting()
-        self._release_call_bytes()
+        self._pool.waiters.remove(self)
 
-    def detach(self) -> Callable[[], None] | None:
-        return self._budgets.requests.detach(self)
+    def backlogs(self) -> Iterator[Backlog]:
+        if not self.is_complete and self._on_rejected is not None:
+            drop = None if self._is_waiting else partial(self._reject, Reason.STALLED_REQUEST)
+            yield Backlog(self, self._account, self.charge.size_bytes, (), drop)
 
-    def _release_call_bytes(self) -> None:
-        self._budgets.call_bytes -= self._call_bytes
-        self._call_bytes = 0
+    def _try_resume(self) -> bool:
+        length = field_value(self._exchange.headers, b"content-length") or ""
+        size_bytes = min(int(length), self._limit_bytes) if length.isdecimal() else self._limit_bytes
+        if is_granted := self._pool.waiters.try_grant(self, self._account, size_bytes):
+            self._is_waiting = False
+            self._exchange.resume_reading()
+        return is_granted
 
-    def _received(self) -> int | None:
-        return None if self.is_complete else self._received_bytes
-
-    def _stop_waiting(self) -> None:
-        self._budgets.requests.buffered_bytes -= self._waiting_bytes
-        self._waiting_bytes = 0
-
-    def _on_reserved(self) -> None:
-        self._stop_waiting()
-        self._exchange.resume_reading()
-
-    def _reject(self, purpose: str) -> None:
-        self._budgets.rejections[purpose] += 1
-        self._fail()
-
-    def _fail(self) -> None:
-        on_rejected = self._on_rejected
-        assert on_rejected is not None
-        self.release()
-        on_rejected()
+    def _reject(self, reason: Reason) -> None:
+        if (on_rejected := self._on_rejected) is not None:
+            reject(reason)
+            self.release()
+            on_rejected()
 
 
 @dataclass(slots=True)
@@ -105,21 +96,22 @@ class _Download:
 
 
 class BodyTransfers:
-    """For the output budget, it holds the responses that are not written to their connections yet."""
+    """For the pool, it holds the responses that are not written to their connections yet."""
 
-    def __init__(self, budgets: ClientBudgets) -> None:
-        self.budgets = budgets
+    def __init__(self, pool: MemoryPool) -> None:
+        self.pool = pool
         self._downloads: dict[Exchange, _Download] = {}
 
     def read(self, exchange: Exchange, limit_bytes: int, on_done: Callable[[bytes | None], None]) -> None:
         """Calls `on_done` at most once: with None as soon as the body exceeds the limit, and then it must respond."""
         if exchange.ended:
             return
-        body, upload = bytearray(), Upload(self.budgets, exchange, limit_bytes, exchange.abort)
+        body, upload = bytearray(), Upload(self.pool, exchange, limit_bytes, exchange.abort)
         on_disconnect = exchange.on_disconnect
 
         def finish(result: bytes | None) -> None:
             upload.release()
+            upload.charge.resize(0)
             exchange.on_disconnect = on_disconnect
             on_done(result)
 
@@ -137,6 +129,7 @@ class BodyTransfers:
 
         def on_lost() -> None:
             upload.release()
+            upload.charge.resize(0)
             if on_disconnect is not None:
                 on_disconnect()
 
@@ -146,7 +139,7 @@ class BodyTransfers:
     def hold(self, exchange: Exchange, source: Collection[bytes | memoryview]) -> None:
         """Counts what is in `source`, until it is empty or the exchange has ended."""
         self._downloads.setdefault(exchange, _Download()).source = source
-        self.budgets.output.track(self)
+        self.pool.output.track(self, sum(map(len, source)))
 
     def write(
         self, exchange: Exchange, data: bytes, on_written: Callable[[], None], piece_bytes: int = 0, offset: int = 0
@@ -167,16 +160,18 @@ class BodyTransfers:
                 if not exchange.ended:
                     exchange.on_writable = partial(self.write, exchange, data, on_written, piece_bytes, offset)
                     download.data, self._downloads[exchange] = data, download
-                    self.budgets.output.track(self)
+                    self.pool.output.track(self, len(data) - offset)
                 return
 
-    @property
-    def unsent_bytes(self) -> int:
+    def backlogs(self) -> Iterator[Backlog]:
         downloads = self._downloads.items()
         self._downloads = {key: item for key, item in downloads if not key.ended and (item.data or item.source)}
-        return sum(len(item.data) + sum(map(len, item.source)) for item in self._downloads.values())
-
-    def backlogs(self) -> Iterator[Backlog]:
         for exchange, item in self._downloads.items():
-            limits_s = (inf, inf) if exchange.writable else (STALL_S, MAX_STALL_S)  # it may wait for its conversion
-            yield Backlog(exchange, item.written_bytes, (item.data, *item.source), exchange.abort, *limits_s)
+            drop = None if exchange.writable else partial(_drop_response, exchange)  # it may wait for its conversion
+            pieces, account = (item.data, *item.source), exchange.peer.session.account
+            yield Backlog(exchange, account, item.written_bytes, pieces, drop, max_stall_s=MAX_STALL_S)
+
+
+def _drop_response(exchange: Exchange) -> None:
+    reject(Reason.STALLED_RESPONSE)
+    exchange.abort()

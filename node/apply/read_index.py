@@ -58,7 +58,7 @@ class ReadIndex:
         Returns False if the queue is full; the caller rejects them.
         """
         size = len(data) - offset
-        if self.waiting >= MAX_WAITING or (self.waiting_bytes and self.waiting_bytes + size > shares.queues // 3):
+        if self.waiting >= MAX_WAITING or (self.waiting_bytes and self.waiting_bytes + size > shares.clients // 4):
             return False
         reads = PendingReads(requester, data, offset, arrived_at + self._timeout_s)
         if index:

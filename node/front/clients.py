@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 from kvorum import __version__, errors
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.server import Server
 from kvorum.errors import Status
@@ -75,7 +76,7 @@ class ClientsService:
         if query.ByteSize() > MAX_QUERY_BYTES:
             on_done(errors.REQUEST_TOO_LARGE)
         elif self._open_queries >= MAX_QUERIES:
-            on_done(errors.REQUEST_TOO_MANY_REQUESTS)
+            on_done(reject(Reason.CALL_LIMIT))
         else:
             self._open_queries += 1
             self._front.shared.states.query(set(fronts), on_states, query.SerializeToString(), QUERY_TIMEOUT_S)

@@ -14,7 +14,7 @@ from kvorum import API_VERSION, errors
 from kvorum.base.protocol import methods
 from kvorum.base.telemetry.series import MetricValues, add_metric_values
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
-from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.node.front.auth.enabler import AuthEnabler
 from kvorum.node.front.auth.passwords import PasswordQueue
 from kvorum.node.front.auth.providers import token_providers
@@ -88,7 +88,7 @@ class Front:
         self._health = health.Health()
         self._is_defragmenting = False
         self._auth_enabler: AuthEnabler | None = None
-        self.budgets = ClientBudgets(runtime.call_later, runtime.now)
+        self.pool = MemoryPool(runtime.call_later, runtime.now)
         self.calls = self._new_calls()
         self.member = self._new_member()
         """The default keyspace's view of the member."""
@@ -100,7 +100,7 @@ class Front:
             SnapshotService(partial(links.send_control, Process.APPLY, Kind.BACKUP_REQUEST), runtime.run_in_thread),
             token_providers(config.auth_tokens, runtime),
             TimeSlices(runtime.call_soon, runtime.now),
-            self.budgets,
+            self.pool,
         )
         self.scopes = Scopes(self.shared, self.member, self.calls, links.send, self._on_rejection_change)
         self.operators = OperatorAuth(self.member, runtime.call_later)
@@ -128,7 +128,7 @@ class Front:
             flush=self._transport.flush,
             yield_cpu=runtime.yield_cpu,
             is_cpu_short=runtime.is_cpu_short,
-            output=self.budgets.output,
+            output=self.pool.output,
         )
 
     def _new_member(self) -> Member:
@@ -233,8 +233,8 @@ class Front:
         if oldest_at is not None and self.runtime.now() - oldest_at > self.calls.timeout_s / 2:
             self.shared.states.query({Process.RAFT}, self._on_raft_state)  # It decides the error of a timeout.
         self.calls.tick()
-        self.budgets.tick()
-        if self.calls.admission.has_tenants and self.member.time_share is None:
+        self.pool.tick()
+        if self.calls.windows.has_tenants and self.member.time_share is None:
             self.member.time_share = TimeShare(self.shared.time_slices)
             self._transport.share_input(self.shared.time_slices)
         self._publisher.advance()
@@ -336,8 +336,8 @@ class Front:
     def _metrics(self) -> MetricValues:
         deliveries = [scope.deliveries for scope in self.scopes.by_number.values()]
         return {
-            **self.calls.admission.metrics(),
-            **self.budgets.metrics(),
+            **self.calls.windows.metrics(),
+            **self.pool.metrics(),
             "etcd_server_client_requests_total": labelled(self.member.requests_by_version),
             "etcd_network_server_stream_failures_total": labelled(self.member.stream_failures),
             "etcd_server_request_duration_seconds": self.calls.proposals.request_s.snapshot(),

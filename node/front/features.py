@@ -144,7 +144,7 @@ class Features:
             run_in_thread=self._runtime.run_in_thread,
             message_bytes=self._config.max_request_bytes + GRPC_OVERHEAD_BYTES,
             uses_cert_auth=lambda: member.client_cert_auth and member.calls.auth_enabled,
-            budgets=self._front.budgets,
+            pool=self._front.pool,
         )
 
     def _add_console(self, handlers: Handlers) -> Console | None:

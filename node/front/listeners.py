@@ -29,8 +29,8 @@ class Listeners:
     def __init__(self, front: Front, http_for: Callable[[Listener], MetricsHttp | ClientHttp | None]) -> None:
         self._child = child = front.child
         self._logger = logger = front.runtime.logger
-        self._has_tenants = lambda: front.calls.admission.has_tenants
-        self._budgets = front.budgets
+        self._has_tenants = lambda: front.calls.windows.has_tenants
+        self._pool = front.pool
         self._acceptors: list[Acceptor] = []
         self._rejection_log = RejectionLog(logger, "rejected connection on client endpoint", time.monotonic)
         self._servers: dict[tuple[ListenerKind, bool], Server] = {}
@@ -50,7 +50,7 @@ class Listeners:
                 request_context=front.calls.request_context,
                 on_violation=violations.report,
                 is_ready=lambda: bool(front.member.leader),
-                budgets=front.budgets,
+                pool=front.pool,
             )
         for server in self.servers:
             front.metric_sources += (partial(_default_metrics, server), partial(_named_metrics, server))
@@ -84,7 +84,7 @@ class Listeners:
             tls=tls,
             is_for_monitoring=listeners[0].serves is ListenerKind.METRICS,
             has_tenants=self._has_tenants,
-            budgets=self._budgets,
+            pool=self._pool,
         )
 
     async def stop_accepting(self) -> None:

@@ -11,7 +11,7 @@ from typing import Any, Final
 from kvorum.base.runtime.collector import COLLECTED
 from kvorum.base.telemetry.series import MetricValues as MetricValues
 from kvorum.base.telemetry.series import Series, SeriesType, counter, gauge
-from kvorum.base.wire.budgets.clients import MEMORY_SERIES
+from kvorum.base.wire.admission.pool import MEMORY_SERIES
 
 
 class Histogram:

@@ -112,7 +112,7 @@ class Forwarder:
                         413, "request_too_large", f"proxy: the request body exceeds {self._body_max_bytes} bytes"
                     )
                 )
-            elif self._buffered_bytes + len(chunk) > max(shares.input, self._body_max_bytes):
+            elif self._buffered_bytes + len(chunk) > max(shares.clients // 4, self._body_max_bytes):
                 finish(ProxyError(503, "overloaded", "proxy: too many large requests in flight"))
             elif not received.done():
                 body.extend(chunk)

@@ -11,7 +11,7 @@ from typing import Any, Final
 from kvorum.base.protocol.methods import CAMPAIGN, LOCK, RANGE, RANGE_STREAM, WATCH
 from kvorum.base.runtime.memory import shares
 from kvorum.base.upstream.interfaces import SentCall, Transport
-from kvorum.base.wire.budgets.output import SMALL_BYTES
+from kvorum.base.wire.admission.accounts import SMALL_BYTES
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import (

@@ -15,9 +15,7 @@ from google.protobuf.message import DecodeError, Message
 from kvorum import errors
 from kvorum.base.backoff import Backoff
 from kvorum.base.protocol import keyspaces, methods
-from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.log import Logger
-from kvorum.base.tenancy.call_window import QueueMemory
 from kvorum.base.tenancy.tenant_settings import has_rate_limit
 from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.upstream.endpoint_sync import EndpointSync
@@ -25,7 +23,7 @@ from kvorum.base.upstream.endpoints import Endpoints
 from kvorum.base.upstream.login import is_wrong_password
 from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.upstream import PendingCall, Upstream, encode_metadata
-from kvorum.base.wire.budgets.output import OutputBudget
+from kvorum.base.wire.admission.output import Output
 from kvorum.base.wire.grpc.calls import Fields, RpcError, UnaryDone
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.errors import NOT_ACTIVE_MESSAGES, Code
@@ -80,7 +78,7 @@ class Cluster:
         entry: ClusterEntry,
         config: ProxyConfig,
         logger: Logger,
-        output: OutputBudget,
+        output: Output,
         on_change: Callable[[Collection[str] | None], None],
         on_revoked: Callable[[], None] = lambda: None,
     ) -> None:
@@ -92,7 +90,6 @@ class Cluster:
         self.upstream = _ClusterUpstream(endpoints, dial_options(config, logger, entry.tls, is_shared=True), logger)
         self.budget = ReplyBudget(loop.call_later, output)
         """Per cluster, because a read from a hung cluster keeps its slot."""
-        self.queue_memory = QueueMemory(shares.queues)
         self.time_slices = TimeSlices(loop.call_soon, time.monotonic)
         self.copies: dict[str, list[Copy]] = {}
         """By name. They stay while the cluster is unreachable."""

@@ -35,7 +35,7 @@ from kvorum.proxy.config import UpstreamTls
 from kvorum.proxy.dialing import dial_options
 from kvorum.proxy.keyspaces.catalog import CatalogTenants
 from kvorum.proxy.keyspaces.cluster import POLL_S, Cluster
-from kvorum.proxy.keyspaces.held_calls import HeldCalls, HeldTotal
+from kvorum.proxy.keyspaces.held_calls import HeldCalls
 from kvorum.proxy.keyspaces.survey import EndpointSurvey
 from kvorum.proxy.keyspaces.transport import KeyspaceTransport, NonHoldingTransport, hold_timeout_s
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, Retry
@@ -113,10 +113,9 @@ class KeyspaceService:
         self._pollers: dict[str, asyncio.Task[None]] = {}
         self._owners: dict[str, str] = {}
         self._keyspaces: dict[str, _Keyspace] = {}
-        self._held = HeldTotal()
         self._tenants = tenants
         self._unidentified = _Keyspace(
-            "", HeldCalls(self._held, lambda: None, self._loop.time, self._loop.call_later), error=NOT_LOADED
+            "", HeldCalls(lambda: None, self._loop.time, self._loop.call_later), error=NOT_LOADED
         )
         """Holds the calls of unknown clients until all catalogs have been read."""
         self.has_started = False
@@ -225,7 +224,7 @@ class KeyspaceService:
                 desired[name],
                 self._worker.config,
                 self._logger,
-                self._pools.budgets.output,
+                self._pools.memory.output,
                 self._on_polled,
                 self._on_revoked,
             )
@@ -290,7 +289,9 @@ class KeyspaceService:
         if not self.is_used:
             return dict(self._counts)
         base: MetricValues = {
-            "kvorum_grpc_proxy_keyspace_held_bytes": self._held.size_bytes,
+            "kvorum_grpc_proxy_keyspace_held_bytes": sum(
+                item.held.size_bytes for item in (self._unidentified, *self._keyspaces.values())
+            ),
             "kvorum_grpc_proxy_keyspace_route_changes_total": 0,
             "kvorum_grpc_proxy_keyspace_rejected_requests_total": [
                 [[name], item.transport.rejected_calls]
@@ -369,7 +370,7 @@ class KeyspaceService:
             return None  # the default handler resolves the caller again, and fails or queues the call
         keyspace = self._keyspaces.get(name)
         if keyspace is None and name:
-            held = HeldCalls(self._held, partial(self._refresh, name), self._loop.time, self._loop.call_later)
+            held = HeldCalls(partial(self._refresh, name), self._loop.time, self._loop.call_later)
             keyspace = self._keyspaces[name] = _Keyspace(name, held)
             self._route(name, keyspace)
         return keyspace

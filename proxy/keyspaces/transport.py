@@ -15,6 +15,7 @@ from kvorum import errors
 from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.upstream.standby import DEADLINE_MARGIN_S
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import (
     CallHandler,
@@ -73,7 +74,7 @@ class KeyspaceTransport:
 
     def connect(self, cluster: Cluster, route: Route) -> None:
         self.cluster, self.paths = cluster, _Paths(keyspaces.path_prefix(route.id, route.epoch))
-        self.share = UpstreamShare(cluster.upstream, cluster.queue_memory, cluster.time_slices, self._count_rejection)
+        self.share = UpstreamShare(cluster.upstream, cluster.time_slices, self._count_rejection)
 
     def _count_rejection(self) -> None:
         self.rejected_calls += 1
@@ -105,7 +106,7 @@ class KeyspaceTransport:
         is_shared = path in (methods.WATCH, methods.KEEP_ALIVE)
         if len(self.streams) >= (MAX_STREAMS if is_shared else MAX_BLOCKING_STREAMS):
             self._count_rejection()
-            return self._failed_stream(path, handler, errors.REQUEST_TOO_MANY_REQUESTS)
+            return self._failed_stream(path, handler, reject(Reason.CALL_LIMIT))
         observer = _StreamObserver(self, handler)
         stream = cluster.upstream.open(
             self.paths[path], observer, (metadata or ()) + cluster.operator_metadata, timeout_s

@@ -23,6 +23,7 @@ from kvorum.base.protocol.methods import KEEP_ALIVE, LEASE_REVOKE
 from kvorum.base.protocol.relayed_renewals import MAX_TOKEN_BYTES, PER_RENEWAL_TOKEN
 from kvorum.base.timers import CallLater, CallSoon, Timer
 from kvorum.base.upstream.interfaces import Transport
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientStream, Fields, UnaryDone
 from kvorum.base.wire.grpc.head import Head
@@ -140,7 +141,7 @@ class KeepAliveStream:
         if response is None:
             shared.service.waiting += 1
             if shared.service.waiting > MAX_WAITING:
-                self.end(*errors.REQUEST_TOO_MANY_REQUESTS)
+                self.end(*reject(Reason.SESSION_MEMORY))
             if is_periodic and shared.service.holds_renewals:
                 shared.arm_timer(now)
             else:

@@ -18,12 +18,12 @@ Retry = Callable[[Status | None], None]
 """Called once: with None to restart the call, or with the status to fail it with."""
 
 
-Enqueue = Callable[[Retry, int], None]
-"""Queues a retry callback, given the bytes that the call holds. May invoke it immediately."""
+Enqueue = Callable[[Retry], None]
+"""Queues a retry callback. May invoke it immediately."""
 
 
 class AdmissionPending(Exception):
-    """The admission decision is not available yet. Queue the call with `enqueue(retry, size_bytes)`."""
+    """The admission decision is not available yet. Queue the call with `enqueue(retry)`."""
 
     def __init__(self, enqueue: Enqueue) -> None:
         super().__init__("not known yet")

@@ -169,7 +169,7 @@ class TenantService:
                 call.fail(*error.status)
                 return
             except AdmissionPending as pending:
-                pending.enqueue(retry_callback(handle, call, head, message), len(message))
+                pending.enqueue(retry_callback(handle, call, head, message))
                 return
             except DecodeError as error:
                 call.fail(*unmarshal_error(error))

@@ -21,6 +21,7 @@ from google.protobuf.message import DecodeError
 from kvorum import errors
 from kvorum.base.protocol.methods import AUTH_STATUS, USER_GET
 from kvorum.base.upstream.interfaces import UnaryTransport
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.errors import Code, Status
 from kvorum.pb.rpc_pb2 import AuthStatusRequest, AuthStatusResponse, AuthUserGetRequest
@@ -35,10 +36,6 @@ UNLISTED_USER: Final = ""
 """Stands for any user that the file does not list."""
 
 MAX_CHECKS: Final = 256
-
-MAX_WAITING_BYTES: Final = 16 << 20
-WAITING_OVERHEAD_BYTES: Final = 1024
-"""Bounds the calls that wait for checks, each counted as its message plus the overhead."""
 
 CHECK_TIMEOUT_S: Final = 5.0
 MAX_TOKEN_CHARACTERS: Final = 8192
@@ -71,8 +68,7 @@ class Tokens:
     def __init__(self, upstream: UnaryTransport) -> None:
         self._upstream = upstream
         self._users: OrderedDict[str, str] = OrderedDict()
-        self._checks: dict[str, list[tuple[Retry, int]]] = {}
-        self._waiting_bytes = 0
+        self._checks: dict[str, list[Retry]] = {}
 
     def remember(self, token: str, user: str) -> None:
         self._users[token] = user
@@ -91,42 +87,37 @@ class Tokens:
         for token in [token for token, user in self._users.items() if user == UNLISTED_USER]:
             del self._users[token]
 
-    def verify_user(self, token: str, user: str, metadata: Fields, retry: Retry, size_bytes: int) -> None:
+    def verify_user(self, token: str, user: str, metadata: Fields, retry: Retry) -> None:
         """Verify with the cluster that the token belongs to this user, then call `retry`."""
-        if self._enqueue_check(token, retry, size_bytes):
+        if self._enqueue_check(token, retry):
             _TokenCheck(self, token, (user,), metadata).begin()
 
-    def probe_users(self, token: str, users: Iterable[str], metadata: Fields, retry: Retry, size_bytes: int) -> None:
+    def probe_users(self, token: str, users: Iterable[str], metadata: Fields, retry: Retry) -> None:
         """Find which of these users owns the token, if any, then call `retry`."""
         candidates = (ROOT, *itertools.islice(users, MAX_PROBED_USERS + 1))
         if len(candidates) > MAX_PROBED_USERS + 1:
             retry(errors.INVALID_AUTH_TOKEN)
-        elif self._enqueue_check(token, retry, size_bytes):
+        elif self._enqueue_check(token, retry):
             _TokenCheck(self, token, candidates, metadata).begin()
 
-    def _enqueue_check(self, token: str, retry: Retry, size_bytes: int) -> bool:
+    def _enqueue_check(self, token: str, retry: Retry) -> bool:
         """Whether to start a check. Otherwise `retry` joins the check in flight or is called immediately."""
         waiting = self._checks.get(token)
-        size_bytes += WAITING_OVERHEAD_BYTES
-        if self._waiting_bytes + size_bytes > MAX_WAITING_BYTES or (
-            waiting is None and len(self._checks) >= MAX_CHECKS
-        ):
-            retry(NOT_CHECKED)
-            return False
-        self._waiting_bytes += size_bytes
         if waiting is not None:
-            waiting.append((retry, size_bytes))
-            return False
-        self._checks[token] = [(retry, size_bytes)]
-        return True
+            waiting.append(retry)
+        elif len(self._checks) < MAX_CHECKS:
+            self._checks[token] = [retry]
+            return True
+        else:
+            reject(Reason.CALL_LIMIT)
+            retry(NOT_CHECKED)
+        return False
 
     def call(self, path: str, request: Any, done: Callable[[int, str, bytes], None], metadata: Fields) -> None:
         self._upstream.call(path, request.SerializeToString(), done, metadata, CHECK_TIMEOUT_S)
 
     def end_check(self, token: str, status: Status | None) -> None:
-        waiting = self._checks.pop(token)
-        self._waiting_bytes -= sum([size_bytes for _, size_bytes in waiting])
-        for retry, _ in waiting:
+        for retry in self._checks.pop(token):
             retry(status)
 
 

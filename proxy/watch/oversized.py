@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Final
 
 from google.protobuf.message import DecodeError
 
-from kvorum import errors
 from kvorum.base.protocol.fields import MIN_PADDING_BYTES, FieldSplitter, padded, padding
 from kvorum.base.protocol.methods import WATCH
 from kvorum.base.protocol.watch_replies import PiecewiseReply
 from kvorum.base.runtime.memory import MIB, shares
 from kvorum.base.timers import Timer
-from kvorum.base.wire.budgets.output import STALL_S
+from kvorum.base.wire.admission.output import STALL_S
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientCall, PieceConsumer, PieceReceiver
 from kvorum.errors import Code
@@ -128,7 +128,7 @@ class Relay(PieceReceiver):
         previous_bytes, self._unread_bytes = self._unread_bytes, self._stream.wire.buffered_bytes
         is_stalled = self.has_begun and not self._has_progress and 0 < previous_bytes == self._unread_bytes
         if is_stalled and self._hub.pools.relays.waiting:
-            self._stream.end(*errors.RESPONSE_NOT_READ)
+            self._stream.end(*reject(Reason.STALLED_RESPONSE))
         else:
             self._has_progress = False
             self._timer = self._hub.call_later(STALL_S, self._check_progress)

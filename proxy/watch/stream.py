@@ -22,6 +22,8 @@ from kvorum.base.protocol.watch_replies import (
     encode_rejected,
     watch_id_field,
 )
+from kvorum.base.wire.admission.accounts import CONNECTIONS, WAIT
+from kvorum.base.wire.admission.watches import WaitingWatches, watch_bytes
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.base.wire.grpc.interceptors import OnWatch
 from kvorum.base.wire.routes import CancelReason
@@ -65,6 +67,7 @@ class WatchStream:
         "_resume_queue",
         "_sessions",
         "_tenant",
+        "_waiting",
         "_watch_bytes",
         "_watch_count",
         "credentials",
@@ -115,6 +118,7 @@ class WatchStream:
         self._pending_bytes = 0
         self._delayed: list[bytes] = []
         """A create that waits for the tenant's rate, and any requests that arrived before reading was paused."""
+        self._waiting: WaitingWatches | None = None
         self._reading = True
         self._progress_pending = False
 
@@ -122,6 +126,25 @@ class WatchStream:
 
     def on_message(self, message: bytes) -> None:
         """Handles a WatchRequest. An empty one is ignored (W19)."""
+        if self._waiting is None and not self.wire.account.fits(WAIT):
+            self._waiting = WaitingWatches(self._hub.pools.memory.waiters, self.wire.account, self._on_memory_for)
+        if self._waiting is None or not self._must_wait(self._waiting, message):
+            self._pace(message)
+        elif self._reading and self._is_full():
+            self._reading = False
+            self.wire.pause_reading()
+
+    def _must_wait(self, waiting: WaitingWatches, message: bytes) -> bool:
+        try:
+            return not self.is_closed and waiting.hold(WatchRequest.FromString(message), message)
+        except DecodeError:
+            return False  # `_handle` closes the stream
+
+    def _on_memory_for(self, message: bytes) -> None:
+        self._pace(message)
+        self._maybe_resume_reading()
+
+    def _pace(self, message: bytes) -> None:
         if self._delayed:
             self._delayed.append(message)
         else:
@@ -131,7 +154,7 @@ class WatchStream:
         delayed, self._delayed = self._delayed, []
         self._handle(delayed[0], is_paced=True)
         for message in delayed[1:]:
-            self.on_message(message)
+            self._pace(message)
         self._maybe_resume_reading()
 
     def _handle(self, message: bytes, *, is_paced: bool) -> None:
@@ -324,9 +347,6 @@ class WatchStream:
         elif watch_id and id_field in self.watches:
             reason = DUPLICATE_ID
         elif (limit_error := self._admit(key, range_end)) is not None:
-            if limit_error == errors.NO_MEMORY_FOR_STREAM.message and (start or not self.watches):
-                self.end(*errors.NO_MEMORY_FOR_STREAM)  # clients retry a stream, but no create
-                return
             reason = limit_error
         else:
             if not watch_id:
@@ -355,14 +375,11 @@ class WatchStream:
 
     def _admit(self, key: bytes, range_end: bytes) -> str | None:
         """Counts a new watch, or returns the reason for rejecting it."""
-        tenant, budgets = self._tenant, self._hub.pools.budgets
-        if not (size_bytes := budgets.add_watch(key, range_end)):
-            return errors.NO_MEMORY_FOR_STREAM.message
+        tenant = self._tenant
         if tenant is not None:
             try:
                 tenant.open_watch()
             except ApiError as error:
-                budgets.connection_bytes -= size_bytes
                 if self.on_watch is not None:
                     if self.namespace is not None:
                         key, range_end = self.namespace.watch_interval(key, range_end)
@@ -370,7 +387,8 @@ class WatchStream:
                 return rejection_text(*error.status)
         self._hub.watches += 1
         self._watch_count += 1
-        self._watch_bytes += size_bytes
+        self._watch_bytes += (size_bytes := watch_bytes(key, range_end))
+        self.wire.account.charge(size_bytes, CONNECTIONS)
         return None
 
     def _deduct_watches(self, watches: int = 1) -> None:
@@ -379,7 +397,7 @@ class WatchStream:
         size_bytes = self._watch_bytes * watches // max(1, self._watch_count)
         self._watch_count -= watches
         self._watch_bytes -= size_bytes
-        self._hub.pools.budgets.connection_bytes -= size_bytes
+        self.wire.account.charge(-size_bytes, CONNECTIONS)
         if self._tenant is not None:
             self._tenant.close_watches(watches)
 
@@ -434,7 +452,8 @@ class WatchStream:
 
     def _is_full(self) -> bool:
         is_at_limit = self._pending >= MAX_PENDING or self._pending_bytes >= MAX_PENDING_BYTES
-        return is_at_limit or bool(self._delayed) or not self.wire.writable
+        is_waiting = bool(self._delayed) or (self._waiting is not None and self._waiting.is_full)
+        return is_at_limit or is_waiting or not self.wire.writable
 
     def complete_request(self, size_bytes: int) -> None:
         self._pending -= 1
@@ -554,6 +573,9 @@ class WatchStream:
         if self.is_closed:
             return
         self.is_closed = True
+        if self._waiting is not None:
+            self._waiting.close()
+            self._waiting = None
         relay, self._relay = self._relay, None
         if relay is not None:
             relay.close()

@@ -1,36 +1,61 @@
-"""A watch that exceeds a member's share for connections."""
+"""A watch that does not fit in the pool of a member or proxy."""
 
 import pytest
 
-from kvorum import errors
 from kvorum.base.protocol import methods
-from kvorum.base.runtime.memory import shares
+from kvorum.base.wire.admission.accounts import CONNECTIONS, Charge
+from kvorum.base.wire.admission.waiters import MAX_POLL_S
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.interceptors import ObservedStream
 from kvorum.base.wire.http2 import frames
 from kvorum.pb.rpc_pb2 import WatchRequest, WatchResponse
+from kvorum.proxy.watch.stream import WatchStream
 from tests.kvorum.base.wire.peer import ServerPeer, data, message, request_fields
 from tests.node.watch.assembly import World
+from tests.proxy.watch.assembly import ProxyWorld
 
 
-@pytest.mark.parametrize("is_traced", [False, True])
-@pytest.mark.parametrize("is_proxy", [False, True])
-def test_rejected_watch_closes_a_clients_stream_but_not_the_shared_one_of_a_proxy(is_proxy, is_traced, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(shares, "connections", 0)
-        world = World()
+class Client:
+    def __init__(self, kind):
+        self.world = world = ProxyWorld() if kind == "proxy" else World()
+        self.clock = world.member.clock if kind == "proxy" else world.clock
+        self.pool = world.pools.memory if kind == "proxy" else world.fronts[0].service.deliveries.pool
 
-    def open_stream(stream, head):
-        return world.fronts[0].service.open(ObservedStream(stream, lambda *_: None) if is_traced else stream, head)
+        def open_stream(stream, head):
+            if kind == "proxy":
+                return WatchStream(world.hub, stream, (), None, None)
+            return world.fronts[0].service.open(
+                ObservedStream(stream, lambda *_: None) if kind == "traced" else stream, head
+            )
 
-    peer = ServerPeer(streams={methods.WATCH: open_stream}).started({frames.IS_RELAY: int(is_proxy)})
-    create = WatchRequest(create_request={"key": b"k", "start_revision": 1}).SerializeToString()
-    output = peer.feed(peer.headers(1, request_fields(methods.WATCH)), data(1, message(create)))
-    world.run()
-    output += peer.drain()
-    if is_proxy:
-        assert 1 in peer.core.streams
-        response = WatchResponse.FromString(output[-1].payload[codec.PREFIX_SIZE :])
-        assert response.canceled and response.cancel_reason == errors.NO_MEMORY_FOR_STREAM.message
-    else:
-        assert peer.status(next(f for f in output if f.kind == frames.HEADERS)) == errors.NO_MEMORY_FOR_STREAM
+        self.peer = ServerPeer(streams={methods.WATCH: open_stream}, pool=self.pool)
+        self.peer.started({frames.IS_RELAY: int(kind == "relayed")})
+        self.peer.feed(self.peer.headers(1, request_fields(methods.WATCH)))
+
+    def send(self, **request):
+        """Returns the kind and watch ID of each response."""
+        output = self.peer.feed(data(1, message(WatchRequest(**request).SerializeToString())))
+        self.clock.advance(MAX_POLL_S)
+        self.world.run()
+        payloads = [frame.payload for frame in output + self.peer.drain() if frame.kind == frames.DATA]
+        responses = [WatchResponse.FromString(payload[codec.PREFIX_SIZE :]) for payload in payloads]
+        return [("created" * item.created + "canceled" * item.canceled, item.watch_id) for item in responses]
+
+
+@pytest.mark.parametrize("kind", ["member", "traced", "relayed", "proxy"])
+def test_watch_waits_for_memory_while_its_stream_serves_cancellations_and_progress(kind):
+    client = Client(kind)
+    for watch_id in (1, 2):
+        assert client.send(create_request={"key": b"k", "watch_id": watch_id}) == [("created", watch_id)]
+    filler = Charge(client.pool.account, CONNECTIONS, int(0.88 * client.pool.ledger.max_bytes))
+    assert client.send(create_request={"key": b"k", "watch_id": 3, "start_revision": 1}) == []
+    assert client.send(create_request={"key": b"k", "watch_id": 4}) == []
+    assert client.send(cancel_request={"watch_id": 4}) == []
+    assert client.send(cancel_request={"watch_id": 1}) == [("canceled", 1)]
+    assert client.send(progress_request={}) == [("", -1)]
+    filler.resize(0)
+    assert client.send() == [("created", 3), ("created", 4), ("canceled", 4)]
+    filler.resize(client.pool.ledger.max_bytes)
+    client.send(create_request={"key": b"k"})
+    client.peer.core.on_connection_lost("closed")
+    assert client.peer.account.size_bytes == 0 and not client.pool.waiters

@@ -1,7 +1,6 @@
 """Which of a tenant's calls wait for the reply budget."""
 
 import asyncio
-from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -17,9 +16,7 @@ from kvorum.proxy.calls import RANGE_STREAM_BYTES, Relays, pass_through
 from kvorum.proxy.large_reads import LargeReads
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
-from kvorum.server.bodies import Upload
-from kvorum.server.json_api.gateway import JsonCall
-from tests.fakes import Clock, budgets_on
+from tests.fakes import Clock, pool_on
 from tests.kvorum.base.wire.peer import ServerPeer, data, message, request_fields
 
 ALL = {"key": b"k", "range_end": b"l"}
@@ -34,7 +31,7 @@ def burst(path: str, request: Message) -> tuple[Mock, PrefixTenant]:
     entry = TenantEntry(name="a", namespace=b"a/", default=True, limits=Limits(read_bytes_per_second=1000))
     tenant = PrefixTenant(entry, clock.time)
     callers = Mock(resolve_or_wait=lambda *_: Caller("", False, (), tenant.namespace, tenant))
-    budget = ReplyBudget(clock.call_later, budgets_on(clock).output)
+    budget = ReplyBudget(clock.call_later, pool_on(clock).output)
     peer = ServerPeer(
         unary=LargeReads(upstream.call, callers, budget).unary(),
         streams=Relays(upstream, callers, budget).handlers_for([RANGE_STREAM]),
@@ -91,10 +88,10 @@ def test_only_a_read_is_cancelled_upstream_when_its_client_leaves(operation: dic
 @pytest.mark.parametrize("leaves", ["never", "reset", "disconnect"])
 @pytest.mark.parametrize("code", [0, 14])
 @pytest.mark.parametrize("path", [methods.PUT, TXN, DELETE_RANGE])
-def test_forwarded_write_keeps_its_memory_reserved_until_the_member_responds(path: str, code: int, leaves: str) -> None:
+def test_forwarded_write_stays_charged_until_the_member_responds(path: str, code: int, leaves: str) -> None:
     upstream, clock, key = Mock(), Clock(), bytes(40_000)
     callers = Mock(resolve_or_wait=lambda *_: Caller("", False, (), None, None))
-    handlers = LargeReads(upstream.call, callers, ReplyBudget(clock.call_later, budgets_on(clock).output)).unary()
+    handlers = LargeReads(upstream.call, callers, ReplyBudget(clock.call_later, pool_on(clock).output)).unary()
     peer = ServerPeer(unary=handlers | pass_through(upstream.call, callers, [methods.PUT])).started()
     request = TxnRequest(success=[{"request_put": {"key": key}}]) if path == TXN else DeleteRangeRequest(key=key)
     body = message(request.SerializeToString())
@@ -104,23 +101,7 @@ def test_forwarded_write_keeps_its_memory_reserved_until_the_member_responds(pat
         peer.feed(frames.rst_stream(1, frames.ErrorCode.CANCEL))
     elif leaves == "disconnect":
         peer.core.on_connection_lost("closed")
-    assert peer.shared.budgets.requests.reserved_bytes == request.ByteSize()
+    peer.calls.clear()
+    assert peer.account.size_bytes >= request.ByteSize()
     upstream.call.call_args.args[2](code, "", b"")
-    assert peer.shared.budgets.requests.reserved_bytes == 0
-
-
-@pytest.mark.parametrize("path", [methods.PUT, DELETE_RANGE])
-def test_forwarded_json_write_keeps_its_memory_reserved_after_its_client_has_left(path: str) -> None:
-    upstream, clock = Mock(), Clock()
-    budgets, callers = budgets_on(clock), Mock(resolve_or_wait=lambda *_: Caller("", False, (), None, None))
-    handlers = LargeReads(upstream.call, callers, ReplyBudget(clock.call_later, budgets.output)).unary()
-    handlers |= pass_through(upstream.call, callers, [methods.PUT])
-    upload = Upload(budgets, Mock(headers=[]), 60_000, Mock())
-    upload.on_chunk(60_000)
-    call = Mock(_upload=upload)
-    call.detach_reservation = partial(JsonCall.detach_reservation, call)
-    handlers[path](call, Mock(), DeleteRangeRequest(key=bytes(40_000)).SerializeToString())
-    upload.release()
-    assert budgets.requests.reserved_bytes == 60_000
-    upstream.call.call_args.args[2](0, "", b"")
-    assert budgets.requests.reserved_bytes == 0
+    assert peer.account.size_bytes == 0

@@ -6,8 +6,6 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum import errors
-from kvorum.base.runtime.memory import shares
-from kvorum.base.tenancy.call_window import CALL_OVERHEAD_BYTES, QueueMemory
 from kvorum.base.tenancy.time_slices import SLICE_S, TimeSlices
 from kvorum.errors import Code
 from kvorum.proxy import upstream_share
@@ -18,7 +16,7 @@ class World:
     def __init__(self):
         self.time, self.sent, self.abandoned, self.results, self.rejections, self.soon = 0.0, {}, [], {}, [], []
         slices = TimeSlices(self.soon.append, lambda: self.time)
-        self.share = UpstreamShare(self, QueueMemory(shares.queues), slices, lambda: self.rejections.append(1))
+        self.share = UpstreamShare(self, slices, lambda: self.rejections.append(1))
 
     def call(self, _path, message, done, _metadata, timeout_s):
         self.sent[message] = (done, timeout_s)
@@ -31,7 +29,6 @@ class World:
 @pytest.fixture
 def run(monkeypatch):
     monkeypatch.setattr(upstream_share, "WINDOW_CALLS", 1)
-    monkeypatch.setattr(shares, "queues", 10 * CALL_OVERHEAD_BYTES)
 
     async def start(scenario):
         world = World()
@@ -41,9 +38,9 @@ def run(monkeypatch):
     return lambda scenario: asyncio.run(start(scenario))
 
 
-def test_queued_calls_start_in_order_unless_expired_abandoned_or_beyond_the_queue(run):
+def test_queued_calls_start_in_order_unless_expired_or_abandoned(run):
     async def scenario(world):
-        calls = [world.start(*call) for call in ((b"first",), (b"expired", 1), (b"left",), (b"next", 5), (b"full",))]
+        calls = [world.start(*call) for call in ((b"first",), (b"expired", 1), (b"left",), (b"next", 5))]
         calls[0].abandon()
         calls[2].abandon()
         assert not world.results  # never within the call
@@ -51,9 +48,9 @@ def test_queued_calls_start_in_order_unless_expired_abandoned_or_beyond_the_queu
         world.time = 2
         world.sent[b"first"][0](0, "", b"")
         rejected = errors.REQUEST_TOO_MANY_REQUESTS.code
-        assert world.results == {b"full": rejected, b"first": 0, b"expired": rejected, b"left": Code.CANCELLED}
+        assert world.results == {b"first": 0, b"expired": rejected, b"left": Code.CANCELLED}
         assert (list(world.sent), world.sent[b"next"][1]) == ([b"first", b"next"], 3)
-        assert (world.abandoned, len(world.rejections)) == ([b"first"], 2)
+        assert (world.abandoned, len(world.rejections)) == ([b"first"], 1)
 
     run(scenario)
 

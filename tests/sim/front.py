@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.telemetry.log import Logger
+from kvorum.base.wire.admission.accounts import UNCHARGED
 from kvorum.base.wire.peer import Peer
 from kvorum.node.front.core import Front
 from kvorum.node.front.features import Features
@@ -48,6 +49,7 @@ class SimulatedStream:
     """The server's side of a stream: sent messages are buffered until the client has read them."""
 
     peer = Peer("", "root", is_grpc=True)
+    account = UNCHARGED
 
     def __init__(self, client: StreamClient, scheduler: Scheduler, worker: Worker) -> None:
         self.handler: Any = None

@@ -43,6 +43,7 @@ _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
     (shares, "lists", (300, 32 << 20)),
     (registry, "LINGER_S", (0.5, 10.0)),
     (front_proposals, "MAX_PROPOSALS", (3, 20_000)),
+    (front_proposals, "MAX_PROPOSAL_BYTES", (600, 64 << 20)),
     (proposer, "MAX_BACKLOG_BYTES", (2_000, 64 << 20)),
     (proposals, "MAX_QUEUED_BYTES", (500, 1 << 30)),
     (proposals, "STEP_BYTES", (200, 16 << 20)),

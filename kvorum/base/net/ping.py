@@ -10,6 +10,7 @@ from typing import Final
 PING: Final = b"GET /kvorum/ping HTTP/1.1\r\nHost: kvorum\r\n\r\n"
 CAPACITY_PING: Final = b"GET /kvorum/ping?capacity HTTP/1.1\r\nHost: kvorum\r\n\r\n"
 """A ping that also allows the response FULL, which an older gateway would take for a server without pings."""
+PINGS: Final = (PING, CAPACITY_PING)
 
 READY: Final = b"HTTP/1.1 200 Ready\r\nContent-Length: 0\r\n\r\n"
 NOT_READY: Final = b"HTTP/1.1 503 Not Ready\r\nContent-Length: 0\r\n\r\n"

@@ -1,13 +1,16 @@
-"""Divides a server's memory limit (--memory-limit) into fixed shares, from one table for members and one for proxies.
+"""Divides a server's memory limit (--memory-limit) into shares, from one table for members and one for proxies.
 
-Each share bounds one kind of buffer or cache, and all of them may be full at once. A share lies between its minimum and
-its full size, at the same point for all. Without a limit, every share has its full size, and those that grow with the
-number of clients are unlimited.
+Each share bounds one kind of buffer or cache. It lies between its minimum and its full size, at the same point for all.
+Without a limit, every share has its full size, and those that grow with the stored state are unlimited.
+
+The share `clients` is the pool for everything that clients make a process hold (`kvorum/base/wire/admission`). It is
+larger than what the others leave, because no load fills them all, and no client may be rejected while memory is free.
 
 Memory belongs to the process, so `shares` is a global. A server sets it once, before it serves. Limits that decide
 stored rows or the result of a log entry are never shares, because members may differ in memory.
 """
 
+import os
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
@@ -20,6 +23,9 @@ UNLIMITED: Final = 1 << 62
 
 CGROUP_MARGIN: Final = 0.1
 """The part of a cgroup's limit that is left to the kernel, which charges it for socket buffers and dirty pages."""
+
+CLIENTS_PART: Final = 0.75
+"""The clients' part of a limit, after the processes' code. Without a limit, they get half of the machine's memory."""
 
 _NO_CGROUP_LIMIT: Final = 1 << 60  # cgroup v1 shows a number near 2^63
 
@@ -44,21 +50,10 @@ class Table(NamedTuple):
     shares: tuple[Share, ...]
 
 
-def _client_shares(process: str) -> tuple[Share, ...]:
-    return (
-        Share("connections", (process,), 32, 1024, 1 / 2),
-        Share("calls", (process,), 6, 192, 1 / 16),
-        Share("requests", (process,), 8, 64),
-        Share("input", (process,), 12, 128),
-        Share("queues", (process,), 6, 192),
-        Share("responses", (process,), 20, 160),
-    )
-
-
 MEMBER: Final = Table(
     {"supervisor": 20, "front": 28, "raft": 64, "apply": 40, "watch": 10},
     (
-        *_client_shares("front"),
+        Share("clients", ("front",), 84, 1760, 9 / 16),
         Share("log_cache", ("raft",), 4, 64),
         Share("write_buffer", ("apply", "apply"), 16, 32),
         Share("block_cache", ("apply",), 4, 32),
@@ -81,7 +76,7 @@ MEMBER: Final = Table(
 PROXY: Final = Table(
     {"supervisor": 16, "worker": 36},
     (
-        *_client_shares("worker"),
+        Share("clients", ("worker",), 84, 1760, 9 / 16),
         Share("upstream_input", ("worker",), 8, 64),
         Share("whole_response", ("worker",), 8, 256, 1 / 4),
         Share("range_cache", ("worker",), 4, 64),
@@ -99,12 +94,7 @@ class Shares:
     limit_bytes: int
     """Of the whole server; 0 if there is none."""
 
-    connections: int
-    calls: int
-    requests: int
-    input: int
-    queues: int
-    responses: int
+    clients: int
     log_cache: int
     write_buffer: int
     block_cache: int
@@ -135,20 +125,24 @@ class MemoryPlan:
     def __init__(self, table: Table, processes: Mapping[str, int]) -> None:
         self._counts = {share: sum(processes[name] for name in share.holders) for share in table.shares}
         code_mib = sum(size * processes[name] for name, size in table.code_mib.items())
+        self._code_bytes = MIB * code_mib
+        self._pools = self._counts[table.shares[0]]
         self.min_bytes = MIB * (code_mib + sum(share.min_mib * count for share, count in self._counts.items()))
         self.full_bytes = MIB * (code_mib + sum(share.full_mib * count for share, count in self._counts.items()))
 
     def sizes(self, limit_bytes: int) -> dict[str, int]:
         """The shares by name. A limit of 0 is none."""
         if not limit_bytes:
-            return {share.name: UNLIMITED if share.surplus else share.full_mib * MIB for share in self._counts}
+            sizes = {share.name: UNLIMITED if share.surplus else share.full_mib * MIB for share in self._counts}
+            return sizes | {"clients": os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // (2 * self._pools)}
         fraction = min(1.0, max(0, limit_bytes - self.min_bytes) / (self.full_bytes - self.min_bytes))
         surplus_bytes = max(0, limit_bytes - self.full_bytes)
         sizes = {}
         for share, count in self._counts.items():
             scaled_mib = share.min_mib + fraction * (share.full_mib - share.min_mib)
             sizes[share.name] = int(scaled_mib * MIB + surplus_bytes * share.surplus / max(1, count))
-        return sizes
+        pool_bytes = int(CLIENTS_PART * (max(limit_bytes, self.min_bytes) - self._code_bytes) / self._pools)
+        return sizes | {"clients": max(sizes["clients"], pool_bytes)}
 
     def parse_limit(self, text: str) -> int | None:
         """The value of --memory-limit; None if it is to be detected. Raises ValueError with the message."""

@@ -44,15 +44,14 @@ class TimeSlices:
 class TimeShare:
     """One tenant's work, which runs in order."""
 
-    __slots__ = ("_charged_at", "_is_active", "_now", "_queue", "_slices", "_used_s", "queued_bytes")
+    __slots__ = ("_charged_at", "_is_active", "_now", "_queue", "_slices", "_used_s")
 
     def __init__(self, slices: TimeSlices) -> None:
         self._slices = slices
         self._now = slices.now
-        self._queue: deque[tuple[Steps, int]] = deque()
+        self._queue: deque[Steps] = deque()
         self._is_active = False  # running or scheduled
         self._used_s = self._charged_at = 0.0
-        self.queued_bytes = 0
 
     @property
     def must_wait(self) -> bool:
@@ -73,10 +72,9 @@ class TimeShare:
         """`run` for a single step."""
         self.run(_one_step(callback))
 
-    def run(self, steps: Steps, size_bytes: int = 0) -> None:
-        """Runs the steps after the tenant's earlier ones. `size_bytes` counts in `queued_bytes` until they finish."""
-        self._queue.append((steps, size_bytes))
-        self.queued_bytes += size_bytes
+    def run(self, steps: Steps) -> None:
+        """Runs the steps after the tenant's earlier ones."""
+        self._queue.append(steps)
         if not self._is_active:
             self._is_active = True
             self.charge(self._now())  # an idle period has paid for earlier work
@@ -84,7 +82,7 @@ class TimeShare:
 
     def defer(self, callback: Callable[[], None]) -> None:
         """As `call`, but never within this call."""
-        self._queue.append((_one_step(callback), 0))
+        self._queue.append(_one_step(callback))
         if not self._is_active:
             self._is_active = True
             self._slices.schedule(self)
@@ -98,8 +96,8 @@ class TimeShare:
         try:
             while queue and self._used_s < SLICE_S:
                 started = self._now()
-                if next(queue[0][0], _FINISHED) is _FINISHED:
-                    self.queued_bytes -= queue.popleft()[1]
+                if next(queue[0], _FINISHED) is _FINISHED:
+                    queue.popleft()
                 self.charge(started)
         finally:
             if queue:

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from kvorum.base.wire.admission.accounts import Account
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
 from kvorum.base.wire.peer import NO_PEER, Peer
 from kvorum.errors import Code, Status
@@ -40,6 +41,10 @@ class ServerCall:
     """It gets the first failure of a client's call, and returns True if it has started the call again."""
 
     @property
+    def account(self) -> Account:
+        return self.peer.session.account
+
+    @property
     def is_closed(self) -> bool:
         """Whether the call is complete, cancelled, expired or disconnected."""
         return False
@@ -75,8 +80,9 @@ class ServerCall:
         it is closed already. It replaces an earlier callback."""
         return
 
-    def detach_reservation(self) -> Callable[[], None] | None:
-        return None
+    def on_blocked(self) -> None:
+        """The call now waits for another client, as for a lock. So its deadline says nothing about the server."""
+        return
 
     def observe(self) -> Hooks:
         if self.hooks is None:

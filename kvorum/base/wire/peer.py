@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from kvorum.base.protocol.identities import TenantMark
+from kvorum.base.wire.admission.accounts import UNCHARGED, Account
 from kvorum.errors import Status
 
 MAX_USER_AGENT_CHARS: Final = 128
@@ -12,9 +13,10 @@ MAX_USER_AGENT_CHARS: Final = 128
 class Session:
     """What a server learns about a client while it is connected. It also identifies the connection."""
 
-    __slots__ = ("denial", "granted_leases", "keyspace", "user", "user_agent")
+    __slots__ = ("account", "denial", "granted_leases", "keyspace", "user", "user_agent")
 
-    def __init__(self) -> None:
+    def __init__(self, account: Account = UNCHARGED) -> None:
+        self.account = account
         self.denial: Status | None = None
         """The error for all further calls."""
         self.user: str | None = None

@@ -1,7 +1,6 @@
 """The gRPC server's routing table, handler interfaces and per-method counters."""
 
 import time
-from collections import defaultdict
 from collections.abc import Callable
 from enum import Enum
 from typing import TYPE_CHECKING, Final, Protocol
@@ -9,6 +8,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from kvorum.base.protocol.keyspaces import ROUTES, route_of
 from kvorum.base.protocol.methods import (
     AT_MOST_ONCE,
+    AUTHENTICATE,
     CAMPAIGN,
     DELETE_RANGE,
     HEALTH_CHECK,
@@ -23,8 +23,9 @@ from kvorum.base.protocol.methods import (
     TXN,
     WATCH,
 )
-from kvorum.base.wire.budgets.clients import ClientBudgets
-from kvorum.base.wire.budgets.shedding import CallShedder
+from kvorum.base.protocol.releases import MAY_RELEASE
+from kvorum.base.wire.admission.accounts import Account
+from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.deadlines import WRITE_GRACE_S, Deadlines
 from kvorum.base.wire.grpc.codec import PREFIX_SIZE
@@ -42,12 +43,10 @@ if TYPE_CHECKING:
 _ENDLESS: Final = frozenset((WATCH, OPERATOR_WATCH, KEEP_ALIVE, OBSERVE, HEALTH_WATCH))
 """Streams that never finish by themselves, and that clients can reopen on another connection."""
 
-_ESSENTIAL: Final = frozenset((KEEP_ALIVE, HEALTH_CHECK, HEALTH_WATCH))
-"""Calls that are admitted even at the memory limit."""
+_KEEP_SESSIONS: Final = frozenset((KEEP_ALIVE, AUTHENTICATE, HEALTH_CHECK, HEALTH_WATCH))
+"""Like releases, these continue when a client's other calls are rejected."""
 
-_SHEDDABLE: Final = frozenset((RANGE, PUT, TXN, DELETE_RANGE, LEASE_GRANT))
-"""Calls that are rejected if they would miss their deadline. Unlocking and revoking reduce the load, so they are
-not."""
+_SHEDDABLE: Final = frozenset((RANGE, PUT, TXN, DELETE_RANGE, LEASE_GRANT, LOCK, CAMPAIGN))
 
 _MAX_SHARED_HEADS: Final = 256
 
@@ -84,6 +83,9 @@ class ReplyStream(Protocol):
 
     @property
     def peer(self) -> Peer: ...
+
+    @property
+    def account(self) -> Account: ...
 
     @property
     def writable(self) -> bool:
@@ -124,12 +126,15 @@ class Route:
         "grace_s",
         "is_blocking",
         "is_endless",
-        "is_essential",
+        "is_named",
         "is_sheddable",
         "is_write",
+        "keeps_session",
+        "may_release",
         "method",
         "ok",
         "received",
+        "rpc",
         "sent",
         "service",
         "started",
@@ -137,12 +142,15 @@ class Route:
 
     def __init__(self, path: str) -> None:
         self.service, _, self.method = path.removeprefix("/").rpartition("/")
-        method_path = path.removeprefix(ROUTES)
+        method_path = self.rpc = path.removeprefix(ROUTES)
         self.is_write = method_path in AT_MOST_ONCE
         self.is_blocking = method_path in (LOCK, CAMPAIGN)
         self.is_sheddable = method_path in _SHEDDABLE
         self.is_endless = method_path in _ENDLESS
-        self.is_essential = method_path in _ESSENTIAL
+        self.keeps_session = method_path in _KEEP_SESSIONS
+        self.may_release = method_path in MAY_RELEASE
+        self.is_named = path != method_path
+        """Whether it belongs to the named keyspaces."""
         self.grace_s = WRITE_GRACE_S if self.is_write else 0.0
         self.started = 0
         self.received = 0
@@ -191,7 +199,6 @@ class RequestContext:
 class ServerShared:
     __slots__ = (
         "_heads",
-        "budgets",
         "clock",
         "deadlines",
         "flush_count",
@@ -199,11 +206,11 @@ class ServerShared:
         "limits",
         "max_single_frame_message",
         "max_streams",
+        "pool",
         "request_context",
         "routes",
         "sent_bytes",
         "services",
-        "shedders",
     )
 
     def __init__(
@@ -211,7 +218,7 @@ class ServerShared:
         unary: dict[str, UnaryHandler],
         streams: dict[str, StreamOpen],
         limits: ServerLimits,
-        budgets: ClientBudgets,
+        pool: MemoryPool,
         http: "Http2Handler | None" = None,
         request_context: RequestContext | None = None,
     ) -> None:
@@ -219,14 +226,12 @@ class ServerShared:
         self.max_streams = min(limits.max_concurrent_streams, limits.streams_hard_limit)
         frame_bytes = min(DEFAULT_FRAME_SIZE, limits.stream_window_bytes)
         self.max_single_frame_message = min(frame_bytes - PREFIX_SIZE, limits.message_bytes)
-        self.budgets = budgets
+        self.pool = pool
         self.request_context = request_context if request_context is not None else RequestContext()
         self.http = http
         """The handler for non-gRPC requests; None rejects them."""
         self.clock: Callable[[], float] = time.monotonic
         self.deadlines = Deadlines()
-        self.shedders: defaultdict[object, CallShedder] = defaultdict(CallShedder)
-        """Of the connections that have had many open calls."""
         self._heads: dict[tuple[Field, ...], Head] = {}
         self.sent_bytes = 0
         self.flush_count = 0

@@ -15,26 +15,29 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from math import ceil
-from typing import cast
+from typing import Any, cast
 
 from kvorum.base.net import ping
 from kvorum.base.net.listeners import format_socket_address
 from kvorum.base.protocol.identities import read_marks
-from kvorum.base.wire.budgets.clients import ClientBudgets
-from kvorum.base.wire.budgets.output import STALL_S, Backlog
-from kvorum.base.wire.budgets.shedding import BACKLOG_READ_BYTES
+from kvorum.base.wire.admission.accounts import UNCHARGED
+from kvorum.base.wire.admission.output import Backlog
+from kvorum.base.wire.admission.pool import MemoryPool
+from kvorum.base.wire.admission.rejections import Reason, reject
+from kvorum.base.wire.admission.shedding import BACKLOG_READ_BYTES
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.grpc.tenant_input import STEP_BYTES, InputShare, TenantInput
 from kvorum.base.wire.http1.connection import Http1Connection, Http1Handler
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.exchange import Http2Exchange, Http2Handler
 from kvorum.base.wire.limits import ServerLimits
-from kvorum.base.wire.peer import Peer
+from kvorum.base.wire.peer import Peer, Session
 from kvorum.base.wire.routes import RequestContext, Route, ServerShared, StreamOpen, UnaryHandler
 from kvorum.base.wire.tls import guard
 from kvorum.base.wire.transport.linger import Linger, undelivered_bytes, unread_bytes
+from kvorum.base.wire.transport.socket_transport import MAX_SEND_BUFFER_BYTES
 from kvorum.base.wire.transport.sockets import set_tcp_options
-from kvorum.errors import RESPONSE_NOT_READ, Status
+from kvorum.errors import Status
 
 CLOSED_FOR_VIOLATION = "closed a connection that violated HTTP/2 or a transport limit"
 
@@ -45,11 +48,8 @@ MAX_PING_CONNECTIONS = 10_000
 with new connections."""
 
 MAX_PAUSE_S = 4.0
-"""How long a connection is not read while its requests wait for memory. A gRPC client with keepalive gives up after
+"""How long a connection is not read while its calls wait for memory. A gRPC client with keepalive gives up after
 6 s or more of a closed TCP window."""
-
-RELAY_STALL_S = 30.0
-"""A proxy opens a stream's window in large steps, so the slow clients behind it would look stalled."""
 
 _TICK_S = 1.0
 _FIRST_REQUEST_S = 0.2  # an HTTP client sends its request right behind the preface
@@ -81,12 +81,12 @@ class Server:
         request_context: RequestContext | None = None,
         on_violation: Callable[[str, str], None] = lambda _peer, _text: None,
         is_ready: Callable[[], bool] = lambda: True,
-        budgets: ClientBudgets | None = None,
+        pool: MemoryPool | None = None,
     ) -> None:
         """Paths are `/package.Service/Method`. Without `http1` a connection that is not HTTP/2 is closed; without
         `http2` a request on HTTP/2 that is not gRPC is rejected. `on_violation` gets the peer and the reason when a
         connection is closed for a protocol error or an exceeded limit. `is_ready` decides the response to a ping.
-        Without `budgets`, only the limits of each connection apply."""
+        Without `pool`, only the limits of each connection apply."""
         self.is_ready = is_ready
         self.is_shedding = False
         """Whether new gRPC connections are rejected; see `shed`."""
@@ -101,8 +101,8 @@ class Server:
         """Set it to share the time for HTTP/2 input among tenants."""
         self.limits = limits if limits is not None else ServerLimits()
         self._loop = asyncio.get_running_loop()
-        budgets = budgets or ClientBudgets(self._loop.call_later, self._loop.time, is_limited=False)
-        self._shared = ServerShared(dict(unary), dict(streams), self.limits, budgets, http2, request_context)
+        pool = pool or MemoryPool(self._loop.call_later, self._loop.time, is_limited=False)
+        self._shared = ServerShared(dict(unary), dict(streams), self.limits, pool, http2, request_context)
         self._dirty: list[GrpcProtocol] = []
         self._flush_scheduled = False
         self._protocols: set[ServedProtocol] = set()
@@ -323,7 +323,7 @@ class AcceptedProtocol(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports do not subclass asyncio's, but have the same methods.
         self._transport = cast(asyncio.Transport, transport)
-        set_tcp_options(transport, self._server.limits.unsent_bytes)
+        set_tcp_options(transport, min(self._server.limits.unsent_bytes, _send_buffer_bytes(transport)))
         self._accepted_at = time.monotonic()
         self._added = self._server.add(self)
         if not self._added:
@@ -335,7 +335,7 @@ class AcceptedProtocol(asyncio.Protocol):
             return
         transport = self._transport
         assert transport is not None
-        if self._serves_only_pings or first_bytes == ping.PING:
+        if self._serves_only_pings or first_bytes in ping.PINGS:
             self._respond_to_ping(transport)
             return
         if len(first_bytes) < len(frames.PREFACE) and frames.PREFACE.startswith(first_bytes):
@@ -374,13 +374,14 @@ class AcceptedProtocol(asyncio.Protocol):
         is_admitted = self in server.ping_connections or len(server.ping_connections) < min(
             MAX_PING_CONNECTIONS, os.sysconf("SC_OPEN_MAX") // 4
         )
-        if self._first_bytes != ping.PING or transport.get_write_buffer_size() or not is_admitted:
+        if self._first_bytes not in ping.PINGS or transport.get_write_buffer_size() or not is_admitted:
             transport.abort()
             return
         server.ping_connections.add(self)
+        is_full = self._first_bytes == ping.CAPACITY_PING and server.shared.pool.ledger.is_short
         self._serves_only_pings, self._first_bytes = True, b""
         self._accepted_at = time.monotonic()  # the next ping is due within the preface timeout
-        transport.write(ping.READY if server.is_ready() else ping.NOT_READY)
+        transport.write(ping.NOT_READY if not server.is_ready() else ping.FULL if is_full else ping.READY)
 
     def _dismiss(self) -> None:
         if self._transport is not None and not self._transport.is_closing():
@@ -441,7 +442,8 @@ class GrpcProtocol(asyncio.Protocol):
         self._linger: Linger | None = None
         self.parked_until = 0
         """The second of the next tick, or 0 if it is ticked each second."""
-        transport.set_write_buffer_limits(high=_WRITE_HIGH, low=_WRITE_LOW)
+        high_bytes = min(_WRITE_HIGH, _send_buffer_bytes(transport))
+        transport.set_write_buffer_limits(high=high_bytes, low=high_bytes // 4)
         self.connection = ServerConnection(
             server.shared, partial(server.wake, self), accepted_at, peer_of(transport, is_grpc=True)
         )
@@ -454,7 +456,7 @@ class GrpcProtocol(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         server = self._server
-        if self.connection in server.shared.shedders:
+        if self.connection.gate.input is not None:
             has_backlog = len(data) >= BACKLOG_READ_BYTES and unread_bytes(self._transport) > 0
             self.connection.on_socket_read(has_backlog, self._time())
         tenants = server.tenant_input
@@ -477,6 +479,7 @@ class GrpcProtocol(asyncio.Protocol):
                 tenants.leave(share)
             share = self._input_share = None if tenant is None else tenants.join(tenant)
             self.connection.time_share = None if share is None else share.time
+            self.connection.gate.account.move_to(tenant or "")
             if tenant is not None and share is None:
                 self.connection.reject(TOO_MANY_CONNECTIONS)
         return share
@@ -503,6 +506,7 @@ class GrpcProtocol(asyncio.Protocol):
     def _receive(self, data: bytes) -> None:
         server = self._server
         connection = self.connection
+        ledger = connection.gate.account.ledger
         server.bytes_received += len(data)
         last_stream_id = connection.last_stream_id
         connection.receive(data, self._time())
@@ -517,8 +521,9 @@ class GrpcProtocol(asyncio.Protocol):
             self.write()
         else:  # most responses are sent later
             connection.dirty = False
-        if connection.windows.waiting and self._paused_at is None and connection.may_pause_reading:
+        if ledger.used_bytes >= ledger.short_bytes and self._paused_at is None and connection.must_pause:
             self._paused_at = self._time()
+            connection.on_socket_read(False, self._paused_at)  # a pause does not show that the server is too slow
             self._transport.pause_reading()
             server.unpark(self)
         if connection.shared.deadlines.has_earlier_slot:
@@ -559,8 +564,8 @@ class GrpcProtocol(asyncio.Protocol):
             if connection.congested:
                 self._check_backlog()
         if connection.queued_bytes:
-            connection.shared.budgets.output.track(self)
-        if self._paused_at is not None and not connection.may_pause_reading:
+            connection.shared.pool.output.track(self, connection.queued_bytes)
+        if self._paused_at is not None and not connection.must_pause:
             self._end_pause()
         if connection.ready_streams and connection.has_more_output:
             asyncio.get_running_loop().call_soon(self._continue_writing)
@@ -618,25 +623,27 @@ class GrpcProtocol(asyncio.Protocol):
     def transport(self) -> asyncio.Transport:
         return self._transport
 
-    # For the output budget.
-
     @property
     def unsent_bytes(self) -> int:
         return self.connection.queued_bytes
 
     def backlogs(self) -> Iterator[Backlog]:
         connection = self.connection
-        stall_s = RELAY_STALL_S if connection.is_relay else STALL_S
+        if not connection.queued_bytes:
+            return
         received_bytes = connection.sent_data_bytes - undelivered_bytes(self._transport)
         for stream in connection.streams.values():
             if stream.queue is not None:
                 # A stream that has a window only waits for its turn, as long as the connection moves.
                 sent_bytes = stream.dequeued_bytes + (received_bytes if stream.send_window > 0 else 0)
-                if isinstance(stream, Http2Exchange):
-                    drop = stream.drop_response
-                else:
-                    drop = partial(connection.abort_response, stream, *RESPONSE_NOT_READ)
-                yield Backlog(stream, sent_bytes, stream.queue, drop, stall_s)
+                yield Backlog(stream, stream.account, sent_bytes, stream.queue, partial(self._drop_response, stream))
+
+    def _drop_response(self, stream: Any) -> None:
+        error = reject(Reason.STALLED_RESPONSE)
+        if isinstance(stream, Http2Exchange):
+            stream.drop_response()
+        else:
+            self.connection.abort_response(stream, *error)
 
     def _continue_writing(self) -> None:
         if not self._transport.is_closing():
@@ -686,12 +693,17 @@ def _has_request(first_bytes: bytes) -> bool:
     return False
 
 
+def _send_buffer_bytes(transport: asyncio.BaseTransport) -> int:
+    return int(transport.get_extra_info("send_buffer_bytes") or MAX_SEND_BUFFER_BYTES)
+
+
 def peer_of(transport: asyncio.BaseTransport, *, is_grpc: bool = False) -> Peer:
     address = format_socket_address(transport.get_extra_info("peername"))
-    session: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
-    if session is None or not (der := session.getpeercert(binary_form=True)):
-        return Peer(address)
-    fields: guard.Certificate = session.getpeercert() or {}
+    session = Session(transport.get_extra_info("account") or UNCHARGED.ledger.new_account())
+    tls: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
+    if tls is None or not (der := tls.getpeercert(binary_form=True)):
+        return Peer(address, session=session)
+    fields: guard.Certificate = tls.getpeercert() or {}
     proxy_name, tenant = read_marks(guard.alternative_names(fields, "URI"))
     return Peer(
         address,
@@ -701,4 +713,5 @@ def peer_of(transport: asyncio.BaseTransport, *, is_grpc: bool = False) -> Peer:
         not_after=fields.get("notAfter", ""),
         proxy_name=proxy_name,
         tenant=tenant,
+        session=session,
     )

@@ -16,7 +16,8 @@ from kvorum.base.protocol import methods
 from kvorum.base.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.timers import CallLater, Timer
-from kvorum.base.wire.budgets.clients import COUNTED_REQUEST_BYTES, ClientBudgets
+from kvorum.base.wire.admission.accounts import COUNTED_REQUEST_BYTES
+from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.grpc import codec
@@ -67,7 +68,7 @@ class JsonGateway:
         run_in_thread: RunInThread,
         message_bytes: int,
         uses_cert_auth: Callable[[], bool] = lambda: False,
-        budgets: ClientBudgets | None = None,
+        pool: MemoryPool | None = None,
     ) -> None:
         """`uses_cert_auth` returns whether gRPC clients are currently authenticated by their certificate's CN."""
         self._uses_cert_auth = uses_cert_auth
@@ -75,7 +76,7 @@ class JsonGateway:
         """The calls that are served, by gRPC path, with their counts."""
         self.routes.update({path: StreamRoute(path, stream_open) for path, stream_open in streams.items()})
         self.traffic = Traffic()
-        bodies = BodyTransfers(budgets or ClientBudgets(call_later, time.monotonic))
+        bodies = BodyTransfers(pool or MemoryPool(call_later, time.monotonic))
         self._settings = CallSettings(call_later, run_in_thread, message_bytes, self.traffic, bodies)
 
     def handle(self, request: Request) -> None:
@@ -221,8 +222,10 @@ class JsonCall(ServerCall):
             self.fail(*too_large_status(size_bytes, settings.message_bytes))
         elif size_bytes > COUNTED_REQUEST_BYTES:
             if self._upload is None:
-                reject = partial(self.fail, *REQUEST_TOO_MANY_REQUESTS)
-                self._upload = Upload(settings.bodies.budgets, self._request.exchange, settings.max_json_bytes, reject)
+                on_rejected = partial(self.fail, *REQUEST_TOO_MANY_REQUESTS)
+                self._upload = Upload(
+                    settings.bodies.pool, self._request.exchange, settings.max_json_bytes, on_rejected
+                )
             self._upload.on_chunk(size_bytes)
 
     def _on_body_end(self) -> None:
@@ -246,6 +249,7 @@ class JsonCall(ServerCall):
 
     def reply(self, message: bytes) -> None:
         self.report_end(0, "", message)
+        self._free_request()
         if self._responded:
             return
         self._mark_responded()
@@ -262,6 +266,7 @@ class JsonCall(ServerCall):
         """See `ServerCall`. Such a response has no Content-Length."""
         if size_bytes <= MEDIUM_REPLY_BYTES:
             return False
+        self._free_request()
         if not self._responded:
             self._end_request()
             exchange, transcoder = self._request.exchange, Transcoder(self._route.reply, is_stream=False)
@@ -302,6 +307,7 @@ class JsonCall(ServerCall):
     def fail(self, code: int, text: str) -> None:
         if not self.has_recovered(code, text):
             self.report_end(code, text)
+            self._free_request()
             self._end(code, text)
 
     def _end(self, code: int, text: str) -> None:
@@ -314,9 +320,6 @@ class JsonCall(ServerCall):
                 self._request.exchange.abort()
             else:
                 respond_with_error(self._request, code, text)
-
-    def detach_reservation(self) -> Callable[[], None] | None:
-        return None if self._upload is None else self._upload.detach()
 
     def on_abandon(self, on_cancel: Callable[[], None]) -> None:
         if self._responded:  # it has expired or disconnected
@@ -352,6 +355,11 @@ class JsonCall(ServerCall):
         self._responded = True
         self._on_cancel = self._on_writable = self._writer = None  # break the reference cycles
         self._end_request()
+
+    def _free_request(self) -> None:
+        """Only once the handler has responded: it holds the request even if the client has left."""
+        if self._upload is not None:
+            self._upload.charge.resize(0)
 
     def _end_request(self) -> None:
         if self._upload is not None:

@@ -7,12 +7,13 @@ from functools import partial
 from typing import Final
 
 from kvorum.base.timers import Timer
-from kvorum.base.wire.budgets.requests import SMALL_BYTES
+from kvorum.base.wire.admission.accounts import INPUT, REJECT, SMALL_BYTES, Charge
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.exchange import JSON, Request
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.routes import CancelReason, StreamHandler, StreamRoute
-from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, Code
+from kvorum.errors import Code
 from kvorum.server.json_api import messages as json_messages
 from kvorum.server.json_api.call import (
     REPLY_HEADERS,
@@ -49,6 +50,7 @@ class BodyStream:
     ) -> None:
         self.head = head
         self.peer = request.exchange.peer
+        self.account = self.peer.session.account
         self._settings = settings
         self._request = request
         self._exchange = request.exchange
@@ -65,7 +67,7 @@ class BodyStream:
         self._half_closed = False
         self._delivered = False
         self._counted = False
-        self._input_bytes = 0  # of unfinished objects, as last counted in the budget
+        self._input = Charge(self.account, INPUT)  # for unfinished objects
         self._transcoder = Transcoder(route.reply, is_stream=route.server_streaming)
         self._writer: JsonWriter | None = None  # set while output is queued
         self._held: list[bytes] | None = None  # between `begin_pieces` and the last piece: the other messages
@@ -98,13 +100,9 @@ class BodyStream:
         self._count_input()
 
     def _count_input(self) -> None:
-        budgets = self._settings.bodies.budgets
-        size_bytes = 0 if self._closed else self._objects.buffered_bytes
-        budgets.requests.buffered_bytes += size_bytes - self._input_bytes
-        self._input_bytes = size_bytes
-        if size_bytes > SMALL_BYTES and budgets.requests.must_reject(is_small=False):
-            budgets.rejections["input"] += 1
-            self._fail(*REQUEST_TOO_MANY_REQUESTS)
+        self._input.resize(0 if self._closed else self._objects.buffered_bytes)
+        if self._input.size_bytes > SMALL_BYTES and not self.account.fits(REJECT):
+            self._fail(*reject(Reason.INPUT_MEMORY))
 
     def _on_body_end(self) -> None:
         if self._closed or self._half_closed:

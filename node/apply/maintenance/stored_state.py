@@ -10,7 +10,7 @@ from typing import Final
 from kvorum.base.runtime.memory import MIB, shares
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.series import MetricValues
-from kvorum.base.wire.budgets.clients import usage_metrics
+from kvorum.base.wire.admission.pool import usage_metrics
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.named import Keyspaces
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob

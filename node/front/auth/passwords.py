@@ -21,10 +21,10 @@ from hashlib import blake2b
 from queue import SimpleQueue
 from typing import Any, Final, Protocol
 
-from kvorum import errors
 from kvorum.base.runtime.cpus import usable_cpus
 from kvorum.base.runtime.lifeline import InheritedFd, tie_to_parent
 from kvorum.base.runtime.spawn import ChildProcess
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.errors import Code, Status
 
 HASH_MAX_BYTES: Final = 72
@@ -106,7 +106,7 @@ class PasswordQueue:
         if len(encoded) > HASH_MAX_BYTES:
             on_done(TOO_LONG)
         elif self.waiting >= MAX_WAITING:
-            on_done(errors.REQUEST_TOO_MANY_REQUESTS)
+            on_done(reject(Reason.CALL_LIMIT))
         else:
             self._enqueue(_Job(encoded, None), on_done)
 
@@ -121,7 +121,7 @@ class PasswordQueue:
         Returns a cancel function, or None if `on_done` was already called.
         """
         if self.waiting >= MAX_WAITING:
-            on_done(errors.REQUEST_TOO_MANY_REQUESTS)
+            on_done(reject(Reason.CALL_LIMIT))
             return None
         encoded = password.encode()[:HASH_MAX_BYTES]
         check = b"%d %d %b%b%b" % (len(encoded), len(hashed), encoded, hashed, user)

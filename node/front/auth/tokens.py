@@ -12,6 +12,7 @@ from typing import Final, Protocol
 
 from kvorum import errors
 from kvorum.base.timers import CallLater
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import Status
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
@@ -103,7 +104,7 @@ class SimpleTokenProvider:
         if not token.isascii():
             on_done(errors.INVALID_AUTH_TOKEN)
         elif self._waiting_count >= MAX_WAITING:
-            on_done(errors.REQUEST_TOO_MANY_REQUESTS)
+            on_done(reject(Reason.CALL_LIMIT))
         else:
             self._waiting_count += 1
             waiting = self._lookups.get(token)

@@ -10,15 +10,14 @@ from bisect import bisect_left
 from collections.abc import Callable
 from functools import partial
 from itertools import chain
-from math import inf
 
 from kvorum import errors
 from kvorum.base.timers import CallLater, CallSoon
-from kvorum.base.wire.budgets.output import OutputBudget
+from kvorum.base.wire.admission.output import Output
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.base.wire.routes import RequestContext
 from kvorum.errors import Status
-from kvorum.node.front.dispatch.admission import Admission
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_READS, Batcher
 from kvorum.node.front.dispatch.large_replies import LargeReplies
 from kvorum.node.front.dispatch.lease_forwarding import LeaseForwarder
@@ -27,6 +26,7 @@ from kvorum.node.front.dispatch.proposals import Proposals
 from kvorum.node.front.dispatch.reads import Reads
 from kvorum.node.front.dispatch.slow_log import SlowCallLog
 from kvorum.node.front.dispatch.table import CallTable, Pending, Send
+from kvorum.node.front.dispatch.windows import KeyspaceWindows
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES
 from kvorum.node.links.requests import (
     DEFERRED,
@@ -63,7 +63,7 @@ class PendingCalls:
         flush: Callable[[], None],
         yield_cpu: Callable[[], None],
         is_cpu_short: Callable[[], bool],
-        output: OutputBudget,
+        output: Output,
     ) -> None:
         self.now = now
         self.timeout_s = timeout_s
@@ -72,21 +72,22 @@ class PendingCalls:
         self.table: CallTable = {}
         self.request_context = RequestContext()
         self.notices = Notices()
-        self.admission = admission = Admission(self, is_cpu_short)
+        self.windows = windows = KeyspaceWindows(self, is_cpu_short)
         new_batcher = partial(Batcher, call_soon, call_later, yield_cpu)
         self.proposals = Proposals(
             self.table,
-            admission,
+            windows,
             send=send,
             pack_batch=partial(pack_batch, origin, member, incarnation),
             new_batcher=new_batcher,
             now=now,
+            timeout_s=timeout_s,
             timeout_error=timeout_error,
             request_context=self.request_context,
         )
         self.reads = Reads(
             self.table,
-            admission,
+            windows,
             origin=origin,
             send=send,
             indexes=indexes,
@@ -97,7 +98,7 @@ class PendingCalls:
         )
         self.leader_reads = LeaseForwarder(self, member, FORWARD.pack(member, incarnation, origin), send, call_soon)
         self._budget = ReplyBudget(call_later, output)
-        self._large = LargeReplies(self._budget, self.reads, lambda: admission.has_tenants)
+        self._large = LargeReplies(self._budget, self.reads, lambda: windows.has_tenants)
 
     def on_leadership(self, *, single_voter: bool) -> None:
         """With other voters, each batch of reads costs a ReadIndex round, so large batches pay, above all while CPU is
@@ -162,7 +163,9 @@ class PendingCalls:
             self.slow_calls.on_reply(sequence, pending, now, self._large.resolve(body))
         elif code:
             self._large.discard_pieces(sequence)
-            pending.call.fail(code, body.decode())
+            if (text := body.decode()) == errors.REQUEST_TOO_MANY_REQUESTS.message:
+                reject(Reason.BACKLOG)
+            pending.call.fail(code, text)
             self.slow_calls.on_reply(sequence, pending, now)
         else:
             self._large.on_reply(sequence, pending, body)
@@ -184,14 +187,15 @@ class PendingCalls:
         self._release(sequences, now)
 
     def _release(self, sequences: list[int], now: float) -> None:
-        """Frees the budgets of those among these calls that have left the table."""
+        """Frees the pool of those among these calls that have left the table."""
         if self._large.admitted:
             self._large.release_completed(self.table)
-        if self.admission.has_tenants or self.proposals.parked:
+        if self.windows.has_tenants or self.proposals.parked:
             finished = [sequence for sequence in sequences if sequence not in self.table]
             if self.proposals.parked:
                 self.proposals.release_parked(finished, now)
-            self.admission.release(finished)
+            self.windows.release(finished)
+        self.proposals.resume_waiting()
 
     def on_piece(self, data: bytes) -> None:
         """Handles a frame with one chunk of a large reply."""
@@ -210,18 +214,21 @@ class PendingCalls:
 
     def tick(self) -> None:
         self.expire()
-        self.admission.tick(self.proposals.next_sequence - 1 + self.reads.next_sequence - FIRST_READ_SEQUENCE)
+        self.windows.tick(self.proposals.next_sequence - 1 + self.reads.next_sequence - FIRST_READ_SEQUENCE)
 
     def expire(self) -> None:
         """Fails the calls that have exceeded the request timeout."""
-        cutoff = self.now() - self.timeout_s
-        self.admission.reject_queued(cutoff)
+        now = self.now()
+        cutoff = now - self.timeout_s
+        self.proposals.expire_waiting(now)
+        self.windows.expire(now)
         for sequences, status in chain(self.proposals.take_overdue(cutoff), self.reads.take_overdue(cutoff)):
             self._fail(sequences, status)
         self.leader_reads.expire()
 
     def fail_all(self, status: Status = errors.STOPPED) -> None:
-        self.admission.reject_queued(inf, status)
+        self.windows.fail_all(status)
+        self.proposals.fail_waiting(status)
         self._large.fail_deferred(status)
         self.leader_reads.fail_all(status)
         self._fail(list(self.table), status)

@@ -12,7 +12,7 @@ from math import inf
 
 from kvorum import errors
 from kvorum.base.runtime.memory import shares
-from kvorum.base.wire.budgets.output import Level
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
 from kvorum.base.wire.grpc.reply_budget import (
@@ -130,7 +130,7 @@ class LargeReplies:
         self._deferred[key] = call
         if not self._budget.defer(client, call, size_bytes, partial(self._start, key, send)):
             del self._deferred[key]
-            call.fail(*errors.REQUEST_TOO_MANY_REQUESTS)
+            call.fail(*reject(Reason.CALL_LIMIT))
 
     def _start(self, key: Hashable, send: Callable[[bool], None], has_slot: bool) -> bool:
         if (call := self._deferred.pop(key, None)) is None:
@@ -165,7 +165,7 @@ class LargeReplies:
             self.discard_pieces(sequence)
             if buffered is not None:
                 call.reply(b"".join(buffered))
-                self._budget.output.charge(size_bytes)
+                self._budget.output.charge(call.account, size_bytes)
         else:
             before = self._unacknowledged_bytes[sequence]
             self._unacknowledged_bytes[sequence] += len(piece)
@@ -195,7 +195,7 @@ class LargeReplies:
         if sequence in self._buffered:
             grant()
         else:
-            pending.call.when_writable(partial(self._budget.output.run, Level.LIGHT, CREDIT_BYTES, grant))
+            pending.call.when_writable(partial(self._budget.output.run, pending.call.account, CREDIT_BYTES, grant))
 
     def _grant(self, sequence: int) -> None:
         if sequence not in self._unacknowledged_bytes:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum import errors
 from kvorum.base.timers import CallSoon
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.table import Send, new_pending
@@ -84,8 +85,8 @@ class LeaseForwarder:
 
         A timeout fails with `request timed out`, or `no leader` if there was none (L12).
         """
-        if len(self._pending) + (self._by_address[address] if self.calls.admission.has_tenants else 0) >= MAX_REQUESTS:
-            call.fail(*errors.REQUEST_TOO_MANY_REQUESTS)
+        if len(self._pending) + (self._by_address[address] if self.calls.windows.has_tenants else 0) >= MAX_REQUESTS:
+            call.fail(*reject(Reason.CALL_LIMIT))
             return
         if address:
             flags, user = flags | IN_KEYSPACE, address + user

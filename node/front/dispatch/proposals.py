@@ -13,25 +13,31 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import KW_ONLY, dataclass
+from functools import partial
+from math import inf
 from typing import Final
 
 from kvorum import errors
 from kvorum.base.runtime.memory import shares
+from kvorum.base.wire.admission.accounts import SMALL_BYTES
+from kvorum.base.wire.admission.call_window import CallWindow
+from kvorum.base.wire.admission.rejections import Reason, reject
+from kvorum.base.wire.admission.wait_queue import WaitQueue
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.routes import RequestContext
 from kvorum.errors import Status
-from kvorum.node.front.dispatch.admission import Admission
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_PROPOSALS, Batcher
-from kvorum.node.front.dispatch.reads import MAX_READS
 from kvorum.node.front.dispatch.table import CallTable, Pending, Send, Timeouts, new_pending, with_timeout
+from kvorum.node.front.dispatch.windows import NO_WINDOW, KeyspaceWindows, is_release_op
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.ops import REQUEST_TYPES, Op
 from kvorum.node.links.requests import FIRST_CHANGE_SEQUENCE, NEVER_PROPOSED, URGENT, USER, AuthMethod, pack_record
 from kvorum.node.links.stats import Histograms
 
 MAX_PROPOSALS: Final = 20_000
+MAX_PROPOSAL_BYTES: Final = 64 << 20
 MAX_CHANGES: Final = 100
-"""Limits on requests in flight; further calls are rejected immediately."""
+"""Limits on requests in flight. Further writes wait, and further changes are rejected."""
 
 BATCH_BYTES: Final = 1 << 20
 """A batch is closed at this size, the target limit of a log entry."""
@@ -59,19 +65,25 @@ class Proposals:
     """`pack_batch` takes the first sequence, the records and the flags. `timeout_error` takes an arrival time (P12)."""
 
     table: CallTable
-    admission: Admission
+    windows: KeyspaceWindows
     _: KW_ONLY
     send: Send
     pack_batch: Callable[[int, list[bytes], int], bytes]
     new_batcher: Callable[..., Batcher]
     now: Callable[[], float]
+    timeout_s: float
     timeout_error: Callable[[float], Status]
     request_context: RequestContext
 
     def __post_init__(self) -> None:
         self.batcher = self.new_batcher(self._send_batch, MIN_PIPELINED_PROPOSALS)
         self.next_sequence = 1
-        self._sent_bytes = 0
+        self._max_bytes = min(MAX_PROPOSAL_BYTES, shares.clients // 4)
+        self._sent_bytes = self._sent_count = 0
+        self._waiting = (WaitQueue(), WaitQueue())
+        """The small and the large writes beyond those that raft can take."""
+        self._is_resuming = False
+        self._acknowledged_at = -inf
         self.failed = 0
         self.request_s = Histograms("etcd_server_request_duration_seconds")
         self._put_s = self.request_s.labels(REQUEST_TYPES[_PUT], "true")
@@ -90,22 +102,42 @@ class Proposals:
     @property
     def pending(self) -> int:
         """The number of proposals that are parked or arrived after the last completed one."""
-        return len(self.parked) + len(self._records) + sum(len(batch.sequences) for batch in self._sent)
+        return len(self.parked) + len(self._records) + self._sent_count
 
     @property
     def oldest_at(self) -> float | None:
         return min((batches[0].opened_at for batches in (self._overtaken, self._sent) if batches), default=None)
 
-    def propose(self, call: ServerCall, op: int, body: bytes, user: bytes = b"", address: bytes = b"") -> None:
+    def propose(
+        self,
+        call: ServerCall,
+        op: int,
+        body: bytes,
+        user: bytes = b"",
+        address: bytes = b"",
+        window: CallWindow | None = None,
+    ) -> None:
         """Proposes a validated request for `user` (`pack_user`; empty: anonymous). The call gets the response."""
-        has_tenants, batcher = self.admission.has_tenants, self.batcher
-        # Where tenants exist, one's open reads must not use up the others' writes.
-        is_full = len(self.table) >= (MAX_PROPOSALS + MAX_READS if has_tenants else MAX_PROPOSALS)
-        if is_full or self._sent_bytes + self._size_bytes >= shares.requests or (user and user[0] == _REJECTED):
-            self._reject(call, user)
+        batcher, is_large = self.batcher, len(body) > SMALL_BYTES
+        if user and user[0] == _REJECTED:
+            if window is not None:
+                window.leave(len(body))
+            call.fail(USER.unpack_from(user)[1], user[USER.size :].decode())
             return
-        if has_tenants and not self.admission.admit(self.next_sequence, call, op, body, None, user, address):
+        if (
+            window is None
+            and self.windows.has_tenants
+            and (window := self.windows.enter(call, op, body, None, user, address)) is None
+        ):
             return
+        # Below these sizes there is always capacity, which saves most writes a call.
+        is_busy = self._sent_bytes + self._size_bytes >= self._max_bytes >> 1 or len(self.table) >= MAX_PROPOSALS
+        if (self._waiting[is_large] and not self._is_resuming) or (is_busy and not self._has_capacity(is_large)):
+            resume = partial(self._resume, call, op, body, user, address, window)
+            self._waiting[is_large].add(resume, self.now() + self.timeout_s, call, is_release=is_release_op(op, body))
+            return
+        if window is not None:
+            self.windows.on_sent(self.next_sequence, window, len(body))
         if self._size_bytes + len(body) > BATCH_BYTES:
             self._send_batch()
         self._append(call, op, len(body), pack_record(op, body, user, address))
@@ -116,10 +148,49 @@ class Proposals:
         elif len(self._records) == batcher.target_size:
             self._send_batch()
 
+    def _has_capacity(self, is_large: bool) -> bool:
+        """Small writes have a reserve, so that they never wait behind a burst of large ones."""
+        max_bytes = self._max_bytes >> is_large
+        return self._sent_bytes + self._size_bytes < max_bytes and self.pending < MAX_PROPOSALS
+
+    def _resume(
+        self,
+        call: ServerCall,
+        op: int,
+        body: bytes,
+        user: bytes,
+        address: bytes,
+        window: CallWindow | None,
+        error: Status | None,
+    ) -> None:
+        if error is None:
+            self._is_resuming = True
+            self.propose(call, op, body, user, address, window or NO_WINDOW)
+            self._is_resuming = False
+            return
+        if window is not None:
+            window.leave(len(body))
+        self.failed += not call.is_closed
+        call.fail(*error)
+
+    def resume_waiting(self) -> None:
+        for is_large, queue in enumerate(self._waiting):
+            if queue:
+                queue.resume_while(partial(self._has_capacity, bool(is_large)))
+
+    def expire_waiting(self, now: float) -> None:
+        """A write waits for as long as the cluster makes progress, and its client has not left."""
+        for queue in self._waiting:
+            queue.expire(now if self._acknowledged_at + self.timeout_s <= now else -inf)
+
+    def fail_waiting(self, status: Status) -> None:
+        for queue in self._waiting:
+            queue.resume_all(status)
+
     def propose_urgently(self, call: ServerCall, op: int, body: bytes, user: bytes = b"", address: bytes = b"") -> None:
         """As `propose`, in a separate batch that raft accepts even under overload (P5)."""
-        if len(self.table) >= 2 * MAX_PROPOSALS or (user and user[0] == _REJECTED):
-            self._reject(call, user)
+        if self._sent_count >= 2 * MAX_PROPOSALS or (user and user[0] == _REJECTED):
+            self.propose(call, op, body, user, address)
             return
         self._send_batch()
         self._append(call, op, len(body), pack_record(op, body, user, address))
@@ -129,20 +200,13 @@ class Proposals:
         """Sends a membership change or leadership transfer in a batch of its own, because raft inspects each one."""
         self._changes = [sequence for sequence in self._changes if sequence in self.table]
         if len(self._changes) >= MAX_CHANGES:
-            call.fail(*errors.REQUEST_TOO_MANY_REQUESTS)
+            call.fail(*reject(Reason.CALL_LIMIT))
             return
         sequence, record = self._next_change, pack_record(op, body)
         self._next_change += 1
         self._changes.append(sequence)
         self.table[sequence] = new_pending(call, record, self.now())
         self.send(Process.RAFT, Kind.CHANGES, self.pack_batch(sequence, [record], 0))
-
-    def _reject(self, call: ServerCall, user: bytes) -> None:
-        if user and user[0] == _REJECTED:
-            call.fail(USER.unpack_from(user)[1], user[USER.size :].decode())
-        else:
-            self.failed += 1
-            call.fail(*errors.REQUEST_TOO_MANY_REQUESTS)
 
     def _append(self, call: ServerCall, op: int, size_bytes: int, record: bytes) -> None:
         if not self._records:
@@ -159,6 +223,7 @@ class Proposals:
             sequences = range(self.next_sequence - len(records), self.next_sequence)
             self._sent.append(ProposalBatch(self._opened_at, sequences, self._size_bytes, self._non_put_ops))
             self._sent_bytes += self._size_bytes
+            self._sent_count += len(records)
             self._records, self._size_bytes, self._non_put_ops = [], 0, []
             self.batcher.on_sent(self.now(), len(self.table))
             self.send(Process.RAFT, Kind.PROPOSALS, self.pack_batch(sequences.start, records, flags))
@@ -174,6 +239,7 @@ class Proposals:
                 self._keep_unfinished(batch, now)
             else:
                 self._observe_latency(now - batch.opened_at, len(batch.sequences), batch.non_put_ops)
+        self._sent_count, self._acknowledged_at = self._sent_count - count, now
         if count and not sent:
             self.batcher.on_response(now, count, len(self._records))
 
@@ -215,7 +281,9 @@ class Proposals:
         for batches in (self._sent, self._overtaken):
             while batches and self._is_overdue(batches[0].opened_at, cutoff):
                 batch = batches.popleft()
-                self._sent_bytes -= batch.size_bytes if batches is self._sent else 0
+                if batches is self._sent:
+                    self._sent_bytes -= batch.size_bytes
+                    self._sent_count -= len(batch.sequences)
                 yield with_timeout(self.table, batch.sequences), self._unknown_outcome(batch.opened_at)
         for sequence in with_timeout(self.table, self._changes):
             if (arrived_at := self.table[sequence].arrived_at) < cutoff:

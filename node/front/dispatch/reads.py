@@ -18,12 +18,14 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Final
 
 from kvorum import errors
+from kvorum.base.wire.admission.call_window import CallWindow
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.routes import RequestContext
-from kvorum.node.front.dispatch.admission import Admission
 from kvorum.node.front.dispatch.apply_stall import ApplyStall
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_READS, Batcher
 from kvorum.node.front.dispatch.table import CallTable, Pending, Send, Timeouts, new_pending, with_timeout
+from kvorum.node.front.dispatch.windows import KeyspaceWindows
 from kvorum.node.links.frames import HELD_READS, Kind, Process
 from kvorum.node.links.linearizable import split_linearizable
 from kvorum.node.links.requests import DEFERRABLE, FIRST_READ_SEQUENCE, OP_OFFSET, READ, STREAM_CREDIT, Op, pack_read
@@ -53,7 +55,7 @@ class Reads:
     """`origin` is the address of this front."""
 
     table: CallTable
-    admission: Admission
+    windows: KeyspaceWindows
     _: KW_ONLY
     origin: int
     send: Send
@@ -81,17 +83,37 @@ class Reads:
         """`LargeReplies` sets these two. No size is known unless reads wait for memory."""
 
     def read(
-        self, call: ServerCall, op: int, body: bytes, flags: int = 0, user: bytes = b"", address: bytes = b""
+        self,
+        call: ServerCall,
+        op: int,
+        body: bytes,
+        flags: int = 0,
+        user: bytes = b"",
+        address: bytes = b"",
+        window: CallWindow | None = None,
     ) -> None:
         """Sends apply a request that bypasses the Raft log, on behalf of `user`. The call gets the response."""
-        if self.known_sizes and op == _RANGE and self.wait_if_known(call, body, flags, user, address):
+        if (
+            self.known_sizes
+            and op == _RANGE
+            and window is None
+            and self.wait_if_known(call, body, flags, user, address)
+        ):
             return
         table, batcher, sequence = self.table, self.batcher, self.next_sequence
+        if (
+            window is None
+            and self.windows.has_tenants
+            and (window := self.windows.enter(call, op, body, flags, user, address)) is None
+        ):
+            return
         if len(table) + self._apply_stall.abandoned >= MAX_READS:
-            call.fail(*errors.REQUEST_TOO_MANY_REQUESTS)
+            if window is not None:
+                window.leave(len(body))
+            call.fail(*reject(Reason.CALL_LIMIT))
             return
-        if self.admission.has_tenants and not self.admission.admit(sequence, call, op, body, flags, user, address):
-            return
+        if window is not None:
+            self.windows.on_sent(sequence, window, len(body))
         if not batcher.is_scheduled:
             self._opened_at = self.now()
         record = pack_read(op, sequence, body, flags, user, address)

@@ -7,8 +7,6 @@ from typing import Any, Final
 
 from kvorum import errors
 from kvorum.base.protocol import keyspaces, methods
-from kvorum.base.runtime.memory import shares
-from kvorum.base.tenancy.call_window import CALL_OVERHEAD_BYTES
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.held_stream import HeldStream
@@ -34,7 +32,6 @@ class KeyspaceRouter:
         self._member = member
         self._scopes = scopes
         self._operator_auth = operator_auth
-        self._held_bytes = 0
 
     def handle_unary(self, call: ServerCall, head: Head, message: bytes) -> None:
         handler = self._cached_handler(call.peer, head)
@@ -50,7 +47,7 @@ class KeyspaceRouter:
             elif not call.is_closed:
                 resolved(call, head, message)
 
-        self._resolve(call.peer, head, len(message), resume)
+        self._resolve(call.peer, head, resume)
 
     def open_stream(self, stream: ServerStream, head: Head) -> Any:
         handler = self._cached_handler(stream.peer, head)
@@ -59,7 +56,7 @@ class KeyspaceRouter:
                 stream.connection.trust()
             return handler(stream, head)
         held = HeldStream(stream, head)
-        self._resolve(stream.peer, head, 0, held.release)
+        self._resolve(stream.peer, head, held.release)
         return held
 
     def _cached_handler(self, peer: Peer, head: Head) -> Callable[..., Any] | None:
@@ -78,13 +75,11 @@ class KeyspaceRouter:
             return True
         return self._operator_auth.is_cached_valid(credential_of(peer, head, is_operator))
 
-    def _resolve(self, peer: Peer, head: Head, size_bytes: int, on_done: HandlerCallback) -> None:
+    def _resolve(self, peer: Peer, head: Head, on_done: HandlerCallback) -> None:
         keyspace_id, epoch, method = keyspaces.split_path(head.path) or (0, 0, "")
         is_operator = epoch == keyspaces.ANY_EPOCH
-        size_bytes += CALL_OVERHEAD_BYTES
 
         def on_scope(scope: Scope | Status) -> None:
-            self._held_bytes -= size_bytes
             if isinstance(scope, Scope):
                 peer.session.keyspace = scope.name
             on_done(scope if isinstance(scope, Status) else self._scopes.handler(scope, head.path, method))
@@ -98,11 +93,7 @@ class KeyspaceRouter:
 
         if method not in ((*OPERATOR_UNARY, *OPERATOR_STREAMS) if is_operator else keyspaces.METHODS):
             on_done(errors.NOT_IN_KEYSPACE)
-        elif self._held_bytes and self._held_bytes + size_bytes > shares.queues // 3:
-            on_done(errors.REQUEST_TOO_MANY_REQUESTS)
+        elif self._is_admitted(peer, head, is_operator):
+            on_checked(None)
         else:
-            self._held_bytes += size_bytes
-            if self._is_admitted(peer, head, is_operator):
-                on_checked(None)
-            else:
-                self._operator_auth.check(credential_of(peer, head, is_operator), on_checked)
+            self._operator_auth.check(credential_of(peer, head, is_operator), on_checked)

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from kvorum.base.protocol import methods
 from kvorum.base.tenancy.time_slices import TimeSlices
-from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.errors import Status
 from kvorum.node.config import Config
 from kvorum.node.front.auth.passwords import PasswordQueue
@@ -48,7 +48,7 @@ class SharedServices(NamedTuple):
     snapshots: SnapshotService
     new_tokens: Callable[[KeyspaceCalls, str], Tokens]
     time_slices: TimeSlices
-    budgets: ClientBudgets
+    pool: MemoryPool
 
     def random_lease_id(self) -> int:
         return self.runtime.random.getrandbits(63)
@@ -82,7 +82,7 @@ class Scope:
         member.tokens = _OperatorTokens() if self.is_operator else self.tokens
         self.deliveries = Deliveries(
             member,
-            shared.budgets,
+            shared.pool,
             send=send,
             call_soon=runtime.call_soon,
             call_later=runtime.call_later,

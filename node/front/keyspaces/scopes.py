@@ -116,7 +116,7 @@ class Scopes:
         member.time_share = TimeShare(self._shared.time_slices)
         scope = Scope(self._shared, member, number, partial(self._send_to_watch, number, address[0].to_bytes(8)))
         scope.set_access(access)
-        self._calls.admission.has_tenants = True
+        self._calls.windows.has_tenants = True
         self.by_number[number] = self._by_address[address] = scope
         self._paths[scope] = []
         scope.deliveries.max_retained_bytes = shares.events // len(self._by_address)

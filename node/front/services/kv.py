@@ -11,8 +11,6 @@ from google.protobuf.message import DecodeError
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.usage import MAX_DEPTH, MAX_SEPARATOR_BYTES
-from kvorum.base.runtime.memory import shares
-from kvorum.base.tenancy.call_window import CALL_OVERHEAD_BYTES
 from kvorum.base.tenancy.time_slices import Steps
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.routes import ReplyStream
@@ -127,10 +125,8 @@ def handlers(member: Member) -> dict[str, Handler]:
         elif (share := member.time_share) is None:
             for _ in check_and_send_txn(call, caller, message):
                 pass
-        elif share.queued_bytes >= shares.queues // 3:
-            call.fail(*errors.REQUEST_TOO_MANY_REQUESTS)
         else:
-            share.run(check_and_send_txn(call, caller, message), len(message) + CALL_OVERHEAD_BYTES)
+            share.run(check_and_send_txn(call, caller, message))
 
     def check_and_send_txn(call: ServerCall, caller: Caller, message: bytes) -> Steps:
         try:

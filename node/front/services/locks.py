@@ -14,10 +14,9 @@ from google.protobuf.message import Message
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.ranges import end_of_prefix
-from kvorum.base.wire.budgets.shedding import SAMPLE_S, QueueEstimate
+from kvorum.base.wire.admission.accounts import CALLS, Account, Charge
 from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.grpc.server_calls import UnaryCall
 from kvorum.base.wire.peer import NO_PEER
 from kvorum.base.wire.routes import ReplyStream
 from kvorum.client.recipes import protocol
@@ -53,6 +52,9 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
+
+RECIPE_BYTES: Final = 8 << 10
+"""The memory of a running recipe, with its request in flight."""
 
 REQUESTS: Final[dict[type[Any], tuple[str, type[Message]]]] = {
     TxnRequest: (methods.TXN, TxnResponse),
@@ -93,14 +95,21 @@ class RecipeListener(Protocol):
     def send_response(self, message: bytes, /) -> bool:
         """Sends one response. False pauses the recipe until `RecipeRun.resume`."""
 
+    def on_blocked(self) -> None:
+        """The recipe now waits for another client."""
+
     def on_finished(self, status: Status | None, /) -> None: ...
 
 
 class RecipeRun:
     """A running recipe, with one operation in flight at a time."""
 
-    def __init__(self, locks: LockService, caller: Caller, recipe: Recipe, listener: RecipeListener) -> None:
+    def __init__(
+        self, locks: LockService, caller: Caller, recipe: Recipe, listener: RecipeListener, account: Account
+    ) -> None:
         self._locks = locks
+        self._account = account
+        self._charge = Charge(account, CALLS, RECIPE_BYTES)
         self.audit: Any = None
         """Set if its call is audited."""
         self._caller = caller
@@ -132,12 +141,12 @@ class RecipeRun:
     # responses
 
     def _on_response(self, message: bytes) -> None:
-        self._locks.on_request_finished()
+        if self._is_aborted:
+            self._listener.on_blocked()  # although it gets no response, the call shows that the member makes progress
         self._advance(self._reply_type.FromString(message))
 
     def _on_error(self, status: Status) -> None:
         """Errors inside a recipe become UNKNOWN, except CANCELLED and DEADLINE_EXCEEDED (LE10)."""
-        self._locks.on_request_finished()
         keeps_code = status.code in (Code.CANCELLED, Code.DEADLINE_EXCEEDED) or status in errors.NOT_ACTIVE
         self._advance(None, ApiError(status if keeps_code else Status(Code.UNKNOWN, status.message)))
 
@@ -185,7 +194,6 @@ class RecipeRun:
             if is_cleanup and self._locks.member.had_outage():
                 # A member that resumes may time out a request before it notices that the client has left.
                 operation = _unless_first(operation)
-            self._locks.requests.length += 1
             step, message = CallbackCall(self._on_response, self._on_error), operation.SerializeToString()
             if self.audit is not None:
                 self.audit.audit_step(step, path, message)
@@ -193,7 +201,8 @@ class RecipeRun:
         elif self._is_aborted:
             self._advance(None, ApiError(errors.CANCELED))
         else:
-            self._wait = EventWait(self)
+            self._listener.on_blocked()
+            self._wait = EventWait(self, self._account)
             self._wait.start(self._locks.watches, self._caller, operation)
 
 
@@ -203,7 +212,8 @@ class EventWait:
     peer = NO_PEER
     writable = True
 
-    def __init__(self, run: RecipeRun) -> None:
+    def __init__(self, run: RecipeRun, account: Account) -> None:
+        self.account = account
         self._run: RecipeRun | None = run
         self._stream: WatchStream | None = None
 
@@ -267,6 +277,9 @@ class UnaryResponder:
         self._call.reply(message)
         return True
 
+    def on_blocked(self) -> None:
+        self._call.on_blocked()
+
     def on_finished(self, status: Status | None) -> None:
         """See RecipeListener. An abandoned call gets no response."""
         if status is not None:
@@ -287,7 +300,8 @@ class ObserveStream(StreamedCall):
 
     def _begin(self, user: bytes, name: bytes) -> None:
         if not self._closed:
-            self._run = RecipeRun(self._locks, self.caller._replace(user=user), protocol.observe(name), self)
+            caller = self.caller._replace(user=user)
+            self._run = RecipeRun(self._locks, caller, protocol.observe(name), self, self._stream.account)
             self._run.start()
 
     def on_cancel(self, reason: object) -> None:
@@ -304,6 +318,9 @@ class ObserveStream(StreamedCall):
         self._stream.send(message)
         return self._stream.writable
 
+    def on_blocked(self) -> None:
+        """See RecipeListener. A stream is not timed."""
+
     def on_finished(self, status: Status | None) -> None:
         """See RecipeListener. Observe finishes only with an error."""
         assert status is not None
@@ -314,10 +331,6 @@ class LockService:
     """The Lock and Election services. `random_lease_id` returns 63 random bits for a lease ID."""
 
     def __init__(self, member: Member, watches: WatchService, random_lease_id: Callable[[], int]) -> None:
-        self.requests = QueueEstimate()
-        """The recipes' requests in flight. Calls that wait for a holder are no load."""
-        self._finished = 0
-        self._sample_at = 0.0
         self.member = member
         self.watches = watches
         self.handlers: Mapping[str, Handler] = {**kv.handlers(member), **lease.handlers(member, random_lease_id)}
@@ -325,25 +338,9 @@ class LockService:
     def unary_handlers(self) -> dict[str, UnaryHandler]:
         return {path: with_admission(self.member, self._recipe_handler(*recipe)) for path, recipe in RECIPES.items()}
 
-    def on_request_finished(self) -> None:
-        self.requests.length -= 1
-        self._finished += 1
-
-    def _would_time_out(self, call: ServerCall) -> bool:
-        """An attempt may need two requests in a row. One that times out costs two writes, and achieves nothing."""
-        if not isinstance(call, UnaryCall) or not call.route.is_blocking or call.head.timeout_s is None:
-            return False
-        if (now := call.connection.now) >= self._sample_at:
-            self.requests.sample(self._finished, now)
-            self._finished, self._sample_at = 0, now + SAMPLE_S
-        return not self.requests.admits(call.head.timeout_s / 2, now)
-
     def _recipe_handler(self, request_type: Any, recipe: Callable[[Any], Recipe]) -> Handler:
         def handle(call: ServerCall, caller: Caller, _message: bytes, request: Message) -> None:
-            if self._would_time_out(call):
-                call.fail(*errors.REQUEST_TOO_MANY_REQUESTS)
-                return
-            run = RecipeRun(self, caller, recipe(request), UnaryResponder(call))
+            run = RecipeRun(self, caller, recipe(request), UnaryResponder(call), call.account)
             run.audit = call.hooks and call.hooks.audit
             call.on_abandon(run.abort)
             run.start()

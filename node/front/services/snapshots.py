@@ -13,9 +13,10 @@ from pathlib import Path
 from threading import Thread
 from typing import Final
 
-from kvorum import API_VERSION, errors
+from kvorum import API_VERSION
 from kvorum.base.etcd_files.checksum import CHECKSUM_BYTES
 from kvorum.base.runtime.side_thread import RunInThread
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import Code, Status
 from kvorum.node.front.member import (
@@ -128,7 +129,7 @@ class SnapshotCall(StreamedCall):
         )
         reserved = 0 if not keyspace_snapshots else RESERVED_SLOTS // 2 if is_operator else RESERVED_SLOTS
         if self._service.in_flight >= MAX_SNAPSHOTS - reserved or keyspace_snapshots > MAX_PER_KEYSPACE:
-            self._close_stream(*errors.REQUEST_TOO_MANY_REQUESTS)
+            self._close_stream(*reject(Reason.CALL_LIMIT))
         else:
             self._service.request_file(self)
 

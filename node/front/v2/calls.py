@@ -10,8 +10,9 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from kvorum import errors
-from kvorum.base.runtime.memory import shares
-from kvorum.base.wire.budgets.clients import COUNTED_REQUEST_BYTES, ClientBudgets
+from kvorum.base.wire.admission.accounts import COUNTED_REQUEST_BYTES, REJECT, REQUEST_COPIES, REQUESTS, Charge
+from kvorum.base.wire.admission.pool import MemoryPool
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.exchange import Exchange
 from kvorum.base.wire.routes import RequestContext
@@ -60,14 +61,13 @@ class V2Calls:
         self,
         member: Member,
         passwords: PasswordQueue,
-        budgets: ClientBudgets,
+        pool: MemoryPool,
         request_context: RequestContext | None = None,
     ) -> None:
-        self._budgets = budgets
+        self._account = pool.account
         self._request_context = request_context or RequestContext()
         self.member = member
         self.passwords = passwords
-        self.unverified_bytes = 0
         self._verified: dict[bytes, bytes] = {}
         self._secret = os.urandom(16)
 
@@ -87,12 +87,12 @@ class V2Calls:
     ) -> None:
         """Calls `on_done` once. A failure of the cluster arrives as error 300."""
         body = pack_request(request, credentials.caller)
-        if len(body) > COUNTED_REQUEST_BYTES:
-            if not (call_bytes := self._budgets.add_http_body(len(body))):
-                on_done(*error_response(KeysError(v2.INTERNAL, errors.REQUEST_TOO_MANY_REQUESTS.message)))
-                return
-            on_done = partial(self._on_counted_response, call_bytes, on_done)
         call = _Call(self, request, credentials, on_done, quorum)
+        if len(body) > COUNTED_REQUEST_BYTES:
+            if not self._account.fits(REJECT):
+                call.fail(*reject(Reason.CALL_MEMORY))
+                return
+            call.charge = Charge(self._account, REQUESTS, REQUEST_COPIES * len(body))
         # HTTP/1.1 clients have a connection per request, so others probably arrive in the same loop iteration.
         self._request_context.has_more = True
         if self.member.calls.rejection and request.action in v2.KEY_WRITES and not request.flags & v2.ANY_STATE:
@@ -104,12 +104,6 @@ class V2Calls:
             flags = (LINEARIZABLE if quorum else 0) | (DEFERRABLE if request.action == _FIRST_READ else 0)
             self.member.calls.read(call, _V2_READ, body, flags)
         self._request_context.has_more = False
-
-    def _on_counted_response(
-        self, call_bytes: int, on_done: ResponseCallback, status: int, index: int, raft_index: int, body: bytes
-    ) -> None:
-        self._budgets.call_bytes -= call_bytes
-        on_done(status, index, raft_index, body)
 
     def verified_user(self, credentials: Credentials) -> bytes:
         """Empty unless the certificate or a checked password proves the name."""
@@ -125,7 +119,10 @@ class V2Calls:
 
 
 class _Call(ServerCall):
-    __slots__ = ("_calls", "_credentials", "_is_overwrite", "_on_done", "_quorum", "_request")
+    __slots__ = ("_calls", "_credentials", "_is_overwrite", "_on_done", "_quorum", "_request", "charge")
+
+    charge: Charge
+    """Set only for a large request."""
 
     def __init__(
         self, calls: V2Calls, request: Request, credentials: Credentials, on_done: ResponseCallback, quorum: bool
@@ -152,10 +149,7 @@ class _Call(ServerCall):
         body = message[REPLY.size :]
         if status != v2.CHECK_PASSWORD:
             self._on_done(status, index, raft_index, body)
-        elif self._calls.unverified_bytes >= shares.queues // 3:
-            self.fail(*errors.REQUEST_TOO_MANY_REQUESTS)
         else:
-            self._calls.unverified_bytes += len(self._request.value) + len(self._request.previous)
             password, user = v2.as_text(self._credentials.password), self._credentials.user
             self._calls.passwords.verify(password, body, partial(self._on_checked, body), user)
 
@@ -170,7 +164,6 @@ class _Call(ServerCall):
         self._on_done(*error_response(KeysError(v2.INTERNAL, text)))
 
     def _on_checked(self, password_hash: bytes, result: bool | Status) -> None:
-        self._calls.unverified_bytes -= len(self._request.value) + len(self._request.previous)
         if isinstance(result, Status):
             self.fail(*result)
         elif result:

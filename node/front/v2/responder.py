@@ -6,7 +6,7 @@ from typing import Final
 
 import orjson
 
-from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.exchange import JSON, EncodedFields, Exchange, Fields, Request
 from kvorum.base.wire.http1.simple import encode_lines
 from kvorum.node.front.member import Member
@@ -17,9 +17,9 @@ _KEY_LINES: Final = b"%bX-Etcd-Index: %d\r\nX-Raft-Index: %d\r\nX-Raft-Term: %d\
 
 
 class Responder:
-    def __init__(self, member: Member, budgets: ClientBudgets) -> None:
+    def __init__(self, member: Member, pool: MemoryPool) -> None:
         self._member = member
-        self.bodies = BodyTransfers(budgets)
+        self.bodies = BodyTransfers(pool)
         self.cluster_id = (b"X-Etcd-Cluster-Id", b"%x" % member.cluster_id)
         self._common_headers: Fields | None = None  # of the last response, which `_first_lines` begins with
         self._first_lines = b""

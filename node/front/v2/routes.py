@@ -48,8 +48,8 @@ class V2Routes:
         member, shared = front.member, front.shared
         self._now_ns = front.runtime.unix_ns
         self._max_value_bytes = member.limits.max_request_bytes
-        self.calls = V2Calls(member, shared.passwords.for_keyspace(), front.budgets, front.calls.request_context)
-        self._responder = Responder(member, front.budgets)
+        self.calls = V2Calls(member, shared.passwords.for_keyspace(), front.pool, front.calls.request_context)
+        self._responder = Responder(member, front.pool)
         self._auth = AuthRoutes(self.calls, self._responder)
         self.watches = Watches(self.calls, self._responder)
         self.members = MemberRoutes(member, cluster, self._auth, self._responder)

@@ -12,8 +12,8 @@ from kvorum.base.protocol.watch_replies import MAX_ID_FIELD_BYTES, HeaderEncoder
 from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.time_slices import Steps
 from kvorum.base.timers import Timer
-from kvorum.base.wire.budgets.clients import ClientBudgets
-from kvorum.base.wire.budgets.output import SMALL_BYTES, Level
+from kvorum.base.wire.admission.accounts import REJECT, SMALL_BYTES, WAIT
+from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import Code
@@ -66,7 +66,7 @@ class Deliveries:
     def __init__(
         self,
         member: Member,
-        budgets: ClientBudgets,
+        pool: MemoryPool,
         *,
         send: Callable[[bytes], None],
         call_soon: Callable[[Callable[[], None]], object],
@@ -76,7 +76,7 @@ class Deliveries:
         progress_interval_s: float,
     ) -> None:
         self.member = member
-        self.budgets = budgets
+        self.pool = pool
         self.now = now
         self.streams: dict[Any, None] = {}
         self.watches = 0
@@ -277,7 +277,7 @@ class Deliveries:
         body_at = offset + 8 * count
         numbers = struct.unpack_from(f"<{count}Q", data, offset)
         events = self._join_parts(data[body_at:end]) if self._parts else data[body_at:end]
-        if len(events) > SMALL_BYTES and not self.budgets.output.admit(events, Level.LIGHT):
+        if len(events) > SMALL_BYTES and not self.pool.output.admit(self.pool.account, events, REJECT):
             for shared in [self._groups[number] for number in numbers if number in self._groups]:
                 for stream in list(shared.by_stream):
                     stream.wait_for_memory()
@@ -339,26 +339,24 @@ class Deliveries:
         events = self._join_parts(data[offset + 8 + 8 * count : end])
         header = self.header(current)
         replies: list[Reply | None] = [None, None]
-        output = self.budgets.output
-        is_admitted = output.admit(events, Level.LARGE)
-        has_sent = False
+        output = self.pool.output
+        is_charged = False
         for handle in handles:
             registration = self._registrations.get(handle)
             if registration is None:
                 continue
-            if not is_admitted:
+            account = registration.stream.account
+            if len(events) > SMALL_BYTES and not (is_charged or output.fits(account, WAIT)):
                 registration.stream.wait_for_memory()
                 continue
             fragment = registration.spec[2] & FRAGMENT != 0
             reply = replies[fragment]
             if reply is None:
                 reply = replies[fragment] = self._build_reply(header, events, event_count, fragment=fragment)
-            # Streams whose watch has the same ID share one copy. Each other copy must fit, except the first.
+            # Streams whose watch has the same ID share one copy.
             copy = reply.framed(next(iter(registration.watches))) if len(events) > SMALL_BYTES else b""
-            if copy and not has_sent:
-                output.charge(0, copy)  # it takes the place of `events`
-            has_sent = True
-            if output.admit(copy, Level.LIGHT):
+            is_charged = True
+            if output.admit(account, copy, REJECT):
                 registration.stream.on_history(registration, reply, served)
             else:
                 registration.stream.wait_for_memory()
@@ -376,7 +374,7 @@ class Deliveries:
             stream.on_writable()
 
     def may_read_ahead(self, wire: ReplyStream) -> bool:
-        if not self.budgets.output.fits(Level.HEAVY):
+        if self.pool.ledger.is_short:
             return False
         if not isinstance(wire, ServerStream) or wire.buffered_bytes >= READ_AHEAD_BYTES:
             return False

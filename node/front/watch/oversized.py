@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvorum.base.protocol.watch_replies import PiecewiseReply
+from kvorum.base.wire.admission.accounts import Account
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import Status
@@ -37,6 +38,10 @@ class RevisionTransfer(ServerCall):
         self._size_bytes = 0
         self._reply: PiecewiseReply | None = None
         self.has_begun = False
+
+    @property
+    def account(self) -> Account:
+        return self._wire.account
 
     def start(self, calls: KeyspaceCalls, revision: int, spec: WatchSpec) -> None:
         """The watch was authorized when it was created."""

@@ -9,7 +9,7 @@ from kvorum.base.protocol.watch_replies import (
     Reply,
     encode_compacted,
 )
-from kvorum.base.wire.budgets.output import Level
+from kvorum.base.wire.admission.accounts import Account
 from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import COMPACTED, Code, Status
 from kvorum.node.front.watch.deliveries import Deliveries
@@ -49,6 +49,10 @@ class StreamRegistrations:
         self._was_paused = False
         """Whether flow control is why watches are behind."""
 
+    @property
+    def account(self) -> Account:
+        return self._wire.account
+
     def on_writable(self) -> None:
         self._overflow = None
         if self._waits_for_memory or self._transfer is not None:
@@ -65,7 +69,7 @@ class StreamRegistrations:
         self.pause()
         if not self._waits_for_memory:
             self._waits_for_memory = True
-            self._deliveries.budgets.output.wait(Level.LARGE, self._on_memory)
+            self._deliveries.pool.output.wait(self.account, self._on_memory)
 
     def _on_memory(self) -> None:
         self._waits_for_memory = False

@@ -22,7 +22,10 @@ from kvorum.base.protocol.watch_replies import (
     encode_rejected,
     watch_id_field,
 )
-from kvorum.base.wire.grpc.interceptors import OnWatch, is_relay_stream, split_watch_stream
+from kvorum.base.wire.admission.accounts import CONNECTIONS, WAIT
+from kvorum.base.wire.admission.watches import WaitingWatches, watch_bytes
+from kvorum.base.wire.grpc.interceptors import OnWatch, split_watch_stream
+from kvorum.base.wire.peer import NO_PEER
 from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.errors import CODE_NAMES, Code, Status, unmarshal_error
 from kvorum.node.front.member import ANONYMOUS, WATCH, Caller, CallHeaders, admit_stream, authorize, resolve_user
@@ -64,6 +67,7 @@ class WatchStream(StreamRegistrations):
     is_operator = False
     """The stream belongs to the Operator service: it requires root, and works in every state of the keyspace."""
     on_watch: OnWatch | None = None
+    _waiting: WaitingWatches | None = None
 
     def __init__(self, deliveries: Deliveries, wire: ReplyStream, caller: Caller) -> None:
         super().__init__(deliveries, wire)
@@ -88,7 +92,7 @@ class WatchStream(StreamRegistrations):
 
     # transport callbacks
 
-    def on_message(self, message: bytes) -> None:
+    def on_message(self, message: bytes, *, has_waited: bool = False) -> None:
         """Handles a WatchRequest; an empty one is ignored (W19)."""
         if self.closed:
             return
@@ -103,13 +107,27 @@ class WatchStream(StreamRegistrations):
         if is_create and calls.rejection is not None and not self.is_operator:
             self.end(*calls.rejection)  # clients retry a stream, but no create
             return
-        if self._queue or (is_create and calls.auth_enabled):
+        if not has_waited and self._must_wait(request, message):
+            pass
+        elif self._queue or (is_create and calls.auth_enabled):
             self._queue_for_permission(request, len(message), is_create)
         else:
             self._handle_request(request, len(message))
         if self._reading and self._is_full():
             self._reading = False
             self._wire.pause_reading()
+
+    def _must_wait(self, request: WatchRequest, message: bytes) -> bool:
+        """The watch of a lock never does, since that would delay its handover."""
+        if self._waiting is None:
+            if self.account.fits(WAIT) or self._wire.peer is NO_PEER:
+                return False
+            self._waiting = WaitingWatches(self._deliveries.pool.waiters, self.account, self._on_memory_for)
+        return self._waiting.hold(request, message)
+
+    def _on_memory_for(self, message: bytes) -> None:
+        self.on_message(message, has_waited=True)
+        self._maybe_resume_reading()
 
     def on_half_close(self) -> None:
         """The client has finished sending; its watches continue (W20)."""
@@ -161,6 +179,8 @@ class WatchStream(StreamRegistrations):
     def _on_denied(self, queued: _QueuedRequest, code: int, text: str) -> None:
         if code == Code.UNAVAILABLE:  # the check failed, say in an election: clients retry a stream, but no create
             self.end(code, text)
+        elif text == errors.REQUEST_TOO_MANY_REQUESTS.message:
+            self.end(*errors.LOGIN_DEFERRED)
         else:
             if self.on_watch is not None:
                 self.on_watch(queued.request.create_request.key, queued.request.create_request.range_end, code, text)
@@ -192,13 +212,8 @@ class WatchStream(StreamRegistrations):
             reason = EMPTY_RANGE
         elif watch_id and watch_id in self.watches:
             reason = DUPLICATE_ID
-        elif not (memory_bytes := self._deliveries.budgets.add_watch(key, range_end)):
-            # Clients retry a stream, but no create. A proxy closes only the streams that need this watch.
-            if (start or not self.watches) and not is_relay_stream(self._wire):
-                self.end(*errors.NO_MEMORY_FOR_STREAM)
-                return
-            reason = errors.NO_MEMORY_FOR_STREAM.message
         else:
+            self.account.charge(memory_bytes := watch_bytes(key, range_end), CONNECTIONS)
             if not watch_id:
                 watch_id = self._allocate_id()
             if self.on_watch is not None:
@@ -238,7 +253,7 @@ class WatchStream(StreamRegistrations):
     def _remove_watch(self, watch: ClientWatch) -> None:
         del self.watches[watch.watch_id]
         self._deliveries.watches -= 1
-        self._deliveries.budgets.connection_bytes -= watch.size_bytes
+        self.account.charge(-watch.size_bytes, CONNECTIONS)
         self._progress_notify_watches.pop(watch, None)
         registration = watch.registration
         if registration is None:
@@ -260,7 +275,8 @@ class WatchStream(StreamRegistrations):
         self._pending_bytes += size_bytes
 
     def _is_full(self) -> bool:
-        return self._pending >= MAX_PENDING or self._pending_bytes >= MAX_PENDING_BYTES or not self._wire.writable
+        is_at_limit = self._pending >= MAX_PENDING or self._pending_bytes >= MAX_PENDING_BYTES
+        return is_at_limit or not self._wire.writable or (self._waiting is not None and self._waiting.is_full)
 
     def _complete_pending(self, size_bytes: int) -> None:
         self._pending -= 1
@@ -379,7 +395,10 @@ class WatchStream(StreamRegistrations):
         if self._transfer is not None:
             self._transfer.cancel()
         self._deliveries.watches -= len(self.watches)
-        self._deliveries.budgets.connection_bytes -= sum(watch.size_bytes for watch in self.watches.values())
+        self.account.charge(-sum(watch.size_bytes for watch in self.watches.values()), CONNECTIONS)
+        if self._waiting is not None:
+            self._waiting.close()
+            self._waiting = None
         self._deliveries.streams.pop(self, None)
         self.watches.clear()
         self._progress_notify_watches.clear()

@@ -51,11 +51,6 @@ ALLOWED: Final = frozenset(
 """Methods that prefix tenants may call. The others affect the whole cluster: compaction, membership, users and roles,
 whole-store operations, defragmentation and listing leases."""
 
-MAX_WAITING_BYTES: Final = 16 << 20
-WAITING_OVERHEAD_BYTES: Final = 1024
-"""Bounds a tenant's calls that wait for a usage refresh, each counted as its message plus the overhead. Further calls
-are decided on the current counts."""
-
 _LEASE_OF_REPLY: Final[dict[str, Callable[[bytes], int]]] = {
     paths.LOCK: lambda reply: int(LockResponse.FromString(reply).key.rpartition(b"/")[2], 16),
     paths.CAMPAIGN: lambda reply: CampaignResponse.FromString(reply).leader.lease,
@@ -114,7 +109,6 @@ class PrefixTenant(Tenant):
         """Tracked only if keys, bytes or the write rate are limited."""
         self.leases = TenantLeases(self.usage_row, now)
         self._waiting: list[Retry] = []
-        self._waiting_bytes = 0
         self._refreshed: bool | None = None  # the result of the refresh, while its waiting calls are retried
         self.on_waiting: Callable[[PrefixTenant], None] | None = None
         """Called when calls start to wait. It must refresh the usage and then call `resume`."""
@@ -151,7 +145,7 @@ class PrefixTenant(Tenant):
         lease_limit = self.limits.leases if path in _LEASE_OF_REPLY and not requests[0].lease else None
         if lease_limit is not None and not self.leases.admits(lease_limit):
             raise self._limit_error("leases", lease_limit)
-        growth = self._admit_write(path, requests[0], len(message)) if path in _GROWTH else None
+        growth = self._admit_write(path, requests[0]) if path in _GROWTH else None
         if lease_limit is not None:
             assert strip is not None
             strip = partial(_strip_and_report_lease, path, self.leases.grant_implicit(), strip)
@@ -160,7 +154,7 @@ class PrefixTenant(Tenant):
             return upstream_request, UsageFilter(namespace, strip, self.usage, growth, self._now)
         return upstream_request, None if strip is None else ResponseFilter(namespace, strip)
 
-    def _admit_write(self, path: str, request: Any, size_bytes: int) -> Growth | None:
+    def _admit_write(self, path: str, request: Any) -> Growth | None:
         """Charges a write to the limits, or raises as `admit`. Returns its growth where storage is limited."""
         usage, growth = self.usage, None
         charged_bytes = written_bytes(request, None if usage is None else self._stored_bytes)
@@ -168,7 +162,7 @@ class PrefixTenant(Tenant):
             raise self._limit_error("write_bytes_per_second", self.write_rate.limit)
         if usage is not None and self._limits_storage:
             growth = _GROWTH[path](usage, request)
-            self._check_growth(usage, growth, size_bytes)
+            self._check_growth(usage, growth)
             usage.reserve(growth)
         self.write_rate.charge(charged_bytes)
         return growth
@@ -192,8 +186,8 @@ class PrefixTenant(Tenant):
 
     # Keys and bytes.
 
-    def _check_growth(self, usage: Usage, growth: Growth, size_bytes: int) -> None:
-        is_final = self._refreshed is not None or self._waiting_bytes + size_bytes > MAX_WAITING_BYTES
+    def _check_growth(self, usage: Usage, growth: Growth) -> None:
+        is_final = self._refreshed is not None
         if usage.revision is None or not (usage.is_watched or self._refreshed):
             if is_final:
                 text = f'the storage usage of tenant "{self.name}" is temporarily unknown'
@@ -207,16 +201,14 @@ class PrefixTenant(Tenant):
         # Recent deletes may not be counted yet, so refresh before rejecting.
         raise AdmissionPending(self._enqueue)
 
-    def _enqueue(self, retry: Retry, size_bytes: int) -> None:
+    def _enqueue(self, retry: Retry) -> None:
         self._waiting.append(retry)
-        self._waiting_bytes += size_bytes + WAITING_OVERHEAD_BYTES
         if self.on_waiting is not None:
             self.on_waiting(self)
 
     def take_waiting(self) -> list[Retry]:
         """Takes the waiting calls, for a refresh that starts now."""
         waiting, self._waiting = self._waiting, []
-        self._waiting_bytes = 0
         return waiting
 
     def resume(self, waiting: list[Retry], *, is_current: bool) -> None:

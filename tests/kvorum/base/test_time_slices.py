@@ -25,13 +25,11 @@ def test_busy_tenants_alternate_with_one_slice_per_iteration():
     loop = Loop()
     shares = {name: TimeShare(loop.slices) for name in "ab"}
     for name, share in shares.items():
-        share.run(loop.work(name, 5), 10)
-    shares["a"].run(loop.work("A", 1), 5)
-    assert shares["a"].queued_bytes == 15
+        share.run(loop.work(name, 5))
+    shares["a"].run(loop.work("A", 1))
     while loop.soon:
         loop.iterate()
     assert "".join(loop.log).rstrip("|") == "aabbaa|bb|aA|b"
-    assert shares["a"].queued_bytes == 0
 
 
 def test_quiet_tenant_runs_at_once_beside_busy_one():

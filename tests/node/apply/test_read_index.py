@@ -170,9 +170,10 @@ def test_release_for_single_voter_returns_all_waiting_reads() -> None:
     assert under_test.ready(10) == []
 
 
-def test_waiting_reads_are_bounded_in_count_and_bytes() -> None:
+def test_waiting_reads_are_bounded_in_count_and_bytes(monkeypatch) -> None:
+    monkeypatch.setattr(shares, "clients", 1 << 20)
     under_test = ReadIndexUnderTest()
-    assert under_test.index.add(16, bytes(shares.queues // 3 - 1), 0, under_test.now)
+    assert under_test.index.add(16, bytes(shares.clients // 4 - 1), 0, under_test.now)
     assert under_test.index.add(16, b"abc", 2, under_test.now), "only what is not skipped counts"
     assert not under_test.index.add(16, b"d", 0, under_test.now)
     under_test.request_index()

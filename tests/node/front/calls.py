@@ -11,7 +11,7 @@ from kvorum.node.front.dispatch.slow_log import SlowCallLog
 from kvorum.node.links.frames import Process
 from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.slow_log import SlowLog
-from tests.fakes import budgets_on
+from tests.fakes import pool_on
 
 
 def make_calls(**overrides: Any) -> PendingCalls:
@@ -31,6 +31,6 @@ def make_calls(**overrides: Any) -> PendingCalls:
         "flush": lambda: None,
         "yield_cpu": lambda: None,
         "is_cpu_short": lambda: False,
-        "output": budgets_on().output,
+        "output": pool_on().output,
     }
     return PendingCalls(**{**defaults, **overrides})

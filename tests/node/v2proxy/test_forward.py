@@ -256,7 +256,7 @@ async def test_per_request_and_total_body_limits_return_413_and_503(rig):
     member = await rig.member()
     assert await status((await rig.send("PUT /k", body=bytes(forward.BODY_MAX_BYTES + 1)))[0]) == 413
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(shares, "input", forward.BODY_MAX_BYTES)
+        patch.setattr(shares, "clients", 4 * forward.BODY_MAX_BYTES)
         _, client_writer = await rig.send("PUT /k", body=bytes(forward.BODY_MAX_BYTES))
         reader, _ = await next_request(member)
         await reader.readexactly(forward.BODY_MAX_BYTES)

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from kvorum.base.wire.admission.accounts import UNCHARGED
 from kvorum.base.wire.peer import NO_PEER
 from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
@@ -24,7 +25,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from tests.fakes import Clock, Head, budgets_on
+from tests.fakes import Clock, Head, pool_on
 from tests.node.front.calls import make_calls
 from tests.node.watch.store import Store
 
@@ -66,6 +67,7 @@ class Client:
     """One Watch stream from both sides: what the service writes to, and what its client does."""
 
     peer = NO_PEER
+    account = UNCHARGED
 
     def __init__(self, mark_bytes: int) -> None:
         self.handler: WatchStream | None = None
@@ -171,7 +173,7 @@ class FrontSide:
         self.member = Member(MEMBER_ID, CLUSTER_ID, limits, KeyspaceCalls(calls), term=TERM, leader=MEMBER_ID)
         self.deliveries = Deliveries(
             self.member,
-            budgets_on(world.clock),
+            pool_on(world.clock),
             send=self.watches_sent.append,
             call_soon=self.soon.append,
             call_later=world.clock.call_later,

@@ -22,7 +22,7 @@ from kvorum.proxy.cache.reads import CachedReads
 from kvorum.proxy.callers import Caller
 from kvorum.proxy.large_reads import LargeReads
 from kvorum.proxy.tenants.tenant import Tenant
-from tests.fakes import budgets_on
+from tests.fakes import pool_on
 from tests.linearizability.history import Revision
 from tests.linearizability.replay import Execution, Replay
 from tests.proxy.watch.assembly import Call, FakeUpstream, ProxyWorld
@@ -145,7 +145,7 @@ class ListWorld(ProxyWorld):
         super().__init__(fronts=2, ring_bytes=100_000)
         clock = self.member.clock
         callers: Any = SimpleNamespace(resolve_or_wait=lambda _connection, head: head.caller)
-        large = LargeReads(self.upstream.call, callers, ReplyBudget(clock.call_later, budgets_on(clock).output))
+        large = LargeReads(self.upstream.call, callers, ReplyBudget(clock.call_later, pool_on(clock).output))
         self.lists = SharedLists(self.hub)
         self._handle = CachedReads(large, callers, Invalidator(RangeCache()), self.lists, ordered=False).unary()[RANGE]
 

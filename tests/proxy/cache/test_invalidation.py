@@ -54,7 +54,7 @@ from kvorum.proxy.cache.reads import CachedReads, InvalidatingUpstream
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.large_reads import LargeReads
 from kvorum.proxy.namespaces.namespace import Namespace
-from tests.fakes import Clock, Responses, budgets_on
+from tests.fakes import Clock, Responses, pool_on
 
 
 def header(revision: int) -> ResponseHeader:
@@ -142,7 +142,7 @@ class Proxy:
         self.rejection: errors.Status | None = None
         clock = Clock()
         large = LargeReads(
-            self.transport.call, cast(Callers, self), ReplyBudget(clock.call_later, budgets_on(clock).output)
+            self.transport.call, cast(Callers, self), ReplyBudget(clock.call_later, pool_on(clock).output)
         )
         lists = Mock(add=lambda call, *_: call.forward())
         reads = CachedReads(large, cast(Callers, self), self.invalidator, lists, ordered=ordered)

@@ -6,7 +6,7 @@ from kvorum import errors
 from kvorum.errors import Code
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.proxy.cache.range_cache import CachePool, RangeCache
-from kvorum.proxy.keyspaces.held_calls import KEYSPACE_BYTES, HeldCalls, HeldTotal
+from kvorum.proxy.keyspaces.held_calls import HeldCalls
 from kvorum.proxy.keyspaces.survey import WITHOUT_KEYSPACES, group_by_cluster
 from kvorum.proxy.namespaces_file import NamespacesFileError, parse_namespaces_file
 from kvorum.proxy.tenants.routing import Copy, Route, choose_route
@@ -39,16 +39,16 @@ def test_missing_keyspace_is_unavailable_while_a_cluster_is_unreachable():
     assert choose_route("a", [], None, all_responded=False).code == errors.Code.UNAVAILABLE
 
 
-def test_held_calls_are_bounded_by_bytes_and_deadline():
-    total, timers, outcomes = HeldTotal(), [], []
-    held = HeldCalls(total, lambda: None, lambda: 5.0, lambda _delay, callback: timers.append(callback))
-    for size_bytes, give_up_at in ((0, 1.0), (KEYSPACE_BYTES, 9.0), (0, 9.0)):
+def test_held_calls_of_any_size_wait_until_their_deadline():
+    timers, outcomes = [], []
+    held = HeldCalls(lambda: None, lambda: 5.0, lambda _delay, callback: timers.append(callback))
+    for size_bytes, give_up_at in ((0, 1.0), (1 << 30, 9.0), (0, 9.0)):
         held.hold(outcomes.append, size_bytes, give_up_at, errors.IS_FROZEN)
     assert outcomes == []
     for timer in timers:
         timer()
-    assert outcomes == [errors.IS_FROZEN, errors.REQUEST_TOO_MANY_REQUESTS, None]
-    assert total.size_bytes == 0
+    assert outcomes == [errors.IS_FROZEN, None, None]
+    assert held.size_bytes == 0
 
 
 def test_keyspace_caches_share_one_byte_limit():

@@ -12,7 +12,7 @@ from kvorum.proxy.keyspaces import service
 from kvorum.proxy.pools import Pools
 from kvorum.proxy.tenants.routing import Copy, Route
 from kvorum.proxy.watch.service import WatchService
-from tests.fakes import budgets_on
+from tests.fakes import pool_on
 
 
 def test_shared_cache_file_is_removed_only_when_no_worker_maps_it(tmp_path):
@@ -32,7 +32,7 @@ def test_recreating_a_keyspace_many_times_leaks_bounded_objects_and_files(tmp_pa
         worker = SimpleNamespace(config=config, index=0, run_dir=str(tmp_path))
         callers = Mock(resolve_or_wait=lambda *_: SimpleNamespace(keyspace="a"))
         keyspaces = service.KeyspaceService(
-            worker, callers, CachePool(1 << 20), Pools(budgets_on()), Mock(), Mock(), None, Mock()
+            worker, callers, CachePool(1 << 20), Pools(pool_on()), Mock(), Mock(), None, Mock()
         )
         cluster = keyspaces._clusters["c"] = Mock(error="", copies={}, budget=None)
         keyspaces._find(None, None)

@@ -34,7 +34,7 @@ from kvorum.proxy.lease.keep_alive import (
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.pools import Pools
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
-from tests.fakes import Clock, Responses, Stream, budgets_on
+from tests.fakes import Clock, Responses, Stream, pool_on
 
 
 class KeepAliveStream(Stream):
@@ -105,7 +105,7 @@ class Proxy:
         self.service = KeepAliveService(
             cast(Upstream, self),
             cast(Callers, self),
-            Pools(budgets_on()),
+            Pools(pool_on()),
             now=self.clock.time,
             call_soon=self.ready_callbacks.append,
             call_later=self.clock.call_later,
@@ -513,7 +513,7 @@ def test_exceeding_total_pending_limit_closes_the_requesting_stream(
     send_keep_alive(first, 1, 2, 3)
     second, second_stream = proxy.open_client_stream()
     send_keep_alive(second, 4)
-    assert second_stream.end_status == errors.REQUEST_TOO_MANY_REQUESTS
+    assert second_stream.end_status == errors.NO_MEMORY
     proxy.run_once()
     assert proxy.upstream.requested_leases == [1, 2, 3]
     assert first_stream.end_status is None

@@ -10,7 +10,6 @@ from kvorum.proxy.tenants import tokens as tokens_module
 from kvorum.proxy.tenants.tokens import (
     NOT_CHECKED,
     UNLISTED_USER,
-    WAITING_OVERHEAD_BYTES,
     Tokens,
     jwt_username,
     strip_bearer,
@@ -67,7 +66,7 @@ class TokenCheckHarness:
         self.outcomes: list[Status | None] = []
 
     def check(self, token: str = "t") -> None:
-        self.tokens.verify_user(token, "alice", METADATA, self.outcomes.append, 0)
+        self.tokens.verify_user(token, "alice", METADATA, self.outcomes.append)
 
     def respond_auth_enabled(self) -> None:
         self.upstream.respond(AUTH_STATUS, AuthStatusResponse(enabled=True))
@@ -130,14 +129,12 @@ def test_unreachable_cluster_leaves_token_unchecked() -> None:
 
 def test_pending_token_checks_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tokens_module, "MAX_CHECKS", 2)
-    monkeypatch.setattr(tokens_module, "MAX_WAITING_BYTES", 3 * WAITING_OVERHEAD_BYTES)
     harness = TokenCheckHarness()
     for token in ("a", "b", "c"):
         harness.check(token)
     assert harness.outcomes == [NOT_CHECKED]
     harness.check("a")
-    harness.check("a")
-    assert harness.outcomes == [NOT_CHECKED, NOT_CHECKED]
+    assert harness.outcomes == [NOT_CHECKED], "it joins the check in flight"
 
 
 class TokenProbeHarness(TokenCheckHarness):
@@ -145,7 +142,7 @@ class TokenProbeHarness(TokenCheckHarness):
 
     def __init__(self, users: tuple[str, ...] = ("alice", "bob")) -> None:
         super().__init__()
-        self.tokens.probe_users("t", users, METADATA, self.outcomes.append, 0)
+        self.tokens.probe_users("t", users, METADATA, self.outcomes.append)
 
     def respond_to_probe(self, status: Status | None) -> str:
         """Responds to the next UserGet, and returns the user that it was for."""

@@ -21,7 +21,6 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
 from kvorum.proxy.namespaces_file import Account, Limits, NamespacesFile, TenantEntry
-from kvorum.proxy.tenants.prefix import tenant as tenant_module
 from kvorum.proxy.tenants.prefix.tracking import (
     FIRST_PAGE_KEYS,
     PROGRESS_S,
@@ -110,7 +109,7 @@ class TrackerHarness:
 
         with pytest.raises(AdmissionPending) as raised:
             self.put(key)
-        raised.value.enqueue(retry, 0)
+        raised.value.enqueue(retry)
         return outcome
 
 
@@ -274,15 +273,11 @@ def test_refresh_timeout_decides_by_last_known_usage() -> None:
     assert outcome[0].code == Code.RESOURCE_EXHAUSTED
 
 
-def test_writes_waiting_for_refresh_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tenant_module, "MAX_WAITING_BYTES", 2 * tenant_module.WAITING_OVERHEAD_BYTES)
+def test_writes_that_arrive_during_a_refresh_share_the_next() -> None:
     harness = TrackerHarness(keys=1)
     harness.list_and_watch([b"k"])
     harness.put_pending(b"l")  # its refresh has started already
     waiting = [harness.put_pending(b"l"), harness.put_pending(b"l")]
-    with pytest.raises(ApiError) as raised:
-        harness.put(b"l")
-    assert raised.value.status.message == 'tenant "a" is over its limit: keys is 1'
     harness.upstream.respond(RANGE, RangeResponse(header={"revision": 10}))
     harness.clock.advance(REFRESH_PAUSE_S)
     harness.upstream.respond(RANGE, RangeResponse(header={"revision": 10}))

@@ -17,7 +17,7 @@ from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.watch.service import WatchService
 from kvorum.proxy.watch.spec import rejection_text
-from tests.fakes import Head, budgets_on
+from tests.fakes import Head, pool_on
 from tests.node.watch.assembly import CLUSTER_ID, MEMBER_ID, TERM, Client, World
 
 DENIED = (Code.PERMISSION_DENIED, "etcdserver: permission denied")
@@ -258,7 +258,7 @@ class ProxyWorld:
         self.prefix = prefix
         self.tenant: Tenant | None = None
         clock = self.member.clock
-        self.pools = Pools(budgets_on(clock))
+        self.pools = Pools(pool_on(clock))
         self.hub = WatchHub(self.upstream, self.pools, self.soon.append, clock.call_later, clock.time)
         self.service = WatchService(
             self.hub, lambda _, head: Caller(encode_metadata(head.metadata), self.prefix, self.tenant)

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.routes import CancelReason, ReplyStream, StreamHandler
 from kvorum.errors import Code
 
@@ -58,13 +57,6 @@ class ObservedStream:
 def split_watch_stream(stream: S) -> tuple[S, OnWatch | None]:
     """An observer that only needs to know of new watches steps aside, because fan-out is faster on a bare stream."""
     return stream.split_for_watches() if isinstance(stream, ObservedStream) else (stream, None)
-
-
-def is_relay_stream(stream: ReplyStream) -> bool:
-    """Whether it comes from a proxy, and carries the watches of many clients."""
-    while isinstance(stream, ObservedStream):
-        stream = stream._stream
-    return isinstance(stream, ServerStream) and stream.connection.is_relay
 
 
 class ObservedHandler:

@@ -1,4 +1,4 @@
-"""Decides which large reads a server executes next, fairly among its clients and within its output budget.
+"""Decides which large reads a server executes next, fairly among its clients and within its memory pool.
 
 The size of a reply is not known before the read has begun. But reads are idempotent: one that turns out large while
 there is no capacity is dropped, waits here without holding data, and is executed again. It then holds one of a few
@@ -12,8 +12,9 @@ from math import inf
 from typing import Any, Final
 
 from kvorum.base.timers import CallLater
-from kvorum.base.wire.budgets.known_sizes import KnownSizes
-from kvorum.base.wire.budgets.output import SMALL_BYTES, Level, OutputBudget
+from kvorum.base.wire.admission.accounts import REJECT, SMALL_BYTES, WAIT, Account
+from kvorum.base.wire.admission.known_sizes import KnownSizes
+from kvorum.base.wire.admission.output import Output
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.server_calls import ServerStream, UnaryCall
 from kvorum.base.wire.grpc.server_connection import ServerConnection
@@ -21,7 +22,7 @@ from kvorum.base.wire.http2.flow import Stream
 from kvorum.base.wire.limits import KIB, MIB
 
 LARGE_REPLY_BYTES: Final = 256 * KIB
-"""Smaller replies wait only while the output budget is nearly full."""
+"""Smaller replies wait only while the pool is short."""
 
 MEDIUM_REPLY_BYTES: Final = 2 * MIB
 """A reply up to this size needs no slot unless it has had to wait. For a connection with little unsent, it has
@@ -36,8 +37,8 @@ CLIENT_BYTES: Final = 24 * MIB
 RELAY_WINDOW_BYTES: Final = 2 * MEDIUM_REPLY_BYTES
 """While reads of a proxy wait, only this much of its medium replies has priority over its large ones."""
 
-EXPECTED_SHARE: Final = 1 / 4
-"""The part of the budget that the reads of one client may reserve. All together may reserve twice that."""
+EXPECTED_SHARE: Final = 1 / 8
+"""The part of the pool that the reads of one client may reserve. All together may reserve twice that."""
 
 RESERVATION_S: Final = 0.5
 """A reservation lapses after one to two times this, because its read may be stuck, as in a frozen keyspace."""
@@ -68,7 +69,7 @@ def reply_shared(call: ServerCall, prefix: bytes, body: bytes) -> None:
         call.reply(prefix + body)
 
 
-class _Waiters(dict[Hashable, dict[ServerConnection | None, deque[Start]]]):
+class _Waiters(dict[Hashable, dict[ServerConnection | None, deque[tuple[Account, Start]]]]):
     """The waiting reads by client and connection. Both are served round-robin."""
 
     def count(self, client: Hashable) -> int:
@@ -77,18 +78,18 @@ class _Waiters(dict[Hashable, dict[ServerConnection | None, deque[Start]]]):
     def has(self, client: Hashable, connection: ServerConnection | None) -> bool:
         return connection in self.get(client, ())
 
-    def add(self, client: Hashable, connection: ServerConnection | None, start: Start) -> None:
-        self.setdefault(client, {}).setdefault(connection, deque()).append(start)
+    def add(self, client: Hashable, call: Reader, start: Start) -> None:
+        self.setdefault(client, {}).setdefault(call.connection, deque()).append((call.account, start))
 
     def take(
-        self, fits: Callable[[Hashable, ServerConnection | None], bool], busy: Container[Hashable]
+        self, fits: Callable[[Hashable, ServerConnection | None, Account], bool], busy: Container[Hashable]
     ) -> tuple[Hashable, Start] | None:
         for client, waiting in self.items():
             if client in busy:
                 continue
             for connection, starts in waiting.items():
-                if fits(client, connection):
-                    start = starts.popleft()
+                if fits(client, connection, starts[0][0]):
+                    _, start = starts.popleft()
                     _move_to_end(waiting, connection)
                     _move_to_end(self, client)
                     return client, start
@@ -98,10 +99,9 @@ class _Waiters(dict[Hashable, dict[ServerConnection | None, deque[Start]]]):
 class ReplyBudget:
     """A client is the unit of fairness: a connection, or a tenant."""
 
-    def __init__(self, call_later: CallLater, output: OutputBudget) -> None:
+    def __init__(self, call_later: CallLater, output: Output) -> None:
         self._call_later = call_later
         self.output = output
-        self._pressure_bytes = int(output.max_bytes * Level.LIGHT.value)
         self._building: set[Hashable] = set()
         self._large, self._medium = _Waiters(), _Waiters()
         """The reads with a medium reply wait for no more capacity than new ones need, which would starve them."""
@@ -116,7 +116,7 @@ class ReplyBudget:
         self._expected_bytes: Counter[Hashable] = Counter()
         self._all_expected_bytes = 0
         """The part of `_reserved_bytes` that is for medium replies."""
-        self._max_expected_bytes = min(CLIENT_BYTES, output.max_bytes * EXPECTED_SHARE)
+        self._max_expected_bytes = min(CLIENT_BYTES, output.ledger.max_bytes * EXPECTED_SHARE)
         self._aging: set[int] = set()
         """The `id` of each call that had a reservation at the last check. A reference would keep its connection."""
         self._aged_s = 0.0
@@ -126,22 +126,22 @@ class ReplyBudget:
     @property
     def max_unchecked_bytes(self) -> int:
         """A larger reply needs `has_capacity`."""
-        return LARGE_REPLY_BYTES if self.output.used_bytes < self._pressure_bytes else SMALL_BYTES
+        return SMALL_BYTES if self.output.ledger.is_short else LARGE_REPLY_BYTES
 
     def has_capacity(self, client: Hashable, call: ServerCall, size_bytes: int) -> bool:
         """Whether a reply that is already built may be sent."""
         if self._has_waiters and not self._building:
             self._admit()  # those that wait go first
-        connection = call.connection
+        connection, account = call.connection, call.account
         if size_bytes > MEDIUM_REPLY_BYTES:
-            return self._fits(client, connection)
-        # A proxy that reads slowly can keep the budget full indefinitely, so its new reads must not pass older ones.
+            return self._fits(client, connection, account)
+        # A proxy that reads slowly can keep the pool short indefinitely, so its new reads must not pass older ones.
         # Once it keeps up they may, because a read that waits is executed twice.
         if connection is not None and connection.is_relay:
             is_behind_older = self._medium.has(client, connection) or self._reserving.has(client, connection)
-            if is_behind_older and not self._fits(client, connection):
+            if is_behind_older and not self._fits(client, connection, account):
                 return False
-        return self._fits_medium(client, connection)
+        return self._fits_medium(client, connection, account)
 
     def can_share(self, client: Hashable, call: ServerCall, body: bytes) -> bool:
         """`has_capacity` for a shared body. One that other calls are still sending takes no more memory, unless this
@@ -158,13 +158,17 @@ class ReplyBudget:
             self.track_reply(client, call, len(body))
             return
         if not self.output.holds(body):
-            self.output.charge(len(body), body)
+            self.output.charge(call.account, len(body), body)
         reply_shared(call, prefix, body)
 
     def acquire(self, client: Hashable, call: ServerCall) -> bool:
         """Takes a slot if one is free now."""
         self._admit()
-        if not self._fits(client, call.connection) or client in self._building or len(self._building) >= SLOTS:
+        if (
+            not self._fits(client, call.connection, call.account)
+            or client in self._building
+            or len(self._building) >= SLOTS
+        ):
             return False
         self._building.add(client)
         return True
@@ -209,7 +213,7 @@ class ReplyBudget:
         if sum(queue.count(client) for queue in (self._large, self._medium, self._reserving)) >= MAX_WAITING:
             return False
         is_behind_own = waiters is self._reserving and waiters.has(client, call.connection)
-        waiters.add(client, call.connection, start)
+        waiters.add(client, call, start)
         if not is_behind_own:  # otherwise the next poll is soon enough, and measuring for each read would be costly
             self._admit()
         return True
@@ -217,7 +221,7 @@ class ReplyBudget:
     def track_reply(self, client: Hashable, call: Reader, size_bytes: int, reserved_bytes: int = 0) -> None:
         """A reply, or its first part, has been written to the call: it counts for the client until it has left. A
         stream whose next messages are buffered elsewhere counts from its start, with `reserved_bytes` on top."""
-        self.output.charge(size_bytes)
+        self.output.charge(call.account, size_bytes)
         if isinstance(call, UnaryCall | ServerStream) and not call.local_closed:
             connection = call.connection
             self._unsent.setdefault((client, connection), {})[call] = reserved_bytes
@@ -236,9 +240,9 @@ class ReplyBudget:
     def _has_waiters(self) -> bool:
         return bool(self._large or self._medium or self._reserving)
 
-    def _fits_medium(self, client: Hashable, connection: ServerConnection | None) -> bool:
+    def _fits_medium(self, client: Hashable, connection: ServerConnection | None, account: Account) -> bool:
         if connection is None:
-            return self.output.fits(Level.LIGHT, self._all_expected_bytes)
+            return self.output.fits(account, REJECT, self._all_expected_bytes)
         key, expected_bytes = (client, connection), self._expected_bytes[client]
         if not connection.is_relay:
             has_priority = key not in self._unsent
@@ -248,19 +252,22 @@ class ReplyBudget:
             has_priority = True
         if has_priority:
             is_read = connection.queued_bytes <= CLIENT_BYTES + MEDIUM_REPLY_BYTES
-            return is_read and self.output.fits(Level.LIGHT, self._all_expected_bytes)
+            return is_read and self.output.fits(account, REJECT, self._all_expected_bytes)
         # A client with several reads in flight nearly always has a reply unsent, although it keeps up.
         is_keeping_up = connection.queued_bytes + expected_bytes < MEDIUM_REPLY_BYTES
-        return (is_keeping_up and self.output.fits(Level.LARGE, self._reserved_bytes)) or self._fits(client, connection)
+        return (is_keeping_up and self.output.fits(account, WAIT, self._reserved_bytes)) or self._fits(
+            client, connection, account
+        )
 
-    def _may_reserve(self, client: Hashable, connection: ServerConnection | None) -> bool:
-        return self._expected_bytes[client] < self._max_expected_bytes and self._fits_medium(client, connection)
+    def _may_reserve(self, client: Hashable, connection: ServerConnection | None, account: Account) -> bool:
+        return self._expected_bytes[client] < self._max_expected_bytes and self._fits_medium(
+            client, connection, account
+        )
 
-    def _fits(self, client: Hashable, connection: ServerConnection | None) -> bool:
+    def _fits(self, client: Hashable, connection: ServerConnection | None, account: Account) -> bool:
         """A connection with nothing unsent does not wait for the slow readers of its tenant."""
-        if (client, connection) not in self._unsent and self._unsent_bytes[client] < 2 * CLIENT_BYTES:
-            return self.output.fits(Level.LARGE, self._reserved_bytes)
-        return self._unsent_bytes[client] < CLIENT_BYTES and self.output.fits(Level.HEAVY, self._reserved_bytes)
+        max_bytes = CLIENT_BYTES if (client, connection) in self._unsent else 2 * CLIENT_BYTES
+        return self._unsent_bytes[client] < max_bytes and self.output.fits(account, WAIT, self._reserved_bytes)
 
     def _measure(self) -> None:
         unsent, self._unsent = self._unsent, {}
@@ -286,12 +293,8 @@ class ReplyBudget:
         if len(self._building) >= SLOTS:
             return None
         for is_medium in (self._is_medium_next, not self._is_medium_next):
-            taken = None
-            if is_medium and self.output.fits(Level.LIGHT):
-                taken = self._medium.take(self._fits_medium, self._building)
-            elif not is_medium and self.output.fits(Level.LARGE, self._reserved_bytes):
-                taken = self._large.take(self._fits, self._building)
-            if taken is not None:
+            waiters, fits = (self._medium, self._fits_medium) if is_medium else (self._large, self._fits)
+            if (taken := waiters.take(fits, self._building)) is not None:
                 self._is_medium_next = not is_medium
                 return taken
         return None
@@ -321,7 +324,6 @@ class ReplyBudget:
             self._measure()
         while (
             self._all_expected_bytes < 2 * self._max_expected_bytes
-            and self.output.fits(Level.LIGHT, self._all_expected_bytes)
             and (admitted := self._reserving.take(self._may_reserve, ())) is not None
         ):
             admitted[1]()
@@ -347,14 +349,16 @@ class ReplyBudget:
         if self._aged_s >= RESERVATION_S:
             self._drop_old_reservations()
         self._admit()
-        # The output budget drops stalled replies when it is full. These block others before that: the other
+        # The pool drops stalled replies when it is short. These block others before that: the other
         # connections of their tenant, the other clients of their proxy, or everyone through their reservations.
-        is_reserved_out = self._reserved_bytes and not self.output.fits(Level.LARGE, self._reserved_bytes)
+        ledger = self.output.ledger
+        is_reserved_out = ledger.used_bytes + self._reserved_bytes >= ledger.short_bytes
         for (client, connection), calls in self._unsent.items():
+            account = connection.gate.account
             is_shared = client is not connection or connection.is_relay
             is_waiting = client in self._large or client in self._medium or client in self._reserving
             if (is_reserved_out and self._has_waiters) or (
-                is_shared and is_waiting and not self._fits(client, connection)
+                is_shared and is_waiting and not self._fits(client, connection, account)
             ):
                 self.output.drop_stalled(calls)
 

@@ -1,14 +1,24 @@
 """The state of a gRPC server's unary and streaming calls."""
 
 from collections.abc import Callable
-from functools import partial
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
-from kvorum.base.protocol.keyspaces import split_path
-from kvorum.base.wire.budgets.clients import CALL_BYTES
-from kvorum.base.wire.budgets.output import Level
-from kvorum.base.wire.budgets.requests import SMALL_BYTES, Reservation
+from kvorum.base.protocol.methods import AUTHENTICATE
+from kvorum.base.wire.admission.accounts import (
+    CALL_BYTES,
+    CALLS,
+    COUNTED_REQUEST_BYTES,
+    REJECT,
+    REQUEST_COPIES,
+    REQUESTS,
+    SMALL_BYTES,
+    WAIT,
+    Account,
+    Charge,
+)
+from kvorum.base.wire.admission.rejections import reject
+from kvorum.base.wire.admission.shedding import CallQueue
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.deadlines import NEAR_DEADLINE_S, SLOTS_PER_S
 from kvorum.base.wire.grpc import codec
@@ -17,7 +27,7 @@ from kvorum.base.wire.http2 import frames, hpack
 from kvorum.base.wire.http2.flow import Stream
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import CancelReason, Route, StreamHandler, UnaryRoute
-from kvorum.errors import Code
+from kvorum.errors import LOGIN_DEFERRED, REQUEST_TOO_MANY_REQUESTS, Code
 
 if TYPE_CHECKING:
     from kvorum.base.wire.grpc.server_connection import ServerConnection
@@ -45,8 +55,16 @@ class UnaryCall(Stream, ServerCall):
     connection: "ServerConnection"
     on_writable: Callable[[], None] | None
     """Set only for a response in pieces."""
+    account: Account
+    ahead: int
+    started_at: float | None
+    """These two are set only with a `call_queue`: its length at the call's arrival, and the client's start time."""
 
     __slots__ = (
+        "account",
+        "ahead",
+        "call_queue",
+        "charge",
         "connection",
         "head",
         "hooks",
@@ -58,9 +76,12 @@ class UnaryCall(Stream, ServerCall):
         "route",
         "size_bytes",
         "slot",
+        "started_at",
     )
 
-    def __init__(self, connection: "ServerConnection", stream_id: int, head: Head, route: UnaryRoute) -> None:
+    def __init__(
+        self, connection: "ServerConnection", stream_id: int, head: Head, route: UnaryRoute, account: Account
+    ) -> None:
         # The base class's fields are set here: a second call of __init__ costs 0.15 us for each request.
         self.id = stream_id
         self.send_window = connection.peer_initial_window
@@ -81,9 +102,15 @@ class UnaryCall(Stream, ServerCall):
         self.slot = 0
         self.on_cancel: Callable[[], None] | None = None
         self.reader: codec.MessageReader | None = None
-        """A large write keeps it after delivery, which marks the call as having a reservation to release."""
+        self.account = account
         self.size_bytes = CALL_BYTES
-        """What it counts in `ClientBudgets.call_bytes`."""
+        """Its account is charged this much while the call is open."""
+        self.charge: Charge | None = None
+        """For a large request, or one whose client has left. It lasts until the handler responds or drops the call."""
+        self.call_queue: CallQueue | None = None
+        account.size_bytes += CALL_BYTES
+        account.tenant.size_bytes += CALL_BYTES
+        account.ledger.used_bytes += CALL_BYTES
 
     # For the handler: see `ServerCall`.
 
@@ -94,7 +121,10 @@ class UnaryCall(Stream, ServerCall):
     def reply(self, message: bytes) -> None:
         if self.hooks is not None:
             self.report_end(0, "", message)
+        if self.call_queue is not None:
+            self.leave_queue(is_complete=True)
         if self.local_closed or self.tail is not None:
+            self.charge = None
             return
         connection, size = self.connection, len(message) + 5
         self.on_cancel = None
@@ -103,12 +133,15 @@ class UnaryCall(Stream, ServerCall):
             and size <= self.send_window
             and size <= connection.fast_reply_limit
             and self.remote_closed
-            and self.reader is None
+            and self.charge is None
             and not self.head.gzip
         ):
             stream_id, self.local_closed = self.id, True
             del connection.streams[stream_id]
-            connection.shared.budgets.call_bytes -= self.size_bytes
+            account, size_bytes = self.account, self.size_bytes
+            account.size_bytes -= size_bytes
+            account.tenant.size_bytes -= size_bytes
+            account.ledger.used_bytes -= size_bytes
             if self.slot:
                 connection.shared.deadlines.discard(self, self.slot)
             connection.credit -= size
@@ -143,8 +176,9 @@ class UnaryCall(Stream, ServerCall):
             self._send_piece(piece, is_last)
 
     def _send_headers(self) -> None:
+        self.leave_queue(is_complete=True)
         self.connection.on_finished(self)
-        self.tail, self.on_writable = b"", None
+        self.tail, self.on_writable, self.charge = b"", None, None
         self.connection.send_reply_headers(self)
 
     def _send_piece(self, piece: bytes | memoryview, is_last: bool) -> None:
@@ -171,7 +205,10 @@ class UnaryCall(Stream, ServerCall):
                 return  # the client cancels the call, or it expires
         if self.tail is None:
             self.on_cancel = None
+        if self.route.rpc == AUTHENTICATE and text == REQUEST_TOO_MANY_REQUESTS.message:
+            code, text = LOGIN_DEFERRED
         self.end(code, text)
+        self.charge = None
 
     def on_abandon(self, on_cancel: Callable[[], None]) -> None:
         if self.local_closed:
@@ -179,8 +216,9 @@ class UnaryCall(Stream, ServerCall):
         else:
             self.on_cancel = on_cancel
 
-    def detach_reservation(self) -> Callable[[], None] | None:
-        return self.connection.shared.budgets.requests.detach(self)
+    def on_blocked(self) -> None:
+        self.leave_queue(is_complete=True)
+        self.call_queue = None
 
     # For the connection.
 
@@ -192,6 +230,22 @@ class UnaryCall(Stream, ServerCall):
     def deadline_at(self) -> float:
         """Only while it has a `slot`."""
         return self.slot / SLOTS_PER_S - self.route.grace_s
+
+    def join_queue(self, queue: CallQueue, started_at: float) -> None:
+        self.call_queue, self.ahead, self.started_at = queue, queue.length, started_at
+        queue.length += 1
+
+    def leave_queue(self, *, is_complete: bool) -> None:
+        """A call that completes after it has left its queue still shows that the server makes progress."""
+        if (queue := self.call_queue) is None:
+            return
+        timeout_s, now = self.head.timeout_s or 0.0, self.connection.shared.clock()
+        if is_complete:
+            queue.on_progress(timeout_s, now)
+        if self.started_at is not None:
+            delay_s = self.connection.gate.delay_s(now)
+            queue.on_end(self.ahead, self.started_at, timeout_s, now, is_complete=is_complete, delay_s=delay_s)
+            self.started_at = None
 
     def end(self, code: int, text: str) -> None:
         """Sends an error, unless the response is complete. The hooks still wait for the handler's outcome."""
@@ -231,46 +285,21 @@ class UnaryCall(Stream, ServerCall):
         except codec.MessageError as error:
             self.fail(error.code, error.text)
             return
-        if self not in connection.shared.budgets.requests:
-            self._reserve_if_large(connection, size_bytes or reader.announced_bytes)
-        if end_stream and self.id not in connection.windows.waiting:
-            self._deliver(connection)
-
-    def _reserve_if_large(self, connection: "ServerConnection", size_bytes: int) -> None:
-        if size_bytes <= SMALL_BYTES:
+        windows, size_bytes = connection.windows, size_bytes or reader.announced_bytes
+        if self.id in windows.waiting:
             return
-        tenant = (split_path(self.head.path) or (connection.tenant,))[0]
-        on_stalled = partial(connection.reject_for_memory, self, "requests")
-        reservation = Reservation(
-            tenant, size_bytes, partial(self._on_reserved, connection), self._received, on_stalled
-        )
-        windows = connection.windows
-        is_reserved = connection.shared.budgets.requests.reserve(self, reservation)
-        (windows.receiving if is_reserved else windows.waiting)[self.id] = None
+        if size_bytes > SMALL_BYTES and connection.must_queue(self):
+            connection.queue_request(self, size_bytes)
+        elif end_stream:
+            self.deliver(connection)
 
-    def _received(self) -> int | None:
-        return None if self.remote_closed or self.reader is None else self.reader.held_bytes
-
-    def _on_reserved(self, connection: "ServerConnection") -> None:
-        assert self.reader is not None
-        windows = connection.windows
-        del windows.waiting[self.id]
-        if self.remote_closed:
-            self._deliver(connection)
-        else:
-            windows.receiving[self.id] = None
-            connection.send_control(windows.grant(self, self.reader.missing_bytes))
-        connection.on_reserved()
-
-    def _deliver(self, connection: "ServerConnection") -> None:
+    def deliver(self, connection: "ServerConnection") -> None:
         """Decompresses only now, so that a waiting message takes no more memory than flow control has allowed."""
-        reader, requests = self.reader, connection.shared.budgets.requests
+        reader, self.reader = self.reader, None
         assert reader is not None
-        connection.windows.receiving.pop(self.id, None)
-        connection.on_delivered(reader.held_bytes)
-        if not (self.route.is_write and self in requests):  # a read or a lock may stay open for long
-            self.reader = None
-            requests.release(self)
+        connection.on_input_freed(self, reader.held_bytes)
+        if not self.route.is_write:  # a read or a lock may stay open for long
+            connection.end_grant(self)
         try:
             message = reader.next()
         except codec.MessageError as error:
@@ -280,9 +309,14 @@ class UnaryCall(Stream, ServerCall):
         self._handle(connection, message)
 
     def _handle(self, connection: "ServerConnection", message: bytes) -> None:
-        if self.reader is None:
-            self.size_bytes += len(message)
-            connection.shared.budgets.call_bytes += len(message)
+        if (reason := connection.check_request(self, message)) is not None:
+            self.fail(*reject(reason))
+            return
+        if len(message) > SMALL_BYTES:
+            self.charge = Charge(self.account, REQUESTS, REQUEST_COPIES * len(message))
+        elif len(message) > COUNTED_REQUEST_BYTES:
+            self.size_bytes += REQUEST_COPIES * len(message)
+            self.account.charge(REQUEST_COPIES * len(message), CALLS)
         self.route.received += 1
         self.route.handler(self, self.head, message)
 
@@ -295,6 +329,8 @@ class UnaryCall(Stream, ServerCall):
         self.notify_cancelled()
 
     def notify_cancelled(self) -> None:
+        if self.charge is None and self.tail is None:  # its handler may still hold the request
+            self.charge = Charge(self.account, CALLS, self.size_bytes)
         on_cancel, self.on_cancel, self.on_writable = self.on_cancel, None, None
         if on_cancel is not None:
             on_cancel()
@@ -311,6 +347,7 @@ class ServerStream(Stream):
         "_half_close_due",
         "_held",
         "_on_piece_writable",
+        "account",
         "connection",
         "handler",
         "head",
@@ -321,8 +358,11 @@ class ServerStream(Stream):
         "slot",
     )
 
-    def __init__(self, connection: "ServerConnection", stream_id: int, head: Head, route: Route) -> None:
+    def __init__(
+        self, connection: "ServerConnection", stream_id: int, head: Head, route: Route, account: Account
+    ) -> None:
         super().__init__(stream_id, connection.peer_initial_window, connection.windows.stream_window)
+        self.account = account
         self.connection = connection
         self.head = head
         self.route = route
@@ -356,7 +396,8 @@ class ServerStream(Stream):
     def _has_capacity(self) -> bool:
         if self.throttled:
             return False
-        if self.connection.congested and not self.local_closed and not self.connection.streams_may_queue:
+        is_congested = self.connection.congested and not self.local_closed and not self.connection.streams_may_queue
+        if is_congested or (self.queue is not None and not self.account.fits(WAIT)):
             self.connection.throttle(self)
             return False
         return True
@@ -381,10 +422,10 @@ class ServerStream(Stream):
             return True
         if not self.writable:
             return False
-        output = self.connection.shared.budgets.output
-        if not output.admit(framed, Level.LARGE):
+        output = self.connection.shared.pool.output
+        if not output.admit(self.account, framed, REJECT):
             self.throttled = True  # so that it waits only once
-            output.wait(Level.LARGE, self._on_memory)
+            output.wait(self.account, self._on_memory, REJECT)
             return False
         self._send_in_parts(framed, messages)
         return True
@@ -513,7 +554,7 @@ class ServerStream(Stream):
                     self._half_close_due = False
                     self.handler.on_half_close()
                 return
-            connection.on_delivered(held_before - reader.held_bytes)
+            connection.on_input_freed(self, held_before - reader.held_bytes)
             self.route.received += 1
             self.handler.on_message(message)
 

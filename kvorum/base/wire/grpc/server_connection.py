@@ -1,15 +1,28 @@
 """The server's side of one gRPC connection, without I/O: requests to handlers, replies to octets."""
 
-from collections.abc import Callable
-from functools import lru_cache
+from collections.abc import Callable, Iterator
+from functools import lru_cache, partial
 from struct import Struct
 from typing import Any, Final
 
 from kvorum.base.tenancy.time_slices import TimeShare
-from kvorum.base.wire.budgets.clients import BUSY_STREAMS, CALL_BYTES, COUNTED_REQUEST_BYTES, STREAM_BYTES
-from kvorum.base.wire.budgets.output import Level
-from kvorum.base.wire.budgets.requests import SMALL_BYTES
-from kvorum.base.wire.budgets.shedding import DELAY_PING, MIN_CALLS
+from kvorum.base.wire.admission.accounts import (
+    CALLS,
+    CONNECTIONS,
+    COUNTED_REQUEST_BYTES,
+    INPUT,
+    REJECT,
+    REQUEST_COPIES,
+    SMALL_BYTES,
+    STREAM_BYTES,
+    WAIT,
+    Account,
+)
+from kvorum.base.wire.admission.gate import Gate
+from kvorum.base.wire.admission.output import Backlog
+from kvorum.base.wire.admission.pool import MIN_WINDOW_BYTES
+from kvorum.base.wire.admission.rejections import Reason, reject
+from kvorum.base.wire.admission.shedding import DELAY_PING, MIN_CALLS
 from kvorum.base.wire.deadlines import SLOTS_PER_S
 from kvorum.base.wire.exchange import respond_denied
 from kvorum.base.wire.grpc import codec
@@ -34,7 +47,7 @@ from kvorum.base.wire.routes import (
     UnaryHandler,
     UnaryRoute,
 )
-from kvorum.errors import NO_MEMORY_FOR_STREAM, REQUEST_TOO_MANY_REQUESTS, TIMEOUT, Code, Status, undelivered_response
+from kvorum.errors import TIMEOUT, Code, Status, undelivered_response
 
 # Re-exports the types that handlers need.
 __all__ = ["CancelReason", "Route", "ServerConnection", "ServerStream", "StreamHandler", "StreamOpen", "UnaryHandler"]
@@ -66,10 +79,14 @@ class ServerConnection(Connection):
 
     __slots__ = (
         "_bodies",
+        "_buffered_bytes",
         "_congested_bytes",
+        "_granted_bytes",
+        "_head_bytes",
         "_largest_reply",
         "direct_write_flush_count",
         "fast_reply_limit",
+        "gate",
         "is_relay",
         "keepalive",
         "peer",
@@ -99,7 +116,15 @@ class ServerConnection(Connection):
         """Whether the client has announced that it is a proxy. Anyone may, so that grants nothing."""
         self._bodies = RequestBodies()
         self.keepalive = Keepalive(shared.limits, now)
-        super().__init__(shared.limits, wake, now, shared.parse_head)
+        self.gate = Gate(peer.session.account)
+        self._granted_bytes = 0
+        """The size of its requests that have waited for memory, and have not finished."""
+        self._buffered_bytes = 0
+        """All input that its streams have had to buffer, which shows their progress."""
+        self._head_bytes = 0
+        """What its account is charged for the header cache."""
+        window_bytes = shared.pool.socket_bytes(MIN_WINDOW_BYTES, shared.limits.connection_window_bytes)
+        super().__init__(shared.limits, wake, now, shared.parse_head, window_bytes)
 
     # For handlers.
 
@@ -111,12 +136,6 @@ class ServerConnection(Connection):
     def is_trusted(self) -> bool:
         """Whether the peer is an operator's proxy, which relays the calls of many tenants."""
         return self._flood.is_trusted
-
-    @property
-    def tenant(self) -> object:
-        """Identifies the connection's tenant at a proxy. A member's direct clients are one, as are all without
-        tenants."""
-        return self.time_share
 
     def trust(self) -> None:
         self._flood.is_trusted = True
@@ -213,7 +232,8 @@ class ServerConnection(Connection):
             self._reset(stream, ErrorCode.NO_ERROR)
 
     def replenish(self, stream: Stream) -> None:
-        self.send_control(self.windows.replenish(stream) + self.windows.regulate())
+        self.send_control(self.windows.replenish(stream))
+        self._regulate()
 
     def end_stream(self, stream: UnaryCall | ServerStream, code: int, text: str, headers_sent: bool) -> None:
         """Sends trailers, or a Trailers-Only response."""
@@ -228,40 +248,38 @@ class ServerConnection(Connection):
             block = self._take_first_block() + block
         self.send_tail(stream, frames.headers(stream.id, block, end_stream=True, max_frame_size=self.peer_max_frame))
 
-    def count_input(self, stream: OpenStream, size_bytes: int) -> bool:
+    def count_input(self, stream: UnaryCall | ServerStream | Http2Exchange, size_bytes: int) -> bool:
         """Counts input that a stream buffers. Returns False if the caller must fail the stream."""
-        windows, budgets = self.windows, self.shared.budgets
+        windows, pool = self.windows, self.shared.pool
         windows.unfinished_bytes += size_bytes
-        budgets.requests.buffered_bytes += size_bytes
+        self._buffered_bytes += size_bytes
+        stream.account.charge(size_bytes, INPUT)
+        pool.output.track(self, 0)
         if windows.unfinished_bytes > self.limits.unfinished_bytes:
             return False
-        if stream.id in windows.receiving or windows.unfinished_bytes <= 2 * SMALL_BYTES:
-            return True
         assert stream.reader is not None
-        is_small = stream.id not in windows.waiting and stream.reader.held_bytes <= SMALL_BYTES
-        return not budgets.requests.must_reject(is_small=is_small)
+        if isinstance(stream, UnaryCall) and stream.reader.held_bytes > SMALL_BYTES:
+            return pool.waiters.may_receive(stream, stream.account)
+        return stream.account.fits_session(is_flood=windows.unfinished_bytes > 8 * SMALL_BYTES)
 
-    def on_delivered(self, size_bytes: int) -> None:
-        self.shared.budgets.requests.buffered_bytes -= size_bytes
-        super().on_delivered(size_bytes)
+    def on_input_freed(self, stream: UnaryCall | ServerStream | Http2Exchange, size_bytes: int) -> None:
+        stream.account.charge(-size_bytes, INPUT)
+        self.on_delivered(size_bytes)
 
     def buffer_input(self, stream: UnaryCall | ServerStream, data: memoryview) -> bool:
-        """Buffers part of a message. Over a limit, fails the stream and returns False."""
+        """Buffers part of a message. Over a limit, fails the stream and returns False. That is safe to retry."""
         assert stream.reader is not None
         stream.reader.feed(data)
         if self.count_input(stream, len(data)):
             return True
         if self.windows.unfinished_bytes <= self.limits.unfinished_bytes:
-            self.reject_for_memory(stream, "input")
+            self._reject_request(stream, Reason.INPUT_MEMORY)
         else:
             self._fail_request(stream, Code.RESOURCE_EXHAUSTED, "grpc: too many unfinished messages on the connection")
         return False
 
-    def reject_for_memory(self, stream: UnaryCall | ServerStream, purpose: str) -> None:
-        """Fails a call whose request no handler has received, so that it is safe to retry."""
-        self.shared.budgets.rejections[purpose] += 1
-        code, text = REQUEST_TOO_MANY_REQUESTS
-        self._fail_request(stream, Code.UNAVAILABLE if stream.route.is_endless else code, text)
+    def _reject_request(self, stream: UnaryCall | ServerStream, reason: Reason) -> None:
+        self._fail_request(stream, *reject(Reason.STREAM_MEMORY if stream.route.is_endless else reason))
 
     def _fail_request(self, stream: UnaryCall | ServerStream, code: int, text: str) -> None:
         if isinstance(stream, ServerStream):
@@ -269,19 +287,70 @@ class ServerConnection(Connection):
         else:
             stream.end(code, text)
 
-    def on_reserved(self) -> None:
-        """A request has stopped waiting, so the shell may have to read the socket again."""
-        self.send_control(self.windows.regulate())
-        self._mark_dirty()
+    # For large requests that wait for memory.
+
+    def must_queue(self, call: UnaryCall) -> bool:
+        return call not in self.shared.pool.waiters.grants and (
+            self.windows.is_throttling or not call.account.fits(WAIT, is_large=True)
+        )
+
+    def queue_request(self, call: UnaryCall, size_bytes: int) -> None:
+        assert call.reader is not None
+        self.windows.waiting[call.id] = None
+        try_grant = partial(self._try_grant, call, size_bytes)
+        self.shared.pool.waiters.add(call, call.account, try_grant, call.reader.held_bytes)
+
+    def _on_throttled(self) -> None:
+        """The smaller window applies to all streams, so all of their large requests now need a grant."""
+        waiting, grants = self.windows.waiting, self.shared.pool.waiters.grants
+        for call in self.streams.values():
+            if isinstance(call, UnaryCall) and call.reader is not None and call.reader.announced_bytes > SMALL_BYTES:
+                if call.id in waiting or call in grants:
+                    continue
+                self.queue_request(call, call.reader.announced_bytes)
+
+    def _try_grant(self, call: UnaryCall, size_bytes: int) -> bool:
+        if self._granted_bytes >= self.limits.throttle_bytes:
+            return False
+        if not self.shared.pool.waiters.try_grant(call, call.account, size_bytes):
+            return False
+        self._granted_bytes += size_bytes
+        del self.windows.waiting[call.id]
+        assert call.reader is not None
+        if call.remote_closed:
+            call.deliver(self)
+        else:
+            self.send_control(self.windows.grant(call, call.reader.missing_bytes))
+            self.shared.pool.output.track(self, 0)
+        self._regulate()
+        self._mark_dirty()  # the shell may have to read the socket again
+        return True
+
+    def end_grant(self, call: UnaryCall) -> None:
+        waiters = self.shared.pool.waiters
+        self._granted_bytes -= waiters.grants.get(call, 0)
+        waiters.remove(call)
+
+    def backlogs(self) -> Iterator[Backlog]:
+        """The half-received requests that only wait for their client."""
+        for call in self.streams.values() if self.windows.unfinished_bytes else ():
+            if isinstance(call, UnaryCall) and call.reader is not None and call.id not in self.windows.waiting:
+                yield Backlog(
+                    call,
+                    call.account,
+                    self._buffered_bytes,
+                    (),
+                    partial(self._reject_request, call, Reason.STALLED_REQUEST),
+                )
 
     @property
-    def may_pause_reading(self) -> bool:
-        """Whether the next input would only be more of requests that wait for memory. A connection with streams is
-        always read, because those may be keep-alives."""
-        windows = self.windows
-        if not windows.waiting or windows.receiving or self.is_relay or not self.shared.budgets.requests.is_filling:
-            return False
-        return ServerStream not in map(type, self.streams.values())
+    def must_pause(self) -> bool:
+        """A connection whose responses or granted requests need its input is always read."""
+        return not (self.queued_bytes or self._granted_bytes) and self.gate.must_pause(len(self.streams))
+
+    def _charge_heads(self, size_bytes: int) -> None:
+        self.gate.account.charge(size_bytes - self._head_bytes, CONNECTIONS)
+        self._head_bytes = size_bytes
 
     def wake_throttled(self) -> None:
         self._notify_writable()
@@ -298,8 +367,7 @@ class ServerConnection(Connection):
 
     def on_socket_read(self, has_backlog: bool, now: float) -> None:
         """Precedes `receive`, which may get the input later and in parts."""
-        shedder = self.shared.shedders.get(self)
-        if shedder is not None and shedder.input.on_read(has_backlog, now):
+        if self.gate.input is not None and self.gate.input.on_read(has_backlog, now):
             self.send_control(frames.ping(DELAY_PING, ack=False))
 
     def tick(self, now: float) -> None:
@@ -309,6 +377,8 @@ class ServerConnection(Connection):
             for stream in [stream for stream in self.streams.values() if isinstance(stream, DiscardedRequest)]:
                 self.stop_request(stream)
         self._flood.tick(self.last_stream_id)
+        self.gate.tick(now)
+        self._charge_heads(0 if self.closed else self._heads.size_bytes)
         try:
             self.keepalive.tick(self, now)
         except ProtocolViolation as violation:
@@ -356,7 +426,7 @@ class ServerConnection(Connection):
 
     def on_connection_lost(self, text: str) -> None:
         super().on_connection_lost(text)
-        self.shared.shedders.pop(self, None)
+        self._charge_heads(0)
         self.write_direct = None
         self._largest_reply = None  # its `on_cancel` may refer to this connection
 
@@ -384,8 +454,18 @@ class ServerConnection(Connection):
     def _on_pong(self, payload: bytes) -> None:
         if self.keepalive.is_drain_ack(payload):
             self.finish_drain(self.now)
-        elif payload == DELAY_PING and (shedder := self.shared.shedders.get(self)) is not None:
-            shedder.input.on_ack()
+        elif payload == DELAY_PING and self.gate.input is not None:
+            self.gate.input.on_ack()
+
+    def _regulate(self) -> None:
+        if not self.windows.is_throttling and self.windows.should_throttle:
+            self._on_throttled()
+        super()._regulate()
+
+    def _replenish_connection(self) -> None:
+        window_bytes = self.shared.pool.next_window_bytes(self.gate.account, self.windows.max_connection_window)
+        self.windows.max_connection_window = min(window_bytes, self.limits.connection_window_bytes)
+        super()._replenish_connection()
 
     def _add_connection_window(self, increment: int) -> None:
         self.keepalive.on_window_update(self)
@@ -404,7 +484,9 @@ class ServerConnection(Connection):
 
     def _on_settings(self, values: list[tuple[int, int]]) -> None:
         super()._on_settings(values)
-        self.is_relay = self.is_relay or (frames.IS_RELAY, 1) in values
+        if (frames.IS_RELAY, 1) in values:
+            self.is_relay = self.gate.account.is_shared = True
+            self._heads.max_entries = self.limits.head_cache_entries
         if self.fast_reply_limit:
             self.fast_reply_limit = self.peer_max_frame
 
@@ -430,16 +512,30 @@ class ServerConnection(Connection):
             self._reject_stream(stream_id)
         elif isinstance(route, UnaryRoute):
             route.started += 1
-            budgets, timeout_s = self.shared.budgets, head.timeout_s
-            budgets.call_bytes += CALL_BYTES
-            if (budgets.call_bytes > budgets.busy_call_bytes and not self._has_memory_for(route)) or (
-                timeout_s is not None
-                and (len(self.streams) >= MIN_CALLS or self in self.shared.shedders)
-                and self._would_time_out(route, timeout_s)
-            ):
-                budgets.call_bytes -= CALL_BYTES
-                return self._reject_call(stream_id, head, route, end_stream, data, end)
-            call = UnaryCall(self, stream_id, head, route)
+            gate, timeout_s, queue = self.gate, head.timeout_s, None
+            account = self._account_of(head) if route.is_named else gate.account
+            is_shed, delay_s = False, 0.0
+            if timeout_s is not None and (gate.queues is not None or len(self.streams) >= MIN_CALLS):
+                if gate.queues is None:
+                    self._time_open_calls()
+                queue = gate.queue_of(route, head.path, timeout_s, self.now)
+                if queue is not None:
+                    delay_s = gate.delay_s(self.now)
+                    is_shed = not queue.admits(timeout_s, delay_s, self.now)
+            if is_shed or account.ledger.used_bytes >= account.ledger.short_bytes:
+                request_end = 0 if end_stream else self._single_frame_end(stream_id, head, data, end)
+                request = (
+                    data[end + _MESSAGE_OFFSET : request_end]
+                    if request_end and route.may_release and not head.gzip
+                    else None
+                )
+                if (reason := gate.check_call(route, account, request, len(self.streams), is_shed=is_shed)) is not None:
+                    self._reject_call(stream_id, route, reason, has_ended=end_stream or request_end > 0)
+                    self.windows.connection_window -= request_end and request_end - end - frames.HEADER_SIZE
+                    return request_end or end
+            call = UnaryCall(self, stream_id, head, route, account)
+            if queue is not None:
+                call.join_queue(queue, self.now - delay_s)
             self.streams[stream_id] = call
             if timeout_s is not None:
                 call.slot = self.shared.deadlines.add(call, self, self.now, timeout_s + route.grace_s)
@@ -460,8 +556,8 @@ class ServerConnection(Connection):
                     call.remote_closed = True
                     route.received += 1
                     if size > COUNTED_REQUEST_BYTES:
-                        call.size_bytes += size
-                        budgets.call_bytes += size
+                        call.size_bytes += REQUEST_COPIES * size
+                        account.charge(REQUEST_COPIES * size, CALLS)
                     end = start + size
                     request_context = self.shared.request_context
                     request_context.has_more = end < len(data)
@@ -473,57 +569,69 @@ class ServerConnection(Connection):
 
     def _has_too_much_unread(self) -> bool:
         """While memory is short, a client that does not read its responses gets no further ones."""
-        if self.is_relay or self.shared.budgets.output.fits(Level.LIGHT):
+        if self.is_relay or self.gate.account.fits(WAIT):
             return self.backlog_bytes > self.limits.queued_bytes
         return self.backlog_bytes > self.limits.turn_bytes
 
-    def _has_memory_for(self, route: UnaryRoute) -> bool:
-        """When open calls fill their share of memory, the server first rejects those of busy clients, and those that
-        may stay open indefinitely."""
-        is_busy = len(self.streams) >= BUSY_STREAMS
-        if route.is_essential and not is_busy:
-            return True
-        return self.shared.budgets.admits_call(is_busy=route.is_blocking or (is_busy and not self.is_relay))
-
-    def _would_time_out(self, route: UnaryRoute, timeout_s: float) -> bool:
-        """A proxy's calls are exempt, because it predicts that for each of its own clients."""
-        if self.is_relay or not route.is_sheddable:
-            return False
-        return not self.shared.shedders[self].admits(route, timeout_s, self.streams.values(), self.now)
-
-    def _reject_call(self, stream_id: int, head: Head, route: Route, end_stream: bool, data: bytes, end: int) -> int:
-        """Rejects a call under overload, and returns the offset up to which data was consumed.
-
-        Rejections take the time that the admitted calls need. So it opens no stream, and skips a request that follows
-        in one frame, for which both sides would otherwise send a reset.
-        """
-        if not end_stream and len(data) - end >= frames.HEADER_SIZE and head.content_length is None:
-            length, flags, data_id = frames.unpack_head(data, end)
-            size, start = length >> 8, end + frames.HEADER_SIZE
-            if (length & 0xFF, flags, data_id) == (frames.DATA, frames.END_STREAM, stream_id) and size <= min(
-                frames.DEFAULT_FRAME_SIZE, self.windows.connection_window, len(data) - start
+    def _time_open_calls(self) -> None:
+        self.gate.queues = {}
+        for call in self.streams.values():
+            if (
+                isinstance(call, UnaryCall)
+                and call.slot
+                and not call.route.is_blocking
+                and (timeout_s := call.head.timeout_s)
             ):
-                self.windows.connection_window -= size
-                end, end_stream = start + size, True
-        route.count_failed(REQUEST_TOO_MANY_REQUESTS.code)
-        block = self._take_first_block() + _REJECTION_BLOCK
+                queue = self.gate.queue_of(call.route, call.head.path, timeout_s, self.now)
+                if queue is not None:
+                    call.join_queue(queue, call.deadline_at - timeout_s)
+
+    def _account_of(self, head: Head) -> Account:
+        """A proxy's calls count for their keyspace. Others could choose a path in order to evade their own account."""
+        if not self._flood.is_trusted:
+            return self.gate.account
+        return self.gate.account.ledger.shared_account(head.path.split("/", 3)[2])
+
+    def _single_frame_end(self, stream_id: int, head: Head, data: bytes, end: int) -> int:
+        """The offset after a whole request that follows in one frame; otherwise 0."""
+        if len(data) - end < frames.HEADER_SIZE or head.content_length is not None:
+            return 0
+        length, flags, data_id = frames.unpack_head(data, end)
+        size, start = length >> 8, end + frames.HEADER_SIZE
+        is_whole = (length & 0xFF, flags, data_id) == (frames.DATA, frames.END_STREAM, stream_id)
+        fits = size <= min(frames.DEFAULT_FRAME_SIZE, self.windows.connection_window, len(data) - start)
+        return start + size if is_whole and fits else 0
+
+    def _reject_call(self, stream_id: int, route: Route, reason: Reason, *, has_ended: bool) -> None:
+        """Rejections take the time that the admitted calls need. So it opens no stream, and the caller skips a request
+        in a single frame, for which both sides would otherwise send a reset."""
+        code, text = reject(reason)
+        route.count_failed(code)
+        block = self._take_first_block() + _cached_trailer_block(code, text, False)
         self.out.append(frames.headers(stream_id, block, end_stream=True, max_frame_size=self.peer_max_frame))
-        if not end_stream:
+        if not has_ended:
             self.out.append(frames.rst_stream(stream_id, ErrorCode.NO_ERROR))
             self._remember_reset(stream_id)
-        return end
+
+    def check_request(self, call: UnaryCall, request: bytes) -> Reason | None:
+        """Checks a call again whose request did not come with its headers. A large one has waited for its memory."""
+        queue, gate, timeout_s = call.call_queue, self.gate, call.head.timeout_s or 0.0
+        is_shed = queue is not None and call.route.may_release and not queue.admits(timeout_s, 0.0, self.now)
+        if len(request) > SMALL_BYTES:
+            return Reason.MISSED_DEADLINES if is_shed else None
+        return gate.check_call(call.route, call.account, request, len(self.streams), is_shed=is_shed)
 
     def _open_stream(self, stream_id: int, head: Head, end_stream: bool) -> None:
         route = head.route
         assert isinstance(route, StreamRoute)
         route.started += 1
-        stream = ServerStream(self, stream_id, head, route)
-        self.streams[stream_id] = stream
+        account = self._account_of(head) if route.is_named else self.gate.account
+        stream = self.streams[stream_id] = ServerStream(self, stream_id, head, route, account)
         stream.remote_closed = end_stream
-        budgets = self.shared.budgets
-        budgets.connection_bytes += STREAM_BYTES
-        if not budgets.admits_stream(is_essential=route.is_essential):
-            stream.end(*NO_MEMORY_FOR_STREAM)
+        account.charge(STREAM_BYTES, CONNECTIONS)
+        self.gate.streams += 1
+        if (reason := self.gate.check_stream(route, account)) is not None:
+            stream.end(*reject(reason))
             return
         if head.timeout_s is not None:
             stream.slot = self.shared.deadlines.add(stream, self, self.now, head.timeout_s)
@@ -547,13 +655,12 @@ class ServerConnection(Connection):
             return
         denial = self.peer.session.denial
         if head.http is not None and self.shared.http is not None:
-            budgets = self.shared.budgets
-            is_busy = len(self.streams) > BUSY_STREAMS
-            if self._has_too_much_unread() or (is_busy and not budgets.admits_stream(is_essential=False)):
+            if self._has_too_much_unread() or not self.gate.account.fits(REJECT):
                 self._reject_stream(stream_id)
                 return
-            budgets.connection_bytes += STREAM_BYTES
+            self.gate.account.charge(STREAM_BYTES, CONNECTIONS)
             self._bodies.has_served_http = True
+            self.gate.streams += 1
             exchange = Http2Exchange(self, stream_id, head.http)
             exchange.remote_closed = end_stream
             self.streams[stream_id] = exchange
@@ -600,6 +707,7 @@ class ServerConnection(Connection):
     def _reject_stream(self, stream_id: int) -> None:
         """Rejects a stream at capacity; the peer retries it. No work is wasted, so it does not count against the reset
         budget: a burst of calls over a limit must not close the connection's watches."""
+        reject(Reason.STREAM_LIMIT)
         self._remember_reset(stream_id)
         self.out.append(frames.rst_stream(stream_id, ErrorCode.REFUSED_STREAM))
 
@@ -650,16 +758,17 @@ class ServerConnection(Connection):
     def _remove_stream(self, stream: OpenStream) -> None:
         if self.streams.get(stream.id) is stream:
             if isinstance(stream, UnaryCall):
-                self.shared.budgets.call_bytes -= stream.size_bytes
+                stream.account.charge(-stream.size_bytes, CALLS)
             elif not isinstance(stream, DiscardedRequest):
-                self.shared.budgets.connection_bytes -= STREAM_BYTES
+                stream.account.charge(-STREAM_BYTES, CONNECTIONS)
+                self.gate.streams -= 1
         super()._remove_stream(stream)
         self.on_finished(stream)
         if stream.reader is not None:
             held_bytes = stream.reader.held_bytes
             if held_bytes:
                 stream.reader = codec.MessageReader(0, gzip=False)
-            self.on_delivered(held_bytes)
+            self.on_input_freed(stream, held_bytes)
 
     def _take_first_block(self) -> bytes:
         """The server's blocks never use the dynamic table. The first one sets its size to 0, which is valid under any
@@ -670,10 +779,10 @@ class ServerConnection(Connection):
 
     def on_finished(self, call: OpenStream) -> None:
         """The call's outcome is decided. It may stay open until its response is sent."""
-        if call.reader is not None:
-            self.shared.budgets.requests.release(call)
+        if isinstance(call, UnaryCall):
+            call.leave_queue(is_complete=False)
             self.windows.waiting.pop(call.id, None)
-            self.windows.receiving.pop(call.id, None)
+            self.end_grant(call)
         if call.slot:
             self.shared.deadlines.discard(call, call.slot)
             call.slot = 0
@@ -688,4 +797,3 @@ def _trailer_block(code: int, text: str, headers_sent: bool) -> bytes:
 
 
 _cached_trailer_block: Final = lru_cache(256)(_trailer_block)  # short error texts are few
-_REJECTION_BLOCK: Final = _trailer_block(*REQUEST_TOO_MANY_REQUESTS, False)

@@ -27,7 +27,11 @@ class Connection(Sender):
 
     is_client = False
 
-    def __init__(self, limits: ConnectionLimits, wake: Callable[[Any], None], now: float, parse: ParseHead) -> None:
+    def __init__(
+        self, limits: ConnectionLimits, wake: Callable[[Any], None], now: float, parse: ParseHead, window_bytes: int = 0
+    ) -> None:
+        """`window_bytes` replaces the limit for the connection's window."""
+        window_bytes = window_bytes or limits.connection_window_bytes
         super().__init__(limits, wake)
         self.now = now
         """The time of the latest input."""
@@ -38,14 +42,14 @@ class Connection(Sender):
         self.violation: ProtocolViolation | None = None
         self.last_stream_id = -1 if self.is_client else 0
         """The newest stream. Only clients open streams, with ids 1, 3 and so on."""
-        self.windows = ReceiveWindows(limits, self.streams, now, is_client=self.is_client)
+        self.windows = ReceiveWindows(limits, self.streams, now, window_bytes, is_client=self.is_client)
         self._flood = FloodBudgets(limits, now)
         self._heads = HeadCache(limits, parse, is_client=self.is_client)
         self._unparsed = b""
         if self.is_client:
             self.out.append(frames.PREFACE)
         self.out.append(frames.settings(self._initial_settings()))
-        self.out.append(frames.window_update(0, limits.connection_window_bytes - frames.DEFAULT_WINDOW))
+        self.out.append(frames.window_update(0, window_bytes - frames.DEFAULT_WINDOW))
 
     # Subclass hooks.
 
@@ -115,9 +119,15 @@ class Connection(Sender):
         self._unparsed = data[pos:] if pos < len(data) else b""
         windows = self.windows
         if windows.unfinished_bytes or windows.is_throttling:
-            self.send_control(windows.regulate())  # first, so that a smaller stream window precedes more credit
-        if windows.connection_window < self.limits.connection_window_bytes >> 1:
-            self.send_control(windows.replenish_connection())
+            self._regulate()  # first, so that a smaller stream window precedes more credit
+        if windows.connection_window < windows.max_connection_window >> 1:
+            self._replenish_connection()
+
+    def _regulate(self) -> None:
+        self.send_control(self.windows.regulate())
+
+    def _replenish_connection(self) -> None:
+        self.send_control(self.windows.replenish_connection())
 
     def _parse_preface(self, data: bytes) -> int:
         """As `_parse_frames`, for the first input. It consumes nothing until SETTINGS is complete (section 3.4)."""

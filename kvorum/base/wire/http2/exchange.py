@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
+from kvorum.base.wire.admission.accounts import Account
 from kvorum.base.wire.dates import http_date
 from kvorum.base.wire.grpc.head import HttpRequest
 from kvorum.base.wire.http2 import frames, hpack
@@ -80,6 +81,10 @@ class Http2Exchange(Stream):
         self.slot = 0  # the handler enforces any deadline
         self._on_chunk: Callable[[bytes], None] | None = None
         self._on_end: Callable[[], None] | None = None
+
+    @property
+    def account(self) -> Account:
+        return self.peer.session.account
 
     @property
     def response_started(self) -> bool:
@@ -183,7 +188,7 @@ class Http2Exchange(Stream):
         while self.reading and held.parts and self._on_chunk is not None:
             part = held.parts.pop(0)
             held.held_bytes -= len(part)
-            self._connection.on_delivered(len(part))
+            self._connection.on_input_freed(self, len(part))
             self._on_chunk(part)
         if self.reading and self.remote_closed and not held.parts:
             on_end, self._on_chunk, self._on_end = self._on_end, None, None

@@ -2,9 +2,9 @@
 
 A stream moves at most one window per round trip, so windows grow up to `max_stream_window_bytes`. But a peer that
 interleaves its streams can start any number of large messages before it completes one. A SETTINGS frame therefore
-shrinks the window of every stream while a request waits for memory (`kvorum/base/wire/budgets/requests.py`), or above
-`throttle_bytes` of buffered input. The data still in flight is bounded by the connection's window. A large message that
-does not wait gets a window for the rest of its announced size.
+shrinks the window of every stream while a request waits for memory (`kvorum/base/wire/admission/waiters.py`), or
+above `throttle_bytes` of buffered input. The data still in flight is bounded by the connection's window. A large
+message that does not wait gets a window for the rest of its announced size.
 """
 
 from collections.abc import Mapping
@@ -31,27 +31,33 @@ class ReceiveWindows:
         "_streams",
         "connection_window",
         "is_throttling",
-        "receiving",
+        "max_connection_window",
         "stream_window",
         "unfinished_bytes",
         "waiting",
     )
 
-    def __init__(self, limits: ConnectionLimits, streams: Mapping[int, Stream], now: float, *, is_client: bool) -> None:
+    def __init__(
+        self,
+        limits: ConnectionLimits,
+        streams: Mapping[int, Stream],
+        now: float,
+        connection_window: int,
+        *,
+        is_client: bool,
+    ) -> None:
         self._limits = limits
         self._streams = streams
         self._is_client = is_client
         self._opened_at = now if is_client else None
-        self.connection_window = limits.connection_window_bytes
+        self.connection_window = self.max_connection_window = connection_window
         self.stream_window = self._full_window = limits.stream_window_bytes
         """The advertised INITIAL_WINDOW_SIZE, and its value without throttling."""
         self.unfinished_bytes = 0
         """Buffered input: messages that are incomplete or not delivered yet."""
         self.is_throttling = False
         self.waiting: dict[int, None] = {}
-        """The streams whose request waits for a reservation, and gets no window."""
-        self.receiving: dict[int, None] = {}
-        """The streams whose request has a reservation, and is not complete yet."""
+        """The streams whose request waits for memory, and gets no window."""
 
     def grow(self, size_bytes: int = frames.MAX_WINDOW) -> bytes:
         """Raises the window of all streams to this size, within the limit."""
@@ -75,9 +81,9 @@ class ReceiveWindows:
         return length > 0 and length > stream.recv_window + self._full_window - self.stream_window
 
     def replenish_connection(self) -> bytes:
-        used_bytes = self._limits.connection_window_bytes - self.connection_window
+        used_bytes = max(0, self.max_connection_window - self.connection_window)
         self.connection_window += used_bytes
-        return frames.window_update(0, used_bytes)
+        return frames.window_update(0, used_bytes) if used_bytes else b""
 
     def replenish(self, stream: Any) -> bytes:
         """Restores the window of an unpaused stream once half of it is used. A server first grows all windows."""
@@ -96,11 +102,13 @@ class ReceiveWindows:
         stream.recv_window = window
         return frames.window_update(stream.id, increment)
 
+    @property
+    def should_throttle(self) -> bool:
+        return bool(self.waiting) or self.unfinished_bytes > self._limits.throttle_bytes >> self.is_throttling
+
     def regulate(self) -> bytes:
         """Starts or stops throttling."""
-        threshold_bytes = self._limits.throttle_bytes >> self.is_throttling
-        should_throttle = bool(self.waiting) or self.unfinished_bytes > threshold_bytes
-        if should_throttle == self.is_throttling:
+        if (should_throttle := self.should_throttle) == self.is_throttling:
             return b""
         self.is_throttling = should_throttle
         throttled_window = min(self._limits.throttled_window_bytes, self._full_window)

@@ -17,10 +17,11 @@ from select import EPOLLIN, EPOLLOUT, EPOLLRDHUP
 from typing import Final, NamedTuple
 
 from kvorum.base.net.listeners import BACKLOG, format_socket_address
-from kvorum.base.net.ping import PING
+from kvorum.base.net.ping import PINGS
 from kvorum.base.net.tcp_keepalive import TCP_FAMILIES
 from kvorum.base.telemetry.log import Logger
-from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.admission.pool import MemoryPool
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.tls.reload import Reloadable
 from kvorum.base.wire.transport.poller import Poller
 from kvorum.base.wire.transport.socket_transport import SocketTransport, Transports
@@ -131,7 +132,7 @@ class Acceptor:
         is_for_monitoring: bool = False,
         has_siblings: bool = False,
         has_tenants: Callable[[], bool] = lambda: False,
-        budgets: ClientBudgets | None = None,
+        pool: MemoryPool | None = None,
     ) -> None:
         """Takes ownership of the bound `sock`, and listens on it. Without `plain`, plaintext connections are rejected.
 
@@ -154,7 +155,7 @@ class Acceptor:
         self._has_siblings = has_siblings
         self._has_tenants = has_tenants
         self._loop = asyncio.get_running_loop()
-        self._transports = Transports(budgets)
+        self._transports = Transports(pool)
         self._bios = SharedBios()
         self._poller = Poller(self._run_slice)
         self._recent: dict[_Arrival, float] = {}
@@ -230,8 +231,9 @@ class Acceptor:
     def _check_resources(self) -> None:
         """Raises OSError if the next connection would exceed the memory limit, or get a reserved descriptor: the kernel
         takes the lowest one."""
-        if not (self._is_for_monitoring or self._transports.budgets.admits_connection()):
-            raise OSError(errno.ENOMEM, "connections and watches fill their share of --memory-limit")
+        if not (self._is_for_monitoring or self._transports.pool.admits_connection()):
+            reject(Reason.CONNECTION_MEMORY)
+            raise OSError(errno.ENOMEM, "clients fill their pool of --memory-limit")
         limit = descriptor_limit()
         reserved = min(RESERVED_FDS, limit // 8) // (2 if self._is_for_monitoring else 1)
         lowest_free = os.dup(self._sock.fileno())
@@ -305,7 +307,7 @@ class Acceptor:
                 raise EOFError if handshake is None else ConnectionResetError
             if handshake is None:
                 if peeked[0] != _HANDSHAKE_RECORD:
-                    plain = self._plain or (tls.pings if bytes(peeked) == PING else None)
+                    plain = self._plain or (tls.pings if bytes(peeked) in PINGS else None)
                     if plain is not None:
                         return SocketTransport(self._transports, sock, arrival.peer, plain())
                 elif events & EPOLLRDHUP:  # it gave up in the accept queue; a storm must not waste signatures on those

@@ -12,21 +12,32 @@ from collections.abc import Iterable, Iterator
 from enum import Enum, auto
 from itertools import islice
 from select import EPOLLERR, EPOLLIN, EPOLLOUT
+from time import monotonic
 from typing import Any, Final, cast
 
-from kvorum.base.wire.budgets.clients import CONNECTION_BYTES, ClientBudgets
-from kvorum.base.wire.budgets.output import Backlog
+from kvorum.base.wire.admission.accounts import CONNECTION_BYTES, CONNECTIONS
+from kvorum.base.wire.admission.output import STALL_BYTES, Backlog
+from kvorum.base.wire.admission.pool import MIN_SEND_BUFFER_BYTES, MemoryPool
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.limits import KIB
 from kvorum.base.wire.transport.linger import undelivered_bytes
 from kvorum.base.wire.transport.poller import Poller
+from kvorum.base.wire.transport.sockets import discard_output_on_close
 
 READS_PER_ITERATION: Final = 256
 """Established connections that are served in one loop iteration. The others are next in line."""
 
 READ_BYTES: Final = 256 * KIB
+MIN_READ_BYTES: Final = 8 * KIB
+MAX_READING_S: Final = 0.05
+"""Reads get smaller while those of one iteration take longer. Otherwise each iteration of an overloaded server would
+take longer than the last one, and the responses that wait for the next one would be late."""
 
 CHUNK_BYTES: Final = 128 * KIB
 """Output is encrypted this much at a time, which bounds the private copy that a slow reader holds."""
+
+MAX_SEND_BUFFER_BYTES: Final = 512 * KIB
+"""The cap for each of a connection's output buffers, unless the server has many connections."""
 
 _PIECES_PER_SEND: Final = 256  # below IOV_MAX
 
@@ -36,23 +47,30 @@ Piece = bytes | memoryview
 class Transports:
     """The established connections of one listening socket, with the poller and read buffer that they share."""
 
-    def __init__(self, budgets: ClientBudgets | None = None) -> None:
+    def __init__(self, pool: MemoryPool | None = None) -> None:
         self.loop = asyncio.get_running_loop()
-        self.budgets = budgets or ClientBudgets(self.loop.call_later, self.loop.time, is_limited=False)
+        self.pool = pool or MemoryPool(self.loop.call_later, self.loop.time, is_limited=False)
         self.poller = Poller(self._on_ready)
         self.read_buffer = memoryview(bytearray(READ_BYTES))
+        self.read_bytes = READ_BYTES
         self.open: set[SocketTransport] = set()
         self._is_closing = False
 
     def _on_ready(self) -> None:
+        started_at = monotonic()
         self.poller.dispatch(READS_PER_ITERATION)
+        reading_s = monotonic() - started_at
+        if reading_s > MAX_READING_S:
+            self.read_bytes = max(MIN_READ_BYTES, self.read_bytes // 4)
+        elif self.read_bytes < READ_BYTES and reading_s < MAX_READING_S / 4:
+            self.read_bytes *= 2
 
     def add(self, transport: "SocketTransport") -> None:
         self.open.add(transport)
-        self.budgets.connection_bytes += CONNECTION_BYTES
+        self.pool.connections += 1
 
     def remove(self, transport: "SocketTransport") -> None:
-        self.budgets.connection_bytes -= CONNECTION_BYTES
+        self.pool.connections -= 1
         self.open.remove(transport)
         if self._is_closing:
             self.close_when_empty()
@@ -76,6 +94,8 @@ class SocketTransport(asyncio.Transport):
     """A plaintext connection. Written data must not be modified afterwards."""
 
     __slots__ = (
+        "_account",
+        "_buffer_bytes",
         "_events",
         "_high_bytes",
         "_is_direct",
@@ -91,6 +111,7 @@ class SocketTransport(asyncio.Transport):
         "_sent_bytes",
         "_sock",
         "_state",
+        "_tracked_bytes",
         "_transports",
         "_unsent",
     )
@@ -111,12 +132,15 @@ class SocketTransport(asyncio.Transport):
         """Encoded output that the kernel has not accepted yet. It precedes the queue."""
         self._queue: deque[Piece] | None = None
         self._queued_bytes = 0
-        self._sent_bytes = 0
-        """The output that had to wait, and has been sent since."""
+        self._sent_bytes = self._tracked_bytes = 0
+        """The output that the kernel has accepted: so far, and when the pool was last notified."""
+        self._account = transports.pool.ledger.new_account()
+        self._buffer_bytes = transports.pool.socket_bytes(MIN_SEND_BUFFER_BYTES, MAX_SEND_BUFFER_BYTES)
         self._high_bytes, self._low_bytes = 64 * KIB, 16 * KIB
 
     def start(self) -> None:
         self._transports.add(self)
+        self._account.charge(CONNECTION_BYTES, CONNECTIONS)
         self._update_events()
         try:
             self._protocol.connection_made(self)
@@ -126,7 +150,13 @@ class SocketTransport(asyncio.Transport):
     # asyncio.Transport.
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return self._sock if name == "socket" else self._peer if name == "peername" else default
+        info = {
+            "socket": self._sock,
+            "peername": self._peer,
+            "account": self._account,
+            "send_buffer_bytes": self._buffer_bytes,
+        }
+        return info.get(name, default)
 
     def get_protocol(self) -> asyncio.BaseProtocol:
         return self._protocol
@@ -153,7 +183,7 @@ class SocketTransport(asyncio.Transport):
         return len(self._unsent) + self._queued_bytes
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if not self._is_direct or len(data) > CHUNK_BYTES:
+        if not self._is_direct or len(data) > CHUNK_BYTES or len(data) > self._buffer_bytes:
             self.writelines((data,))
             return
         try:
@@ -165,9 +195,12 @@ class SocketTransport(asyncio.Transport):
         except OSError as error:
             self._lose(error)
             return
+        self._sent_bytes += sent
         if sent < len(encoded):
             self._unsent = memoryview(encoded)[sent:]
             self._on_output_change()
+        elif self._sent_bytes - self._tracked_bytes > STALL_BYTES:
+            self._track_output()
 
     def writelines(self, list_of_data: Iterable[Any]) -> None:
         if self._state is not State.OPEN:
@@ -205,15 +238,22 @@ class SocketTransport(asyncio.Transport):
             self._resets = resets
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
 
-    # For the output budget.
-
-    @property
-    def unsent_bytes(self) -> int:
-        return self.get_write_buffer_size()
+    # For the pool.
 
     def backlogs(self) -> Iterator[Backlog]:
-        received_bytes = self._sent_bytes + self.get_write_buffer_size() - undelivered_bytes(self)
-        yield Backlog(self, received_bytes, (self._unsent, *(self._queue or ())), self.abort)
+        """Less than a step of progress is no backlog: a healthy client always has a little in flight."""
+        if (size_bytes := undelivered_bytes(self)) >= STALL_BYTES:
+            kernel_bytes, pieces = size_bytes - self.get_write_buffer_size(), (self._unsent, *(self._queue or ()))
+            yield Backlog(self, self._account, self._sent_bytes - kernel_bytes, pieces, self._drop_output, kernel_bytes)
+
+    def _drop_output(self) -> None:
+        reject(Reason.STALLED_RESPONSE)
+        discard_output_on_close(self)
+        self.abort()
+
+    def _track_output(self) -> None:
+        self._transports.pool.output.track(self, self._sent_bytes - self._tracked_bytes + self.get_write_buffer_size())
+        self._tracked_bytes = self._sent_bytes
 
     # For the poller.
 
@@ -231,7 +271,7 @@ class SocketTransport(asyncio.Transport):
             if events != EPOLLOUT and self._events & EPOLLIN:
                 buffer = self._transports.read_buffer
                 try:
-                    size = self._sock.recv_into(buffer)
+                    size = self._sock.recv_into(buffer, self._transports.read_bytes)
                 except BlockingIOError:
                     return
                 if size:
@@ -313,8 +353,8 @@ class SocketTransport(asyncio.Transport):
     def _on_output_change(self) -> None:
         self._is_direct = self._state is State.OPEN and not self._unsent
         self._update_events()
-        if self._unsent:
-            self._transports.budgets.output.track(self)
+        if self._unsent or self._sent_bytes - self._tracked_bytes > STALL_BYTES:
+            self._track_output()
         if not self._is_write_paused and self.get_write_buffer_size() > self._high_bytes:
             self._is_write_paused = True
             self._protocol.pause_writing()
@@ -339,6 +379,7 @@ class SocketTransport(asyncio.Transport):
     def _notify_lost(self, error: OSError | None) -> None:
         protocol, self._protocol = self._protocol, _NO_PROTOCOL
         self._transports.remove(self)
+        self._account.charge(-CONNECTION_BYTES, CONNECTIONS)
         protocol.connection_lost(error)
 
 

@@ -119,7 +119,7 @@ class TlsTransport(SocketTransport):
 
     def _advance_queue(self, queue: deque[Piece]) -> None:
         pieces: list[Piece] = []
-        free_bytes = CHUNK_BYTES
+        free_bytes = chunk_bytes = min(CHUNK_BYTES, self._buffer_bytes)
         while queue and free_bytes:
             piece = queue.popleft()
             if len(piece) > free_bytes:
@@ -128,7 +128,7 @@ class TlsTransport(SocketTransport):
                 piece = view[:free_bytes]
             pieces.append(piece)
             free_bytes -= len(piece)
-        self._queued_bytes -= CHUNK_BYTES - free_bytes
+        self._queued_bytes -= chunk_bytes - free_bytes
         self._unsent = self._encode(pieces[0] if len(pieces) == 1 else b"".join(pieces))
 
     def _on_input(self, data: memoryview) -> None:

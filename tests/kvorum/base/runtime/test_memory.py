@@ -24,20 +24,24 @@ def own_shares(monkeypatch):
 
 
 @pytest.mark.parametrize(("plan", "table", "counts"), PLANS.values(), ids=PLANS)
-def test_shares_of_all_processes_add_up_to_the_limit_and_grow_with_it(plan, table, counts):
+def test_caches_and_the_clients_pool_each_fit_in_the_limit_and_grow_with_it(plan, table, counts):
     limits = sorted([plan.min_bytes, plan.min_bytes + 77 * MIB, plan.full_bytes - 1, plan.full_bytes, 100 * GIB])
     for limit_bytes in limits:
         sizes = plan.sizes(limit_bytes)
         total = sum(MIB * size * counts.get(name, 1) for name, size in table.code_mib.items())
-        total += sum(sizes[share.name] * counts.get(holder, 1) for share in table.shares for holder in share.holders)
-        assert 0.8 * limit_bytes < total <= limit_bytes
+        pools, *caches = (
+            sum(sizes[share.name] * counts.get(name, 1) for name in share.holders) for share in table.shares
+        )
+        assert total + sum(caches) < limit_bytes
+        # With its code, a server can hold what takes 60 % of the limit before its heaviest clients are rejected.
+        assert 0.6 * limit_bytes <= total + 0.8 * pools and total + 1.1 * pools < limit_bytes
     for smaller, larger in pairwise([*map(plan.sizes, limits)]):
         assert all(smaller[name] <= larger[name] for name in smaller)
 
 
-def test_without_a_limit_clients_and_response_sizes_are_unlimited_but_buffers_are_not():
+def test_without_a_limit_response_sizes_are_unlimited_but_buffers_and_clients_are_not():
     unlimited = {name for name, size in member_plan().sizes(0).items() if size == UNLIMITED}
-    assert unlimited == {"connections", "calls", "tokens", "whole_response", "stored_state"}
+    assert unlimited == {"tokens", "whole_response", "stored_state"}
 
 
 @pytest.mark.parametrize(
@@ -89,4 +93,4 @@ def test_small_detected_limit_is_a_warning_and_gives_the_minimum_shares(host):
     log, plan = Mock(), member_plan()
     plan.activate(None, log)
     assert log.warn.call_args.kwargs == {"limit_mib": 180, "minimum_mib": plan.min_bytes // MIB}
-    assert memory.shares.responses == plan.sizes(plan.min_bytes)["responses"]
+    assert memory.shares.clients == plan.sizes(plan.min_bytes)["clients"]

@@ -13,7 +13,7 @@ from hpack import Decoder, Encoder
 
 from kvorum.base.protocol.methods import PUT
 from kvorum.base.wire import peer
-from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.grpc.calls import ClientCall
 from kvorum.base.wire.grpc.client_connection import ClientConnection
 from kvorum.base.wire.grpc.server_calls import UnaryCall
@@ -24,7 +24,7 @@ from kvorum.base.wire.http2.frames import ErrorCode
 from kvorum.base.wire.limits import KIB, ClientLimits, ServerLimits
 from kvorum.base.wire.routes import ServerShared, StreamOpen, UnaryHandler
 from kvorum.base.wire.server import GrpcProtocol
-from tests.fakes import budgets_on
+from tests.fakes import pool_on
 from tests.kvorum.base.wire.serving import echo
 
 Fields = list[tuple[bytes, bytes]]
@@ -124,7 +124,6 @@ def message(payload: bytes) -> bytes:
     return struct.pack(">BI", 0, len(payload)) + payload
 
 
-CLIENT = peer.Peer("peer", "alice", b"digest", is_grpc=True)
 SETTINGS = frames.settings({})
 
 
@@ -144,11 +143,12 @@ class ServerPeer(Peer):
         unary: Mapping[str, UnaryHandler] | None = None,
         streams: Mapping[str, StreamOpen] | None = None,
         limits: ServerLimits | None = None,
-        budgets: ClientBudgets | None = None,
+        pool: MemoryPool | None = None,
     ) -> None:
         super().__init__()
         self.calls: dict[int, UnaryCall] = {}
         """The calls that have reached their handlers, by stream ID."""
+        pool = pool or pool_on()
         default: dict[str, UnaryHandler] = {"/t.S/Echo": echo}
         self.shared = ServerShared(
             {
@@ -157,9 +157,11 @@ class ServerPeer(Peer):
             },
             dict(streams or {}),
             limits or ServerLimits(),
-            budgets or budgets_on(),
+            pool,
         )
-        self.core = ServerConnection(self.shared, self.wake, self.now, CLIENT)
+        self.account = pool.ledger.new_account()
+        client = peer.Peer("peer", "alice", b"digest", is_grpc=True, session=peer.Session(self.account))
+        self.core = ServerConnection(self.shared, self.wake, self.now, client)
 
     def started(self, settings: dict[int, int] | None = None) -> "ServerPeer":
         self.feed(frames.PREFACE, frames.settings(settings or {}), frames.SETTINGS_ACK)
@@ -185,7 +187,7 @@ class ServerPeer(Peer):
 class Output:
     """What a connection's protocol reports to the output budget."""
 
-    unsent_bytes, backlogs = GrpcProtocol.unsent_bytes, GrpcProtocol.backlogs
+    backlogs, _drop_response = GrpcProtocol.backlogs, GrpcProtocol._drop_response
 
     def __init__(self, peer: ServerPeer) -> None:
         self.connection = peer.core

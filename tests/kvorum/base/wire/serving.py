@@ -49,13 +49,13 @@ def echo(call, head: Head, message: bytes) -> None:
     call.reply(message)
 
 
-def accept(sock: socket.socket, protocol: ProtocolFactory, context: ssl.SSLContext | None) -> Acceptor:
+def accept(sock: socket.socket, protocol: ProtocolFactory, context: ssl.SSLContext | None, pool=None) -> Acceptor:
     """An acceptor without a log."""
     log = Logger((), Level.INFO, LogFormat.JSON)
     if context is None:
-        return Acceptor(sock, log, plain=protocol)
+        return Acceptor(sock, log, plain=protocol, pool=pool)
     rejections = RejectionLog(log, "rejected", time.monotonic)
-    return Acceptor(sock, log, tls=Tls(Reloadable((), lambda: context, log), protocol, rejections))
+    return Acceptor(sock, log, tls=Tls(Reloadable((), lambda: context, log), protocol, rejections), pool=pool)
 
 
 class Serving:
@@ -136,7 +136,7 @@ class Serving:
             sock = bind_tcp("127.0.0.1", self.port) if self._unix is None else bind_unix(self._unix)
             if self._unix is None:
                 self.port = sock.getsockname()[1]
-            listener = accept(sock, self.server.protocol_factory, self._ssl)
+            listener = accept(sock, self.server.protocol_factory, self._ssl, self._arguments.get("pool"))
         except BaseException as error:
             self._started.set_exception(error)
             return

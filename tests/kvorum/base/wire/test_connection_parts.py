@@ -92,7 +92,7 @@ def window_setting(size_bytes):
 
 
 def test_client_sizes_its_windows_from_the_first_round_trip_only():
-    windows = ReceiveWindows(ClientLimits(), {}, 0.0, is_client=True)
+    windows = ReceiveWindows(ClientLimits(), {}, 0.0, 1 << 24, is_client=True)
     assert [windows.on_settings_ack(now) for now in (1 / 128, 1)] == [window_setting(4 * MIB), b""]
 
 
@@ -103,7 +103,7 @@ def test_throttled_windows_open_only_for_messages_that_do_not_wait_for_memory():
         for number in (1, 3)
     }
     limits = ServerLimits(throttle_bytes=100 * KIB, stream_window_bytes=64 * KIB)
-    windows = ReceiveWindows(limits, streams, 0.0, is_client=False)
+    windows = ReceiveWindows(limits, streams, 0.0, 1 << 24, is_client=False)
     windows.waiting[3] = None
     assert windows.regulate() == window_setting(KIB) + frames.window_update(1, 127 * KIB)
     assert windows.replenish(streams[3]) == b""

@@ -8,7 +8,7 @@ import pytest
 from kvorum.base.wire.grpc.calls import ClientStream, UnaryClientCall
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.hpack import encode_stateless
-from tests.fakes import Replies
+from tests.fakes import Replies, pool_on
 from tests.kvorum.base.wire.peer import ClientPeer, ServerPeer, data, message, request_fields
 from tests.kvorum.base.wire.serving import Echo
 
@@ -32,8 +32,9 @@ def garbage() -> list[str]:
 
 @pytest.mark.usefixtures("collector")
 def test_server_calls_and_connections_leave_no_reference_cycles() -> None:
+    pool = pool_on()  # it lives as long as its process
     for _ in range(3):
-        peer = ServerPeer(streams={"/t.S/Chat": Echo}).started()
+        peer = ServerPeer(streams={"/t.S/Chat": Echo}, pool=pool).started()
         for number in range(50):
             at = 8 * number + 1
             peer.echo(at)

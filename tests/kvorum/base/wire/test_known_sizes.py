@@ -7,7 +7,7 @@ import pytest
 from kvorum import errors
 from kvorum.base.protocol.methods import RANGE
 from kvorum.base.runtime.memory import shares
-from kvorum.base.wire.budgets.known_sizes import FORGET_S
+from kvorum.base.wire.admission.known_sizes import FORGET_S
 from kvorum.base.wire.grpc.reply_budget import POLL_S, ReplyBudget
 from kvorum.base.wire.http2 import frames
 from kvorum.node.apply.reads.records import iter_reads
@@ -19,7 +19,7 @@ from kvorum.proxy.cache.range_cache import RangeCache
 from kvorum.proxy.cache.reads import CachedReads
 from kvorum.proxy.callers import Caller
 from kvorum.proxy.large_reads import LargeReads
-from tests.fakes import Clock, budgets_on
+from tests.fakes import Clock, pool_on
 from tests.kvorum.base.wire.peer import ServerPeer
 from tests.node.front.calls import make_calls
 
@@ -31,9 +31,10 @@ class Server:
 
     def __init__(self, kind):
         self.clock, self.executing, self.executions, self.stream_id = Clock(), [], 0, -1
-        self.output = budgets_on(self.clock).output
+        self.pool = pool_on(self.clock)
+        self.output = self.pool.output
         handler = self._proxy() if kind == "proxy" else self._member(ADDRESS.pack(7, 1) if kind == "keyspace" else b"")
-        self.peer = ServerPeer(unary={RANGE: handler}).started({frames.INITIAL_WINDOW_SIZE: 1 << 20})
+        self.peer = ServerPeer(unary={RANGE: handler}, pool=self.pool).started({frames.INITIAL_WINDOW_SIZE: 1 << 20})
         self.peer.feed(frames.window_update(0, 1 << 30))
         self.route = self.peer.shared.routes[RANGE]
 
@@ -74,7 +75,7 @@ class Server:
 
     def drop_one_response(self):
         self.list(1)
-        self.output.charge(shares.responses)
+        self.output.charge(self.pool.account, int(0.88 * shares.clients))
         self.respond()
 
     def run(self, rounds):

@@ -4,12 +4,14 @@ import pytest
 
 from kvorum.base.protocol.methods import LOCK, PUT
 from kvorum.base.runtime.memory import shares
+from kvorum.base.wire.admission.waiters import MAX_POLL_S
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import UnaryClientCall
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import KIB, MIB, ClientLimits, ServerLimits
-from tests.fakes import Clock, budgets_on
+from kvorum.base.wire.peer import Peer, Session
+from tests.fakes import Clock, pool_on
 from tests.kvorum.base.wire.peer import ClientPeer, InterleavingClient, ServerPeer, data, message, request_fields
 from tests.kvorum.base.wire.serving import Echo
 
@@ -24,11 +26,12 @@ class Member:
         limits = ServerLimits(**{"max_stream_window_bytes": 2 * MIB, **scaled, **limits})
         unary = dict.fromkeys((PUT, LOCK), self.hold)
         self.clock = Clock()
-        self.budgets = budgets_on(self.clock)
-        self.shared = ServerPeer(unary=unary, streams={"/t.S/Echo": Echo}, limits=limits, budgets=self.budgets).shared
+        self.pool = pool_on(self.clock)
+        self.shared = ServerPeer(unary=unary, streams={"/t.S/Echo": Echo}, limits=limits, pool=self.pool).shared
 
     def connect(self):
-        client = InterleavingClient(ServerConnection(self.shared, lambda _: None, 1000.0))
+        peer = Peer("", session=Session(self.pool.ledger.new_account()))
+        client = InterleavingClient(ServerConnection(self.shared, lambda _: None, 1000.0, peer))
         client.round_trip()
         return client
 
@@ -40,12 +43,12 @@ class Member:
         held, self.held = self.held, []
         for call, _ in held:
             call.reply(b"")
-        self.clock.advance(0)
+        self.clock.advance(MAX_POLL_S)
 
 
 @pytest.fixture(autouse=True)
 def scaled_admission(monkeypatch):
-    monkeypatch.setattr(shares, "requests", 4 * MIB)
+    monkeypatch.setattr(shares, "clients", 16 * MIB)
 
 
 def finish(member, clients, calls, respond_every=1):
@@ -55,6 +58,7 @@ def finish(member, clients, calls, respond_every=1):
             client.round_trip()
         if all(len(client.statuses) == calls for client in clients):
             return number
+        member.clock.advance(MAX_POLL_S)
         if number % respond_every == 0:
             member.respond()
     raise AssertionError("deadlock")
@@ -91,7 +95,7 @@ def test_interleaved_burst_succeeds_within_the_memory_limits(calls, size_bytes, 
         client.start(size_bytes)
     finish(member, [client], calls, respond_every)
     assert set(client.statuses.values()) == {0}
-    assert member.peak_bytes <= 2 * MIB
+    assert member.peak_bytes <= 8 * MIB
     assert client.core.windows.unfinished_bytes == 0 and client.core.windows.stream_window >= 65_535
 
 
@@ -103,7 +107,7 @@ def test_bursts_of_several_connections_share_the_limit_on_executing_writes():
             client.start(500 * KIB)
     finish(member, clients, 5, respond_every=3)
     assert {status for client in clients for status in client.statuses.values()} == {0}
-    assert member.peak_bytes <= 2 * MIB
+    assert member.peak_bytes <= 8 * MIB
 
 
 def test_compressed_writes_wait_without_being_decompressed():
@@ -114,7 +118,7 @@ def test_compressed_writes_wait_without_being_decompressed():
         client.h2.send_headers(stream_id, request_fields(PUT, [(b"grpc-encoding", b"gzip")]))
         client.unsent[stream_id] = memoryview(codec.frame_gzip(bytes(MIB)))
     finish(member, [client], 40)
-    assert (set(client.statuses.values()), member.peak_bytes) == ({0}, 2 * MIB)
+    assert set(client.statuses.values()) == {0} and member.peak_bytes <= 8 * MIB
 
 
 def throttled_client(member):
@@ -152,7 +156,7 @@ def test_blocked_lock_calls_do_not_throttle_writes():
         client.start(MIB, path)
     for _ in range(20):
         client.round_trip()
-        member.clock.advance(0)
+        member.clock.advance(MAX_POLL_S)
     assert len(member.held) == 4
 
 

@@ -6,8 +6,8 @@ from math import inf
 import pytest
 
 from kvorum.base.runtime.memory import shares
-from kvorum.base.wire.budgets.known_sizes import FORGET_S
-from kvorum.base.wire.budgets.output import IDLE_SWEEP_S, STALL_S, SWEEP_S, Level
+from kvorum.base.wire.admission.known_sizes import FORGET_S
+from kvorum.base.wire.admission.output import FULL_STALL_S, IDLE_SWEEP_S, SHORT_SWEEP_S, STALL_S
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.reply_budget import (
     CLIENT_BYTES,
@@ -21,14 +21,18 @@ from kvorum.base.wire.grpc.reply_budget import (
 )
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import MIB, ServerLimits
+from kvorum.base.wire.peer import Peer, Session
 from kvorum.errors import RESPONSE_NOT_READ
 from kvorum.pb.rpc_pb2 import RangeRequest
-from tests.fakes import Clock, Responses, budgets_on
+from tests.fakes import Clock, Responses, pool_on
 from tests.kvorum.base.wire.peer import Output, ServerPeer, request_fields, reset
 from tests.kvorum.base.wire.serving import Echo
 
 REPLY_BYTES = 2 * CLIENT_BYTES
 STREAM_BYTES = 8 * MIB
+POOL_BYTES = 220 * MIB
+SHORT_BYTES = 0.775 * POOL_BYTES
+"""Here the large responses of small accounts wait."""
 
 
 def unread_reply(limits: ServerLimits | None = None, piece_bytes: int = REPLY_BYTES) -> ServerPeer:
@@ -49,14 +53,16 @@ def read(peer: ServerPeer, size_bytes: int) -> None:
 def on(connection=None):
     """A new call on this connection, or else a JSON call."""
     call = Responses()()
-    call.connection = connection
+    if connection is not None:
+        call.connection, call.peer = connection, connection.peer
     return call
 
 
 class BudgetHarness:
     def __init__(self) -> None:
         self.clock = Clock()
-        self.budget = ReplyBudget(self.clock.call_later, budgets_on(self.clock).output)
+        self.pool = pool_on(self.clock)
+        self.budget = ReplyBudget(self.clock.call_later, self.pool.output)
         self.started: list[Hashable] = []
 
     def request(self, client: Hashable, connection: object = None, dropped_bytes: float = inf) -> bool:
@@ -74,17 +80,22 @@ class BudgetHarness:
         return peer
 
     def measure(self, peer: ServerPeer) -> None:
-        self.budget.output.track(Output(peer))
+        self.budget.output.track(Output(peer), REPLY_BYTES)
         self.clock.advance(POLL_S)
 
     def fill(self) -> list[ServerPeer]:
         """Beyond the level at which large responses wait, by less than one of them."""
-        return [self.unread() for _ in range(int(shares.responses * Level.LARGE.value) // REPLY_BYTES + 1)]
+        return [self.unread() for _ in range(int(SHORT_BYTES) // REPLY_BYTES + 1)]
 
 
 @pytest.fixture
-def harness() -> BudgetHarness:
-    return BudgetHarness()
+def harness(monkeypatch) -> BudgetHarness:
+    """All connections and calls of the test use its pool."""
+    monkeypatch.setattr(shares, "clients", POOL_BYTES)
+    harness = BudgetHarness()
+    monkeypatch.setattr("tests.kvorum.base.wire.peer.pool_on", lambda: harness.pool)
+    monkeypatch.setattr(Responses, "peer", Peer("", session=Session(harness.pool.account)))
+    return harness
 
 
 def test_waiting_large_reads_are_started_round_robin_across_clients(harness: BudgetHarness) -> None:
@@ -127,18 +138,17 @@ def test_stalled_responses_are_reset_only_as_needed_to_free_the_memory_budget(ha
     assert harness.started == ["other"]
     assert first.status(first.drain()[-1]) == RESPONSE_NOT_READ
     assert first.core.queued_bytes == 0
-    assert all(peer.core.queued_bytes for peer in others)
+    assert harness.pool.ledger.short_bytes > sum(peer.core.queued_bytes for peer in others) > POOL_BYTES / 2
 
 
-def test_sudden_overrun_drops_the_largest_backlogs_and_spares_a_reader(harness, monkeypatch) -> None:
-    monkeypatch.setattr(shares, "whole_response", 8 * MIB)  # only a memory limit bounds it
+def test_full_pool_resets_stalled_clients_quickly_and_spares_a_reader(harness) -> None:
     reader = unread_reply(piece_bytes=MIB)  # so that reading frees memory
-    read(reader, REPLY_BYTES - MIB)
-    count = int(1.5 * shares.responses + shares.whole_response) // REPLY_BYTES + 2
-    others = [unread_reply() for _ in range(count)]
+    others = [unread_reply() for _ in range(POOL_BYTES // REPLY_BYTES + 1)]
     for peer in (reader, *others):
-        harness.budget.output.track(Output(peer))
-    harness.clock.advance(SWEEP_S)
+        harness.measure(peer)
+    for _ in range(8):
+        read(reader, MIB // 4)
+        harness.clock.advance(FULL_STALL_S / 4)
     assert reader.core.queued_bytes and 0 < sum(not peer.core.queued_bytes for peer in others) <= 3
 
 
@@ -151,7 +161,7 @@ def test_slow_but_progressing_clients_keep_their_large_responses(harness: Budget
             read(peer, MIB // 2)
     assert not harness.started
     peers[0].core.on_connection_lost("gone")
-    harness.clock.advance(2 * POLL_S)
+    harness.clock.advance(SHORT_SWEEP_S + POLL_S)
     assert harness.started == ["other"]
 
 
@@ -198,7 +208,7 @@ def test_slow_readers_do_not_block_reads_on_a_connection_without_unsent_data(
 
 
 def test_waiting_medium_read_starts_at_the_level_that_admits_new_ones(harness: BudgetHarness) -> None:
-    harness.budget.output.charge(int(shares.responses * Level.LARGE.value) + MIB)
+    harness.budget.output.charge(harness.pool.account, int(SHORT_BYTES) + MIB)
     assert harness.budget.has_capacity("new", on(), MEDIUM_REPLY_BYTES)
     harness.request("large", dropped_bytes=MEDIUM_REPLY_BYTES + 1)
     harness.request("medium", dropped_bytes=MEDIUM_REPLY_BYTES)
@@ -220,7 +230,7 @@ def test_new_medium_reads_of_a_proxy_pass_its_waiting_ones_only_with_ample_capac
     for _ in range(2):
         harness.request("shop", proxy, MIB)
     assert harness.budget.has_capacity("shop", on(proxy), MIB)
-    harness.budget.output.charge(int(shares.responses * Level.LARGE.value) + MIB)
+    harness.budget.output.charge(harness.pool.account, int(SHORT_BYTES) + MIB)
     assert not harness.budget.has_capacity("shop", on(proxy), MIB)
     assert harness.budget.has_capacity("blog", on(proxy), MIB)
     assert harness.budget.has_capacity("shop", on(other_proxy), MIB)
@@ -232,8 +242,8 @@ def test_client_that_keeps_up_gets_further_medium_replies_before_one_that_does_n
     quick, slow = unread_reply(piece_bytes=MIB), harness.unread()
     read(quick, REPLY_BYTES - MIB)
     harness.budget.track_reply(quick.core, quick.core.streams[1], MIB)
-    for level, expected in ((Level.HEAVY, True), (Level.LARGE, False)):
-        harness.budget.output.used_bytes = int(shares.responses * level.value) + 1
+    for fill, expected in ((0.5, True), (0.8, False)):
+        harness.budget.output.charge(harness.pool.account, int(fill * POOL_BYTES) - harness.pool.ledger.used_bytes)
         assert harness.budget.has_capacity(quick.core, on(quick.core), MIB) == expected
         assert not harness.budget.has_capacity(slow.core, on(slow.core), MIB)
 
@@ -268,7 +278,7 @@ class Lister:
         self.peer.calls[stream_id].reply(bytes(MIB))
         self.harness.budget.track_reply(self.client, self.peer.core.streams[stream_id], MIB)
         self.peer.drain()
-        self.harness.budget.output.track(Output(self.peer))
+        self.harness.budget.output.track(Output(self.peer), REPLY_BYTES)
 
     def read(self, stream_id: int) -> None:
         self.peer.feed(frames.window_update(0, 2 * MIB), frames.window_update(stream_id, 2 * MIB))
@@ -298,12 +308,12 @@ def test_medium_reads_start_together_and_every_outcome_frees_their_reservations(
         harness.clock.advance(POLL_S)
     assert len(lister.started) == 60 and 60 * POLL_S < RESERVATION_S  # so none has lapsed
     harness.clock.advance(IDLE_SWEEP_S)
-    assert (harness.budget._unsent, harness.budget._reserved_bytes, harness.budget.output.used_bytes) == ({}, 0, 0)
+    assert (harness.budget._unsent, harness.budget._reserved_bytes, harness.pool.usage()["responses"]) == ({}, 0, 0)
 
 
 def test_reads_that_are_stuck_with_reservations_delay_other_clients_only_briefly(harness: BudgetHarness) -> None:
     stuck = [Lister(harness, f"stuck {number}").wait(100) for number in range(10)]
-    assert sum(len(lister.started) for lister in stuck) * MIB <= shares.responses / 2
+    assert sum(len(lister.started) for lister in stuck) * MIB <= POOL_BYTES / 2
     assert harness.budget.has_capacity("other", on(ServerPeer().core), MEDIUM_REPLY_BYTES)
     other = Lister(harness, "other").wait(1)
     harness.clock.advance(2 * RESERVATION_S)
@@ -312,8 +322,9 @@ def test_reads_that_are_stuck_with_reservations_delay_other_clients_only_briefly
 
 def test_long_queue_of_reads_that_wait_again_when_they_start_is_served_without_recursion(harness) -> None:
     lister = Lister(harness, "shop")
-    harness.budget.output.charge(shares.responses)
-    for stream_id in [lister.open() for _ in range(500)]:
+    stream_ids = [lister.open() for _ in range(500)]
+    harness.budget.output.charge(harness.pool.account, POOL_BYTES)
+    for stream_id in stream_ids:
         harness.budget.defer(
             "shop", lister.peer.core.streams[stream_id], MIB, lambda _, n=stream_id: lister.defer(n, inf)
         )
@@ -325,7 +336,7 @@ def test_long_queue_of_reads_that_wait_again_when_they_start_is_served_without_r
 
 def test_read_that_outgrows_its_reservation_gives_it_up_and_gets_a_slot(harness: BudgetHarness) -> None:
     lister = Lister(harness, "shop").wait(1)
-    harness.budget.output.charge(shares.responses)
+    harness.budget.output.charge(harness.pool.account, POOL_BYTES)
     assert harness.budget.may_send("shop", lister.peer.core.streams[1], MIB + 1)
     assert not harness.budget.may_send("shop", lister.peer.core.streams[1], 2 * MIB)
     lister.defer(1, 2 * MIB)
@@ -416,14 +427,14 @@ def test_shared_reply_is_the_prefix_followed_by_the_body(size_bytes: int) -> Non
 
 def test_shared_body_is_not_copied_and_counts_once_for_all_slow_readers(harness: BudgetHarness) -> None:
     body = bytes(CLIENT_BYTES)
-    peers = [unread_shared(harness, body) for _ in range(2 * shares.responses // len(body))]
+    peers = [unread_shared(harness, body) for _ in range(2 * POOL_BYTES // len(body))]
     assert all(peer.core.streams[1].queue[0].obj is body for peer in peers)
     harness.request("other")
     assert harness.started == ["other"]
 
 
 def test_shared_body_counts_until_its_last_reader_has_finished(harness: BudgetHarness) -> None:
-    bodies = [bytes(REPLY_BYTES) for _ in range(3)]
+    bodies = [bytes(REPLY_BYTES) for _ in range(4)]
     readers = [[unread_shared(harness, body) for _ in range(3)] for body in bodies]
     for peer in readers[0]:
         assert not harness.budget.can_share("other", on(), bytes(CLIENT_BYTES))
@@ -435,9 +446,9 @@ def test_shared_body_counts_until_its_last_reader_has_finished(harness: BudgetHa
 def test_gzip_and_json_calls_need_capacity_for_their_copy_of_a_shared_body(harness: BudgetHarness) -> None:
     body = bytes(2 * MEDIUM_REPLY_BYTES)
     unread_shared(harness, body)
-    harness.fill()
     peer = ServerPeer(unary={"/t.S/Echo": lambda *_: None}).started()
     peer.feed(peer.request(1), peer.headers(3, request_fields(extra=[(b"grpc-encoding", b"gzip")])))
+    harness.fill()
     assert harness.budget.can_share(peer.core, peer.core.streams[1], body)
     assert not harness.budget.can_share(peer.core, peer.core.streams[3], body)
     assert not harness.budget.can_share("json", on(), body)

@@ -1,5 +1,6 @@
 """Unary calls over JSON (behaviour J9-J22); the marshalling itself is in test_json_messages."""
 
+from functools import partial
 from typing import Any
 
 import orjson
@@ -10,7 +11,7 @@ from kvorum.base.protocol.methods import JSON_PATHS
 from kvorum.base.runtime.memory import shares
 from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.wire.exchange import Fields
-from kvorum.base.wire.peer import Peer
+from kvorum.base.wire.peer import Peer, Session
 from kvorum.errors import Code
 from kvorum.node.front.http.access import HttpAccess
 from kvorum.pb import rpc_pb2
@@ -18,7 +19,7 @@ from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeRespon
 from kvorum.server.json_api.call import THREAD_THRESHOLD_BYTES, metadata_of
 from kvorum.server.json_api.gateway import JsonGateway
 from kvorum.server.json_api.routes import METHODS, ROUTES
-from tests.fakes import Clock, budgets_on
+from tests.fakes import Clock, pool_on
 from tests.http_fake import FakeExchange, FakeUnary, ManualThread, run_inline
 
 MESSAGE_BYTES = 1000
@@ -31,7 +32,7 @@ class GatewayHarness:
     """A gateway with a Put and a Range behind it."""
 
     def __init__(self, run_in_thread: RunInThread = run_inline) -> None:
-        self.clock, self.budgets = Clock(), budgets_on()
+        self.clock, self.pool = Clock(), pool_on()
         self.put = FakeUnary(PutRequest)
         self.put.response = PutResponse(header=HEADER)
         self.range = FakeUnary(RangeRequest)
@@ -42,7 +43,7 @@ class GatewayHarness:
             run_in_thread=run_in_thread,
             message_bytes=MESSAGE_BYTES,
             uses_cert_auth=lambda: self.names_are_users,
-            budgets=self.budgets,
+            pool=self.pool,
         )
         self.names_are_users = False
 
@@ -445,9 +446,10 @@ def test_json_calls_are_counted_in_grpc_metrics(harness: GatewayHarness) -> None
 
 
 @pytest.mark.parametrize("ending", ["response", "disconnect"])
-def test_open_calls_with_medium_bodies_fill_the_calls_share_and_small_ones_go_on(ending, monkeypatch):
-    monkeypatch.setattr(shares, "calls", 100_000)
+def test_open_calls_with_medium_bodies_fill_the_pool_and_small_ones_go_on(ending, monkeypatch):
+    monkeypatch.setattr(shares, "clients", 100_000)
     harness = GatewayHarness()
+    monkeypatch.setattr("tests.http_fake.Peer", partial(Peer, session=Session(harness.pool.account)))
     exchanges = [harness.start_request("/v3/kv/put") for _ in range(5)]
     for exchange in exchanges:
         exchange.body(b'{"key":"YQ=="', b" " * 5000, b" " * 5000, end=False)
@@ -456,4 +458,18 @@ def test_open_calls_with_medium_bodies_fill_the_calls_share_and_small_ones_go_on
     assert harness.send("/v3/kv/put", b'{"key":"YQ=="}').status == 200
     for exchange in exchanges[:4]:
         exchange.body(b"}") if ending == "response" else exchange.disconnect()
-    assert harness.budgets.call_bytes == 0
+    del exchange, exchanges
+    harness.pool.output._sweep()
+    assert harness.pool.ledger.used_bytes == 0
+
+
+def test_body_stays_charged_after_its_client_has_left_until_the_handler_responds(monkeypatch):
+    harness = GatewayHarness()
+    monkeypatch.setattr("tests.http_fake.Peer", partial(Peer, session=Session(harness.pool.account)))
+    harness.put.response = None
+    exchange = harness.start_request("/v3/kv/put")
+    exchange.body(b'{"key":"YQ=="', b" " * 60_000, b"}")
+    exchange.disconnect()
+    assert harness.pool.ledger.used_bytes > 60_000
+    harness.put.calls[0][0].reply(b"")
+    assert harness.pool.ledger.used_bytes == 0

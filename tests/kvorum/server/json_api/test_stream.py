@@ -27,7 +27,7 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.server.json_api.call import THREAD_THRESHOLD_BYTES
 from kvorum.server.json_api.gateway import JsonGateway
 from kvorum.server.json_api.stream import QUEUE_BYTES
-from tests.fakes import Clock, budgets_on
+from tests.fakes import Clock, pool_on
 from tests.http_fake import FakeExchange, FakeStreams, ManualThread, run_inline
 
 MESSAGE_BYTES = 1000
@@ -56,7 +56,7 @@ class StreamHarness:
             call_later=self.clock.call_later,
             run_in_thread=run_in_thread,
             message_bytes=MESSAGE_BYTES,
-            budgets=budgets_on(),
+            pool=pool_on(),
         )
         self.counts = gateway.routes[path]
         self.exchange = FakeExchange("POST", http_path, headers)

@@ -17,7 +17,7 @@ import pytest
 from wsproto import ConnectionType, WSConnection, events
 
 from kvorum.base.protocol import methods
-from kvorum.base.wire.budgets.clients import ClientBudgets
+from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import ServerLimits
@@ -46,14 +46,14 @@ class Site:
         unary, self.streams = FakeUnary(RangeResponse), FakeStreams(RangeResponse)
         unary.response = RangeResponse(kvs=[{"value": VALUE}])
         self.streams.message_hook = self._send_snapshot
-        self.budgets = ClientBudgets(call_later, lambda: asyncio.get_running_loop().time())
+        self.pool = MemoryPool(call_later, lambda: asyncio.get_running_loop().time())
         self.gateway = JsonGateway(
             unary={methods.RANGE: unary},
             streams={methods.SNAPSHOT: self.streams},
             call_later=call_later,
             run_in_thread=lambda work, done: call_later(0.005, lambda: done(work())),
             message_bytes=1000,
-            budgets=self.budgets,
+            pool=self.pool,
         )
 
     def _send_snapshot(self, _request):
@@ -150,7 +150,7 @@ def test_stalled_reader_is_dropped_and_sees_the_failure(serving, path, version):
 
 
 def test_memory_limit_drops_stalled_readers_but_not_active_ones(serving):
-    serving.site.budgets.output.max_bytes = 2 * len(ENCODED)
+    serving.site.pool.ledger.short_bytes = 0
     with response_of(serving.send(post(UNARY))) as active, response_of(serving.send(post(UNARY))) as stalled:
         body = b""
         while part := active.read(200_000):

@@ -253,17 +253,16 @@ def test_oversized_proposal_gets_its_own_batch() -> None:
     assert [batch.size for _, _, payload in h.sent for batch in iter_batches(payload)] == [1, 1, 1]
 
 
-def test_proposal_over_pending_limit_is_rejected_without_affecting_others() -> None:
+def test_proposal_over_pending_limit_waits_for_a_response() -> None:
     h = Harness()
     for n in range(module.MAX_PROPOSALS + 1):
         h.calls.proposals.propose(h.sink(n), Op.PUT, b"")
     h.run_once()
-    assert h.sink.responses == [(module.MAX_PROPOSALS, *errors.REQUEST_TOO_MANY_REQUESTS)]
+    assert (h.sink.responses, len(h.calls.table)) == ([], module.MAX_PROPOSALS)
     h.reply((1, 0, b"ok"))
-    h.calls.proposals.propose(h.sink(7), Op.PUT, b"")
     h.run_once()
     h.reply((module.MAX_PROPOSALS + 1, 0, b"ok"))
-    assert h.sink.responses[1:] == [(0, b"ok"), (7, b"ok")]
+    assert h.sink.responses == [(0, b"ok"), (module.MAX_PROPOSALS, b"ok")]
 
 
 def test_P5_urgent_proposal_gets_own_batch_and_extra_capacity() -> None:
@@ -284,18 +283,56 @@ def test_P5_urgent_proposal_gets_own_batch_and_extra_capacity() -> None:
     assert h.sink.take() == [(1, b"ok"), (2, b"gone"), (3, b"ok")]
     for n in range(module.MAX_PROPOSALS):
         h.calls.proposals.propose(h.sink(n), Op.PUT, b"")
-    assert len(h.sink.take()) == 1, "another call is pending"
+    assert len(h.calls.table) == module.MAX_PROPOSALS + 1, "a read is pending too"
     for n in range(module.MAX_PROPOSALS + 1):
         h.calls.proposals.propose_urgently(h.sink(n), Op.LEASE_REVOKE, b"")
-    assert h.sink.take() == [(module.MAX_PROPOSALS, *errors.REQUEST_TOO_MANY_REQUESTS)]
+    assert (h.sink.take(), len(h.calls.table)) == ([], 2 * module.MAX_PROPOSALS + 1), "the last one waits"
 
 
-def test_pending_proposal_bytes_are_bounded() -> None:
-    h = Harness()
-    body = b"x" * (1 << 20)
-    for n in range(65):
+def propose_burst(h: Harness, count: int) -> int:
+    """Proposes writes of 1 MiB, and returns how many of them raft gets at once."""
+    body = bytes(1 << 20)
+    for n in range(count):
         h.calls.proposals.propose(h.sink(n), Op.PUT, body)
-    assert h.sink.responses == [(64, *errors.REQUEST_TOO_MANY_REQUESTS)]
+    h.run_once()
+    return len(h.calls.table)
+
+
+def test_burst_of_large_writes_waits_without_a_timeout_while_small_ones_pass() -> None:
+    h = Harness(timeout_s=7.0)
+    assert propose_burst(h, 100) == 32
+    h.calls.proposals.propose(h.sink(100), Op.PUT, b"small")
+    assert len(h.calls.table) == 33
+    while h.calls.table:
+        h.run_once()
+        h.time += 5
+        h.calls.expire()
+        h.reply(*((sequence, 0, b"ok") for sequence in list(h.calls.table)))
+    assert sorted(h.sink.responses) == [(n, b"ok") for n in range(101)]
+
+
+def test_waiting_writes_are_rejected_unproposed_when_the_cluster_makes_no_progress() -> None:
+    h = Harness(timeout_s=7.0)
+    propose_burst(h, 40)
+    h.time = 9
+    h.calls.expire()
+    assert [tuple(status) for _, *status in sorted(h.sink.responses)] == [errors.TIMEOUT] * 32 + [
+        errors.REQUEST_TOO_MANY_REQUESTS
+    ] * 8
+    assert (h.calls.table, h.calls.proposals.next_sequence) == ({}, 33)
+
+
+@pytest.mark.parametrize(("op", "is_sent"), [(Op.PUT, False), (Op.DELETE_RANGE, True)])
+def test_only_a_release_is_still_proposed_after_its_client_has_left_the_queue(op, is_sent, monkeypatch) -> None:
+    monkeypatch.setattr(module, "MAX_PROPOSALS", 1)
+    h, leaving = Harness(), Responses()
+    h.calls.proposals.propose(h.sink(1), Op.PUT, b"")
+    h.calls.proposals.propose(leaving(2), op, b"\n\1k")
+    h.run_once()
+    leaving.close()
+    h.calls.expire()
+    h.reply((1, 0, b""))
+    assert len(h.calls.table) == is_sent
 
 
 def test_p12_proposal_times_out_and_late_reply_is_dropped() -> None:
@@ -575,7 +612,7 @@ def random_run(seed: int, *, has_fast_path: bool):
     """Everything observable of random calls with lost, late, reordered, accepted and deferred replies."""
     random, h, seen, observed = Random(seed), Harness(), [1], []
     proposals = h.calls.proposals
-    h.calls.admission.has_tenants = bool(seed % 2)
+    h.calls.windows.has_tenants = bool(seed % 2)
     if not has_fast_path:
         h.calls.slow_calls.slow_before = lambda _now: inf
     for token in range(0, 400, 2):
@@ -595,7 +632,7 @@ def random_run(seed: int, *, has_fast_path: bool):
     h.time += 100
     h.calls.expire()
     assert sorted(token for token, *_ in h.sink.responses) == list(range(400))
-    assert (proposals.pending, proposals._sent_bytes, h.calls.admission._admitted) == (0, 0, {})
+    assert (proposals.pending, proposals._sent_bytes, h.calls.windows._admitted) == (0, 0, {})
     return observed, h.sent, h.sink.responses, proposals.request_s.snapshot()
 
 

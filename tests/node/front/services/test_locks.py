@@ -5,8 +5,8 @@ from __future__ import annotations
 import gc
 import weakref
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from google.protobuf.message import Message
@@ -14,8 +14,6 @@ from google.protobuf.message import Message
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.wire.call import ServerCall
-from kvorum.base.wire.grpc.server_calls import UnaryCall
-from kvorum.base.wire.peer import NO_PEER
 from kvorum.errors import Code
 from kvorum.node.front.grpc_latency import GrpcLatency
 from kvorum.node.front.services.locks import LockService, ObserveStream
@@ -321,24 +319,10 @@ def test_LE7_disconnect_deletes_lock_key_with_latency_metrics_enabled(front: Fro
     assert deletes_own_key(front.take())
 
 
-@pytest.mark.parametrize(("timeout_s", "is_rejected"), [(1.0, True), (3.0, True), (1000.0, False), (None, False)])
-def test_lock_attempt_is_rejected_only_if_the_queue_would_outlast_its_deadline(timeout_s, is_rejected):
-    """100 attempts wait for their first request, and 20 of those finish per second."""
-    front, connection = Front(), SimpleNamespace(now=0.0, streams={})
-
-    class TimedCaller(Caller, UnaryCall):
-        peer, hooks = NO_PEER, None
-
-    def attempt(timeout_s):
-        caller = TimedCaller()
-        caller.connection, caller.route = connection, SimpleNamespace(is_blocking=True)
-        caller.head = SimpleNamespace(timeout_s=timeout_s)
-        front.unary[methods.LOCK](caller, Head(None), LockRequest(name=b"n", lease=0x1F).SerializeToString())
-        return caller.responses
-
-    assert not any(attempt(1000.0) for _ in range(100))
-    for _ in range(40):
-        connection.now += 0.05
-        front.reply(errors.PERMISSION_DENIED)
-        assert not attempt(1000.0)
-    assert attempt(timeout_s) == ([errors.REQUEST_TOO_MANY_REQUESTS] if is_rejected else [])
+def test_lock_call_reports_when_it_begins_to_wait_for_the_holder(front: Front, monkeypatch) -> None:
+    """From then on, a missed deadline is no evidence of overload."""
+    monkeypatch.setattr(Caller, "on_blocked", on_blocked := Mock())
+    front.start_waiting_lock()
+    on_blocked.assert_called_once()
+    front.lock()
+    on_blocked.assert_called_once()

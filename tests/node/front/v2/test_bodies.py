@@ -7,10 +7,10 @@ from contextlib import ExitStack
 import pytest
 
 from kvorum.base.runtime.memory import shares
-from kvorum.base.wire.budgets.output import STALL_S
+from kvorum.base.wire.admission.output import STALL_S
 from kvorum.base.wire.limits import MIB
 from kvorum.server import bodies
-from tests.fakes import Clock, budgets_on
+from tests.fakes import Clock, pool_on
 from tests.kvorum.base.wire.http1_site import connect, read_until, read_until_closed
 from tests.kvorum.base.wire.serving import Serving
 
@@ -18,14 +18,14 @@ from tests.kvorum.base.wire.serving import Serving
 class Site:
     def __init__(self):
         self.clock = Clock()
-        self.budgets = budgets_on(self.clock)
-        self.bodies = bodies.BodyTransfers(self.budgets)
+        self.pool = pool_on(self.clock)
+        self.bodies = bodies.BodyTransfers(self.pool)
         self.shared, self.exchanges, self.disconnects = bytes(20 * MIB), [], 0
 
     def after(self, seconds):
-        """The MiB of unread responses, and the disconnects."""
+        """The MiB of unread responses, rounded down to 10, and the disconnects."""
         self.clock.advance(seconds)
-        return self.budgets.output.used_bytes // MIB, self.disconnects
+        return self.pool.usage()["responses"] // (10 * MIB) * 10, self.disconnects
 
     def handle(self, exchange):
         self.exchanges.append(exchange)
@@ -44,9 +44,9 @@ class Site:
 
 @pytest.fixture
 def world(monkeypatch):
-    monkeypatch.setattr(shares, "responses", 80 * MIB)
+    monkeypatch.setattr(shares, "clients", 80 * MIB)
     site = Site()
-    with Serving(unary={}, http1=site) as serving, ExitStack() as stack:
+    with Serving(unary={}, http1=site, pool=site.pool) as serving, ExitStack() as stack:
 
         def send(path, length=0, body=b""):
             connection, count = stack.enter_context(connect(serving)), len(site.exchanges)
@@ -70,15 +70,15 @@ def test_body_memory_limit_aborts_longest_stalled_exchange_and_counts_shared_dat
 
 
 @pytest.mark.parametrize("is_completed", [True, False])
-def test_upload_reserves_its_announced_size_until_it_ends(world, is_completed):
+def test_upload_is_charged_for_what_has_arrived_until_it_ends(world, is_completed):
     site, serving, send = world
     upload = send(b"/read", 15 * MIB, bytes(MIB))
-    serving.wait(lambda: site.budgets.requests.reserved_bytes == 15 * MIB)
+    serving.wait(lambda: site.pool.usage()["requests"] == 2 * MIB)
     if is_completed:
         upload.sendall(bytes(14 * MIB))
         read_until(upload, b"%d" % (15 * MIB))
     upload.close()
-    serving.wait(lambda: not any(site.budgets.usage().values()))
+    serving.wait(lambda: site.after(1) and not any(site.pool.usage().values()))
 
 
 def test_body_read_after_disconnect_leaves_no_reference_cycle(world):

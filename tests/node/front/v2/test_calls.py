@@ -10,15 +10,15 @@ from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.v2 import calls, watches
 from kvorum.node.front.v2.responder import Responder
 from kvorum.node.links import v2
-from tests.fakes import budgets_on
+from tests.fakes import pool_on
 
 
 class Front:
     def __init__(self):
         self.hash, self.checks, self.statuses = b"hash of right", [], []
         self.member = Member(1, 2, Limits(1 << 20, 128, 2, 5.0), SimpleNamespace(read=self._read, rejection=None))
-        self.budgets = budgets_on()
-        self.calls = calls.V2Calls(self.member, SimpleNamespace(verify=self._check), self.budgets)
+        self.pool = pool_on()
+        self.calls = calls.V2Calls(self.member, SimpleNamespace(verify=self._check), self.pool)
 
     def _read(self, call, _op, body, _flags):
         request, caller = v2.unpack_request(body)
@@ -50,8 +50,8 @@ def test_password_verification_is_cached_until_hash_changes():
     assert front.checks == ["right", "wrong", "right", "new"]
 
 
-def test_open_writes_count_in_the_calls_share_until_they_finish(monkeypatch):
-    monkeypatch.setattr(shares, "calls", 100_000)
+def test_open_writes_are_charged_until_they_finish(monkeypatch):
+    monkeypatch.setattr(shares, "clients", 80_000)
     front, proposed = Front(), []
     front.member.calls.propose = lambda sink, *_: proposed.append(sink)
     for size in (10_000,) * 5 + (100,):
@@ -59,9 +59,9 @@ def test_open_writes_count_in_the_calls_share_until_they_finish(monkeypatch):
         front.calls.send(request, calls.GUEST, lambda status, *_: front.statuses.append(status))
     assert (len(proposed), front.statuses) == (5, [500])
     proposed.pop(0).reply(v2.REPLY.pack(200, 1, 1))
-    for sink in proposed:
-        sink.fail(14, "no leader")
-    assert front.budgets.call_bytes == 0
+    while proposed:
+        proposed.pop().fail(14, "no leader")
+    assert front.pool.ledger.used_bytes == 0
 
 
 def test_password_cache_is_bounded(monkeypatch):
@@ -75,7 +75,7 @@ def test_password_cache_is_bounded(monkeypatch):
 def test_watches_are_limited_and_a_disconnect_frees_one(monkeypatch):
     monkeypatch.setattr(watches, "MAX_WATCHES", 2)
     front = Front()
-    table = watches.Watches(front.calls, Responder(front.member, budgets_on()))
+    table = watches.Watches(front.calls, Responder(front.member, pool_on()))
 
     def watch():
         exchange = Mock(target="/v2/keys/k", ended=False)
@@ -90,19 +90,3 @@ def test_watches_are_limited_and_a_disconnect_frees_one(monkeypatch):
     table.on_event(v2.EVENT.pack(2, 0, 2) + b"/k{}")
     assert [one.write.call_count for one in (first, second, third)] == [0, 1, 1]
     assert (table.count, front.member.streams, len(table._paths)) == (0, {}, 0)
-
-
-def test_request_bytes_awaiting_password_check_are_limited(monkeypatch):
-    monkeypatch.setattr(shares, "queues", 3000)
-    front, waiting = Front(), []
-    front.calls.passwords.verify = lambda _password, _hashed, done, _user: waiting.append(done)
-
-    def send():
-        request = v2.Request(v2.Action.GET, value=bytes(600))
-        front.calls.send(request, calls.Credentials(v2.PASSWORD), lambda status, *_: front.statuses.append(status))
-
-    for _ in range(3):
-        send()
-    waiting.pop()(False)
-    send()
-    assert (front.statuses, len(waiting)) == ([500, 401], 2)

@@ -4,7 +4,7 @@ import pytest
 
 from kvorum.base.protocol import methods
 from kvorum.base.runtime.memory import shares
-from kvorum.base.wire.budgets.output import SWEEP_S
+from kvorum.base.wire.admission.output import SWEEP_S
 from kvorum.base.wire.grpc.codec import MessageReader
 from kvorum.base.wire.http2 import frames
 from kvorum.node.front.watch.deliveries import READ_AHEAD_BYTES, READ_AHEAD_STREAMS
@@ -15,7 +15,10 @@ from tests.node.watch.assembly import World
 
 
 def stalled_watch(world: World, *, runs: bool = True, watch_id: int = 0) -> ServerPeer:
-    peer = ServerPeer(streams={methods.WATCH: world.fronts[0].service.open}).started({frames.INITIAL_WINDOW_SIZE: 0})
+    service = world.fronts[0].service
+    peer = ServerPeer(streams={methods.WATCH: service.open}, pool=service.deliveries.pool).started(
+        {frames.INITIAL_WINDOW_SIZE: 0}
+    )
     create = WatchRequest(create_request=WatchCreateRequest(key=b"k", start_revision=1, watch_id=watch_id))
     peer.feed(peer.headers(1, request_fields(methods.WATCH)), data(1, message(create.SerializeToString())))
     if runs:
@@ -64,13 +67,13 @@ def test_progress_response_follows_queued_history() -> None:
 
 
 @pytest.mark.parametrize("has_distinct_ids", [False, True])
-def test_watchers_that_catch_up_together_stay_within_the_share_for_responses(has_distinct_ids, monkeypatch):
-    monkeypatch.setattr(shares, "responses", 8 * SLICE_BYTES)
+def test_watchers_that_catch_up_together_stay_within_the_pool(has_distinct_ids, monkeypatch):
+    monkeypatch.setattr(shares, "clients", 8 * SLICE_BYTES)
     world = World()
     revisions = [world.put(value=bytes(SLICE_BYTES // 10)) for _ in range(10)]
     world.run()
     peers = [stalled_watch(world, runs=False, watch_id=number * has_distinct_ids) for number in range(40)]
     world.run()
     pieces = [piece for peer in peers for piece in peer.core.streams[1].queue or ()]
-    assert SLICE_BYTES <= sum({id(piece): len(piece) for piece in pieces}.values()) <= shares.responses + SLICE_BYTES
+    assert SLICE_BYTES <= sum({id(piece): len(piece) for piece in pieces}.values()) <= shares.clients + SLICE_BYTES
     assert read_revisions(world, peers[0]) == revisions

@@ -7,7 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.base.protocol.methods import LEASE_REVOKE, PUT
-from kvorum.base.wire.budgets.shedding import BACKLOG_READ_BYTES, DELAY_PING, MAX_PINGS, MIN_CALLS, InputDelay
+from kvorum.base.wire.admission.accounts import CONNECTIONS, Charge
+from kvorum.base.wire.admission.shedding import BACKLOG_READ_BYTES, DELAY_PING, MAX_PINGS, MIN_CALLS, InputDelay
 from kvorum.base.wire.http2 import frames, hpack
 from kvorum.base.wire.server import GrpcProtocol, Server
 from kvorum.errors import REQUEST_TOO_MANY_REQUESTS
@@ -17,11 +18,16 @@ from tests.kvorum.base.wire.peer import ServerPeer, data, message, request_field
 STEP_S = 0.02
 
 
+def clock_of(peer):
+    return lambda: peer.now
+
+
 def run(phases, *, timeout=b"1S", path=PUT, settings=None):
     """A phase is its seconds, and the calls that arrive and that can complete per second. Returns, for each phase, how
     many calls completed within their deadline, and how many were rejected."""
     queue, results = deque(), []
     peer = ServerPeer(unary={path: lambda call, *_: queue.append((call.id, peer.now))}).started(settings)
+    peer.shared.clock = clock_of(peer)
     peer.feed(frames.window_update(0, 1 << 30))
     block, stream_id = hpack.encode_stateless(request_fields(path, [(b"grpc-timeout", timeout)])), 1
     route = peer.shared.routes[path]
@@ -41,8 +47,8 @@ def run(phases, *, timeout=b"1S", path=PUT, settings=None):
 
 @pytest.mark.parametrize("factor", [1.5, 3])
 def test_overloaded_server_completes_its_capacity_in_time_and_then_recovers(factor):
-    overload, _, afterwards = run([(4, factor * 1000, 1000), (1, 500, 1000), (1, 500, 1000)])
-    assert overload[0] > 0.95 * 4000 and overload[1]
+    overload, _, afterwards = run([(12, factor * 1000, 1000), (3, 500, 1000), (1, 500, 1000)])
+    assert overload[0] > 0.6 * 12_000 and overload[1]
     assert afterwards == (500, 0)
 
 
@@ -60,7 +66,7 @@ def test_calls_that_can_meet_their_deadline_are_not_rejected(phases):
 
 @pytest.mark.parametrize("options", [{"path": LEASE_REVOKE}, {"settings": {frames.IS_RELAY: 1}}], ids=str)
 def test_revocations_and_a_proxys_calls_are_not_shed(options):
-    assert run([(1.5, 3000, 1000)], **options)[0][1] == 0
+    assert run([(3, 3000, 1000)], **options)[0][1] == 0
 
 
 class Caller:
@@ -69,6 +75,7 @@ class Caller:
     def __init__(self):
         self.admitted, self.stream_id = deque(), -1
         self.peer = ServerPeer(unary={PUT: lambda call, *_: self.admitted.append(call.id)}).started()
+        self.peer.shared.clock = clock_of(self.peer)
         self.peer.feed(frames.window_update(0, 1 << 30))
         self.block = hpack.encode_stateless(request_fields(PUT, [(b"grpc-timeout", b"1S")]))
 
@@ -115,8 +122,8 @@ def test_connection_with_a_small_part_of_the_capacity_completes_most_of_it_in_ti
             caller.peer.feed(caller.put())
             arrived_at[caller.stream_id] = caller.peer.now
         caller.peer.calls[stream_id := caller.admitted.popleft()].reply(b"")
-        in_time += step >= 50 and caller.peer.now - arrived_at[stream_id] <= 1
-    assert in_time > 0.75 * 200
+        in_time += step >= 100 and caller.peer.now - arrived_at[stream_id] <= 1
+    assert in_time > 0.75 * 150
 
 
 @pytest.mark.parametrize(("burst", "every_steps", "latency_steps"), [(10, 50, 1), (1, 5, 45), (1, 6, 85)])
@@ -177,7 +184,7 @@ def test_time_after_a_read_counts_as_delay_only_if_a_large_read_has_left_input_u
         with ours, theirs:
             transport = Mock(get_extra_info={"socket": ours}.get, get_write_buffer_size=int)
             protocol = GrpcProtocol(server, transport, 0.0)
-            delay = server.shared.shedders[protocol.connection].input
+            delay = protocol.connection.gate.input = InputDelay()
             theirs.sendall(unread)
             padding = frames.frame(0xEE, 0, 0, bytes(8192)) * (size_bytes // 8192)
             protocol.data_received(frames.PREFACE + frames.settings({}) + padding)
@@ -200,13 +207,13 @@ def test_client_that_acknowledges_no_ping_gets_a_bounded_number_and_is_served_on
 def test_rejected_request_is_skipped_if_it_is_complete_and_otherwise_reset(cut):
     caller = Caller()
     core = caller.peer.core
-    core.shared.shedders[core].input.on_read(True, caller.peer.now - 1)
+    filler = Charge(caller.peer.account, CONNECTIONS, core.shared.pool.ledger.max_bytes)
     window, put = core.windows.connection_window, caller.put(3000)
     trailers, *resets = caller.peer.feed(put[: len(put) - cut])
     assert caller.peer.status(trailers) == REQUEST_TOO_MANY_REQUESTS
     assert [frame.kind for frame in resets] == [frames.RST_STREAM] * bool(cut)
-    core.on_socket_read(False, caller.peer.now)
+    filler.resize(0)
     assert caller.peer.feed(put[len(put) - cut :]) == []
-    assert (core.windows.connection_window, core.streams, core.shared.budgets.call_bytes) == (window - 3005, {}, 0)
+    assert (core.windows.connection_window, core.streams, caller.peer.account.size_bytes) == (window - 3005, {}, 0)
     caller.peer.feed(caller.put())
     assert list(caller.admitted) == [3]

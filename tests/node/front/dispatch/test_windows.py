@@ -1,4 +1,4 @@
-"""Admission control among keyspaces, and requests that apply has parked."""
+"""The windows of keyspaces, and requests that apply has parked."""
 
 from functools import partial
 from types import SimpleNamespace
@@ -7,12 +7,10 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum import errors
-from kvorum.base.runtime.memory import shares
-from kvorum.base.tenancy import call_window
 from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import Code
-from kvorum.node.front.dispatch import admission, lease_forwarding
-from kvorum.node.front.dispatch.admission import WINDOW_BYTES
+from kvorum.node.front.dispatch import lease_forwarding, windows
+from kvorum.node.front.dispatch.windows import WINDOW_BYTES
 from kvorum.node.links.frames import HELD_READS, Kind, Process, pack_frame
 from kvorum.node.links.requests import (
     ADDRESS,
@@ -49,7 +47,7 @@ class Front:
             call_later=lambda _delay_s, _callback: SimpleNamespace(cancel=lambda: None),
             now=lambda: self.time,
         )
-        self.calls.admission.has_tenants = has_tenants
+        self.calls.windows.has_tenants = has_tenants
         self.calls.on_leadership(single_voter=False)
         self.calls.reads.batcher.is_enabled = False
 
@@ -89,7 +87,7 @@ class Front:
 
 @pytest.fixture(autouse=True)
 def small_window(monkeypatch):
-    monkeypatch.setattr(admission, "WINDOW_CALLS", WINDOW)
+    monkeypatch.setattr(windows, "WINDOW_CALLS", WINDOW)
 
 
 @pytest.mark.parametrize("address", [NOISY, b""])
@@ -106,7 +104,7 @@ def test_writes_beyond_window_wait_in_order_while_neighbour_proceeds(address):
 @pytest.mark.parametrize("has_neighbour", [True, False])
 def test_window_narrows_while_cpu_is_short_and_a_neighbour_is_active(has_neighbour):
     front = Front()
-    front.calls.admission._is_cpu_short = lambda: True
+    front.calls.windows._is_cpu_short = lambda: True
     front.put(range(8))
     front.put([100] * has_neighbour, QUIET)
     front.respond(*(front.sent[b"%d" % token] for token in range(WINDOW)))
@@ -131,16 +129,25 @@ def test_large_write_fills_window():
     assert front.sent_tokens == [1]
 
 
-def test_full_queue_rejects_and_counts_only_its_keyspace(monkeypatch):
-    monkeypatch.setattr(shares, "queues", 10 * call_window.CALL_OVERHEAD_BYTES)
+def test_expired_queue_rejects_and_counts_only_its_keyspace():
     front = Front()
     front.put(range(10))
-    front.put(range(100, 100 + WINDOW + 2), QUIET)
-    assert front.results == dict.fromkeys((7, 8, 9), errors.REQUEST_TOO_MANY_REQUESTS)
+    front.put(range(100, 100 + WINDOW), QUIET)
     described = Description(entry=CatalogEntry(name="noisy", settings=Settings(weight=2)))
-    front.respond(front.ops[Op.DESCRIBE] - 1, body=described.SerializeToString())
-    assert front.sent_tokens[-3:] == [4, 5, 6]  # the weight has doubled the window
-    assert front.calls.admission.metrics() == {"kvorum_keyspace_rejected_requests_total": [[["noisy"], 3]]}
+    front.respond(front.ops[Op.DESCRIBE], body=described.SerializeToString())
+    assert front.sent_tokens[-4:] == [4, 5, 6, 7]  # the weight has doubled the window
+    front.calls.windows.expire(9)
+    assert front.results == dict.fromkeys((8, 9), errors.REQUEST_TOO_MANY_REQUESTS)
+    assert front.calls.windows.metrics() == {"kvorum_keyspace_rejected_requests_total": [[["noisy"], 2]]}
+
+
+def test_release_waits_in_the_queue_for_as_long_as_its_client():
+    front = Front()
+    front.put(range(WINDOW))
+    front.calls.proposals.propose(front(9), Op.DELETE_RANGE, b"\n\1k", b"", NOISY)
+    front.calls.windows.expire(60)
+    front.respond(front.sent[b"0"])
+    assert 9 not in front.results and b"\n\1k" in front.sent
 
 
 def test_keep_alives_and_operator_bypass_full_window():

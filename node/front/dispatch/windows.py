@@ -1,4 +1,4 @@
-"""Admission control in the front: each keyspace has a window of writes and one of reads, with a queue before each.
+"""Gives each keyspace a window of writes and one of reads in the front, with a queue before each.
 
 Apply decides the keyspaces' shares of its time among the requests in flight. The windows keep one keyspace from filling
 the log, the links and the front's limits ahead of the others. A rejected request has not been proposed.
@@ -12,13 +12,11 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from kvorum import errors
 from kvorum.base.protocol.keyspaces import ANY_EPOCH
-from kvorum.base.runtime.memory import shares
-from kvorum.base.tenancy.call_window import CallWindow, QueueMemory
+from kvorum.base.protocol.releases import is_release
+from kvorum.base.wire.admission.call_window import CallWindow
 from kvorum.base.wire.call import CallbackCall, ServerCall
-from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
-from kvorum.errors import Code, Status
+from kvorum.errors import Status
 from kvorum.node.links import ops
 from kvorum.node.links.requests import ADDRESS, DESCRIBE_IMMEDIATELY, INTERNAL_USER, Op, read_waits_for
 from kvorum.node.links.stats import MetricValues
@@ -56,22 +54,29 @@ PRIORITY_OPS: Final = frozenset(
 )
 """These bypass the windows, as do the requests of the member and of a named keyspace's operator."""
 
+NO_WINDOW: Final = CallWindow(0, 0)
+"""For a request that bypasses the windows."""
+
 _COUNT_KEYSPACES: Final = ListRequest(after_id=(1 << 64) - 1).SerializeToString()
 _DEFAULT: Final = 0
 _FIND_KEYSPACES: Final = -1
 
 
+def is_release_op(op: int, body: bytes) -> bool:
+    return is_release(ops.UNARY_RPCS.get(op, ""), body)
+
+
 class _Tenant:
-    def __init__(self, keyspace_id: int, max_calls: int, memory: QueueMemory) -> None:
-        self.writes = CallWindow(max_calls, WINDOW_BYTES, memory)
-        self.reads = CallWindow(max_calls, WINDOW_BYTES, memory)
+    def __init__(self, keyspace_id: int, max_calls: int) -> None:
+        self.writes = CallWindow(max_calls, WINDOW_BYTES)
+        self.reads = CallWindow(max_calls, WINDOW_BYTES)
         self.name = "" if keyspace_id == _DEFAULT else None
         self.describe_at = inf if keyspace_id == _DEFAULT else 0.0
         self.unreported_rejections = 0
         self.was_used = True
 
 
-class Admission:
+class KeyspaceWindows:
     """It is enabled once a named keyspace exists."""
 
     def __init__(self, calls: PendingCalls, is_cpu_short: Callable[[], bool]) -> None:
@@ -80,55 +85,38 @@ class Admission:
         """Whether named keyspaces exist. The default keyspace is then a tenant like them."""
         self._narrow_until = -inf
         self._calls = calls
-        self._memory = QueueMemory(shares.queues)
         self._tenants: dict[int, _Tenant] = {}
         self._admitted: dict[int, tuple[CallWindow, int]] = {}  # by sequence, with the request's size
-        self._is_resuming = False
         self._rejections: OrderedDict[str, int] = OrderedDict()
         self._find_at = 0.0
         self._found_after_calls = 0
 
-    def admit(
-        self,
-        sequence: int,
-        call: ServerCall,
-        op: int,
-        body: bytes,
-        flags: int | None,
-        user: bytes,
-        address: bytes,
-    ) -> bool:
-        """Whether a request may be sent now, with this sequence. Otherwise it is queued or rejected.
-
-        `flags` is None for a write.
-        """
-        is_resuming, self._is_resuming = self._is_resuming, False
+    def enter(
+        self, call: ServerCall, op: int, body: bytes, flags: int | None, user: bytes, address: bytes
+    ) -> CallWindow | None:
+        """The window in which a request may be sent now; its sender then calls `on_sent`. None: it waits, and is passed
+        to the sender again with its window. `flags` is None for a write."""
         if op in PRIORITY_OPS or user == INTERNAL_USER:
-            return True
+            return NO_WINDOW
         # What overtakes the default keyspace's queue also bypasses its windows: a proxy logs in and probes there.
         if not address and not read_waits_for(op, flags or 0, body) & (ops.QUEUE | ops.EVERY_QUEUE):
-            return True
+            return NO_WINDOW
         keyspace_id = ADDRESS.unpack(address)[0] if address else _DEFAULT
         tenant = self._tenants.get(keyspace_id)
         if tenant is None:
-            tenant = self._tenants[keyspace_id] = _Tenant(
-                keyspace_id, self._max_calls(len(self._tenants)), self._memory
-            )
+            tenant = self._tenants[keyspace_id] = _Tenant(keyspace_id, self._max_calls(len(self._tenants)))
         tenant.was_used = True
         window = tenant.writes if flags is None else tenant.reads
-        if is_resuming or (not window.queue and window.has_capacity):
+        if not window.queue and window.has_capacity():
             window.enter(len(body))
-            self._admitted[sequence] = (window, len(body))
-            return True
+            return window
         now = self._calls.now()
-        if not window.enqueue(partial(self._resume, call, op, body, flags, user, address), len(body), now):
-            tenant.unreported_rejections += 1
-            self._resume(call, op, body, flags, user, address, errors.REQUEST_TOO_MANY_REQUESTS)
+        resume = partial(self._resume, call, op, body, flags, user, address, window)
+        window.queue.add(resume, now + self._calls.timeout_s, call, is_release=is_release_op(op, body))
         if now >= tenant.describe_at:
             tenant.describe_at = inf
-            operator = ADDRESS.pack(keyspace_id, ANY_EPOCH)
-            self._query(keyspace_id, Op.DESCRIBE, DESCRIBE_IMMEDIATELY, operator)
-        return False
+            self._query(keyspace_id, Op.DESCRIBE, DESCRIBE_IMMEDIATELY, ADDRESS.pack(keyspace_id, ANY_EPOCH))
+        return None
 
     def _resume(
         self,
@@ -138,20 +126,22 @@ class Admission:
         flags: int | None,
         user: bytes,
         address: bytes,
+        window: CallWindow,
         error: Status | None,
     ) -> None:
         if error is not None:
-            self._calls.proposals.failed += flags is None
+            self._calls.proposals.failed += flags is None and not call.is_closed
             call.fail(*error)
-        elif call.is_closed:
-            call.fail(Code.CANCELLED, CANCELLED_TEXT)  # ends its trace
+            return
+        window.enter(len(body))
+        if flags is None:
+            self._calls.proposals.propose(call, op, body, user, address, window)
         else:
-            self._is_resuming = True
-            if flags is None:
-                self._calls.proposals.propose(call, op, body, user, address)
-            else:
-                self._calls.reads.read(call, op, body, flags, user, address)
-            self._is_resuming = False
+            self._calls.reads.read(call, op, body, flags, user, address, window)
+
+    def on_sent(self, sequence: int, window: CallWindow, size_bytes: int) -> None:
+        if window is not NO_WINDOW:
+            self._admitted[sequence] = (window, size_bytes)
 
     def release(self, sequences: Iterable[int]) -> None:
         """These requests have finished."""
@@ -172,11 +162,16 @@ class Admission:
             self._narrow_until = now + NARROW_S
         return WINDOW_CALLS // NARROW_DIVISOR if neighbours and now < self._narrow_until else WINDOW_CALLS
 
-    def reject_queued(self, before: float, status: Status = errors.REQUEST_TOO_MANY_REQUESTS) -> None:
-        """Fails the requests that were queued before this time."""
+    def expire(self, now: float) -> None:
         for tenant in list(self._tenants.values()):
             for window in (tenant.writes, tenant.reads):
-                tenant.unreported_rejections += window.reject_queued(before, status)
+                tenant.unreported_rejections += window.queue.expire(now)
+                window.resume_queued()  # a request that was never sent has left its window without `release`
+
+    def fail_all(self, status: Status) -> None:
+        for tenant in list(self._tenants.values()):
+            for window in (tenant.writes, tenant.reads):
+                window.queue.resume_all(status)
 
     def tick(self, calls_so_far: int) -> None:
         """Forgets idle keyspaces, and looks for named ones if `calls_so_far` shows that the front is in use."""

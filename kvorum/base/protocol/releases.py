@@ -1,0 +1,29 @@
+"""Recognizes the calls that end a session or free a lock. A server never sheds them: the lock would stay held."""
+
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from kvorum.base.protocol.methods import DELETE_RANGE, LEASE_REVOKE, RESIGN, TXN, UNLOCK
+from kvorum.pb.rpc_pb2 import DeleteRangeRequest, TxnRequest
+
+MAY_RELEASE: Final = frozenset((LEASE_REVOKE, UNLOCK, RESIGN, DELETE_RANGE, TXN))
+"""The Go client's mutex and election use the last two."""
+
+MAX_RELEASE_BYTES: Final = 16 << 10
+
+
+def is_release(method: str, request: bytes) -> bool:
+    """A deletion is one if it names a single key, and a transaction if such a deletion is its only operation."""
+    if method not in MAY_RELEASE or len(request) > MAX_RELEASE_BYTES:
+        return False
+    try:
+        if method == TXN:
+            txn = TxnRequest.FromString(request)
+            if len(txn.success) + len(txn.failure) != 1:
+                return False
+            operation = (txn.success or txn.failure)[0]
+            return operation.HasField("request_delete_range") and not operation.request_delete_range.range_end
+        return method != DELETE_RANGE or not DeleteRangeRequest.FromString(request).range_end
+    except DecodeError:
+        return False  # its handler rejects it

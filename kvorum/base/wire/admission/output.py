@@ -1,0 +1,224 @@
+"""Charges the pool for output that clients have not read yet, and resets the clients that stall while it is short.
+
+Writing stays cheap, because nothing is counted there: a connection only reports that it has a backlog, and a periodic
+*sweep* measures those, including the kernel's queues. A buffer that many clients share counts once. Producers of large
+output check the pool first, and charge an estimate that lasts until the next sweep.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Container, Iterable
+from math import inf
+from typing import Final, NamedTuple, Protocol
+
+from kvorum.base.timers import CallLater, Timer
+from kvorum.base.wire.admission.accounts import REJECT, RESPONSES, SMALL_BYTES, WAIT, Account, Ledger
+from kvorum.base.wire.admission.waiters import Waiters
+
+SWEEP_S: Final = 0.005
+SHORT_SWEEP_S: Final = 0.02
+IDLE_SWEEP_S: Final = 0.5
+"""The interval while much is written, while the pool is short, and otherwise."""
+
+MAX_SWEEP_SHARE: Final = 0.05
+"""Sweeps of very many backlogs are spaced, so that they take this share of the time. The estimates between two sweeps
+must not make the pool look short, so once they are large they may take four times as much."""
+
+UNMEASURED_BYTES: Final = 8 << 20
+
+STALL_S: Final = 5.0
+STALL_BYTES: Final = 16 << 10
+"""A client that transfers less in this time is stalled."""
+
+FULL_STALL_S: Final = 0.5
+"""That time while the pool is full."""
+
+SHARED_STALL_S: Final = 30.0
+"""A proxy opens a stream's window in large steps, so the slow clients behind it would look stalled."""
+
+WAKE_BYTES: Final = 1 << 20
+"""A waiting producer is expected to write this much."""
+
+
+class Backlog(NamedTuple):
+    """The unread output of one stream or socket. A half-received request is one without pieces."""
+
+    owner: object
+    account: Account
+    progress_bytes: int
+    """It changes by what the client transfers."""
+    pieces: Iterable[bytes | memoryview]
+    drop: Callable[[], None] | None
+    """Discards it, so that the client sees a failure. None while it does not wait for the client."""
+    kernel_bytes: int = 0
+    max_stall_s: float = inf
+    """After this long, it is dropped even if memory is free."""
+
+
+class Holder(Protocol):
+    def backlogs(self) -> Iterable[Backlog]:
+        """Without any, it is no longer tracked."""
+
+
+class Output:
+    """Without `is_limited`, it tracks nothing."""
+
+    def __init__(
+        self, ledger: Ledger, waiters: Waiters, call_later: CallLater, now: Callable[[], float], *, is_limited: bool
+    ) -> None:
+        self.ledger = ledger
+        self._waiters = waiters
+        self._call_later = call_later
+        self._now = now
+        self._is_limited = is_limited
+        self._charges: Counter[Account] = Counter()
+        """As of the last sweep, plus the estimates since then."""
+        self._unmeasured_bytes = 0
+        self._holders: dict[Holder, None] = {}
+        self._buffers: dict[int, object] = {}
+        """The large buffers that are charged, by `id`. Each is referenced, so that no other gets its `id`."""
+        self._progress: dict[object, tuple[int, float]] = {}
+        """Each backlog's last position, and how long it has been stalled there."""
+        self._backlogs: list[Backlog] = []
+        self._timer: Timer | None = None
+        self._interval_s = inf
+        self._sweep_s = 0.0
+        self._measured_at = -inf
+
+    def track(self, holder: Holder, size_bytes: int) -> None:
+        """Call it whenever the holder's backlog may have grown by about this much."""
+        if self._is_limited:
+            self._holders[holder] = None
+            self._schedule(size_bytes)
+
+    def fits(self, account: Account, level: float, expected_bytes: int = 0) -> bool:
+        ledger = self.ledger
+        is_needed = ledger.by_purpose[RESPONSES] + expected_bytes < ledger.min_progress_bytes
+        return is_needed or account.fits(level, expected_bytes, is_large=True)
+
+    def charge(self, account: Account, size_bytes: int, buffer: object = None) -> None:
+        """Counts output that is about to be written, until the next sweep has measured it."""
+        if self._is_limited:
+            self._charges[account] += size_bytes
+            account.charge(size_bytes, RESPONSES)
+            if buffer is not None:
+                self._buffers[id(buffer)] = buffer
+            self._schedule(size_bytes)
+
+    def holds(self, buffer: object) -> bool:
+        return id(buffer) in self._buffers
+
+    def admit(self, account: Account, buffer: bytes, level: float) -> bool:
+        """Whether a message may be written now. It then counts once for all streams that it is written to."""
+        if len(buffer) > SMALL_BYTES and id(buffer) not in self._buffers:
+            if not self.fits(account, level):
+                return False
+            self.charge(account, len(buffer), buffer)
+        return True
+
+    def run(self, account: Account, size_bytes: int, produce: Callable[[], None]) -> None:
+        """Calls `produce`, which continues a response by this much, as soon as that fits."""
+        if self.fits(account, REJECT):
+            self.charge(account, size_bytes)
+            produce()
+        else:
+            self.wait(account, produce, REJECT)
+
+    def wait(self, account: Account, resume: Callable[[], None], level: float = WAIT) -> None:
+        """Calls `resume` later, when the account may have more output."""
+
+        def try_resume() -> bool:
+            if fits := self.fits(account, level):
+                self.charge(account, min(WAKE_BYTES, self.ledger.min_progress_bytes // 4))
+                resume()
+            return fits
+
+        self._waiters.add(object(), account, try_resume)
+
+    def drop_stalled(self, among: Container[object]) -> None:
+        """Drops the longest stalled of these owners' backlogs, if one is stalled."""
+        for backlog in self._backlogs:
+            if backlog.owner in among and self._is_stalled(backlog, STALL_S):
+                self._backlogs.remove(backlog)
+                self._drop(backlog)
+                return
+
+    def _schedule(self, size_bytes: int) -> None:
+        self._unmeasured_bytes += size_bytes
+        is_short, spacing_s = self.ledger.is_short, self._sweep_s / MAX_SWEEP_SHARE
+        if self._unmeasured_bytes >= self.ledger.max_bytes // 8:
+            interval_s = max(SWEEP_S, spacing_s / 4)
+        elif self._unmeasured_bytes >= UNMEASURED_BYTES or (is_short and self._unmeasured_bytes):
+            interval_s = max(SWEEP_S, spacing_s)
+        else:
+            interval_s = max(SHORT_SWEEP_S if is_short else IDLE_SWEEP_S, spacing_s)
+        if interval_s < self._interval_s:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer, self._interval_s = self._call_later(interval_s, self._sweep), interval_s
+
+    def _sweep(self) -> None:
+        self._timer, self._interval_s, self._unmeasured_bytes = None, inf, 0
+        started = self._now()
+        by_holder = {holder: backlogs for holder in self._holders if (backlogs := list(holder.backlogs()))}
+        self._holders = dict.fromkeys(by_holder)
+        self._backlogs = [backlog for backlogs in by_holder.values() for backlog in backlogs]
+        self._note_progress(started)
+        self._relieve(self._measure())
+        self._sweep_s = self._now() - started
+        if self._holders:
+            self._schedule(0)
+
+    def _note_progress(self, now: float) -> None:
+        """Leaves the longest stalled backlogs first. A pause of the server itself is not held against its clients."""
+        elapsed_s, self._measured_at = min(now - self._measured_at, 2 * IDLE_SWEEP_S), now
+        earlier, progress = self._progress, {}
+        for backlog in self._backlogs:
+            position, stalled_s = earlier.get(backlog.owner, (-STALL_BYTES, 0.0))
+            is_stalled = backlog.drop is not None and abs(backlog.progress_bytes - position) < STALL_BYTES
+            progress[backlog.owner] = (position, stalled_s + elapsed_s) if is_stalled else (backlog.progress_bytes, 0.0)
+        self._progress = progress
+        self._backlogs.sort(key=lambda backlog: -progress[backlog.owner][1])
+
+    def _measure(self) -> list[int]:
+        """Replaces the charges, and returns each backlog's. A view counts as the whole buffer, which it keeps alive."""
+        buffers: dict[int, bytes] = {}
+        charges, sizes = Counter[Account](), []
+        for backlog in self._backlogs:
+            size_bytes = backlog.kernel_bytes
+            for piece in backlog.pieces:
+                buffer: bytes = piece.obj if isinstance(piece, memoryview) else piece  # type: ignore[assignment]  # all views are of bytes
+                if id(buffer) not in buffers:
+                    buffers[id(buffer)] = buffer
+                    size_bytes += len(buffer)
+            charges[backlog.account] += size_bytes
+            sizes.append(size_bytes)
+        for account in charges.keys() | self._charges.keys():
+            account.charge(charges[account] - self._charges[account], RESPONSES)
+        self._charges = charges
+        self._buffers = {key: buffer for key, buffer in buffers.items() if len(buffer) > SMALL_BYTES}
+        return sizes
+
+    def _relieve(self, sizes: list[int]) -> None:
+        """Drops stalled backlogs until the pool is no longer short, and those whose grant others wait for. What that
+        frees is measured in the next sweep."""
+        ledger, backlogs, self._backlogs = self.ledger, self._backlogs, []
+        freed_bytes = 0
+        for backlog, size_bytes in zip(backlogs, sizes, strict=True):
+            used_bytes = ledger.used_bytes - freed_bytes
+            is_needed = used_bytes >= ledger.short_bytes or (
+                backlog.owner in self._waiters.grants and len(self._waiters) > 0
+            )
+            stall_s = FULL_STALL_S if used_bytes >= ledger.max_bytes else STALL_S
+            if self._is_stalled(backlog, stall_s if is_needed else backlog.max_stall_s):
+                freed_bytes += size_bytes
+                self._drop(backlog)
+            else:
+                self._backlogs.append(backlog)
+
+    def _is_stalled(self, backlog: Backlog, stall_s: float) -> bool:
+        return self._progress[backlog.owner][1] >= max(stall_s, SHARED_STALL_S * backlog.account.is_shared)
+
+    def _drop(self, backlog: Backlog) -> None:
+        assert backlog.drop is not None
+        backlog.drop()
+        self._schedule(UNMEASURED_BYTES)

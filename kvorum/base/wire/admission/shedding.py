@@ -1,0 +1,113 @@
+"""Rejects some calls of a connection whose calls miss their deadlines, so that the server completes the others in time.
+
+It acts only on evidence. A call that has missed its deadline shows that the calls which were open before it were too
+many. Half as many are then allowed, and that limit rises until it is gone, unless another call misses. A miss is no
+evidence if the server has stopped completing such calls meanwhile, as in an election or a stall.
+
+If the server's own CPU is the bottleneck, the queue forms in the socket buffers instead, where it has no length that
+the server could count. `InputDelay` measures that part of the wait.
+"""
+
+from collections import deque
+from math import inf
+from typing import Final
+
+MIN_CALLS: Final = 16
+"""The calls of a connection are timed once it has had this many open."""
+
+# These are parts of a call's timeout.
+CANCELLED_MISS: Final = 0.9
+"""A client's timer has started before its call arrived, so it gives up slightly early."""
+STALL: Final = 0.5
+QUICK: Final = 0.1
+"""While calls complete within it, their number does not matter."""
+
+FIRST_LOAD: Final = 0.5
+LOAD_PER_S: Final = 0.1
+LAST_LOAD: Final = 1.5
+"""After a miss, the allowed part of the load that has caused it. It rises more slowly for timeouts above a second.
+It rises beyond that load before it ends, so that a lasting overload causes a few further misses instead of a flood."""
+
+BACKLOG_READ_BYTES: Final = 4 << 10
+"""A server is not keeping up with a connection if it reads this much at once, and still leaves input unread."""
+
+DELAY_PING: Final = b"kv-delay"
+PING_INTERVAL_S: Final = 0.02
+MAX_PINGS: Final = 64
+
+
+class CallQueue:
+    """A connection's open calls of one method and a similar timeout."""
+
+    __slots__ = ("_fatal_length", "_last_wait_s", "_missed_at", "_steady_since", "length", "progress_at")
+
+    def __init__(self, now: float) -> None:
+        self.length = 0
+        self.progress_at = self._steady_since = now
+        self._missed_at = -inf
+        self._fatal_length = inf
+        """The fewest calls ahead that have made one miss its deadline."""
+        self._last_wait_s = 0.0
+
+    def admits(self, timeout_s: float, delay_s: float, now: float) -> bool:
+        """`delay_s` is the part of the timeout that the call has used before it arrived here."""
+        if self._fatal_length == inf:
+            return True
+        load = FIRST_LOAD + LOAD_PER_S * (now - self._missed_at) / max(1.0, timeout_s)
+        if load >= LAST_LOAD:
+            self._fatal_length = inf
+            return True
+        is_quick = self._last_wait_s < QUICK * timeout_s
+        return delay_s <= load * timeout_s / 2 and (is_quick or self.length <= load * self._fatal_length + 1)
+
+    def on_progress(self, timeout_s: float, now: float) -> None:
+        """The server has completed a call, even if too late."""
+        if now - self.progress_at > STALL * timeout_s:
+            self._steady_since = now
+        self.progress_at = now
+
+    def on_end(
+        self, ahead: int, started_at: float, timeout_s: float, now: float, *, is_complete: bool, delay_s: float = 0.0
+    ) -> None:
+        """`delay_s` is that of the connection's input now. A server that cannot keep up with it is not stalled."""
+        self.length -= 1
+        wait_s = now - started_at
+        is_late = wait_s > (timeout_s if is_complete else CANCELLED_MISS * timeout_s)
+        if is_complete or is_late:
+            self._last_wait_s = wait_s
+        is_steady = self._steady_since <= started_at and now - self.progress_at <= STALL * timeout_s
+        if is_late and (is_steady or delay_s > QUICK * timeout_s):
+            is_same_series, ahead = now - self._missed_at < timeout_s, int(ahead * min(1.0, timeout_s / wait_s))
+            self._missed_at, self._fatal_length = now, min(self._fatal_length, ahead) if is_same_series else ahead
+
+
+class InputDelay:
+    """Measures how long ago a client wrote the input that the server is parsing.
+
+    The ACK of a PING queues behind the client's earlier requests, in its own buffers, a gateway's and the server's.
+    So the input that precedes an ACK is at least as old as that PING. The delay is 0 while the server keeps up, because
+    rejections would not shorten a delay that the network causes.
+    """
+
+    __slots__ = ("_backlog_since", "_pings")
+
+    def __init__(self) -> None:
+        self._pings: deque[float] = deque()
+        """The times of the PINGs that the client has not acknowledged."""
+        self._backlog_since = inf
+
+    def on_read(self, has_backlog: bool, now: float) -> bool:
+        """Returns whether the connection must send DELAY_PING. A backlog is input that remains unread."""
+        self._backlog_since = min(self._backlog_since, now) if has_backlog else inf
+        pings = self._pings
+        if not has_backlog or (pings and (len(pings) == MAX_PINGS or now - pings[-1] < PING_INTERVAL_S)):
+            return False
+        pings.append(now)
+        return True
+
+    def on_ack(self) -> None:
+        if self._pings:
+            self._pings.popleft()
+
+    def delay_s(self, now: float) -> float:
+        return max(0.0, now - max(self._pings[0], self._backlog_since)) if self._pings else 0.0

@@ -1,0 +1,103 @@
+"""The work that waits for memory. Smaller holders resume first, and similar ones in order of arrival.
+
+A large request is charged only for what has arrived, so half-received requests could fill the pool and wait for each
+other for ever. One that resumes therefore gets a *grant*: it no longer waits, and counts as expected memory until its
+call ends. A few grants are possible beyond the level at which requests wait.
+"""
+
+from collections.abc import Callable, Hashable
+from typing import Final, NamedTuple
+
+from kvorum.base.timers import CallLater, Timer
+from kvorum.base.wire.admission.accounts import GRANTED, REJECT, REQUEST_COPIES, WAIT, Account, Ledger
+
+POLL_S: Final = 0.005
+MAX_POLL_S: Final = 0.1
+"""Waiters are polled, so that freeing memory needs no callbacks. The interval doubles while none can resume."""
+
+MAX_POLL_SHARE: Final = 0.1
+"""Polls of very many waiters are spaced, so that they take this share of the time."""
+
+RECENT_S: Final = 0.5
+"""While the pool is not short, only the grants of this time are expected, so that slow senders delay no others."""
+
+
+class _Waiter(NamedTuple):
+    account: Account
+    own_bytes: int
+    try_resume: Callable[[], bool]
+
+    def rank(self) -> tuple[int, int]:
+        """What it has received itself does not count, or a request would fall behind by making progress."""
+        return self.account.tenant.size_bytes.bit_length(), (self.account.size_bytes - self.own_bytes).bit_length()
+
+
+class Waiters:
+    """A key is any object that identifies the work."""
+
+    def __init__(self, ledger: Ledger, call_later: CallLater, now: Callable[[], float]) -> None:
+        self._ledger = ledger
+        self._call_later = call_later
+        self._now = now
+        self._waiting: dict[Hashable, _Waiter] = {}
+        self.grants: dict[Hashable, int] = {}
+        self._granted_bytes = self._recent_bytes = 0
+        self._recent_until = 0.0
+        self._timer: Timer | None = None
+        self._interval_s = self._min_interval_s = POLL_S
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def add(self, key: Hashable, account: Account, try_resume: Callable[[], bool], own_bytes: int = 0) -> None:
+        """Calls `try_resume` later, until it returns True."""
+        self._waiting[key] = _Waiter(account, own_bytes, try_resume)
+        self._poll_soon()
+
+    def try_grant(self, key: Hashable, account: Account, size_bytes: int) -> bool:
+        if (now := self._now()) >= self._recent_until:
+            self._recent_bytes, self._recent_until = 0, now + RECENT_S
+        granted_bytes = self._granted_bytes if self._ledger.is_short else min(self._granted_bytes, self._recent_bytes)
+        expected_bytes = REQUEST_COPIES * (granted_bytes + size_bytes)
+        level = WAIT if granted_bytes >= self._ledger.min_progress_bytes else REJECT if self.grants else GRANTED
+        if not account.fits(level, expected_bytes if self.grants else 0, is_large=True):
+            return False
+        self.grants[key] = size_bytes
+        self._granted_bytes += size_bytes
+        self._recent_bytes += size_bytes
+        return True
+
+    def may_receive(self, key: Hashable, account: Account) -> bool:
+        """Whether more of a large request may be buffered. A proxy's are rejected before its small calls."""
+        if key in self.grants:
+            return account.fits(GRANTED, is_large=True)
+        return account.fits(REJECT, is_large=account.is_shared)
+
+    def remove(self, key: Hashable) -> None:
+        """The work is finished, whether it waits, has a grant or has needed neither."""
+        self._waiting.pop(key, None)
+        if key in self.grants:
+            self._granted_bytes -= self.grants.pop(key)
+            self._poll_soon()
+
+    def _poll_soon(self) -> None:
+        if self._waiting and (self._timer is None or self._interval_s > self._min_interval_s):
+            self._schedule(self._min_interval_s)
+
+    def _schedule(self, interval_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._interval_s = self._call_later(interval_s, self._poll), interval_s
+
+    def _poll(self) -> None:
+        self._timer, started, has_resumed = None, self._now(), False
+        waiting = self._waiting
+        for key, waiter in sorted(waiting.items(), key=lambda item: item[1].rank()):
+            # Work that resumes may end other work, or wait again under its key.
+            if waiting.get(key) is waiter and waiter.try_resume():
+                has_resumed = True
+                if waiting.get(key) is waiter:
+                    del waiting[key]
+        self._min_interval_s = max(POLL_S, (self._now() - started) / MAX_POLL_SHARE)
+        if waiting:
+            self._schedule(max(self._min_interval_s, 0 if has_resumed else min(MAX_POLL_S, 2 * self._interval_s)))

@@ -1,1 +1,0 @@
-"""Keeps the memory that clients make a server hold within its shares (`kvorum/base/runtime/memory.py`)."""

@@ -1,0 +1,236 @@
+"""The pool of a server's clients: what is charged, who waits, who is rejected, and that every byte is returned."""
+
+import pytest
+from hpack import NeverIndexedHeaderTuple
+
+from kvorum.base.protocol.methods import AUTHENTICATE, HEALTH_CHECK, KEEP_ALIVE, LOCK, PUT, RANGE, WATCH
+from kvorum.base.runtime.memory import shares
+from kvorum.base.wire.admission.accounts import CALL_BYTES, CONNECTIONS, REJECT, WAIT, Charge, Ledger
+from kvorum.base.wire.admission.output import IDLE_SWEEP_S, STALL_S
+from kvorum.base.wire.admission.pool import PRESSURE_S
+from kvorum.base.wire.admission.rejections import Reason, rejections
+from kvorum.base.wire.grpc import codec
+from kvorum.base.wire.http2 import frames
+from kvorum.base.wire.limits import KIB, MIB
+from kvorum.errors import LOGIN_DEFERRED, NO_MEMORY, REQUEST_TOO_MANY_REQUESTS, Code
+from tests.fakes import Clock, pool_on
+from tests.kvorum.base.wire.peer import Output, ServerPeer, data, message, request_fields
+from tests.kvorum.base.wire.serving import Echo
+
+POOL_BYTES = 64 * MIB
+
+
+class Server:
+    """Its unary handlers never respond."""
+
+    def __init__(self):
+        self.clock = Clock()
+        self.pool = pool_on(self.clock)
+
+    def connect(self):
+        unary = dict.fromkeys((PUT, RANGE, LOCK, HEALTH_CHECK, AUTHENTICATE, "/ks" + PUT), lambda *_: None)
+        return ServerPeer(unary=unary, streams=dict.fromkeys((WATCH, KEEP_ALIVE), Echo), pool=self.pool).started()
+
+    def fill(self, part, account=None):
+        """The pool is this full for as long as the result is referenced."""
+        return Charge(account or self.pool.account, CONNECTIONS, int(part * POOL_BYTES))
+
+    def announce(self, size_bytes, path=PUT):
+        """A client that has sent only the start of a request."""
+        peer = self.connect()
+        peer.feed(peer.headers(1, request_fields(path)), data(1, codec.pack_prefix(0, size_bytes) + bytes(100)))
+        return peer
+
+
+@pytest.fixture
+def server(monkeypatch):
+    monkeypatch.setattr(shares, "clients", POOL_BYTES)
+    return Server()
+
+
+def executing(path, size_bytes):
+    def start(server):
+        peer = server.connect()
+        peer.feed(peer.request(1, bytes(size_bytes), path))
+        return peer
+
+    return start
+
+
+def waiting(server):
+    filler, peer = server.fill(0.85), server.announce(MIB)
+    assert server.pool.waiters
+    filler.resize(0)
+    return peer
+
+
+def granted(server):
+    peer = waiting(server)
+    server.clock.advance(0.1)
+    assert server.pool.waiters.grants
+    return peer
+
+
+def responding(server):
+    peer = executing(RANGE, 10)(server)
+    peer.calls[1].begin_reply(2 * MIB)
+    peer.calls[1].reply_piece(memoryview(bytes(MIB)), False)
+    peer.drain()
+    server.pool.output.track(Output(peer), MIB)
+    server.clock.advance(IDLE_SWEEP_S)
+    assert server.pool.usage()["responses"]
+    return peer
+
+
+STATES = {
+    "small write": executing(PUT, 10),
+    "medium read": executing(RANGE, 5000),
+    "large write": executing(PUT, 40_000),
+    "large read": executing(RANGE, 40_000),
+    "half received": lambda server: server.announce(MIB),
+    "waiting": waiting,
+    "granted": granted,
+    "responding": responding,
+    "half received on a stream": lambda server: server.announce(MIB, WATCH),
+}
+
+
+def fail(peer):
+    stream = peer.core.streams[1]
+    stream.end(Code.INTERNAL, "") if stream.route.is_endless else stream.fail(Code.INTERNAL, "")
+
+
+ENDINGS = {
+    "error": fail,
+    "reset": lambda peer: peer.feed(frames.rst_stream(1, frames.ErrorCode.CANCEL)),
+    "deadline": lambda peer: peer.core.expire(peer.core.streams[1]),
+    "disconnect": lambda peer: peer.core.on_connection_lost("closed"),
+    "protocol violation": lambda peer: (peer.feed(data(0, b"x")), peer.core.on_connection_lost("closed")),
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize("state", STATES)
+def test_every_charge_returns_to_zero(server, state, ending):
+    peer = STATES[state](server)
+    assert any(server.pool.usage().values())
+    ENDINGS[ending](peer)
+    peer.calls.clear()
+    server.clock.advance(2 * IDLE_SWEEP_S)
+    assert not any(server.pool.usage().values()) and not (server.pool.waiters or server.pool.waiters.grants)
+
+
+@pytest.mark.parametrize("size_bytes", [10, 5000, 40_000])
+def test_response_frees_the_request(server, size_bytes):
+    executing(PUT, size_bytes)(server).calls[1].reply(b"")
+    assert not any(server.pool.usage().values())
+
+
+@pytest.mark.parametrize("ending", ["response", "error", "dropped"])
+@pytest.mark.parametrize("size_bytes", [10, 5000, 40_000])
+def test_call_whose_client_has_left_is_charged_until_its_handler_is_done_with_it(server, size_bytes, ending):
+    peer = executing(PUT, size_bytes)(server)
+    peer.core.on_connection_lost("closed")
+    assert server.pool.ledger.used_bytes >= max(CALL_BYTES, size_bytes)
+    if ending == "dropped":
+        peer.calls.clear()
+    else:
+        peer.calls[1].respond(ending == "error", "", b"")
+    assert server.pool.ledger.used_bytes == 0
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+@pytest.mark.parametrize("is_short", [False, True])
+def test_half_received_request_is_rejected_only_if_it_stalls_while_the_pool_is_short(server, is_short, is_slow):
+    peer, before = server.announce(MIB), rejections[Reason.STALLED_REQUEST]
+    filler = server.fill(0.71 * is_short)
+    for _ in range(4):
+        server.clock.advance(STALL_S - 1)
+        peer.feed(*[data(1, bytes(16_384))] * is_slow)
+    assert (1 not in peer.core.streams) == (is_short and not is_slow) == rejections[Reason.STALLED_REQUEST] - before
+    filler.resize(0)
+
+
+def stopping_fill(account, level):
+    """The percentage of the pool at which the account stops."""
+    ledger = account.ledger
+    return next(n for n in range(200) if not account.fits(level, n * ledger.max_bytes // 100 - ledger.used_bytes))
+
+
+def test_larger_tenants_stop_first_and_within_them_the_larger_connections():
+    ledger, accounts = Ledger(1024 * MIB), []
+    for tenant, size_bytes in (("a", 300 * MIB), ("a", 10 * MIB), ("b", 20 * MIB), ("c", 30 * KIB)):
+        accounts.append(account := ledger.new_account())
+        account.move_to(tenant)
+        account.charge(size_bytes, CONNECTIONS)
+    ledger.review_tenants()
+    fills = [stopping_fill(account, REJECT) for account in accounts]
+    assert fills == sorted(set(fills)) and fills[0] > 80
+    assert [stopping_fill(account, WAIT) for account in accounts] == [fill - 10 for fill in fills]
+
+
+def test_client_that_fills_the_pool_keeps_its_session_while_others_connect_and_call(server):
+    heavy, other = server.connect(), server.connect()
+    filler = server.fill(0.82, heavy.account)
+    assert heavy.status(heavy.feed(heavy.request(1, b"", RANGE))[0]) == REQUEST_TOO_MANY_REQUESTS
+    assert heavy.status(heavy.feed(heavy.headers(3, request_fields(WATCH)))[0]) == NO_MEMORY
+    heavy.feed(heavy.headers(5, request_fields(KEEP_ALIVE)), heavy.request(7, b"", HEALTH_CHECK))
+    heavy.feed(heavy.request(9, b"", AUTHENTICATE))
+    other.feed(other.request(1, b"", PUT), other.headers(3, request_fields(WATCH)))
+    assert (list(heavy.core.streams), list(other.core.streams)) == ([5, 7, 9], [1, 3])
+    assert server.pool.admits_connection()
+    filler.resize(0)
+
+
+def test_login_that_is_rejected_gets_an_error_that_clients_retry(server):
+    peer = executing(AUTHENTICATE, 0)(server)
+    peer.calls[1].fail(*REQUEST_TOO_MANY_REQUESTS)
+    assert peer.status(peer.drain()[0]) == LOGIN_DEFERRED and "etcdserver" not in LOGIN_DEFERRED.message
+
+
+@pytest.mark.parametrize("is_trusted", [False, True])
+def test_only_a_proxys_calls_are_charged_to_their_keyspace(server, is_trusted):
+    peer = server.connect()
+    if is_trusted:
+        peer.core.trust()
+    peer.feed(peer.request(1, b"", "/ks/a.1" + PUT))
+    assert server.pool.ledger.shared_account("a.1").tenant.size_bytes == CALL_BYTES * is_trusted
+    assert peer.account.size_bytes == CALL_BYTES * (not is_trusted)
+
+
+def test_headers_that_never_repeat_take_little_memory_and_are_charged(server):
+    peer = server.connect()
+    for number in range(300):
+        fields = request_fields(RANGE, [NeverIndexedHeaderTuple(b"traceparent", b"%055d" % number)])
+        peer.feed(peer.headers(2 * number + 1, fields), data(2 * number + 1, message(b""), end=True))
+        peer.calls.pop(2 * number + 1).reply(b"")
+        peer.core.tick(peer.now)
+        assert peer.account.size_bytes < 64 * KIB
+    assert peer.account.size_bytes > 0 and len(peer.core._heads.by_block) <= 40
+    peer.core.on_connection_lost("closed")
+    assert peer.account.size_bytes == 0
+
+
+def test_socket_caps_fall_with_the_connections_but_a_single_sender_regains_its_window(server):
+    caps = []
+    for server.pool.connections in range(1, 1000):
+        caps.append(server.pool.socket_bytes(16 * KIB, 512 * KIB))
+    assert caps[0] == 512 * KIB and sum(caps) < 0.8 * POOL_BYTES
+    window = 64 * KIB
+    for _ in range(3):
+        window = server.pool.next_window_bytes(server.pool.account, window)
+    assert window == 16 * MIB
+
+
+def test_pressure_is_reported_only_while_it_is_sustained(server):
+    def pressure_after(seconds):
+        for _ in range(int(seconds)):
+            server.clock.advance(1)
+            server.pool.tick()
+        return [labels[0] for labels, value in server.pool.metrics()["kvorum_memory_pressure"] if value]
+
+    filler = server.fill(0.75)
+    assert pressure_after(PRESSURE_S / 2) == []
+    assert pressure_after(PRESSURE_S) == ["connections"]
+    filler.resize(0)
+    assert pressure_after(4) == []
