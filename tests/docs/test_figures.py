@@ -17,13 +17,12 @@ from kvorum.node.flags import build, checks
 from kvorum.node.flags.table import FLAGS
 from kvorum.node.front import proxies
 from kvorum.node.front.auth import passwords
-from kvorum.node.front.dispatch import admission, lease_forwarding, proposals, reads
+from kvorum.node.front.dispatch import lease_forwarding, proposals, reads, windows
 from kvorum.node.front.services import snapshots
 from kvorum.node.front.v2 import forms, watches
 from kvorum.node.links import v2
 from kvorum.proxy import namespaces_file, process, upstream_share
 from kvorum.proxy.cache import lists
-from kvorum.proxy.keyspaces import held_calls
 from kvorum.proxy.tenants import service
 from kvorum.server import bodies
 from kvorum.server.audit import records
@@ -71,8 +70,8 @@ LIMITS = {
     "keyspace: weight": tenant_settings.MAX_WEIGHT,
     "keyspace: users and roles": named.MAX_USERS_BYTES,
     "keyspace: snapshots in flight, per front": snapshots.MAX_PER_KEYSPACE,
-    "keyspace: writes in flight, and reads in flight, per front; times its weight, up to 4": admission.WINDOW_CALLS,
-    "keyspace: size of those writes, and of those reads; times the same weight": admission.WINDOW_BYTES,
+    "keyspace: writes in flight, and reads in flight, per front; times its weight, up to 4": windows.WINDOW_CALLS,
+    "keyspace: size of those writes, and of those reads; times the same weight": windows.WINDOW_BYTES,
     "keyspace: calls in flight, per proxy worker": upstream_share.WINDOW_CALLS,
     "keyspace: size of those calls": upstream_share.WINDOW_BYTES,
     "keyspace: keep-alives and TTL queries in flight, per front": lease_forwarding.MAX_REQUESTS // 2,
@@ -87,7 +86,6 @@ LIMITS = {
     "proxy: response of a shared list": lists.MAX_RESPONSE_BYTES,
     "proxy: retry timeout": upstream.RETRY_TIMEOUT_S,
     "proxy: calls held for a standby cluster, per worker": standby.MAX_HELD_BYTES,
-    "proxy: calls held for one keyspace, per worker": held_calls.KEYSPACE_BYTES,
     "v2: key": limits.MAX_PATH_BYTES,
     "v2: depth of a key": v2.MAX_DEPTH,
     "v2: fields of a form": forms.MAX_FIELDS,
@@ -116,11 +114,8 @@ def test_table_of_limits_matches_the_constants():
     assert {f"{scope}: {subject}": quantity(limit) for scope, subject, limit, _ in rows} == LIMITS
 
 
-def test_memory_page_matches_the_tables_of_shares():
+def test_memory_page_matches_the_plans():
     page = "docs/operations/memory.md"
-    for heading, table, first in (("### Member", memory.MEMBER, 2), ("### Proxy", memory.PROXY, 1)):
-        rows = [(row[0].strip("`"), *map(quantity, row[first : first + 2])) for row in first_table(page, heading)]
-        assert rows == [(share.name, share.min_mib, share.full_mib) for share in table.shares]
     minimum, with_two, full, _ = (list(map(quantity, row[1:])) for row in first_table(page, "## Set the limit"))
     plans = (memory.member_plan, memory.proxy_plan)
     assert [minimum, with_two] == [[plan(count).min_bytes for plan in plans] for count in (1, 2)]

@@ -22,7 +22,7 @@ MIB: Final = 1 << 20
 UNLIMITED: Final = 1 << 62
 
 CGROUP_MARGIN: Final = 0.1
-"""The part of a cgroup's limit that is left to the kernel, which charges it for socket buffers and dirty pages."""
+"""The part of a cgroup's limit that is left to the kernel, which charges it for its tables and dirty pages."""
 
 CLIENTS_PART: Final = 0.75
 """The clients' part of a limit, after the processes' code. Without a limit, they get half of the machine's memory."""
@@ -89,29 +89,29 @@ PROXY: Final = Table(
 
 
 class Shares:
-    """The size of each share in one process, in bytes. `docs/operations/memory.md` describes what each holds."""
+    """The size of each share in one process, in bytes."""
 
     limit_bytes: int
     """Of the whole server; 0 if there is none."""
 
     clients: int
-    log_cache: int
-    write_buffer: int
-    block_cache: int
-    row_cache: int
-    lists: int
-    whole_response: int
-    changed_keys: int
-    parked: int
-    tokens: int
-    stored_state: int
-    events: int
-    recent_events: int
-    link: int
-    audit: int
-    free_heap: int
-    upstream_input: int
-    range_cache: int
+    log_cache: int  # recent Raft entries
+    write_buffer: int  # a RocksDB memtable
+    block_cache: int  # RocksDB's blocks
+    row_cache: int  # recently used keys
+    lists: int  # list responses that are shared or wait for their clients
+    whole_response: int  # a response that cannot be sent in pieces
+    changed_keys: int  # the keys that have changed during paged lists
+    parked: int  # parked requests
+    tokens: int  # simple tokens
+    stored_state: int  # the index of keys, and leases
+    events: int  # events on their way to watchers
+    recent_events: int  # history for watches that are slightly behind
+    link: int  # frames between the processes
+    audit: int  # audit records that wait for the disk
+    free_heap: int  # freed memory that is kept for reuse
+    upstream_input: int  # responses that are arriving from members
+    range_cache: int  # a proxy's cached ranges
 
     def use(self, sizes: Mapping[str, int], limit_bytes: int = 0) -> None:
         self.limit_bytes = limit_bytes

@@ -352,7 +352,7 @@ class ReplyBudget:
         # The pool drops stalled replies when it is short. These block others before that: the other
         # connections of their tenant, the other clients of their proxy, or everyone through their reservations.
         ledger = self.output.ledger
-        is_reserved_out = ledger.used_bytes + self._reserved_bytes >= ledger.short_bytes
+        is_reserved_out = 0 < ledger.short_bytes - ledger.used_bytes <= self._reserved_bytes
         for (client, connection), calls in self._unsent.items():
             account = connection.gate.account
             is_shared = client is not connection or connection.is_relay
