@@ -167,7 +167,7 @@ NO_MEMORY: Final = Status(
     Code.UNAVAILABLE, "kvorum: the server is short of memory (--memory-limit); retry, or use another server"
 )
 LOGIN_DEFERRED: Final = Status(Code.UNAVAILABLE, "kvorum: the server is too busy for this login; retry")
-"""The Go client retries it. After `too many requests`, it would close its watches for good."""
+"""The Go client retries it before a stream. After `too many requests`, it would close its watches for good."""
 UNDELIVERED: Final = "kvorum: the request was applied, but its response was not sent: "
 
 

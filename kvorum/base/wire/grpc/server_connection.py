@@ -272,7 +272,8 @@ class ServerConnection(Connection):
         stream.reader.feed(data)
         if self.count_input(stream, len(data)):
             return True
-        if self.windows.unfinished_bytes <= self.limits.unfinished_bytes:
+        route = stream.route  # RESOURCE_EXHAUSTED for a watch or a login would close a Go client's watches for good
+        if self.windows.unfinished_bytes <= self.limits.unfinished_bytes or route.is_endless or route.keeps_session:
             self._reject_request(stream, Reason.INPUT_MEMORY)
         else:
             self._fail_request(stream, Code.RESOURCE_EXHAUSTED, "grpc: too many unfinished messages on the connection")
@@ -285,7 +286,7 @@ class ServerConnection(Connection):
         if isinstance(stream, ServerStream):
             stream.cancel(code, text, CancelReason.BAD_MESSAGE)
         else:
-            stream.end(code, text)
+            stream.fail(code, text)
 
     # For large requests that wait for memory.
 
