@@ -19,9 +19,9 @@ pytestmark = pytest.mark.live
 VALUE = bytes(16_000)
 """Larger requests are slowed by flow control instead."""
 PUTS = 6_400
-"""More than a front queues: 64 MiB, or 4,190 of these."""
+"""More than fit in the pool at the smallest memory limit: 80 % of 163 MiB, or 4,000 of these."""
 TIMEOUT_S = 100.0
-FLAGS = {"election-timeout": "50000"}
+FLAGS = {"election-timeout": "50000", "memory-limit": "380MiB"}
 """Raises the request timeout to 105 s. A put that timed out would make space in the queue for another."""
 
 
@@ -32,8 +32,9 @@ def process_named(server: Server, name: str) -> int:
 
 @pytest.mark.parametrize("name", ["kvorum-apply", pytest.param("kvorum-raft", marks=pytest.mark.full)])
 def test_stalled_process_bounds_queued_requests_and_completes_accepted_ones(name: str) -> None:
-    """Invariant 8. The supervisor is suspended too: sending the puts may take longer than its heartbeat timeout."""
-    with start_kvorum(FLAGS) as server, Api(server.address) as api:
+    """Invariant 8. The supervisor is suspended too: sending the puts may take longer than its heartbeat timeout.
+    Without its watch stream, the connection would be slowed instead of rejected."""
+    with start_kvorum(FLAGS) as server, Api(server.address) as api, api.watch():
         stalled = process_named(server, name)
         api(RangeRequest(key=b"k"))
         os.kill(server.pid, signal.SIGSTOP)
@@ -49,7 +50,7 @@ def test_stalled_process_bounds_queued_requests_and_completes_accepted_ones(name
         statuses = {key: found if isinstance(found := call.outcome(), Status) else OK for key, call in calls.items()}
         assert set(statuses.values()) <= {OK, errors.REQUEST_TOO_MANY_REQUESTS}
         accepted = {key for key, status in statuses.items() if status == OK}
-        assert 0.6 * PUTS <= len(accepted) <= 0.75 * PUTS
+        assert 0.55 * PUTS <= len(accepted) <= 0.75 * PUTS
         stored = {kv.key for kv in api(RangeRequest(key=b"k", range_end=b"l", keys_only=True)).kvs}
         assert stored == accepted
         assert api.status(PutRequest(key=b"after", value=VALUE)) == OK
