@@ -12,7 +12,6 @@ from kvorum.base.wire.admission.accounts import (
     REQUEST_COPIES,
     REQUESTS,
     SMALL_BYTES,
-    WAIT,
     Charge,
 )
 from kvorum.base.wire.admission.output import Backlog
@@ -52,11 +51,7 @@ class Upload:
         has_grant = self in self._pool.waiters.grants
         if not self._pool.waiters.may_receive(self, self._account):
             self._reject(Reason.INPUT_MEMORY)
-        elif (
-            received_bytes > SMALL_BYTES
-            and not (has_grant or self._is_waiting)
-            and not self._account.fits(WAIT, is_large=True)
-        ):
+        elif received_bytes > SMALL_BYTES and not (has_grant or self._is_waiting) and not self._account.fits_request():
             self._is_waiting = True
             self.charge.resize(self.charge.size_bytes + READ_BYTES)  # the connection may hold the rest of a read
             self._pool.waiters.add(self, self._account, self._try_resume, self.charge.size_bytes)

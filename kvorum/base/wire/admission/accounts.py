@@ -96,6 +96,16 @@ class Account:
         weight = min(1.0, max(is_large / 2, log2(max(1.0, size_bytes / _LIGHT_BYTES)) / ledger.doublings))
         return used_bytes < (last - weight * (last - first) + level) * ledger.max_bytes
 
+    def fits_request(self, expected_bytes: int = 0) -> bool:
+        """Whether a large request need not wait. Requests weigh more here, because they fragment the heap, and
+        because the input that is already in flight must still fit."""
+        by_purpose = self.ledger.by_purpose
+        return self.fits(WAIT, expected_bytes + (by_purpose[REQUESTS] + by_purpose[INPUT]) // 2, is_large=True)
+
+    def fits_call(self) -> bool:
+        """A client that holds next to nothing outlasts all large messages, even those with a grant."""
+        return self.fits(GRANTED if self.size_bytes <= _LIGHT_BYTES and not self.is_shared else REJECT)
+
     def fits_session(self, *, is_flood: bool) -> bool:
         """Work that keeps or ends a session is small, so the account's size counts only if there is a flood of it."""
         return self.fits(SESSION) if is_flood else self.ledger.used_bytes < (1 + SESSION) * self.ledger.max_bytes

@@ -51,7 +51,7 @@ class Gate:
     ) -> Reason | None:
         """Why a unary call is rejected, if it is. `is_shed` is the verdict of its queue. Without its `request`, a call
         that may be a release passes, and must be checked again."""
-        has_memory = account.fits(REJECT)
+        has_memory = account.fits_call()
         self._calls_at_bound = inf if has_memory else min(self._calls_at_bound, open_calls)
         if has_memory and not is_shed:
             return None

@@ -9,7 +9,7 @@ from collections.abc import Callable, Hashable
 from typing import Final, NamedTuple
 
 from kvorum.base.timers import CallLater, Timer
-from kvorum.base.wire.admission.accounts import GRANTED, REJECT, REQUEST_COPIES, WAIT, Account, Ledger
+from kvorum.base.wire.admission.accounts import GRANTED, REJECT, REQUEST_COPIES, Account, Ledger
 
 POLL_S: Final = 0.005
 MAX_POLL_S: Final = 0.1
@@ -59,8 +59,13 @@ class Waiters:
             self._recent_bytes, self._recent_until = 0, now + RECENT_S
         granted_bytes = self._granted_bytes if self._ledger.is_short else min(self._granted_bytes, self._recent_bytes)
         expected_bytes = REQUEST_COPIES * (granted_bytes + size_bytes)
-        level = WAIT if granted_bytes >= self._ledger.min_progress_bytes else REJECT if self.grants else GRANTED
-        if not account.fits(level, expected_bytes if self.grants else 0, is_large=True):
+        if granted_bytes >= self._ledger.min_progress_bytes:
+            fits = account.fits_request(expected_bytes)
+        elif self.grants:
+            fits = account.fits(REJECT, expected_bytes, is_large=True)
+        else:
+            fits = account.fits(GRANTED, is_large=True)
+        if not fits:
             return False
         self.grants[key] = size_bytes
         self._granted_bytes += size_bytes

@@ -292,7 +292,7 @@ class ServerConnection(Connection):
 
     def must_queue(self, call: UnaryCall) -> bool:
         return call not in self.shared.pool.waiters.grants and (
-            self.windows.is_throttling or not call.account.fits(WAIT, is_large=True)
+            self.windows.is_throttling or not call.account.fits_request()
         )
 
     def queue_request(self, call: UnaryCall, size_bytes: int) -> None:
