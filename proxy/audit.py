@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from kvorum.base.protocol.identities import FORWARDED_TOKEN
+from kvorum.base.protocol.identities import strip_bearer
 from kvorum.base.protocol.methods import AUTHENTICATE, WATCH
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.peer import Peer
@@ -12,7 +12,7 @@ from kvorum.errors import ApiError
 from kvorum.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
-from kvorum.proxy.tenants.tokens import MAX_TOKENS, Tokens, strip_bearer
+from kvorum.proxy.tenants.tokens import MAX_TOKENS, Tokens
 from kvorum.server.audit.calls import Auditor
 from kvorum.server.audit.log import AuditLog
 from kvorum.server.audit.records import Record
@@ -46,8 +46,8 @@ class ProxyAuditor(Auditor):
             record.tenant, record.keyspace = caller.tenant.name, caller.keyspace
         if caller.namespace is not None and record.path != WATCH:  # a watch reports the keys of the cluster
             record.interval = caller.namespace.interval
-        if caller.token.startswith(FORWARDED_TOKEN):
-            record.user = caller.token.removeprefix(FORWARDED_TOKEN)
+        if caller.certificate_user:
+            record.user = caller.certificate_user
         elif token := strip_bearer(caller.token):
             user = self._users.get((caller.keyspace, token))
             if user is None and self._tokens is not None and not caller.keyspace:

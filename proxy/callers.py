@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, cast
 
-from kvorum.base.protocol.identities import FORWARDED_TOKEN, FORWARDED_USER
+from kvorum.base.protocol.identities import FORWARDED_TOKEN, FORWARDED_USER, strip_bearer
 from kvorum.base.protocol.methods import AUTHENTICATE
 from kvorum.base.upstream.upstream import encode_metadata
 from kvorum.base.wire.call import ServerCall
@@ -18,12 +18,12 @@ from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.peer import NO_PEER, Peer
-from kvorum.errors import ApiError, Status
+from kvorum.errors import ApiError
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, rewrite_request
 from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, Credentials, Tenant
 from kvorum.proxy.tenants.tenants import NO_TENANT, REASSIGNED, Tenants
-from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens, jwt_username, strip_bearer
+from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens, jwt_username
 
 FORWARDED_METADATA: Final = ("token", "authorization", "hasleader", "client-api-version")
 """Metadata keys that are forwarded to members."""
@@ -37,7 +37,17 @@ MAX_CALLERS: Final = 4096
 class Caller:
     """A client identity. Calls with equal identities may share upstream calls."""
 
-    __slots__ = ("credentials", "hasleader", "is_unscoped", "keyspace", "metadata", "namespace", "tenant", "token")
+    __slots__ = (
+        "certificate_user",
+        "credentials",
+        "hasleader",
+        "is_unscoped",
+        "keyspace",
+        "metadata",
+        "namespace",
+        "tenant",
+        "token",
+    )
 
     def __init__(
         self,
@@ -47,7 +57,13 @@ class Caller:
         namespace: Namespace | None,
         tenant: Tenant | None,
         credentials: Credentials | None = None,
+        certificate_user: str | None = None,
     ) -> None:
+        if certificate_user:
+            token = FORWARDED_TOKEN + certificate_user
+            metadata += encode_metadata({FORWARDED_USER: certificate_user.encode()})
+        self.certificate_user = certificate_user
+        """The name that is forwarded for a client without a token."""
         self.token = token
         """A forwarded name counts as one, with the prefix FORWARDED_TOKEN."""
         self.hasleader = hasleader
@@ -115,7 +131,7 @@ class Callers:
         try:
             return self.resolve_or_wait(peer, head)
         except AdmissionPending as pending:
-            pending.enqueue(_ignore_retry)
+            pending.enqueue(lambda _status: None)  # the check goes on, for the client's next attempt
             raise ApiError(NOT_CHECKED) from None
 
     def resolve_or_wait(self, peer: Peer, head: Head) -> Caller:
@@ -137,7 +153,7 @@ class Callers:
             session.keyspace = caller.keyspace
             if caller.tenant is not None and peer is not NO_PEER:
                 session.account.move_to(caller.tenant)
-            if session.user is None and caller.token[:1] not in ("", FORWARDED_TOKEN):
+            if session.user is None and caller.token and not caller.certificate_user:
                 session.user = ""  # only a member knows it, unless the client has logged in on this connection
         return caller
 
@@ -177,26 +193,25 @@ class Callers:
         token = next((forwarded[name][0] for name in FORWARDED_METADATA[:2] if name in forwarded), None)
         hasleader = "true" in forwarded.get("hasleader", ())
         user = peer.auth_name if self._has_credentials and token is None else None
+        token = token or ""
         if tenants is not None:
             credentials = Credentials(peer.common_name, peer.certificate, head.authority, peer.tenant)
             owner = tenants.find_keyspace_tenant(credentials)
             if owner is not None:  # its users and tokens mean nothing in the default keyspace
                 # A name that selects the keyspace, or comes with its authority, is not one of that keyspace's users.
-                token, fields = _with_user(token, fields, user if peer.tenant is not None else None)
-                return Caller(token, hasleader, fields, None, owner, credentials)
+                return Caller(token, hasleader, fields, None, owner, credentials, None if peer.tenant is None else user)
             may_log_in = tenants.serves_default_keyspace or self._has_credentials
             if head.path in PUBLIC_METHODS and (head.path != AUTHENTICATE or may_log_in):
-                return Caller(token or "", hasleader, fields, None, None)
+                return Caller(token, hasleader, fields, None, None)
         elif peer.tenant is not None:
             raise ApiError(NO_TENANT)
         key = (fields, head.authority, peer.common_name)
         caller = None if user else self._callers.get(key)  # a fleet has too many names to share callers
         if caller is None:
             namespace, tenant, shared_credentials = self._namespace, None, None
-            if tenants is not None and (tenant := self._find_tenant(peer, head, token or "", fields, user)):
+            if tenants is not None and (tenant := self._find_tenant(peer, head, token, fields, user)):
                 namespace, shared_credentials = tenant.namespace, Credentials(peer.common_name, None, head.authority)
-            token, fields = _with_user(token, fields, user)
-            caller = Caller(token, hasleader, fields, namespace, tenant, shared_credentials)
+            caller = Caller(token, hasleader, fields, namespace, tenant, shared_credentials, user)
             if not user:
                 if len(self._callers) >= MAX_CALLERS:
                     self._callers.clear()
@@ -223,13 +238,6 @@ class Callers:
         return tenant
 
 
-def _with_user(token: str | None, fields: Fields, user: str | None) -> tuple[str, Fields]:
-    """The token and the metadata of a caller whose certificate may name a user."""
-    if not user:
-        return token or "", fields
-    return FORWARDED_TOKEN + user, fields + encode_metadata({FORWARDED_USER: user.encode()})
-
-
 class _KeyspaceCallers(Callers):
     """Streams and queued calls resolve their caller after dispatch, and a reload may have come in between."""
 
@@ -245,7 +253,3 @@ class _KeyspaceCallers(Callers):
 
     def invalidate(self) -> None:
         self._all.invalidate()
-
-
-def _ignore_retry(_status: Status | None) -> None:
-    """No-op callback for a call that failed before its caller was identified."""

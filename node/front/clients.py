@@ -11,7 +11,6 @@ from kvorum import __version__, errors
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.server import Server
-from kvorum.errors import Status
 from kvorum.node.front.core import Front
 from kvorum.node.front.keyspaces.scope import Scope
 from kvorum.node.front.member import Caller, UnaryHandler, authorize_unary, with_admission
@@ -48,18 +47,12 @@ class ClientsService:
         member = self._front.member
 
         def handle(call: ServerCall, caller: Caller, _message: bytes, query: ClientQuery) -> None:
-            def respond(result: bytes | Status) -> None:
-                if isinstance(result, Status):
-                    call.fail(*result)
-                else:
-                    call.reply(result)
-
-            authorize_unary(member, caller, Op.IS_ROOT, call, partial(self.query, query, respond))
+            authorize_unary(member, caller, Op.IS_ROOT, call, partial(self.query, query, call))
 
         return with_admission(member, parsing(ClientQuery, handle), learner_serves=lambda _message: True)
 
-    def query(self, query: ClientQuery, on_done: Callable[[bytes | Status], None]) -> None:
-        """Gives `on_done` this member's ClientList. The caller must have been authorized."""
+    def query(self, query: ClientQuery, call: ServerCall) -> None:
+        """Responds with this member's ClientList. The caller must have been authorized."""
         fronts = [Process.FRONT + index for index in range(self._front.child.config.front_workers)]
 
         def on_states(states: States) -> None:
@@ -70,13 +63,13 @@ class ClientsService:
                 if front not in states
             ]
             lists = [b64decode(state["clients"]) for state in states.values()]
-            on_done(b"".join([ClientList(servers=missing).SerializeToString(), *lists]))
+            call.reply(b"".join([ClientList(servers=missing).SerializeToString(), *lists]))
 
         query.id = 1  # an empty query would be a request for metrics
         if query.ByteSize() > MAX_QUERY_BYTES:
-            on_done(errors.REQUEST_TOO_LARGE)
+            call.fail(*errors.REQUEST_TOO_LARGE)
         elif self._open_queries >= MAX_QUERIES:
-            on_done(reject(Reason.CALL_LIMIT))
+            call.fail(*reject(Reason.CALL_LIMIT))
         else:
             self._open_queries += 1
             self._front.shared.states.query(set(fronts), on_states, query.SerializeToString(), QUERY_TIMEOUT_S)

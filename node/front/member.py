@@ -11,10 +11,11 @@ from typing import Final, NamedTuple, Protocol
 
 from kvorum import errors
 from kvorum.base.protocol import methods
-from kvorum.base.protocol.identities import FORWARDED_USER, OWN_CALL
+from kvorum.base.protocol.identities import FORWARDED_USER, OWN_CALL, strip_bearer
 from kvorum.base.protocol.relayed_renewals import PER_RENEWAL_TOKEN
 from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.base.wire.call import CallbackCall, ServerCall
+from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.node.front.auth.tokens import RejectAllTokens, TokenResolver
@@ -293,9 +294,6 @@ def register_stream(member: Member, handler: StreamHandler, stream: ReplyStream,
     return caller
 
 
-BEARER: Final = "Bearer "
-
-
 _OWN_CALLS: Final = (methods.OPERATOR_LIST, methods.OPERATOR_SHARE_RATES, methods.MEMBER_LIST)
 """The unary methods that a proxy may call as itself."""
 
@@ -309,7 +307,7 @@ def with_credentials(member: Member, caller: Caller, head: CallHeaders, peer: Pe
     values = head.metadata.get("token") or head.metadata.get("authorization")
     if values:
         text = values[0] if isinstance(values[0], str) else values[0].decode("latin-1")
-        return Caller(caller.needs_leader, b"", text.removeprefix(BEARER))
+        return Caller(caller.needs_leader, b"", strip_bearer(text))
     if is_proxy(member, peer):
         if OWN_CALL in head.metadata and head.path in _OWN_CALLS:
             return Caller(caller.needs_leader, INTERNAL_USER)
@@ -317,6 +315,12 @@ def with_credentials(member: Member, caller: Caller, head: CallHeaders, peer: Pe
         return Caller(caller.needs_leader, b"", None, None, forwarded) if isinstance(forwarded, bytes) else caller
     name = peer.auth_name
     return Caller(caller.needs_leader, b"", None, name) if name else caller
+
+
+def http_caller(request: Request, common_name: str | None = None) -> Caller:
+    """The caller of a plain HTTP request. A browser presents its certificate for any page, so a route opts in to it."""
+    token = request.header(b"authorization")
+    return Caller(token=strip_bearer(token)) if token else Caller(common_name=common_name)
 
 
 def cached_user_of(member: Member, caller: Caller) -> bytes | None:
@@ -388,13 +392,4 @@ def authorize(
 
 
 def authorize_unary(member: Member, caller: Caller, op: Op, call: ServerCall, on_allowed: Callable[[], None]) -> None:
-    authorize(
-        member,
-        caller.user,
-        op,
-        b"",
-        on_allowed,
-        partial(
-            call.fail,
-        ),
-    )
+    authorize(member, caller.user, op, b"", on_allowed, call.fail)

@@ -44,11 +44,6 @@ MAX_TOKEN_CHARACTERS: Final = 8192
 NOT_CHECKED: Final = Status(Code.UNAVAILABLE, "the token cannot be checked at the moment")
 
 
-def strip_bearer(value: str) -> str:
-    """The token in the value of `token` or `authorization` (A15)."""
-    return value.removeprefix("Bearer ")
-
-
 def jwt_username(token: str) -> str | None:
     """The user that a JSON web token names (A14); None for any other token. Nothing is verified."""
     parts = token.split(".")

@@ -55,6 +55,11 @@ class TenantMark(NamedTuple):
 MALFORMED_MARK: Final = TenantMark("?", 0)
 
 
+def strip_bearer(value: str) -> str:
+    """The token in the value of `token` or `authorization` (A15)."""
+    return value.removeprefix("Bearer ")
+
+
 def proxy_mark(name: str) -> str:
     return _PROXY_MARK + quote(name, safe="")
 

@@ -10,17 +10,17 @@ import orjson
 from google.protobuf.message import DecodeError
 
 from kvorum.base.protocol.methods import CLIENTS_LIST
+from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.exchange import JSON, Request
 from kvorum.errors import Status
 from kvorum.node.front.clients import ClientsService
 from kvorum.node.front.console.service import ConsoleService
-from kvorum.node.front.member import ANONYMOUS, BEARER, Caller, Member, authorize, resolve_user
+from kvorum.node.front.member import Member
 from kvorum.node.links.requests import Op
 from kvorum.pb.clients_pb2 import ClientList, ClientQuery
 from kvorum.pb.rpc_pb2 import Member as MemberMessage
 from kvorum.server.clients.merge import ORDERS, QUERY_TIMEOUT_S, merge
 from kvorum.server.console.files import NO_STORE, SECURITY_HEADERS
-from kvorum.server.json_api.call import respond_with_error
 
 ROWS: Final = 100
 
@@ -38,13 +38,7 @@ class ClientsPage:
         query = ClientQuery(order=sort.upper() or None, limit=ROWS, user=user, watched_key=key.encode() or None)
         token = request.header(b"authorization") or ""
         on_allowed = partial(self._console.list_members, partial(self._query, request, query, token))
-        resolve_user(
-            self._member,
-            Caller(token=token.removeprefix(BEARER)) if token else ANONYMOUS,
-            lambda packed: authorize(
-                self._member, packed, Op.IS_ROOT, b"", on_allowed, partial(respond_with_error, request)
-            ),
-        )
+        self._console.authorize(request, Op.IS_ROOT, on_allowed)
 
     def _query(self, request: Request, query: ClientQuery, token: str, members: Sequence[MemberMessage] | None) -> None:
         others = [member for member in members or () if member.ID != self._member.member_id and member.clientURLs]
@@ -61,8 +55,8 @@ class ClientsPage:
                 request.respond(200, (JSON, NO_STORE, *SECURITY_HEADERS), orjson.dumps(page))
 
         for member in others:
-            on_done = partial(add, f"{member.name} ({member.ID:x})")
+            done = CallbackCall(partial(add, f"{member.name} ({member.ID:x})")).respond
             self._console.member_clients.call(
-                member.clientURLs, CLIENTS_LIST, query.SerializeToString(), token, QUERY_TIMEOUT_S + 0.5, on_done
+                member.clientURLs, CLIENTS_LIST, query.SerializeToString(), token, QUERY_TIMEOUT_S + 0.5, done
             )
-        self._clients.query(query, partial(add, f"{self._member.member_id:x}"))
+        self._clients.query(query, CallbackCall(partial(add, f"{self._member.member_id:x}")))

@@ -14,7 +14,7 @@ from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.exchange import JSON, Request
 from kvorum.errors import Status
 from kvorum.node.front.http.interfaces import MemberView, States
-from kvorum.node.front.member import ANONYMOUS, BEARER, Caller, Member, resolve_user
+from kvorum.node.front.member import Member, http_caller, resolve_user
 from kvorum.node.front.services.operator import share_rates
 from kvorum.node.links.requests import Op
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, Description, ListRequest, ShareRequest, ShareResponse
@@ -31,10 +31,7 @@ def serve_keyspaces(member: Member, view: MemberView, request: Request) -> None:
         request.text(400, "after must be a keyspace ID\n")
         return
 
-    def on_catalog(user: bytes, reply: bytes | Status) -> None:
-        if isinstance(reply, Status):
-            respond_with_error(request, *reply)
-            return
+    def on_catalog(user: bytes, reply: bytes) -> None:
         catalog = Catalog.FromString(reply)
         rows = {keyspace.entry.id: _keyspace_json(keyspace) for keyspace in catalog.keyspaces}
         page = {"at": member.calls.now(), "more": catalog.more, "keyspaces": list(rows.values())}
@@ -62,10 +59,10 @@ def serve_keyspaces(member: Member, view: MemberView, request: Request) -> None:
             on_rate_limited()
 
     def list_as(user: bytes) -> None:
-        member.calls.read(CallbackCall(partial(on_catalog, user)), Op.KEYSPACE_LIST, body, user=user)
+        call = CallbackCall(partial(on_catalog, user), lambda status: respond_with_error(request, *status))
+        member.calls.read(call, Op.KEYSPACE_LIST, body, user=user)
 
-    token = request.header(b"authorization")
-    resolve_user(member, Caller(token=token.removeprefix(BEARER)) if token else ANONYMOUS, list_as)
+    resolve_user(member, http_caller(request), list_as)
 
 
 def _keyspace_json(keyspace: Description) -> dict[str, Any]:

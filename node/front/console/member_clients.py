@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -15,8 +15,9 @@ from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.base.upstream.endpoints import Endpoints, parse_endpoint
 from kvorum.base.upstream.upstream import DialOptions, Upstream, encode_metadata
 from kvorum.base.wire import tls
+from kvorum.base.wire.grpc.calls import UnaryDone
 from kvorum.base.wire.limits import ClientLimits
-from kvorum.errors import Code, Status
+from kvorum.errors import Code
 from kvorum.node.config import Config
 from kvorum.node.front.console.cluster import REPORT, ReportDone, parse_report_response
 
@@ -36,23 +37,11 @@ class MemberClients:
         self._closing: set[asyncio.Task[None]] = set()
 
     def request_report(self, urls: Sequence[str], since: float, token: str, on_done: ReportDone) -> None:
-        def parse(result: bytes | Status) -> None:
-            on_done(
-                parse_report_response(*result, b"")
-                if isinstance(result, Status)
-                else parse_report_response(0, "", result)
-            )
-
-        self.call(urls, REPORT, orjson.dumps(since), token, TIMEOUT_S, parse)
+        request = orjson.dumps(since)
+        self.call(urls, REPORT, request, token, TIMEOUT_S, lambda *response: on_done(parse_report_response(*response)))
 
     def call(
-        self,
-        urls: Sequence[str],
-        path: str,
-        request: bytes,
-        token: str,
-        timeout_s: float,
-        on_done: Callable[[bytes | Status], None],
+        self, urls: Sequence[str], path: str, request: bytes, token: str, timeout_s: float, done: UnaryDone
     ) -> None:
         key = tuple(urls)
         upstream = self._upstreams.get(key)
@@ -61,16 +50,10 @@ class MemberClients:
                 endpoints = Endpoints([parse_endpoint(url) for url in urls], random.choice)
                 upstream = Upstream(endpoints, self._dial_options(), NULL_LOGGER)
             except (ValueError, tls.UnusableFile) as error:
-                on_done(Status(Code.UNKNOWN, str(error)))
+                done(Code.UNKNOWN, str(error), b"")
                 return
             self._upstreams[key] = upstream
-        upstream.call(
-            path,
-            request,
-            lambda code, text, message: on_done(Status(code, text) if code else message),
-            encode_metadata({"authorization": (token,)}) if token else None,
-            timeout_s,
-        )
+        upstream.call(path, request, done, encode_metadata({"authorization": (token,)}) if token else None, timeout_s)
 
     def close_except(self, keep: Sequence[Sequence[str]]) -> None:
         keep_keys = {tuple(urls) for urls in keep}

@@ -7,20 +7,20 @@ certificate only admits the connection: a browser presents it for any page, so o
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from kvorum.base.wire.exchange import JSON, Request
 from kvorum.node.front.console import keyspace_api
 from kvorum.node.front.console.cluster import ClusterView
+from kvorum.node.links.requests import Op
 from kvorum.server.console.files import NO_STORE, ROOT, SECURITY_HEADERS, ServerKind, send_file
-from kvorum.server.json_api.call import respond_with_error
 
 API: Final = f"{ROOT}/api"
 CROSS_ORIGIN: Final = "cross-origin request rejected: only the console's pages may call its API with a certificate\n"
 
-Authorize = Callable[[str, Callable[[], None], Callable[[int, str], None]], None]
-"""Takes (token, on_allowed, on_rejected) and eventually calls one callback; always `on_allowed` if authentication is
-disabled."""
+Authorize = Callable[[Request, Op, Callable[[], None]], None]
+"""Calls back if the request's token passes that check, and otherwise responds with the error."""
 
 
 class Console:
@@ -55,16 +55,12 @@ class Console:
             send_file(request, ServerKind.MEMBER)
 
     def _serve_cluster(self, request: Request) -> None:
+        """Any authenticated user may see the cluster's status."""
         try:
             since = float(request.query.get("since", ["0"])[0])
         except ValueError:
             request.text(400, "since must be a number\n")
             return
         token = request.header(b"authorization") or ""
-
-        def respond() -> None:
-            self._cluster.get_page(
-                since, token, lambda page: request.respond(200, (JSON, NO_STORE, *SECURITY_HEADERS), page)
-            )
-
-        self._authorize(token, respond, lambda code, text: respond_with_error(request, code, text))
+        respond = partial(request.respond, 200, (JSON, NO_STORE, *SECURITY_HEADERS))
+        self._authorize(request, Op.IS_USER, partial(self._cluster.get_page, since, token, respond))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import orjson
@@ -12,6 +13,7 @@ import orjson
 from kvorum.base.runtime.side_thread import SideThread
 from kvorum.base.timers import CallLater
 from kvorum.base.wire.call import CallbackCall, ServerCall
+from kvorum.base.wire.exchange import Request
 from kvorum.errors import Code, Status
 from kvorum.node.config import Config
 from kvorum.node.front.console.certificates import CertificateExpiries
@@ -21,19 +23,19 @@ from kvorum.node.front.console.keyspaces import serve_keyspaces
 from kvorum.node.front.console.routes import Console
 from kvorum.node.front.http.member_probes import LocalMemberView
 from kvorum.node.front.member import (
-    ANONYMOUS,
-    BEARER,
     Caller,
     Member,
     UnaryHandler,
     authorize,
     authorize_unary,
+    http_caller,
     resolve_user,
     with_admission,
 )
 from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.pb.rpc_pb2 import Member as MemberMessage
 from kvorum.pb.rpc_pb2 import MemberListResponse
+from kvorum.server.json_api.call import respond_with_error
 
 if TYPE_CHECKING:
     from kvorum.node.front.console.member_clients import MemberClients
@@ -51,7 +53,7 @@ class ConsoleService:
         self._member_clients: MemberClients | None = None
         self.pages = Console(
             ClusterView(member.member_id, self.list_members, self._reporter.report, self, member.calls.now, call_later),
-            self._authorize,
+            self.authorize,
             lambda request: serve_keyspaces(member, view, request),
         )
         self.unary: dict[str, UnaryHandler] = {
@@ -59,12 +61,10 @@ class ConsoleService:
         }
         self._sample_periodically()
 
-    def _authorize(self, token: str, on_allowed: Callable[[], None], on_rejected: Callable[[int, str], None]) -> None:
-        """Any authenticated user may see the cluster's status."""
-        caller = Caller(token=token.removeprefix(BEARER)) if token else ANONYMOUS
-        resolve_user(
-            self._member, caller, lambda user: authorize(self._member, user, Op.IS_USER, b"", on_allowed, on_rejected)
-        )
+    def authorize(self, request: Request, op: Op, on_allowed: Callable[[], None]) -> None:
+        """See `Authorize`."""
+        member, reject = self._member, partial(respond_with_error, request)
+        resolve_user(member, http_caller(request), lambda user: authorize(member, user, op, b"", on_allowed, reject))
 
     def _sample_periodically(self) -> None:
         self._reporter.sample(time.time())

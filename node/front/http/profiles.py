@@ -20,13 +20,13 @@ def profile_routes(child: ChildContext, logger: Logger) -> ProfileRoutes:
 
 
 def require_root(member: Member, request: Request, on_done: Callable[[Rejection | None], None]) -> None:
-    def on_checked(status: errors.Status | None) -> None:
-        if status is None:
+    def on_checked(result: str | errors.Status) -> None:
+        if isinstance(result, str):
             on_done(None)
-        elif status.code in (errors.Code.UNAVAILABLE, errors.Code.DEADLINE_EXCEEDED):
-            on_done((503, status.message))
+        elif result.code in (errors.Code.UNAVAILABLE, errors.Code.DEADLINE_EXCEEDED):
+            on_done((503, result.message))
         else:
-            on_done((403, f"a profile requires a token or certificate with the root role: {status.message}"))
+            on_done((403, f"a profile requires a token or certificate with the root role: {result.message}"))
 
     if member.calls.auth_enabled:
         check_root(member, request, on_checked)

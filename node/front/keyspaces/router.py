@@ -84,16 +84,16 @@ class KeyspaceRouter:
                 peer.session.keyspace = scope.name
             on_done(scope if isinstance(scope, Status) else self._scopes.handler(scope, head.path, method))
 
-        def on_checked(status: Status | None) -> None:
-            if status is None:
+        def on_checked(result: str | Status) -> None:
+            if isinstance(result, str):
                 self._scopes.open((keyspace_id, epoch), on_scope)
             else:  # a tenant's client must not take it for an error of its own token
-                passes_through = is_operator or status.code in (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)
-                on_scope(status if passes_through else errors.OPERATOR_REQUIRED)
+                passes_through = is_operator or result.code in (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)
+                on_done(result if passes_through else errors.OPERATOR_REQUIRED)
 
         if method not in ((*OPERATOR_UNARY, *OPERATOR_STREAMS) if is_operator else keyspaces.METHODS):
             on_done(errors.NOT_IN_KEYSPACE)
         elif self._is_admitted(peer, head, is_operator):
-            on_checked(None)
+            self._scopes.open((keyspace_id, epoch), on_scope)
         else:
             self._operator_auth.check(credential_of(peer, head, is_operator), on_checked)

@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.protocol import methods
-from kvorum.base.protocol.identities import FORWARDED_TOKEN
+from kvorum.base.protocol.identities import FORWARDED_TOKEN, strip_bearer
 from kvorum.base.protocol.relayed_renewals import MAX_TOKEN_BYTES, PER_RENEWAL_TOKEN, encode_error, with_number
 from kvorum.base.timers import CallLater
 from kvorum.base.wire.call import ServerCall
@@ -19,7 +19,6 @@ from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.errors import Code, Status, unmarshal_error
 from kvorum.node.front.member import (
     ANONYMOUS,
-    BEARER,
     KEEP_ALIVE,
     Caller,
     CallHeaders,
@@ -223,7 +222,7 @@ class KeepAliveStream:
         if text.startswith(FORWARDED_TOKEN) and is_proxy(self._member, self._stream.peer):
             caller = Caller(self.caller.needs_leader, forwarded_name=auth_token[len(FORWARDED_TOKEN) :])
         else:
-            caller = Caller(self.caller.needs_leader, token=text.removeprefix(BEARER))
+            caller = Caller(self.caller.needs_leader, token=strip_bearer(text))
         self._renew(caller, token, LeaseKeepAliveRequest(ID=lease_id).SerializeToString())
 
     def _may_hold(self, lease_id: int) -> bool:

@@ -3,6 +3,7 @@
 import pytest
 
 from kvorum import errors
+from kvorum.base.protocol.identities import strip_bearer
 from kvorum.base.protocol.methods import AUTH_STATUS, USER_GET
 from kvorum.errors import Code, Status
 from kvorum.pb.rpc_pb2 import AuthStatusResponse, AuthUserGetRequest, AuthUserGetResponse
@@ -12,7 +13,6 @@ from kvorum.proxy.tenants.tokens import (
     UNLISTED_USER,
     Tokens,
     jwt_username,
-    strip_bearer,
 )
 from tests.proxy.fakes import FakeUpstream
 from tests.proxy.tenants.jwts import make_jwt

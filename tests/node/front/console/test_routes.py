@@ -6,6 +6,8 @@ from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.peer import Peer
 from kvorum.errors import Code
 from kvorum.node.front.console.routes import Console
+from kvorum.node.links.requests import Op
+from kvorum.server.json_api.call import respond_with_error
 from tests.http_fake import FakeExchange
 
 
@@ -18,9 +20,10 @@ class Cluster:
         done(b"{}")
 
 
-def admit(token, allowed, rejected):
-    if token == "of nobody":
-        rejected(Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
+def admit(request, op, allowed):
+    assert op == Op.IS_USER
+    if request.header(b"authorization") == "of nobody":
+        respond_with_error(request, Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
     else:
         allowed()
 
