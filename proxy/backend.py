@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from typing import Final, Protocol
+from typing import Final
 
 from kvorum.base.protocol import methods as paths
 from kvorum.base.upstream.interfaces import Transport
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
-from kvorum.base.wire.routes import StreamOpen, UnaryHandler
 from kvorum.errors import Status
 from kvorum.proxy import calls
 from kvorum.proxy.cache.invalidation import Invalidator
@@ -26,30 +25,7 @@ from kvorum.proxy.pools import Pools
 from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.watch.service import WatchService
 
-_INTERCEPTED: Final = (paths.RANGE, paths.WATCH, paths.KEEP_ALIVE)
 _BLOCKING: Final = (paths.LOCK, paths.CAMPAIGN)  # unary, but relayed as streams so that cancellation reaches the member
-
-
-class Service(Protocol):
-    def unary(self) -> dict[str, UnaryHandler]:
-        """Handlers by path."""
-
-    def streams(self) -> dict[str, StreamOpen]:
-        """Handlers of streams by path."""
-
-
-class PassThrough:
-    def __init__(self, upstream: Transport, callers: Callers, relays: Relays) -> None:
-        self._upstream = upstream
-        self._callers = callers
-        self._relays = relays
-
-    def unary(self) -> dict[str, UnaryHandler]:
-        forwarded_paths = [path for path in paths.UNARY if path not in (*_BLOCKING, *_INTERCEPTED)]
-        return calls.pass_through(self._upstream.call, self._callers, forwarded_paths)
-
-    def streams(self) -> dict[str, StreamOpen]:
-        return self._relays.handlers_for([path for path in (*paths.STREAMING, *_BLOCKING) if path not in _INTERCEPTED])
 
 
 class Backend:
@@ -89,18 +65,11 @@ class Backend:
         self.watches = WatchService(hub, callers.resolve)
         self.lists = SharedLists(hub)
         self.keep_alives.terms = hub.terms = invalidator.terms
-        self.unary: dict[str, UnaryHandler] = {}
-        self.streams: dict[str, StreamOpen] = {}
-        self.add(PassThrough(transport, callers, self._relays))
-        self.add(large_reads)
-        self.add(CachedReads(large_reads, callers, invalidator, self.lists, ordered=ordered, read_owned=read_owned))
-        self.add(self.keep_alives)
-        self.add(self.watches)
-
-    def add(self, service: Service) -> None:
-        """Its handlers replace earlier ones."""
-        self.unary.update(service.unary())
-        self.streams.update(service.streams())
+        reads = CachedReads(large_reads, callers, invalidator, self.lists, ordered=ordered, read_owned=read_owned)
+        forwarded = calls.pass_through(transport.call, callers, [path for path in paths.UNARY if path not in _BLOCKING])
+        self.unary = forwarded | large_reads.unary() | reads.unary() | self.keep_alives.unary()
+        self.streams = self._relays.handlers_for((*paths.STREAMING, *_BLOCKING))
+        self.streams[paths.KEEP_ALIVE], self.streams[paths.WATCH] = self.keep_alives.open, self.watches.open
 
     def stop(self, status: Status) -> None:
         """Closes the long-lived streams."""

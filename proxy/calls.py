@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
@@ -17,7 +17,7 @@ from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.grpc.calls import ClientStream, UnaryDone
+from kvorum.base.wire.grpc.calls import ClientStream
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.base.wire.grpc.server_calls import ServerStream
@@ -26,7 +26,7 @@ from kvorum.errors import NOT_ACTIVE_MESSAGES, ApiError, Code, Status
 from kvorum.pb.election_pb2 import CampaignRequest
 from kvorum.pb.lock_pb2 import LockRequest
 from kvorum.proxy.callers import Caller, Callers
-from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, Retry
+from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
 
 UNBOUNDED_CALLS: Final = frozenset({LOCK, CAMPAIGN, OBSERVE, HEALTH_WATCH})
 """Calls that may run indefinitely."""
@@ -44,27 +44,37 @@ RETRY_PAUSE_S: Final = 0.02
 """Avoids a tight retry loop when a member rejects streams."""
 
 
-def respond_filtered(response_filter: ResponseFilter, call: ServerCall, code: int, text: str, message: bytes) -> None:
-    call.respond(*response_filter.filter_unary(code, text, message))
+def respond_filtered(
+    call: ServerCall, response_filter: ResponseFilter | None, code: int, text: str, reply: bytes
+) -> bytes | None:
+    """Responds to the client. Returns the response sent, or None after an error."""
+    if response_filter is not None:
+        code, text, reply = response_filter.filter_unary(code, text, reply)
+    if code:
+        call.fail(code, text)
+        return None
+    call.reply(reply)
+    return reply
 
 
+Admit = Callable[[Caller, str, bytes], tuple[bytes, ResponseFilter | None]]
 Serve = Callable[[ServerCall, Head, bytes, Caller, bytes, ResponseFilter | None], None]
-"""Takes the arguments of a handler, the caller, and the results of `Caller.admit`."""
+"""Takes the arguments of a handler, the caller, and the results of an `Admit`."""
 
 
-def with_admission(callers: Callers, path: str, serve: Serve) -> UnaryHandler:
+def with_admission(callers: Callers, path: str, serve: Serve, admit: Admit = Caller.admit) -> UnaryHandler:
     """A handler that identifies the caller, and then serves the call, fails it or lets it wait."""
     resolve = callers.resolve_or_wait
 
     def handle(call: ServerCall, head: Head, message: bytes) -> None:
         try:
             caller = resolve(call.peer, head)
-            request, response_filter = (message, None) if caller.is_unscoped else caller.admit(path, message)
+            request, response_filter = (message, None) if caller.is_unscoped else admit(caller, path, message)
         except ApiError as error:
             call.fail(*error.status)
         except AdmissionPending as pending:
-            again = with_admission(callers, path, serve)  # naming `handle` here would be a cycle
-            pending.enqueue(retry_callback(again, call, head, message))
+            again = with_admission(callers, path, serve, admit)  # naming `handle` here would be a cycle
+            pending.enqueue(partial(resume_call, again, call, head, message))
         else:
             serve(call, head, message, caller, request, response_filter)
 
@@ -87,7 +97,7 @@ def _forwarder(send: Call, path: str) -> Serve:
         request: bytes,
         response_filter: ResponseFilter | None,
     ) -> None:
-        done: UnaryDone = call.respond if response_filter is None else partial(respond_filtered, response_filter, call)
+        done: Any = call.respond if response_filter is None else partial(respond_filtered, call, response_filter)
         sent = send(path, request, done, caller.metadata, head.timeout_s)
         if is_long_read and sent is not None:
             call.on_abandon(sent.abandon)
@@ -95,16 +105,12 @@ def _forwarder(send: Call, path: str) -> Serve:
     return forward
 
 
-def retry_callback(handler: UnaryHandler, call: ServerCall, head: Head, message: bytes) -> Retry:
-    """A callback that restarts a unary call unless its client has gone."""
-
-    def retry(status: Status | None) -> None:
-        if status is not None:
-            call.fail(*status)
-        elif not call.is_closed:
-            handler(call, head, message)
-
-    return retry
+def resume_call(handler: UnaryHandler, call: ServerCall, head: Head, message: bytes, error: Status | None) -> None:
+    """Ends the wait of a unary call: fails it, or starts it again unless its client has gone."""
+    if error is not None:
+        call.fail(*error)
+    elif not call.is_closed:
+        handler(call, head, message)
 
 
 class Relays:
@@ -122,20 +128,17 @@ class Relays:
         self.open: set[Relay] = set()
 
     def handlers_for(self, paths: Iterable[str]) -> dict[str, StreamOpen]:
-        return {path: self._opener(path) for path in paths}
+        return {path: partial(self._open, path) for path in paths}
 
     def stop(self, status: Status) -> None:
         for relay in list(self.open):
             if relay.path in UNBOUNDED_CALLS:
                 relay.end(status)
 
-    def _opener(self, path: str) -> StreamOpen:
-        def open_relay(stream: ServerStream, head: Head) -> StreamHandler:
-            relay = Relay(self, stream, head, path)
-            self.open.add(relay)
-            return relay
-
-        return open_relay
+    def _open(self, path: str, stream: ServerStream, head: Head) -> StreamHandler:
+        relay = Relay(self, stream, head, path)
+        self.open.add(relay)
+        return relay
 
 
 class Relay:
@@ -228,7 +231,7 @@ class Relay:
         if not self.stream.writable and self._call is not None:
             self._call.pause_reading()
 
-    def on_reply_end(self, code: int, text: str) -> None:
+    def on_reply_end(self, code: int, text: str, _trailers: codec.Metadata) -> None:
         call, self._call = self._call, None
         if call is None:
             return
@@ -299,13 +302,8 @@ class Relay:
 
 class _UpstreamHandler:
     def __init__(self, relay: Relay) -> None:
-        self._relay = relay
-
-    def on_message(self, message: bytes) -> None:
-        self._relay.on_reply(message)
-
-    def on_end(self, code: int, text: str, trailers: codec.Metadata) -> None:
-        self._relay.on_reply_end(code, text)
+        self.on_message = relay.on_reply
+        self.on_end = relay.on_reply_end
 
     def on_writable(self) -> None:
         """The only request was already sent."""

@@ -20,19 +20,20 @@ from kvorum.base.protocol.methods import DELETE_RANGE, TXN
 from kvorum.base.runtime.memory import shares
 from kvorum.base.upstream.interfaces import Call, SentCall, Transport
 from kvorum.base.wire.admission.rejections import Reason, reject
+from kvorum.base.wire.admission.wait_queue import Resume
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT, PIECEWISE_BYTES, ClientCall, PieceConsumer, PieceReceiver
 from kvorum.base.wire.grpc.codec import MessageError
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
-from kvorum.base.wire.routes import StreamOpen, UnaryHandler
+from kvorum.base.wire.routes import UnaryHandler
 from kvorum.errors import Code, Status
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RequestOp, TxnRequest
 from kvorum.proxy import calls
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.forwarding import WINDOW_BYTES, FilteredPieces, Forwarder
 from kvorum.proxy.namespaces.kv import is_deeply_nested
-from kvorum.proxy.namespaces.response_filter import ResponseFilter, Retry
+from kvorum.proxy.namespaces.response_filter import ResponseFilter
 
 MAX_REMEMBERED: Final = 1024
 
@@ -49,7 +50,7 @@ class NonHoldingUpstream(Transport, Protocol):
     def now(self) -> float:
         """Monotonic seconds."""
 
-    def hold(self, retry: Retry, size_bytes: int, held_since: float, timeout_s: float | None, text: str) -> bool:
+    def hold(self, retry: Resume, size_bytes: int, held_since: float, timeout_s: float | None, text: str) -> bool:
         """Holds a call that has failed with this text, unless that is no rejection."""
 
 
@@ -69,10 +70,6 @@ class LargeReads:
             kind.path: calls.with_admission(self._callers, kind.path, partial(self._serve, kind))
             for kind in (_Txn, _DeleteRange)
         }
-
-    def streams(self) -> dict[str, StreamOpen]:
-        """RangeStream is a `Relay`."""
-        return {}
 
     def _serve(
         self,
@@ -230,9 +227,7 @@ class BudgetedCall(PieceReceiver):
         return True
 
     def _respond(self, code: int, text: str, reply: bytes) -> None:
-        if self._response_filter is not None:
-            code, text, reply = self._response_filter.filter_unary(code, text, reply)
-        self._call.respond(code, text, reply)
+        calls.respond_filtered(self._call, self._response_filter, code, text, reply)
 
     @property
     def _client(self) -> Hashable:

@@ -157,9 +157,6 @@ class Proxy:
             assert url is not None
             self._serve_socket(self._metrics_server, worker.metrics, self._listen_tls if url.is_secure else None)
 
-    def reload(self) -> None:
-        self.services.reload()
-
     async def drain(self) -> None:
         """Turn new clients away, and move the connected ones elsewhere over the drain period."""
         self._listeners[self.server].close()
@@ -384,7 +381,7 @@ async def _run(worker: WorkerContext, logger: Logger, control: Control) -> None:
 
     loop.set_exception_handler(on_unhandled)
     proxy = Proxy(worker, logger)
-    control.attach(lambda: (drained if stopped.is_set() else stopped).set(), proxy.reload)
+    control.attach(lambda: (drained if stopped.is_set() else stopped).set(), proxy.services.reload)
     await proxy.listen()
     control.ready()
     _tick(Collector(), proxy.services.pool)

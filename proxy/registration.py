@@ -22,7 +22,6 @@ from kvorum.base.upstream.login import is_login_error
 from kvorum.base.upstream.replies import parsing_callback
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
 from kvorum.base.wire.call import ServerCall
-from kvorum.base.wire.grpc.calls import Fields, UnaryDone
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import UnaryHandler
 from kvorum.errors import ApiError
@@ -42,8 +41,8 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from kvorum.proxy.callers import Callers
-from kvorum.proxy.calls import pass_through
+from kvorum.proxy.callers import Caller, Callers
+from kvorum.proxy.calls import with_admission
 from kvorum.proxy.config import DEFAULT_ADDRESS
 from kvorum.server.json_api.call import JsonHead
 
@@ -82,24 +81,21 @@ class MemberList:
         self._self = Member(name=name, clientURLs=[address])
         self._registry = registry
 
-    def unary(self, upstream: UnaryTransport, callers: Callers) -> dict[str, UnaryHandler]:
-        """Handlers by path, for the callers of one keyspace."""
+    def handler(self, upstream: UnaryTransport, callers: Callers) -> UnaryHandler:
+        """The handler for the callers of one keyspace."""
 
-        def handle(call: ServerCall, head: Any, message: bytes) -> None:
-            def respond(done: UnaryDone, code: int, text: str, listed: MemberListResponse) -> None:
+        def serve(call: ServerCall, head: Any, message: bytes, caller: Caller, *_admitted: object) -> None:
+            def respond(code: int, text: str, listed: MemberListResponse) -> None:
                 members = (self._registry.members if self._registry is not None else []) or [self._self]
                 if not code and isinstance(head, JsonHead):
                     members = self._for_http(members, head.authority, partial(_tenant_at, callers, call.peer, head))
-                response = MemberListResponse(header=listed.header, members=members)
-                done(code, text, b"" if code else response.SerializeToString())
+                call.respond(code, text, MemberListResponse(header=listed.header, members=members).SerializeToString())
 
-            def send(path: str, request: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None) -> None:
-                on_listed = parsing_callback(MemberListResponse, partial(respond, done))
-                upstream.call(path, request, on_listed, metadata, timeout_s)
+            upstream.call(
+                MEMBER_LIST, message, parsing_callback(MemberListResponse, respond), caller.metadata, head.timeout_s
+            )
 
-            pass_through(send, callers, [MEMBER_LIST])[MEMBER_LIST](call, head, message)
-
-        return {MEMBER_LIST: handle}
+        return with_admission(callers, MEMBER_LIST, serve)
 
     def _for_http(self, members: list[Member], authority: str, tenant_at: Callable[[str], object]) -> list[Member]:
         """HTTP clients such as Patroni replace their endpoints with these, by default. So each must be a URL that

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from kvorum import errors
-from kvorum.base.protocol.methods import AUTHENTICATE, LEASE_GRANT, LEASE_REVOKE
+from kvorum.base.protocol.methods import AUTHENTICATE, LEASE_GRANT, LEASE_REVOKE, MEMBER_LIST
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.upstream.upstream import Upstream
@@ -47,7 +47,7 @@ from kvorum.proxy.tenants.shared_usage import SharedUsage
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
 from kvorum.proxy.watch.hub import WatchHub
-from kvorum.proxy.worker_context import WorkerContext, requires_client_cert
+from kvorum.proxy.worker_context import WorkerContext, load_namespaces_file
 from kvorum.server.clients.renewals import note_grant
 from kvorum.server.clients.scan import ClientScanner
 
@@ -114,7 +114,7 @@ class Services:
         self.unary, self.streams = backend.unary, backend.streams
         self._stop_callbacks: list[Callable[[], None]] = [partial(backend.stop, errors.STOPPED)]
         """Close long-lived streams at shutdown, so that their clients reconnect elsewhere."""
-        self._reload_callbacks: list[Callable[[], None]] = []
+        self.reload: Callable[[], None] = lambda: None
         self._metric_sources: list[Measure] = [cache.metrics, backend.watches.metrics, pools.metrics]
         """Metric sources besides the transport. Every name must be in `metrics.SERIES`."""
 
@@ -122,7 +122,7 @@ class Services:
         self._registration: Registration | None = None
         member_list = self._member_list() if config.advertise_client_url else None
         if member_list is not None:
-            backend.unary.update(member_list.unary(upstream, callers))
+            backend.unary[MEMBER_LIST] = member_list.handler(upstream, callers)
 
         self.keyspaces: KeyspaceService | None = None
         self.scanner = ClientScanner(pools.renewals, partial(self._watch_source, backend.watches.hub))
@@ -144,7 +144,6 @@ class Services:
                 tracker.track(tenants.with_prefix, file.reader or operator)
 
             tenancy = TenantService(
-                config.namespaces_file,
                 worker.namespaces,
                 tenants,
                 tokens,
@@ -152,16 +151,16 @@ class Services:
                 upstream,
                 tracker,
                 logger,
-                requires_client_cert=requires_client_cert(config),
                 is_first_worker=worker.index == 0,
                 on_file=on_file,
             )
-            backend.add(tenancy)
+            backend.unary[AUTHENTICATE] = tenancy.authenticate
             backend.unary[LEASE_REVOKE] = tenancy.guard_revoke(backend.unary[LEASE_REVOKE])
             self.unary = {path: keyspaces.unary(path, handler) for path, handler in backend.unary.items()}
             self.streams = {path: keyspaces.stream(path, handler) for path, handler in backend.streams.items()}
             self._stop_callbacks += [tenancy.stop, keyspaces.stop]
-            self._reload_callbacks.append(tenancy.reload)
+            if config.namespaces_file:
+                self.reload = partial(tenancy.reload, config.namespaces_file, partial(load_namespaces_file, config))
             self._metric_sources += [tenancy.metrics, keyspaces.metrics]
 
         if config.has_credentials:
@@ -195,10 +194,6 @@ class Services:
             self._registration.start()
         if self.leasing is not None:
             self.leasing.start()
-
-    def reload(self) -> None:
-        for reload in self._reload_callbacks:
-            reload()
 
     def deregister(self) -> None:
         """Stop advertising this proxy, which keeps serving."""

@@ -27,7 +27,7 @@ from kvorum.base.wire.grpc.calls import (
 )
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.reply_budget import MEDIUM_REPLY_BYTES
-from kvorum.base.wire.routes import StreamOpen, UnaryHandler
+from kvorum.base.wire.routes import UnaryHandler
 from kvorum.errors import Code
 from kvorum.proxy import calls
 from kvorum.proxy.cache.invalidation import ON_SUCCESS, Invalidator, header_revision, is_serializable, to_linearizable
@@ -117,15 +117,13 @@ class _StreamObserver:
         self._handler = handler
         self._first = True
         self.on_writable = handler.on_writable
+        self.on_end = handler.on_end
 
     def on_message(self, message: bytes) -> None:
         if self._first:
             self._first = False
             self._invalidator.on_first_response(self._path, message)
         self._handler.on_message(message)
-
-    def on_end(self, code: int, text: str, trailers: codec.Metadata) -> None:
-        self._handler.on_end(code, text, trailers)
 
 
 class _WatchObserver(_Observer):
@@ -150,7 +148,7 @@ def can_share_cache(caller: Caller) -> bool:
 
 class CachedReads:
     """The Range handler: serializable reads are served from the cache, and other reads refresh it. Identical lists
-    share their upstream reads.
+    share their upstream reads. RangeStream bypasses the cache.
 
     With `ordered`, a serializable read that returns an older revision than this proxy has already returned is retried
     as a linearizable read.
@@ -177,10 +175,6 @@ class CachedReads:
     def unary(self) -> dict[str, UnaryHandler]:
         return {RANGE: calls.with_admission(self._callers, RANGE, self._serve)}
 
-    def streams(self) -> dict[str, StreamOpen]:
-        """RangeStream bypasses the cache."""
-        return {}
-
     def _serve(
         self,
         call: ServerCall,
@@ -196,7 +190,7 @@ class CachedReads:
             if self._read_owned is not None:
                 reply = self._read_owned(request)
                 if reply is not None:
-                    _send_response(call, response_filter, 0, "", reply)
+                    calls.respond_filtered(call, response_filter, 0, "", reply)
                     return
             cached, serializable = invalidator.lookup(caller.prefix, message, time.monotonic())
             if cached is not None:
@@ -343,7 +337,7 @@ class _RangeCall(BudgetedCall):
         if code:
             self.invalidator.on_failure(RANGE, self._request, code, text)
         caller = self._caller
-        client_reply = _send_response(self._call, self._response_filter, code, text, reply)
+        client_reply = calls.respond_filtered(self._call, self._response_filter, code, text, reply)
         if client_reply is not None:
             self.invalidator.on_range(
                 caller.prefix,
@@ -383,20 +377,3 @@ class _RangeCall(BudgetedCall):
         )
         self._charge_reply(size_bytes)
         self._share(pieces)
-
-
-def _send_response(
-    call: ServerCall,
-    response_filter: ResponseFilter | None,
-    code: int,
-    text: str,
-    reply: bytes,
-) -> bytes | None:
-    """Responds to the client. Returns the response sent, or None after an error."""
-    if response_filter is not None:
-        code, text, reply = response_filter.filter_unary(code, text, reply)
-    if code:
-        call.fail(code, text)
-        return None
-    call.reply(reply)
-    return reply

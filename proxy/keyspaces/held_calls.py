@@ -8,9 +8,8 @@ from typing import Final
 
 from kvorum.base.timers import CallLater
 from kvorum.base.wire.admission.accounts import CALL_BYTES
-from kvorum.base.wire.admission.wait_queue import WaitQueue
+from kvorum.base.wire.admission.wait_queue import Resume, WaitQueue
 from kvorum.errors import Status
-from kvorum.proxy.namespaces.response_filter import Retry
 
 TICK_S: Final = 0.02
 URGENT_TICKS: Final = 20
@@ -31,7 +30,7 @@ class HeldCalls:
         """Only for a metric: the pool is charged for the calls anyway."""
         self._is_ticking = False
 
-    def hold(self, retry: Retry, size_bytes: int, deadline: float, error: Status) -> None:
+    def hold(self, retry: Resume, size_bytes: int, deadline: float, error: Status) -> None:
         """`retry` gets None, or `error` at `deadline`; never within this call."""
         self.size_bytes += size_bytes + CALL_BYTES
         self._calls.add(partial(self._resume, retry, size_bytes + CALL_BYTES), deadline, error=error)
@@ -44,7 +43,7 @@ class HeldCalls:
         """Retries all calls in order of arrival, or fails them."""
         self._calls.resume_all(error)
 
-    def _resume(self, retry: Retry, size_bytes: int, error: Status | None) -> None:
+    def _resume(self, retry: Resume, size_bytes: int, error: Status | None) -> None:
         self.size_bytes -= size_bytes
         retry(error)
 

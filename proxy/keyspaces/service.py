@@ -13,12 +13,13 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.base.protocol.methods import AUTHENTICATE
+from kvorum.base.protocol.methods import AUTHENTICATE, MEMBER_LIST
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.upstream.endpoints import Endpoint
 from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.upstream import Upstream
+from kvorum.base.wire.admission.wait_queue import Resume
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.held_stream import HeldStream
@@ -31,6 +32,7 @@ from kvorum.proxy.backend import Backend
 from kvorum.proxy.cache.range_cache import CachePool, RangeCache
 from kvorum.proxy.cache.shared import KEYSPACE_SLOTS, open_shared, remove_unmapped
 from kvorum.proxy.callers import Callers
+from kvorum.proxy.calls import resume_call
 from kvorum.proxy.config import UpstreamTls
 from kvorum.proxy.dialing import dial_options
 from kvorum.proxy.keyspaces.catalog import CatalogTenants
@@ -38,7 +40,7 @@ from kvorum.proxy.keyspaces.cluster import POLL_S, Cluster
 from kvorum.proxy.keyspaces.held_calls import HeldCalls
 from kvorum.proxy.keyspaces.survey import EndpointSurvey
 from kvorum.proxy.keyspaces.transport import KeyspaceTransport, NonHoldingTransport, hold_timeout_s
-from kvorum.proxy.namespaces.response_filter import AdmissionPending, Retry
+from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.namespaces_file import ClusterEntry, NamespacesFile
 from kvorum.proxy.operator_login import default_operator
 from kvorum.proxy.pools import Pools
@@ -320,20 +322,8 @@ class KeyspaceService:
                 keyspace.backend.unary[path](call, head, message)
             else:
                 held_since = held_since or self._loop.time()
-                resume = partial(retry, call, head, message, held_since)
+                resume = partial(resume_call, partial(handle, held_since=held_since), call, head, message)
                 self._hold(keyspace, resume, len(message), head, held_since)
-
-        def retry(
-            call: ServerCall,
-            head: Head,
-            message: bytes,
-            held_since: float,
-            error: Status | None,
-        ) -> None:
-            if error is not None:
-                call.fail(*error)
-            elif not call.is_closed:
-                handle(call, head, message, held_since)
 
         return handle
 
@@ -390,7 +380,7 @@ class KeyspaceService:
         except DecodeError:
             return False
 
-    def _hold(self, keyspace: _Keyspace, retry: Retry, size_bytes: int, head: Head, held_since: float) -> None:
+    def _hold(self, keyspace: _Keyspace, retry: Resume, size_bytes: int, head: Head, held_since: float) -> None:
         wait_s, error = hold_timeout_s(head.timeout_s), keyspace.error
         if error.code != Code.UNAVAILABLE:
             if any(cluster.is_outdated(keyspace.name, held_since) for cluster in self._clusters.values()):
@@ -463,7 +453,7 @@ class KeyspaceService:
             open_elsewhere=keyspace.transport.open_elsewhere,
         )
         if self._member_list is not None:
-            keyspace.backend.unary.update(self._member_list.unary(keyspace.transport, callers))
+            keyspace.backend.unary[MEMBER_LIST] = self._member_list.handler(keyspace.transport, callers)
 
     def _disconnect(self, keyspace: _Keyspace, error: Status) -> None:
         backend, keyspace.backend, keyspace.error = keyspace.backend, None, error

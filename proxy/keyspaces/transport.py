@@ -16,6 +16,7 @@ from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.upstream.standby import DEADLINE_MARGIN_S
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
 from kvorum.base.wire.admission.rejections import Reason, reject
+from kvorum.base.wire.admission.wait_queue import Resume
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import (
     CallHandler,
@@ -31,7 +32,6 @@ from kvorum.base.wire.grpc.calls import (
 from kvorum.errors import NOT_ACTIVE_MESSAGES, Code, Status
 from kvorum.proxy.keyspaces.cluster import Cluster
 from kvorum.proxy.keyspaces.held_calls import HeldCalls
-from kvorum.proxy.namespaces.response_filter import Retry
 from kvorum.proxy.tenants.routing import Route
 from kvorum.proxy.upstream_share import MAX_BLOCKING_STREAMS, MAX_STREAMS, UpstreamShare, WindowCall
 
@@ -150,7 +150,7 @@ class NonHoldingTransport:
         metadata = (metadata or ()) + cluster.operator_metadata
         return transport.share.call(transport.paths[path], message, done, metadata, timeout_s)
 
-    def hold(self, retry: Retry, size_bytes: int, held_since: float, timeout_s: float | None, text: str) -> bool:
+    def hold(self, retry: Resume, size_bytes: int, held_since: float, timeout_s: float | None, text: str) -> bool:
         if text in REJECTIONS:
             self._transport.held.hold(
                 retry, size_bytes, held_since + hold_timeout_s(timeout_s), Status(Code.UNAVAILABLE, text)

@@ -28,7 +28,7 @@ from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientStream, Fields, UnaryDone
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.routes import CancelReason, StreamHandler, StreamOpen, UnaryHandler
+from kvorum.base.wire.routes import CancelReason, StreamHandler, UnaryHandler
 from kvorum.errors import ApiError, Code, Status, unmarshal_error
 from kvorum.pb.relay_pb2 import RelayedRenewalResponse
 from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseRevokeRequest
@@ -475,9 +475,6 @@ class KeepAliveService:
     def unary(self) -> dict[str, UnaryHandler]:
         return calls.pass_through(self._revoke, self._callers, (LEASE_REVOKE,))
 
-    def streams(self) -> dict[str, StreamOpen]:
-        return {KEEP_ALIVE: self._open}
-
     def discard_lease(self, lease_id: int) -> None:
         for shared in self._upstreams.values():
             shared.renewals.discard(lease_id)
@@ -506,7 +503,7 @@ class KeepAliveService:
             shared = self._upstreams[key] = _SharedUpstream(self, key, requires_leader=caller.hasleader)
         return shared
 
-    def _open(self, stream: ServerStream, head: Head) -> StreamHandler | None:
+    def open(self, stream: ServerStream, head: Head) -> StreamHandler | None:
         try:
             caller = self._callers.resolve(stream.peer, head)
         except ApiError as error:

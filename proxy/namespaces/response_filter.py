@@ -8,24 +8,18 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvorum.base.upstream.replies import unmarshal_error_status
+from kvorum.base.wire.admission.wait_queue import Resume
 from kvorum.errors import UNDELIVERED, ApiError, Code, Status
 from kvorum.proxy.namespaces.calls import SERVER_STREAMS, UNARY, MethodRewrite, StripReply
 from kvorum.proxy.namespaces.namespace import ForeignKeyError, Namespace
 
 REWRITES: Final[dict[str, MethodRewrite]] = {**UNARY, **SERVER_STREAMS}
 
-Retry = Callable[[Status | None], None]
-"""Called once: with None to restart the call, or with the status to fail it with."""
-
-
-Enqueue = Callable[[Retry], None]
-"""Queues a retry callback. May invoke it immediately."""
-
 
 class AdmissionPending(Exception):
-    """The admission decision is not available yet. Queue the call with `enqueue(retry)`."""
+    """The admission decision is not available yet. `enqueue` queues the call, or resumes it at once."""
 
-    def __init__(self, enqueue: Enqueue) -> None:
+    def __init__(self, enqueue: Callable[[Resume], None]) -> None:
         super().__init__("not known yet")
         self.enqueue = enqueue
 

@@ -7,18 +7,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from google.protobuf.message import DecodeError
-
 from kvorum import errors
-from kvorum.base.protocol.methods import AUTHENTICATE, TIME_TO_LIVE
+from kvorum.base.protocol.methods import AUTHENTICATE, LEASE_REVOKE, TIME_TO_LIVE
+from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.upstream.replies import parsing_callback
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.routes import StreamOpen, UnaryHandler
+from kvorum.base.wire.routes import UnaryHandler
 from kvorum.base.wire.tls import UnusableFile
-from kvorum.errors import ApiError, unmarshal_error
+from kvorum.errors import ApiError
 from kvorum.pb.rpc_pb2 import (
     AuthenticateRequest,
     AuthenticateResponse,
@@ -26,10 +25,10 @@ from kvorum.pb.rpc_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from kvorum.proxy.callers import Callers
-from kvorum.proxy.calls import retry_callback
+from kvorum.proxy.callers import Caller, Callers
+from kvorum.proxy.calls import with_admission
+from kvorum.proxy.namespaces.calls import parse_request
 from kvorum.proxy.namespaces.lease import has_foreign_keys
-from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.namespaces_file import NamespacesFile, NamespacesFileError, parse_namespaces_file
 from kvorum.proxy.tenants.prefix.leases import LeaseChecks
 from kvorum.proxy.tenants.prefix.tracking import UsageTracker
@@ -67,7 +66,6 @@ class TenantService:
 
     def __init__(
         self,
-        path: str,
         file: NamespacesFile,
         tenants: Tenants,
         tokens: Tokens,
@@ -76,13 +74,10 @@ class TenantService:
         tracker: UsageTracker,
         logger: Logger,
         *,
-        requires_client_cert: bool,
         is_first_worker: bool,
         on_file: Callable[[NamespacesFile], None],
     ) -> None:
         self._on_file = on_file
-        self._path = path
-        self._requires_client_cert = requires_client_cert
         self._tenants = tenants
         self._tokens = tokens
         self._callers = callers
@@ -95,31 +90,20 @@ class TenantService:
         )
         self._apply(file)
 
-    def unary(self) -> dict[str, UnaryHandler]:
-        return {AUTHENTICATE: self._authenticate}
-
-    def streams(self) -> dict[str, StreamOpen]:
-        return {}
-
-    def reload(self) -> None:
+    def reload(self, path: str, load: Callable[[], NamespacesFile | None]) -> None:
         """Reload the file. An invalid file leaves the configuration unchanged."""
-        if not self._path:
-            return
         try:
-            file = read_namespaces_file(
-                self._path,
-                requires_client_cert=self._requires_client_cert,
-                needs_tenants=not self._tenants.serves_catalog,
-            )
-        except NamespacesFileError as error:
+            file = load()
+        except StartFailed as error:
             self._logger.error(
                 "cannot reload the namespaces file; keeping the previous configuration", error=str(error)
             )
             return
+        assert file is not None
         self._apply(file)
         if self._is_first_worker:
             file.log_warnings(self._logger)
-        self._logger.info("reloaded the namespaces file", path=self._path, tenants=len(file.tenants))
+        self._logger.info("reloaded the namespaces file", path=path, tenants=len(file.tenants))
 
     def stop(self) -> None:
         for tenant in self._tenants.with_prefix:
@@ -155,25 +139,12 @@ class TenantService:
     def guard_revoke(self, revoke: UnaryHandler) -> UnaryHandler:
         """Wraps LeaseRevoke to deny revoking a lease that has keys outside the tenant's namespace."""
 
-        def handle(call: ServerCall, head: Head, message: bytes) -> None:
-            try:
-                caller = self._callers.resolve_or_wait(call.peer, head)
-                tenant, namespace = caller.tenant, caller.namespace
-                if tenant is None:
-                    revoke(call, head, message)
-                    return
-                assert namespace is not None
-                tenant.take_token()  # for the key lookup; the revoke itself is charged separately
-                lease_id = LeaseRevokeRequest.FromString(message).ID
-            except ApiError as error:
-                call.fail(*error.status)
+        def serve(call: ServerCall, head: Head, message: bytes, caller: Caller, lookup: bytes, _filter: object) -> None:
+            namespace = caller.namespace
+            if caller.tenant is None:
+                revoke(call, head, message)
                 return
-            except AdmissionPending as pending:
-                pending.enqueue(retry_callback(handle, call, head, message))
-                return
-            except DecodeError as error:
-                call.fail(*unmarshal_error(error))
-                return
+            assert namespace is not None
 
             def done(code: int, text: str, reply: LeaseTimeToLiveResponse) -> None:
                 if code:
@@ -183,21 +154,18 @@ class TenantService:
                 elif not call.is_closed:
                     revoke(call, head, message)
 
-            request = LeaseTimeToLiveRequest(ID=lease_id, keys=True).SerializeToString()
             on_reply = parsing_callback(LeaseTimeToLiveResponse, done)
-            self._upstream.call(TIME_TO_LIVE, request, on_reply, caller.metadata, head.timeout_s)
+            self._upstream.call(TIME_TO_LIVE, lookup, on_reply, caller.metadata, head.timeout_s)
 
-        return handle
+        return with_admission(self._callers, LEASE_REVOKE, serve, _admit_lookup)
 
-    def _authenticate(self, call: ServerCall, head: Head, message: bytes) -> None:
+    def authenticate(self, call: ServerCall, head: Head, message: bytes) -> None:
         try:
             self._callers.resolve(call.peer, head)
-            user = AuthenticateRequest.FromString(message).name
+            user = parse_request(AuthenticateRequest, message).name
             tenant = self._tenants.for_user(user)
             if tenant is not None:
                 tenant.count_request(AUTHENTICATE)
-        except DecodeError as error:
-            call.fail(*unmarshal_error(error))
         except ApiError as error:
             call.fail(*error.status)
         else:
@@ -214,3 +182,11 @@ class TenantService:
         self._tokens.evict_unlisted()
         self._callers.invalidate()
         self._on_file(file)
+
+
+def _admit_lookup(caller: Caller, _path: str, message: bytes) -> tuple[bytes, None]:
+    """Admits the lookup of a lease's keys. The revoke itself is charged separately."""
+    if caller.tenant is None:
+        return b"", None
+    caller.tenant.take_token()
+    return LeaseTimeToLiveRequest(ID=parse_request(LeaseRevokeRequest, message).ID, keys=True).SerializeToString(), None

@@ -13,7 +13,8 @@ import binascii
 import itertools
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
-from typing import Any, Final
+from functools import partial
+from typing import Final
 
 import orjson
 from google.protobuf.message import DecodeError
@@ -22,10 +23,10 @@ from kvorum import errors
 from kvorum.base.protocol.methods import AUTH_STATUS, USER_GET
 from kvorum.base.upstream.interfaces import UnaryTransport
 from kvorum.base.wire.admission.rejections import Reason, reject
+from kvorum.base.wire.admission.wait_queue import Resume
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.errors import Code, Status
-from kvorum.pb.rpc_pb2 import AuthStatusRequest, AuthStatusResponse, AuthUserGetRequest
-from kvorum.proxy.namespaces.response_filter import Retry
+from kvorum.pb.rpc_pb2 import AuthStatusResponse, AuthUserGetRequest
 
 MAX_TOKENS: Final = 65536
 MAX_PROBED_USERS: Final = 256
@@ -63,7 +64,7 @@ class Tokens:
     def __init__(self, upstream: UnaryTransport) -> None:
         self._upstream = upstream
         self._users: OrderedDict[str, str] = OrderedDict()
-        self._checks: dict[str, list[Retry]] = {}
+        self._checks: dict[str, list[Resume]] = {}
 
     def remember(self, token: str, user: str) -> None:
         self._users[token] = user
@@ -82,55 +83,52 @@ class Tokens:
         for token in [token for token, user in self._users.items() if user == UNLISTED_USER]:
             del self._users[token]
 
-    def verify_user(self, token: str, user: str, metadata: Fields, retry: Retry) -> None:
+    def verify_user(self, token: str, user: str, metadata: Fields, retry: Resume) -> None:
         """Verify with the cluster that the token belongs to this user, then call `retry`."""
-        if self._enqueue_check(token, retry):
-            _TokenCheck(self, token, (user,), metadata).begin()
+        self._check(token, (user,), metadata, retry)
 
-    def probe_users(self, token: str, users: Iterable[str], metadata: Fields, retry: Retry) -> None:
+    def probe_users(self, token: str, users: Iterable[str], metadata: Fields, retry: Resume) -> None:
         """Find which of these users owns the token, if any, then call `retry`."""
         candidates = (ROOT, *itertools.islice(users, MAX_PROBED_USERS + 1))
         if len(candidates) > MAX_PROBED_USERS + 1:
             retry(errors.INVALID_AUTH_TOKEN)
-        elif self._enqueue_check(token, retry):
-            _TokenCheck(self, token, candidates, metadata).begin()
+        else:
+            self._check(token, candidates, metadata, retry)
 
-    def _enqueue_check(self, token: str, retry: Retry) -> bool:
-        """Whether to start a check. Otherwise `retry` joins the check in flight or is called immediately."""
+    def _check(self, token: str, users: tuple[str, ...], metadata: Fields, retry: Resume) -> None:
+        """Starts a check, or joins the one in flight."""
         waiting = self._checks.get(token)
         if waiting is not None:
             waiting.append(retry)
         elif len(self._checks) < MAX_CHECKS:
             self._checks[token] = [retry]
-            return True
+            check = _TokenCheck(self._upstream, users, metadata, partial(self._end_check, token))
+            self._upstream.call(AUTH_STATUS, b"", check.on_status, metadata, CHECK_TIMEOUT_S)
         else:
             reject(Reason.CALL_LIMIT)
             retry(NOT_CHECKED)
-        return False
 
-    def call(self, path: str, request: Any, done: Callable[[int, str, bytes], None], metadata: Fields) -> None:
-        self._upstream.call(path, request.SerializeToString(), done, metadata, CHECK_TIMEOUT_S)
-
-    def end_check(self, token: str, status: Status | None) -> None:
+    def _end_check(self, token: str, result: str | Status) -> None:
+        if isinstance(result, str):
+            self.remember(token, result)
         for retry in self._checks.pop(token):
-            retry(status)
+            retry(result if isinstance(result, Status) else None)
 
 
 class _TokenCheck:
     """The check of one token, which probes users in order. If root is the first of several, access to it must be
-    denied: only then is the token limited to its own user."""
+    denied: only then is the token limited to its own user. `end` gets that user, or the error."""
 
-    def __init__(self, tokens: Tokens, token: str, users: tuple[str, ...], metadata: Fields) -> None:
-        self._tokens = tokens
-        self._token = token
+    def __init__(
+        self, upstream: UnaryTransport, users: tuple[str, ...], metadata: Fields, end: Callable[[str | Status], None]
+    ) -> None:
+        self._upstream = upstream
+        self._end = end
         self._users = users
         self._metadata = metadata
         self._user_index = 0
 
-    def begin(self) -> None:
-        self._tokens.call(AUTH_STATUS, AuthStatusRequest(), self._on_status, self._metadata)
-
-    def _on_status(self, code: int, _text: str, reply: bytes) -> None:
+    def on_status(self, code: int, _text: str, reply: bytes) -> None:
         # With authentication disabled, members ignore tokens, so success would prove nothing. With it enabled, only
         # root may call AuthStatus before 3.7.
         if code == Code.PERMISSION_DENIED or (code == 0 and _is_enabled(reply)):
@@ -139,15 +137,14 @@ class _TokenCheck:
             self._end(errors.INVALID_AUTH_TOKEN if code in (0, Code.UNAUTHENTICATED) else NOT_CHECKED)
 
     def _try_next(self) -> None:
-        request = AuthUserGetRequest(name=self._users[self._user_index])
-        self._tokens.call(USER_GET, request, self._on_user, self._metadata)
+        request = AuthUserGetRequest(name=self._users[self._user_index]).SerializeToString()
+        self._upstream.call(USER_GET, request, self._on_user, self._metadata, CHECK_TIMEOUT_S)
 
     def _on_user(self, code: int, text: str, _reply: bytes) -> None:
         status, is_only_candidate = Status(code, text), len(self._users) == 1
         if code == 0:
             if self._user_index or is_only_candidate:
-                self._tokens.remember(self._token, self._users[self._user_index])
-                self._end(None)
+                self._end(self._users[self._user_index])
             else:
                 self._end(errors.INVALID_AUTH_TOKEN)  # it can get any user
         elif code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED):
@@ -161,11 +158,7 @@ class _TokenCheck:
             if self._user_index < len(self._users):
                 self._try_next()
             else:
-                self._tokens.remember(self._token, UNLISTED_USER)
-                self._end(None)
-
-    def _end(self, status: Status | None) -> None:
-        self._tokens.end_check(self._token, status)
+                self._end(UNLISTED_USER)
 
 
 def _is_enabled(reply: bytes) -> bool:

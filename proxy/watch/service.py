@@ -3,43 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
 
-from kvorum.base.protocol.methods import WATCH
-from kvorum.base.wire.grpc.calls import Fields
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.interceptors import split_watch_stream
-from kvorum.base.wire.routes import StreamHandler, StreamOpen, UnaryHandler
+from kvorum.base.wire.routes import StreamHandler
 from kvorum.errors import ApiError, Status
-from kvorum.proxy.tenants.tenant import Credentials, Tenant
+from kvorum.proxy.callers import Caller
 from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.watch.stream import WatchStream
 
 
-class WatchCaller(Protocol):
-    @property
-    def metadata(self) -> Fields: ...
-
-    @property
-    def prefix(self) -> bytes: ...
-
-    @property
-    def tenant(self) -> Tenant | None: ...
-
-    @property
-    def credentials(self) -> Credentials | None: ...
-
-
 class WatchService:
-    def __init__(self, hub: WatchHub, resolve: Callable[[Any, Any], WatchCaller]) -> None:
+    def __init__(self, hub: WatchHub, resolve: Callable[[Any, Any], Caller]) -> None:
         self.hub = hub
         self._resolve = resolve
-
-    def unary(self) -> dict[str, UnaryHandler]:
-        return {}
-
-    def streams(self) -> dict[str, StreamOpen]:
-        return {WATCH: self.open}
 
     def open(self, wire: Any, head: Head) -> StreamHandler | None:
         try:

@@ -172,6 +172,7 @@ class WatchSession:
     def on_upstream_progress(
         self, upstream_stream: UpstreamWatchStream, covered: int, revision: int, header: bytes
     ) -> None:
+        """All watches created before progress request `covered` are complete up to the revision."""
         if upstream_stream is not self._live:
             return
         if revision < self._progress_revision:
@@ -193,6 +194,7 @@ class WatchSession:
         return self._hub.upstream.open(WATCH, upstream_stream, self.credentials)
 
     def on_upstream_message(self, upstream_stream: UpstreamWatchStream) -> None:
+        """A message arrived, so the stream is healthy."""
         self._backoffs_s[upstream_stream] = RETRY_BACKOFF.first_s
 
     def on_upstream_lost(self, upstream_stream: UpstreamWatchStream, code: int, text: str) -> None:

@@ -25,6 +25,7 @@ from kvorum.proxy.watch.spec import create_message
 if TYPE_CHECKING:
     from kvorum.proxy.watch.cohort import Cohort
     from kvorum.proxy.watch.group import Group
+    from kvorum.proxy.watch.session import WatchSession
 
 NO_WATCH: Final = -1
 SEND_BYTES: Final = 32 << 10
@@ -80,23 +81,10 @@ class UpstreamStream(Protocol):
     def cancel(self) -> None: ...
 
 
-class StreamOwner(Protocol):
-    def on_upstream_message(self, upstream_stream: UpstreamWatchStream) -> None:
-        """A message arrived, so the stream is healthy."""
-
-    def on_upstream_progress(
-        self, upstream_stream: UpstreamWatchStream, covered: int, revision: int, header: bytes
-    ) -> None:
-        """All watches created before progress request `covered` are complete up to the revision."""
-
-    def on_upstream_lost(self, upstream_stream: UpstreamWatchStream, code: int, text: str) -> None:
-        """The stream was closed."""
-
-
 class UpstreamWatchStream(PieceReceiver):
     """A reopenable Watch stream to a member, with its watches. It is also the stream's response handler."""
 
-    def __init__(self, owner: StreamOwner, open_stream: Callable[[UpstreamWatchStream], UpstreamStream]) -> None:
+    def __init__(self, owner: WatchSession, open_stream: Callable[[UpstreamWatchStream], UpstreamStream]) -> None:
         self._owner = owner
         self._open_stream = open_stream
         self._stream: UpstreamStream | None = None

@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum.base.protocol import methods as paths
 from kvorum.base.protocol.methods import ALARM
+from kvorum.base.wire.admission.wait_queue import Resume
 from kvorum.errors import ApiError, Code, Status, unmarshal_error
 from kvorum.pb.election_pb2 import CampaignRequest, CampaignResponse, ProclaimRequest
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse
@@ -26,7 +27,7 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.proxy.cache.invalidation import header_revision
 from kvorum.proxy.namespaces.calls import StripReply, parse_request
 from kvorum.proxy.namespaces.namespace import Namespace
-from kvorum.proxy.namespaces.response_filter import REWRITES, AdmissionPending, ResponseFilter, Retry
+from kvorum.proxy.namespaces.response_filter import REWRITES, AdmissionPending, ResponseFilter
 from kvorum.proxy.namespaces_file import TenantEntry
 from kvorum.proxy.tenants.prefix.leases import TenantLeases
 from kvorum.proxy.tenants.prefix.usage import NOT_APPLIED_CODES, Growth, Usage
@@ -108,7 +109,7 @@ class PrefixTenant(Tenant):
         self.usage: Usage | None = None
         """Tracked only if keys, bytes or the write rate are limited."""
         self.leases = TenantLeases(self.usage_row, now)
-        self._waiting: list[Retry] = []
+        self._waiting: list[Resume] = []
         self._refreshed: bool | None = None  # the result of the refresh, while its waiting calls are retried
         self.on_waiting: Callable[[PrefixTenant], None] | None = None
         """Called when calls start to wait. It must refresh the usage and then call `resume`."""
@@ -201,17 +202,17 @@ class PrefixTenant(Tenant):
         # Recent deletes may not be counted yet, so refresh before rejecting.
         raise AdmissionPending(self._enqueue)
 
-    def _enqueue(self, retry: Retry) -> None:
+    def _enqueue(self, retry: Resume) -> None:
         self._waiting.append(retry)
         if self.on_waiting is not None:
             self.on_waiting(self)
 
-    def take_waiting(self) -> list[Retry]:
+    def take_waiting(self) -> list[Resume]:
         """Takes the waiting calls, for a refresh that starts now."""
         waiting, self._waiting = self._waiting, []
         return waiting
 
-    def resume(self, waiting: list[Retry], *, is_current: bool) -> None:
+    def resume(self, waiting: list[Resume], *, is_current: bool) -> None:
         """Retries or fails calls after a refresh. `is_current` means that the usage is current as of the refresh's
         start."""
         self._refreshed = is_current

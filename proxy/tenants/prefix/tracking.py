@@ -25,6 +25,7 @@ from kvorum.base.timers import CallLater, Timer
 from kvorum.base.upstream.interfaces import BasicTransport, Stream
 from kvorum.base.upstream.login import Login, is_login_error
 from kvorum.base.upstream.replies import parsing_callback
+from kvorum.base.wire.admission.wait_queue import Resume
 from kvorum.pb.rpc_pb2 import (
     RangeRequest,
     RangeResponse,
@@ -34,7 +35,6 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from kvorum.proxy.namespaces.response_filter import Retry
 from kvorum.proxy.namespaces_file import Account
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.tenants.prefix.usage import Usage
@@ -79,7 +79,7 @@ class UsageTracker:
         self.reader.set_user(*(("", "") if reader is None else (reader.user, reader.password)))
         self._login_failure = None
         limited = {tenant: tenant.usage for tenant in tenants if tenant.usage is not None}
-        waiting: list[Retry] = []
+        waiting: list[Resume] = []
         for tenant, usage_watch in list(self._by_tenant.items()):
             if limited.get(tenant) is not usage_watch.usage:
                 waiting += usage_watch.stop()
@@ -220,12 +220,12 @@ class UsageWatch:
         self.usage = usage
         self.watch_id = watch_id
         self._stopped = False
-        self._refreshing: list[Retry] | None = None  # the calls that wait for this refresh
+        self._refreshing: list[Resume] | None = None  # the calls that wait for this refresh
         self._pausing = False
         self._target: int | None = None
         self._last_error = ""
 
-    def stop(self) -> list[Retry]:
+    def stop(self) -> list[Resume]:
         self._stopped = True
         if self.usage.is_watched:
             self._tracker.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=self.watch_id)))

@@ -153,7 +153,7 @@ class Proxy:
     def open_client_stream(self, **metadata: str) -> tuple[Any, KeepAliveStream]:
         head = make_head(**metadata)
         stream = KeepAliveStream()
-        return self.service.streams()[PATH](cast(ServerStream, stream), head), stream
+        return self.service.open(cast(ServerStream, stream), head), stream
 
     @property
     def upstream(self) -> UpstreamStream:
