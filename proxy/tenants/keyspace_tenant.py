@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, Final
 
 from kvorum.base.protocol import keyspaces
@@ -24,7 +24,6 @@ from kvorum.proxy.namespaces.calls import parse_request
 from kvorum.proxy.namespaces.response_filter import ResponseFilter
 from kvorum.proxy.namespaces_file import TenantEntry
 from kvorum.proxy.tenants.rate import Rate
-from kvorum.proxy.tenants.shared_usage import UsageRow
 from kvorum.proxy.tenants.shares import SharedRate
 from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, UNKNOWN_VALUE_BYTES, Tenant, written_bytes
 
@@ -56,16 +55,6 @@ class KeyspaceTenant(Tenant):
     """A tenant from the namespaces file or a catalog. The rates of one from a catalog hold across all proxies."""
 
     allowed_methods = keyspaces.METHODS | PUBLIC_METHODS
-
-    def __init__(
-        self,
-        entry: TenantEntry,
-        now: Callable[[], float],
-        usage_row: UsageRow | None = None,
-        rates: Mapping[int, Rate] | None = None,
-    ) -> None:
-        super().__init__(entry, now, usage_row, rates)
-        self.update(entry)
 
     @property
     def shared_rates(self) -> list[SharedRate]:

@@ -12,7 +12,7 @@ import hashlib
 import mmap
 import os
 from enum import IntEnum
-from typing import Final, Protocol
+from typing import Final
 
 ROWS: Final = 16384
 """Exceeds `MAX_TENANTS`, because the rows of removed tenants are not reused."""
@@ -56,33 +56,31 @@ class Column:
         return max([self._words[offset] for offset in self._all_indexes])
 
 
-class UsageRow(Protocol):
-    """A worker's view of one tenant's counters."""
+class UsageRow:
+    """A worker's view of one tenant's counters. From `offset` on, `words` has the fields of each worker in turn."""
+
+    __slots__ = ("_all_indexes", "_own", "_watches", "_words", "add_watches")
+
+    def __init__(
+        self, words: memoryview[int] | list[int] | None = None, offset: int = 0, index: int = 0, count: int = 1
+    ) -> None:
+        """Without arguments, it is the row of a single worker."""
+        self._words = [0] * len(Field) if words is None else words
+        self._all_indexes = range(offset, offset + len(Field) * count, len(Field))
+        self._own = self._all_indexes[index]
+        self._watches = self.column(Field.WATCHES)
+        self.add_watches = self._watches.add
 
     @property
     def watches(self) -> int:
         """Open watches across all workers."""
-
-    def add_watches(self, count: int) -> None:
-        """Adjusts this worker's watch count."""
+        return self._watches.total()
 
     def column(self, field: Field) -> Column:
         """Access to another field, which must have a single user per worker."""
-
-
-class LocalRow:
-    """The `UsageRow` of a single-worker proxy."""
-
-    __slots__ = ("watches",)
-
-    def __init__(self) -> None:
-        self.watches = 0
-
-    def add_watches(self, count: int) -> None:
-        self.watches += count
-
-    def column(self, field: Field) -> Column:
-        return Column([0], 0, range(1))
+        return Column(
+            self._words, self._own + field, range(self._all_indexes.start + field, self._all_indexes.stop, len(Field))
+        )
 
 
 class SharedUsage:
@@ -113,7 +111,7 @@ class SharedUsage:
         self._map.close()
         os.close(self._fd)
 
-    def row(self, name: str) -> SharedRow | None:
+    def row(self, name: str) -> UsageRow | None:
         """None if the table is full: the tenant's limits per proxy then apply to each worker."""
         tag = (
             int.from_bytes(
@@ -128,31 +126,7 @@ class SharedUsage:
                 offset = (tag + step) % ROWS * self._row_words
                 if words[offset] in (0, tag):
                     words[offset] = tag
-                    return SharedRow(words, offset + 1, self._index, self._count)
+                    return UsageRow(words, offset + 1, self._index, self._count)
         finally:
             fcntl.flock(self._fd, fcntl.LOCK_UN)
         return None
-
-
-class SharedRow:
-    """A `UsageRow` in shared memory, with the workers' fields stored consecutively."""
-
-    __slots__ = ("_all_indexes", "_own", "_watches", "_words")
-
-    def __init__(self, words: memoryview[int], offset: int, index: int, count: int) -> None:
-        self._words = words
-        self._all_indexes = range(offset, offset + len(Field) * count, len(Field))
-        self._own = self._all_indexes[index]
-        self._watches = self.column(Field.WATCHES)
-
-    @property
-    def watches(self) -> int:
-        return self._watches.total()
-
-    def add_watches(self, count: int) -> None:
-        self._watches.add(count)
-
-    def column(self, field: Field) -> Column:
-        return Column(
-            self._words, self._own + field, range(self._all_indexes.start + field, self._all_indexes.stop, len(Field))
-        )

@@ -15,15 +15,12 @@ from kvorum.base.protocol.identities import TenantMark
 from kvorum.base.tenancy.limit_errors import over_limit_text
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.operator_pb2 import RateReport
-from kvorum.pb.rpc_pb2 import (
-    PutRequest,
-    TxnRequest,
-)
+from kvorum.pb.rpc_pb2 import PutRequest, TxnRequest
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import ResponseFilter
 from kvorum.proxy.namespaces_file import LIMIT_NAMES, TenantEntry
 from kvorum.proxy.tenants.rate import Pacer, PerProxyRate, Rate
-from kvorum.proxy.tenants.shared_usage import Field, LocalRow, UsageRow
+from kvorum.proxy.tenants.shared_usage import Field, UsageRow
 
 PUBLIC_METHODS: Final = frozenset({paths.HEALTH_CHECK, paths.HEALTH_WATCH, paths.AUTHENTICATE})
 """Methods open to all clients, including those without a tenant."""
@@ -80,6 +77,9 @@ class Tenant(ABC):
     """
 
     allowed_methods: ClassVar[frozenset[str]]
+    namespace: Namespace | None = None
+    keyspace = ""
+    """A tenant has either a namespace or a keyspace."""
 
     def __init__(
         self,
@@ -89,12 +89,8 @@ class Tenant(ABC):
         rates: Mapping[int, Rate] | None = None,
     ) -> None:
         self._now = now
-        self.usage_row: Final[UsageRow] = LocalRow() if usage_row is None else usage_row
+        self.usage_row: Final = usage_row or UsageRow()
         self.name: Final = entry.name
-        self.namespace: Namespace | None = None
-        self.keyspace = ""
-        """A tenant has either a namespace or a keyspace."""
-        self.limits = entry.limits
         self.rates: Final[Mapping[int, Rate]] = rates or {
             kind: PerProxyRate(self.usage_row.column(field), now, keeps_debt=kind == RateReport.REQUESTS)
             for kind, field in _RATE_FIELDS.items()
@@ -111,9 +107,10 @@ class Tenant(ABC):
         self.requests = 0
         self.rejections = dict.fromkeys(LIMIT_NAMES, 0)
         """Rejected calls, by limit name."""
+        self.update(entry)
 
     def update(self, entry: TenantEntry) -> None:
-        """Applies the tenant's entry. A subclass extends this, and calls it at the end of its constructor."""
+        """Applies the tenant's entry. A subclass extends this."""
         assert entry.name == self.name
         limits = self.limits = entry.limits
         self.write_rate.set_limit(limits.write_bytes_per_second)

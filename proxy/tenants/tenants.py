@@ -10,7 +10,7 @@ from kvorum.base.protocol.identities import MALFORMED_MARK, TenantMark
 from kvorum.base.tenancy.tenant_settings import AUTHORITY, COMMON_NAME, Identity, host_of, rate_limit
 from kvorum.errors import CERTIFICATE_REVOKED, ApiError, Code, Status
 from kvorum.pb.operator_pb2 import RateReport
-from kvorum.proxy.namespaces_file import Account, Limits, NamespacesFile, TenantEntry
+from kvorum.proxy.namespaces_file import Limits, NamespacesFile, TenantEntry
 from kvorum.proxy.tenants.directory import Directory, Listing
 from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
@@ -66,14 +66,12 @@ class Tenants:
         self._unlisted: dict[str, KeyspaceTenant] = {}  # the same, for marks whose keyspace no catalog has
         self._checked_claims = 0
         self.has_prefix_tenants = False
-        self.reader: Account | None = None
 
     def apply(self, file: NamespacesFile) -> None:
         """Applies a new configuration. Tenants that keep their name keep their usage."""
         previous = self._by_name
         self._by_name, self._by_user, self._by_common_name, self._by_authority = {}, {}, {}, {}
         self._default = None
-        self.reader = file.reader
         self.has_prefix_tenants = any(not entry.keyspace for entry in file.tenants)
         for entry in file.tenants:
             tenant = self._by_name[entry.name] = self._tenant_for(entry, previous.get(entry.name))

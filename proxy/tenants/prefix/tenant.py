@@ -11,12 +11,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
-from google.protobuf.message import DecodeError
-
 from kvorum.base.protocol import methods as paths
-from kvorum.base.protocol.methods import ALARM
 from kvorum.base.wire.admission.wait_queue import Resume
-from kvorum.errors import ApiError, Code, Status, unmarshal_error
+from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.election_pb2 import CampaignRequest, CampaignResponse, ProclaimRequest
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse
 from kvorum.pb.rpc_pb2 import (
@@ -45,7 +42,7 @@ ALLOWED: Final = frozenset(
         paths.LEASE_REVOKE,  # only leases without keys outside the namespace
         paths.MEMBER_LIST,
         paths.STATUS,
-        ALARM,  # listing only
+        paths.ALARM,  # listing only
         paths.AUTH_STATUS,
     }
 ) - {paths.ROLE_GET, *paths.PERMISSION_CHANGES}
@@ -104,16 +101,15 @@ class PrefixTenant(Tenant):
         usage_row: UsageRow | None = None,
         rates: Mapping[int, Rate] | None = None,
     ) -> None:
-        super().__init__(entry, now, usage_row, rates)
         self.namespace = Namespace(entry.namespace)
         self.usage: Usage | None = None
         """Tracked only if keys, bytes or the write rate are limited."""
-        self.leases = TenantLeases(self.usage_row, now)
         self._waiting: list[Resume] = []
         self._refreshed: bool | None = None  # the result of the refresh, while its waiting calls are retried
         self.on_waiting: Callable[[PrefixTenant], None] | None = None
         """Called when calls start to wait. It must refresh the usage and then call `resume`."""
-        self.update(entry)
+        super().__init__(entry, now, usage_row, rates)
+        self.leases = TenantLeases(self.usage_row, now)
 
     def update(self, entry: TenantEntry) -> None:
         assert entry.namespace
@@ -132,8 +128,8 @@ class PrefixTenant(Tenant):
         if self._refreshed is None:  # otherwise the call was counted before it waited
             self.count_request(path)
         namespace = self.namespace
-        if path == ALARM:
-            _check_alarm(message)
+        if path == paths.ALARM and parse_request(AlarmRequest, message).action != AlarmRequest.GET:
+            raise ApiError(Status(Code.PERMISSION_DENIED, "a tenant may not raise or disarm alarms"))
         rewrite = REWRITES.get(path)
         if rewrite is None:
             return self._admit_keyless(namespace, path, message)
@@ -262,13 +258,3 @@ class UsageFilter(ResponseFilter):
             self._usage.on_acknowledged(self._growth, self._revision)
         else:
             self._usage.on_unknown(self._growth, self._now())
-
-
-def _check_alarm(message: bytes) -> None:
-    """Tenants may list alarms, but not raise or disarm them."""
-    try:
-        request = AlarmRequest.FromString(message)
-    except DecodeError as error:
-        raise ApiError(unmarshal_error(error)) from None
-    if request.action != AlarmRequest.GET:
-        raise ApiError(Status(Code.PERMISSION_DENIED, "a tenant may not raise or disarm alarms"))

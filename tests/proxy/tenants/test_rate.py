@@ -4,13 +4,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.proxy.tenants.rate import PerProxyRate
-from kvorum.proxy.tenants.shared_usage import Field, LocalRow
+from kvorum.proxy.tenants.shared_usage import Field, UsageRow
 
 
 class RequestRate:
     def __init__(self, limit: float) -> None:
         self._now = 0.0
-        self._rate = PerProxyRate(LocalRow().column(Field.REQUESTS_PAID_AT), lambda: self._now, keeps_debt=True)
+        self._rate = PerProxyRate(UsageRow().column(Field.REQUESTS_PAID_AT), lambda: self._now, keeps_debt=True)
         self.set_limit = self._rate.set_limit
         self.set_limit(limit)
 
