@@ -243,21 +243,6 @@ class Invalidator:
         # Any key may have been attached to the lease after it was cached.
         self.cache.observe_range(b"\0", b"\0", revision)
 
-    def after_lock(self, _request: bytes, reply: bytes, revision: int) -> None:
-        self.cache.observe_key(LockResponse.FromString(reply).key, revision)
-
-    def after_unlock(self, request: bytes, _reply: bytes, revision: int) -> None:
-        self.cache.observe_key(UnlockRequest.FromString(request).key, revision)
-
-    def after_campaign(self, _request: bytes, reply: bytes, revision: int) -> None:
-        self.cache.observe_key(CampaignResponse.FromString(reply).leader.key, revision)
-
-    def after_proclaim(self, request: bytes, _reply: bytes, revision: int) -> None:
-        self.cache.observe_key(ProclaimRequest.FromString(request).leader.key, revision)
-
-    def after_resign(self, request: bytes, _reply: bytes, revision: int) -> None:
-        self.cache.observe_key(ResignRequest.FromString(request).leader.key, revision)
-
     def after_permission_change(self, _request: bytes, _reply: bytes, _revision: int) -> None:
         self.cache.clear()
 
@@ -271,20 +256,28 @@ class Invalidator:
         self.cache.invalidate_range(parsed_request.key, parsed_request.range_end)
 
 
-ON_SUCCESS: Final[dict[str, Callable[[Invalidator, bytes, bytes, int], None]]] = {
+OnSuccess = Callable[[Invalidator, bytes, bytes, int], None]
+"""Takes (request, response, revision)."""
+
+
+def _after_one_key(key_of: Callable[[bytes, bytes], bytes]) -> OnSuccess:
+    return lambda invalidator, request, reply, revision: invalidator.cache.observe_key(key_of(request, reply), revision)
+
+
+ON_SUCCESS: Final[dict[str, OnSuccess]] = {
     paths.PUT: Invalidator.after_put,
     paths.DELETE_RANGE: Invalidator.after_delete_range,
     paths.TXN: Invalidator.after_txn,
     paths.COMPACT: Invalidator.after_compact,
     paths.LEASE_REVOKE: Invalidator.after_revoke,
-    paths.LOCK: Invalidator.after_lock,
-    paths.UNLOCK: Invalidator.after_unlock,
-    paths.CAMPAIGN: Invalidator.after_campaign,
-    paths.PROCLAIM: Invalidator.after_proclaim,
-    paths.RESIGN: Invalidator.after_resign,
+    paths.LOCK: _after_one_key(lambda _, reply: LockResponse.FromString(reply).key),
+    paths.UNLOCK: _after_one_key(lambda request, _: UnlockRequest.FromString(request).key),
+    paths.CAMPAIGN: _after_one_key(lambda _, reply: CampaignResponse.FromString(reply).leader.key),
+    paths.PROCLAIM: _after_one_key(lambda request, _: ProclaimRequest.FromString(request).leader.key),
+    paths.RESIGN: _after_one_key(lambda request, _: ResignRequest.FromString(request).leader.key),
     **dict.fromkeys(paths.PERMISSION_CHANGES, Invalidator.after_permission_change),
 }
-"""Invalidation handlers by gRPC path. Each takes (request, response, revision)."""
+"""Invalidation handlers by gRPC path."""
 
 ON_UNKNOWN_OUTCOME: Final[dict[str, Callable[[Invalidator, bytes], None]]] = {
     paths.PUT: Invalidator.after_unknown_put,

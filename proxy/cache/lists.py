@@ -209,7 +209,7 @@ class SharedList:
         self._hub.pools.upstream_lists += 1
         sender = waiters[0].call
         if self._is_popular and version.has_ordered_progress is None:
-            version.fetch(credentials_of(sender.caller.metadata), _ignore)
+            version.fetch(credentials_of(sender.caller.metadata), lambda: None)  # for when the read completes
         sender.forward(self)
         for waiter in () if can_share else waiters[1:]:
             waiter.call.forward()
@@ -425,7 +425,3 @@ def _parse_result(response: bytes) -> _Result | None:
 
 def _open(waiters: list[_Waiter]) -> list[_Waiter]:
     return [waiter for waiter in waiters if not waiter.call.is_closed]
-
-
-def _ignore() -> None:
-    """The version is needed only when the read completes."""

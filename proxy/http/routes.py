@@ -6,7 +6,6 @@ import random
 import ssl
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
-from urllib.parse import urlsplit
 
 import orjson
 
@@ -62,18 +61,15 @@ class HttpRoutes:
         if redirection is not None:
             exchange.respond(*redirection)
             return
-        try:
-            path = urlsplit(exchange.target).path
-        except ValueError:
-            path = ""
+        request = Request(exchange)
+        path = request.raw_path
         keyspaces = self._keyspaces if self._keyspaces is not None and self._keyspaces.is_used else None
         if self._profiles is not None and f"{path}/".startswith("/debug/pprof/"):
-            self._profiles.serve(Request(exchange), self._authorize_profile)
+            self._profiles.serve(request, self._authorize_profile)
         elif path not in ("/metrics", "/health", "/proxy/metrics", "/proxy/health", "/version"):
-            exchange.respond(404, (TEXT, NO_SNIFF), b"404 page not found\n")
+            request.not_found()
         elif exchange.method not in ("GET", "HEAD"):
-            headers = (TEXT, NO_SNIFF, (b"Allow", b"GET"))
-            exchange.respond(405, headers, b"Method Not Allowed\n")
+            request.text(405, "Method Not Allowed\n", (b"Allow", b"GET"))
         elif path == "/version":
             exchange.respond(200, (JSON,), VERSIONS)
         elif self.is_draining and path.endswith("/health"):
@@ -83,11 +79,9 @@ class HttpRoutes:
         elif keyspaces is not None and keyspaces.is_serving and path.endswith("/health"):
             _send_health(exchange, None)  # a load balancer must not drop every proxy because one cluster is down
         elif keyspaces is not None and self._is_client_port and path.endswith("/metrics"):
-            exchange.respond(
-                403, (TEXT, NO_SNIFF), b"with keyspace tenants, metrics are served only at --metrics-addr\n"
-            )
+            request.text(403, "with keyspace tenants, metrics are served only at --metrics-addr\n")
         elif keyspaces is not None and path.endswith("/metrics") and keyspaces.catalog.is_tenant(exchange):
-            exchange.respond(403, (TEXT, NO_SNIFF), b"metrics are not served to a tenant's certificate\n")
+            request.text(403, "metrics are not served to a tenant's certificate\n")
         elif path == "/health":
             health.check_get(self._upstream, lambda reason: _send_health(exchange, reason))
         elif path == "/proxy/health":

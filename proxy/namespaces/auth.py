@@ -2,10 +2,7 @@
 
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.pb.identity_pb2 import RoleGetResponse
-from kvorum.pb.rpc_pb2 import (
-    AuthRoleGrantPermissionRequest,
-    AuthRoleRevokePermissionRequest,
-)
+from kvorum.pb.rpc_pb2 import AuthRoleGrantPermissionRequest
 from kvorum.proxy.namespaces.namespace import Namespace
 
 
@@ -13,10 +10,6 @@ def prefix_grant(namespace: Namespace, request: AuthRoleGrantPermissionRequest) 
     if request.HasField("perm"):  # the server rejects a missing one (A41)
         perm = request.perm
         perm.key, perm.range_end = namespace.interval(perm.key, perm.range_end)
-
-
-def prefix_revoke(namespace: Namespace, request: AuthRoleRevokePermissionRequest) -> None:
-    request.key, request.range_end = namespace.interval(request.key, request.range_end)
 
 
 def strip_role(namespace: Namespace, response: RoleGetResponse) -> None:

@@ -115,9 +115,9 @@ _strip_leader: Final = _stripper(LeaderResponse, locks.strip_leader)
 
 UNARY: Final[dict[str, MethodRewrite]] = {
     paths.RANGE: _rewriter(RangeRequest, kv.prefix_range, strip_range, lambda range_: not range_.count_only),
-    paths.PUT: _rewriter(PutRequest, kv.prefix_put, strip_put, lambda put: put.prev_kv),
+    paths.PUT: _rewriter(PutRequest, kv.prefix_key, strip_put, lambda put: put.prev_kv),
     paths.DELETE_RANGE: _rewriter(
-        DeleteRangeRequest, kv.prefix_delete_range, strip_delete_range, lambda delete: delete.prev_kv
+        DeleteRangeRequest, kv.prefix_range, strip_delete_range, lambda delete: delete.prev_kv
     ),
     paths.TXN: _rewriter(TxnRequest, kv.prefix_txn, strip_txn, kv.may_return_keys),
     paths.USAGE: _rewriter(UsageRequest, kv.prefix_usage, _stripper(UsageResponse, kv.strip_usage)),
@@ -128,12 +128,12 @@ UNARY: Final[dict[str, MethodRewrite]] = {
         lambda request: request.keys,
     ),
     paths.ROLE_GRANT_PERMISSION: _rewriter(AuthRoleGrantPermissionRequest, auth.prefix_grant),
-    paths.ROLE_REVOKE_PERMISSION: _rewriter(AuthRoleRevokePermissionRequest, auth.prefix_revoke),
+    paths.ROLE_REVOKE_PERMISSION: _rewriter(AuthRoleRevokePermissionRequest, kv.prefix_range),
     paths.ROLE_GRANT_PER_USER: _rewriter(AuthRoleGrantPermissionRequest, auth.prefix_grant),
-    paths.ROLE_REVOKE_PER_USER: _rewriter(AuthRoleRevokePermissionRequest, auth.prefix_revoke),
+    paths.ROLE_REVOKE_PER_USER: _rewriter(AuthRoleRevokePermissionRequest, kv.prefix_range),
     paths.ROLE_GET: _rewriter(AuthRoleGetRequest, _prefix_nothing, _stripper(RoleGetResponse, auth.strip_role)),
     paths.LOCK: _rewriter(LockRequest, locks.prefix_name, _stripper(LockResponse, locks.strip_lock)),
-    paths.UNLOCK: _rewriter(UnlockRequest, locks.prefix_unlock),
+    paths.UNLOCK: _rewriter(UnlockRequest, kv.prefix_key),
     paths.CAMPAIGN: _rewriter(CampaignRequest, locks.prefix_name, _stripper(CampaignResponse, locks.strip_campaign)),
     paths.PROCLAIM: _rewriter(ProclaimRequest, locks.prefix_leader_key),
     paths.LEADER: _rewriter(LeaderRequest, locks.prefix_name, _strip_leader),

@@ -5,8 +5,10 @@ A field from a later API version could carry a key, so callers parse with `calls
 
 from collections.abc import Iterable
 
+from kvorum.pb.lock_pb2 import UnlockRequest
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import (
+    AuthRoleRevokePermissionRequest,
     DeleteRangeRequest,
     DeleteRangeResponse,
     PutRequest,
@@ -23,17 +25,14 @@ from kvorum.pb.usage_pb2 import UsageRequest, UsageResponse
 from kvorum.proxy.namespaces.namespace import ForeignKeyError, Namespace
 
 
-def prefix_range(namespace: Namespace, request: RangeRequest) -> None:
-    """Also used for RangeStream, which has the same request type."""
+def prefix_range(
+    namespace: Namespace, request: RangeRequest | DeleteRangeRequest | AuthRoleRevokePermissionRequest
+) -> None:
     request.key, request.range_end = namespace.interval(request.key, request.range_end)
 
 
-def prefix_put(namespace: Namespace, request: PutRequest) -> None:
+def prefix_key(namespace: Namespace, request: PutRequest | UnlockRequest) -> None:
     request.key = namespace.key(request.key)
-
-
-def prefix_delete_range(namespace: Namespace, request: DeleteRangeRequest) -> None:
-    request.key, request.range_end = namespace.interval(request.key, request.range_end)
 
 
 def prefix_txn(namespace: Namespace, request: TxnRequest) -> None:
@@ -52,7 +51,7 @@ def _prefix_branch(namespace: Namespace, branch: Iterable[RequestOp]) -> None:
             case "request_range":
                 prefix_range(namespace, operation.request_range)
             case "request_delete_range":
-                prefix_delete_range(namespace, operation.request_delete_range)
+                prefix_range(namespace, operation.request_delete_range)
             case "request_txn":
                 prefix_txn(namespace, operation.request_txn)
 

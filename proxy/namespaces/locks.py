@@ -11,7 +11,7 @@ from kvorum.pb.election_pb2 import (
     ProclaimRequest,
     ResignRequest,
 )
-from kvorum.pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest
+from kvorum.pb.lock_pb2 import LockRequest, LockResponse
 from kvorum.proxy.namespaces.kv import strip_kvs
 from kvorum.proxy.namespaces.namespace import Namespace
 
@@ -22,10 +22,6 @@ def prefix_name(namespace: Namespace, request: LockRequest | CampaignRequest | L
 
 def strip_lock(namespace: Namespace, response: LockResponse) -> None:
     response.key = namespace.strip(response.key)
-
-
-def prefix_unlock(namespace: Namespace, request: UnlockRequest) -> None:
-    request.key = namespace.key(request.key)
 
 
 def strip_campaign(namespace: Namespace, response: CampaignResponse) -> None:

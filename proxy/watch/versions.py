@@ -28,11 +28,6 @@ def version_of(status: StatusResponse) -> tuple[int, ...]:
     return tuple(map(int, match.groups())) if match is not None else ()
 
 
-def has_ordered_progress(version: tuple[int, ...]) -> bool:
-    """Whether a progress response always follows all events up to its revision (WP5)."""
-    return version >= ORDERED_PROGRESS
-
-
 class MemberVersion:
     """What is known about the version of the active endpoint."""
 
@@ -46,7 +41,7 @@ class MemberVersion:
 
     @property
     def has_ordered_progress(self) -> bool | None:
-        """None if it is not known."""
+        """Whether a progress response always follows all events up to its revision (WP5); None if it is not known."""
         if self._is_ordered is False and self._now() > self._fetched_at + OLD_VERSION_S:
             self._is_ordered = None
         return self._is_ordered
@@ -66,7 +61,7 @@ class MemberVersion:
 
         def on_status(code: int, _text: str, status: StatusResponse) -> None:
             if not code and resets == self._resets:
-                self._is_ordered, self._fetched_at = has_ordered_progress(version_of(status)), self._now()
+                self._is_ordered, self._fetched_at = version_of(status) >= ORDERED_PROGRESS, self._now()
             for callback in self._queries.pop(credentials):
                 callback()
 

@@ -7,7 +7,7 @@ the page is open, and all open pages share the result.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Protocol
@@ -20,6 +20,7 @@ from kvorum.base.timers import CallLater, Timer
 from kvorum.errors import Code
 from kvorum.node.front.console.history import MAX_SAMPLES, History, round_trips_ms
 from kvorum.node.front.console.summary import reported_samples, summarize
+from kvorum.node.front.http.interfaces import States
 from kvorum.node.links.frames import Process
 from kvorum.node.links.state import storage_errors
 from kvorum.pb.rpc_pb2 import Member as MemberMessage
@@ -32,7 +33,6 @@ STALE_AFTER_S: Final = 15.0
 
 MAX_WAIT_S: Final = 0.2
 
-States = Mapping[int, Mapping[str, Any]]
 ReportDone = Callable[[dict[str, Any] | str], None]
 """Receives a member's report or an error text."""
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from enum import StrEnum
+from functools import partial
 from typing import Final, Protocol
 
 from kvorum import errors
@@ -50,14 +51,13 @@ TIMED_OUT: Final = errors.TIMEOUT.message
 class FirstOutcome:
     """A callback wrapper that forwards the first outcome or a timeout, and drops later ones."""
 
-    __slots__ = ("_on_done", "_timeout_text", "_timer")
+    __slots__ = ("_on_done", "_timer")
 
     def __init__(
         self, call_later: CallLater, timeout_s: float, on_done: OutcomeCallback, timeout_text: str = TIMED_OUT
     ) -> None:
         self._on_done: OutcomeCallback | None = on_done
-        self._timeout_text = timeout_text
-        self._timer: Timer | None = call_later(timeout_s, self._on_timeout)
+        self._timer: Timer | None = call_later(timeout_s, partial(self, timeout_text))
 
     def __call__(self, outcome: Outcome) -> None:
         on_done, self._on_done = self._on_done, None
@@ -66,9 +66,6 @@ class FirstOutcome:
             timer.cancel()
         if on_done is not None:
             on_done(outcome)
-
-    def _on_timeout(self) -> None:
-        self(self._timeout_text)
 
 
 class HealthChecks:
@@ -114,16 +111,13 @@ class HealthChecks:
         if not selected:
             on_done({})
 
-        def outcome_recorder(check: Check) -> OutcomeCallback:
-            def record(outcome: Outcome) -> None:
-                outcomes[check] = outcome
-                if len(outcomes) == len(selected):
-                    on_done({check: outcomes[check] for check in selected})
-
-            return record
+        def record(check: Check, outcome: Outcome) -> None:
+            outcomes[check] = outcome
+            if len(outcomes) == len(selected):
+                on_done({check: outcomes[check] for check in selected})
 
         for check in selected:
-            self._start(check, FirstOutcome(self._call_later, self._timeout_s, outcome_recorder(check)))
+            self._start(check, FirstOutcome(self._call_later, self._timeout_s, partial(record, check)))
 
     def _start(self, check: Check, on_done: OutcomeCallback) -> None:
         match check:
