@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -267,9 +268,8 @@ class Relay:
         assert self._caller is not None
         self._sent_at = time.monotonic()
         timeout_s = None if self._deadline_at is None else self._deadline_at - self._sent_at
-        call = self._call = self._relays.upstream.open(
-            self.path, _UpstreamHandler(self), self._caller.metadata, timeout_s
-        )
+        handler = StreamCallbacks(self.on_reply, self.on_reply_end)
+        call = self._call = self._relays.upstream.open(self.path, handler, self._caller.metadata, timeout_s)
         call.send(self._message)
         call.half_close()
 
@@ -300,10 +300,10 @@ class Relay:
         return now < self._retry_deadline
 
 
-class _UpstreamHandler:
-    def __init__(self, relay: Relay) -> None:
-        self.on_message = relay.on_reply
-        self.on_end = relay.on_reply_end
+@dataclass(slots=True, eq=False)
+class StreamCallbacks:
+    """The CallHandler of an upstream stream. By default, its requests are too few to need flow control."""
 
-    def on_writable(self) -> None:
-        """The only request was already sent."""
+    on_message: Callable[[bytes], None]
+    on_end: Callable[[int, str, codec.Metadata], None]
+    on_writable: Callable[[], None] = lambda: None

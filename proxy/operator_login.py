@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -15,6 +14,7 @@ from kvorum.base.upstream.login import Login, is_login_error, is_wrong_password
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import CallHandler, Fields, UnaryDone, ignore
+from kvorum.proxy.calls import StreamCallbacks
 from kvorum.proxy.config import ProxyConfig
 from kvorum.proxy.namespaces_file import Account, NamespacesFile
 
@@ -80,11 +80,16 @@ class OperatorTransport:
         """If the token is rejected, the stream ends after a new login, so that its owner can reopen it at once."""
         assert not metadata
         login = self._working or self._login
-        return self._upstream.open(path, _StreamObserver(handler, partial(self._renew, login)), login.token or ())
 
-    def _renew(self, login: Login, done: UnaryDone) -> None:
-        login.token = None
-        self.call(MEMBER_LIST, b"", done)
+        def on_end(code: int, text: str, trailers: codec.Metadata) -> None:
+            if is_login_error(text):
+                login.token = None
+                self.call(MEMBER_LIST, b"", lambda _code, _text, _reply: handler.on_end(code, text, trailers))
+            else:
+                handler.on_end(code, text, trailers)
+
+        callbacks = StreamCallbacks(handler.on_message, on_end, handler.on_writable)
+        return self._upstream.open(path, callbacks, login.token or ())
 
     def _call_as(self, login: Login, path: str, message: bytes, done: UnaryDone, timeout_s: float | None) -> None:
         paused_error = self._wrong_password.get(login)
@@ -127,20 +132,6 @@ class OperatorTransport:
                     remedy="give --operator-user, or the namespaces file's operator, a login with the root role",
                 )
         self._denied_paths.add(path)
-
-
-class _StreamObserver:
-    def __init__(self, handler: CallHandler, renew: Callable[[UnaryDone], None]) -> None:
-        self.on_message = handler.on_message
-        self.on_writable = handler.on_writable
-        self._on_end = handler.on_end
-        self._renew = renew
-
-    def on_end(self, code: int, text: str, trailers: codec.Metadata) -> None:
-        if is_login_error(text):
-            self._renew(lambda _code, _text, _reply: self._on_end(code, text, trailers))
-        else:
-            self._on_end(code, text, trailers)
 
 
 class LeasingLog:

@@ -42,7 +42,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvorum.proxy.callers import Caller, Callers
-from kvorum.proxy.calls import with_admission
+from kvorum.proxy.calls import StreamCallbacks, with_admission
 from kvorum.proxy.config import DEFAULT_ADDRESS
 from kvorum.server.json_api.call import JsonHead
 
@@ -174,7 +174,7 @@ class Registry:
         create = WatchCreateRequest(
             key=self._prefix, range_end=end_of_prefix(self._prefix), start_revision=start_revision
         )
-        self._stream = self._upstream.open(WATCH, _Handler(self._on_watch, self._on_end), ())
+        self._stream = self._upstream.open(WATCH, StreamCallbacks(self._on_watch, self._on_end), ())
         self._stream.send(WatchRequest(create_request=create).SerializeToString())
 
     def _on_watch(self, message: bytes) -> None:
@@ -190,7 +190,7 @@ class Registry:
                 self._members.pop(event.kv.key, None)
                 self._notify_deleted(event.kv.key)
 
-    def _on_end(self, _text: str) -> None:
+    def _on_end(self, _code: int, _text: str, _trailers: object) -> None:
         self._stream = None
         if not self._stopped:
             self._call_later(RETRY_S, self.start)
@@ -296,7 +296,7 @@ class Registration:
         if self._stopped or attempt != self._attempt:
             return
         if self._stream is None:
-            self._stream = self._upstream.open(KEEP_ALIVE, _Handler(self._on_renewed, self._on_end), ())
+            self._stream = self._upstream.open(KEEP_ALIVE, StreamCallbacks(self._on_renewed, self._on_end), ())
         self._is_renewing = True
         self._stream.send(LeaseKeepAliveRequest(ID=self._lease).SerializeToString())
 
@@ -311,22 +311,10 @@ class Registration:
             self._logger.warn("session expired; possible network partition or server restart")
             self.start()
 
-    def _on_end(self, text: str) -> None:
+    def _on_end(self, _code: int, text: str, _trailers: object) -> None:
         self._stream = None
         if self._is_renewing and not self._stopped:
             self._is_renewing = False
             # An expired token has been replaced by now, and a short lease would not survive a pause.
             was_denied, self._was_denied = self._was_denied, is_login_error(text)
             self._call_later(0 if self._was_denied and not was_denied else RETRY_S, partial(self._renew, self._attempt))
-
-
-class _Handler:
-    def __init__(self, on_message: Callable[[bytes], None], on_end: Callable[[str], None]) -> None:
-        self.on_message = on_message
-        self._on_end = on_end
-
-    def on_end(self, _code: int, text: str, _trailers: Any) -> None:
-        self._on_end(text)
-
-    def on_writable(self) -> None:
-        """The requests are too small to need flow control."""
