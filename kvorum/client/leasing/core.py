@@ -89,8 +89,8 @@ class LeasingCore(CoreLayer):
             raise error_from_status(code, text, "", path != api.RANGE.path and may_be_applied(code, text))
 
     def _ensure_transport(self) -> LeasingTransport:
-        forks.check()
         """The session begins with the first call."""
+        forks.check()
         if self._transport is None:
             loop = asyncio.get_running_loop()
             self._transport = LeasingTransport(
