@@ -14,6 +14,7 @@ from kvorum.base.timers import CallLater, Timer
 from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.errors import Code, Status
 from kvorum.node.front.member import CallHeaders, Member, is_proxy
+from kvorum.node.front.services.streams import OpenStream
 from kvorum.pb.clients_pb2 import ClientList, ClientQuery, ProxyReport, ServerProcess
 from kvorum.server.clients.merge import QUERY_TIMEOUT_S, UNRESPONSIVE_S
 
@@ -128,8 +129,9 @@ class ReportingProxies:
         query.on_done(query.result)
 
 
-class _ReportStream:
+class _ReportStream(OpenStream):
     def __init__(self, proxies: ReportingProxies, wire: ReplyStream) -> None:
+        super().__init__(proxies.member, wire)
         self._proxies = proxies
         self.wire = wire
         proxies.member.streams[self] = None
@@ -143,15 +145,8 @@ class _ReportStream:
             self.stop(error)
 
     def on_half_close(self) -> None:
-        self.stop(Status(Code.OK, ""))
+        self._close(Code.OK, "")
 
-    def on_cancel(self, _reason: CancelReason | None) -> None:
-        self._proxies.member.streams.pop(self, None)
+    def on_cancel(self, reason: CancelReason | None) -> None:
+        super().on_cancel(reason)
         self._proxies.on_closed(self)
-
-    def on_writable(self) -> None:
-        """A query is never queued."""
-
-    def stop(self, status: Status) -> None:
-        self.on_cancel(None)
-        self.wire.end(*status)

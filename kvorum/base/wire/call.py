@@ -61,6 +61,10 @@ class ServerCall:
         else:
             self.reply(message)
 
+    def then(self, on_reply: Callable[[bytes], object]) -> "CallbackCall":
+        """A request that the server makes for this call. Its failure fails this call."""
+        return CallbackCall(on_reply, lambda status: self.fail(*status))
+
     def begin_reply(self, size_bytes: int, /) -> bool:
         """Starts a response that `reply_piece` supplies. False: the call needs the whole message, through `reply`.
 

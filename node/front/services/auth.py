@@ -7,19 +7,19 @@ from __future__ import annotations
 
 from base64 import b64decode, b64encode
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Protocol
 
-from google.protobuf.message import DecodeError
-
 from kvorum import errors
 from kvorum.base.wire.call import ServerCall
-from kvorum.errors import Status, unmarshal_error
+from kvorum.errors import Status
 from kvorum.node.front.auth.passwords import PasswordQueue, cost_of
 from kvorum.node.front.auth.tokens import Tokens, read_with_retry
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import (
     Caller,
+    Handler,
     Member,
     UnaryHandler,
     authorize_unary,
@@ -27,47 +27,30 @@ from kvorum.node.front.member import (
     with_admission,
 )
 from kvorum.node.front.services.kv import parsing, read_handler
+from kvorum.node.links.ops import CHANGES_USERS, having
 from kvorum.node.links.request_text import request_type
 from kvorum.node.links.requests import LINEARIZABLE, MAX_NAME_BYTES, Op
 from kvorum.pb.identity_pb2 import AddPatternRequest
 from kvorum.pb.rpc_pb2 import (
-    AuthDisableRequest,
-    AuthEnableRequest,
     AuthenticateRequest,
-    AuthRoleAddRequest,
-    AuthRoleDeleteRequest,
     AuthRoleGetRequest,
-    AuthRoleGrantPermissionRequest,
     AuthRoleListRequest,
-    AuthRoleRevokePermissionRequest,
     AuthStatusRequest,
     AuthUserAddRequest,
     AuthUserChangePasswordRequest,
-    AuthUserDeleteRequest,
     AuthUserGetRequest,
-    AuthUserGrantRoleRequest,
     AuthUserListRequest,
-    AuthUserRevokeRoleRequest,
 )
 
-PROPOSED_METHODS: Final[dict[str, tuple[Any, Op]]] = {
-    "AuthEnable": (AuthEnableRequest, Op.AUTH_ENABLE),
-    "AuthDisable": (AuthDisableRequest, Op.AUTH_DISABLE),
-    "UserDelete": (AuthUserDeleteRequest, Op.USER_DELETE),
-    "UserGrantRole": (AuthUserGrantRoleRequest, Op.USER_GRANT_ROLE),
-    "UserRevokeRole": (AuthUserRevokeRoleRequest, Op.USER_REVOKE_ROLE),
-    "RoleAdd": (AuthRoleAddRequest, Op.ROLE_ADD),
-    "RoleDelete": (AuthRoleDeleteRequest, Op.ROLE_DELETE),
-    "RoleGrantPermission": (AuthRoleGrantPermissionRequest, Op.ROLE_GRANT_PERMISSION),
-    "RoleRevokePermission": (AuthRoleRevokePermissionRequest, Op.ROLE_REVOKE_PERMISSION),
+READ_METHODS: Final[dict[Op, tuple[Any, int]]] = {
+    Op.AUTH_STATUS: (AuthStatusRequest, 0),
+    Op.USER_GET: (AuthUserGetRequest, LINEARIZABLE),
+    Op.USER_LIST: (AuthUserListRequest, LINEARIZABLE),
+    Op.ROLE_GET: (AuthRoleGetRequest, LINEARIZABLE),
+    Op.ROLE_LIST: (AuthRoleListRequest, LINEARIZABLE),
 }
-READ_METHODS: Final[dict[str, tuple[Any, Op, int]]] = {
-    "AuthStatus": (AuthStatusRequest, Op.AUTH_STATUS, 0),
-    "UserGet": (AuthUserGetRequest, Op.USER_GET, LINEARIZABLE),
-    "UserList": (AuthUserListRequest, Op.USER_LIST, LINEARIZABLE),
-    "RoleGet": (AuthRoleGetRequest, Op.ROLE_GET, LINEARIZABLE),
-    "RoleList": (AuthRoleListRequest, Op.ROLE_LIST, LINEARIZABLE),
-}
+
+_OPERATOR_OPS: Final = (Op.REVOKE_CERTIFICATES, Op.ENABLE_IDENTITIES)
 
 
 def _cost_of(text: str) -> int:
@@ -136,80 +119,61 @@ def unary_handlers(member: Member, passwords: PasswordHasher) -> dict[str, Unary
         else:  # the client may supply a hash, or no password (A52, A53)
             propose(Op.USER_CHANGE_PASSWORD, call, caller, message)
 
-    methods = {
-        "UserAdd": parsing(AuthUserAddRequest, add_user),
-        "UserChangePassword": parsing(AuthUserChangePasswordRequest, change_password),
-        **{name: parsing(request, partial(propose, op)) for name, (request, op) in PROPOSED_METHODS.items()},
-        **{name: read_handler(member, *spec) for name, spec in READ_METHODS.items()},
+    changes = having(CHANGES_USERS).difference(_OPERATOR_OPS)
+    handlers = {op: parsing(request_type(op), partial(propose, op)) for op in sorted(changes)} | {
+        Op.USER_ADD: parsing(AuthUserAddRequest, add_user),
+        Op.USER_ADD_PATTERN: parsing(AddPatternRequest, add_pattern),
+        Op.USER_CHANGE_PASSWORD: parsing(AuthUserChangePasswordRequest, change_password),
+        **{op: read_handler(member, request, op, flags) for op, (request, flags) in READ_METHODS.items()},
     }
-    handlers = {f"/etcdserverpb.Auth/{name}": handler for name, handler in methods.items()} | {
-        Op.USER_ADD_PATTERN.spec.rpc: parsing(AddPatternRequest, add_pattern),
-        **{
-            op.spec.rpc: parsing(request_type(op), partial(propose, op))
-            for op in (Op.ROLE_GRANT_PER_USER, Op.ROLE_REVOKE_PER_USER)
-        },
-    }
-    return {path: with_admission(member, handler) for path, handler in handlers.items()}
+    return {op.spec.rpc: with_admission(member, handler) for op, handler in handlers.items()}
 
 
-class Authenticator:
-    """The Authenticate service. An unknown user takes as long to reject as a wrong password."""
+def login_handler(calls: KeyspaceCalls, tokens: Tokens, passwords: PasswordQueue) -> Handler:
+    """The Authenticate method. An unknown user takes as long to reject as a wrong password."""
 
-    def __init__(self, calls: KeyspaceCalls, tokens: Tokens, passwords: PasswordQueue) -> None:
-        self.calls = calls
-        self.tokens = tokens
-        self.passwords = passwords
+    def authenticate(call: ServerCall, _caller: Caller, _message: bytes, request: AuthenticateRequest) -> None:
+        login = _Login(tokens, passwords, request, call)
+        call.on_abandon(login.cancel)
+        read_with_retry(calls, Op.PASSWORD, request.name.encode(), LINEARIZABLE, login.on_hash)
 
-    def authenticate(self, call: ServerCall, _caller: Caller, message: bytes) -> None:
-        try:
-            request = AuthenticateRequest.FromString(message)
-        except DecodeError as error:
-            call.fail(*unmarshal_error(error))
-        else:
-            login = LoginAttempt(self, request, partial(_respond, call))
-            call.on_abandon(login.cancel)
-            read_with_retry(self.calls, Op.PASSWORD, request.name.encode(), LINEARIZABLE, login.on_hash)
+    return parsing(AuthenticateRequest, authenticate)
 
 
-class LoginAttempt:
-    def __init__(
-        self, authenticator: Authenticator, request: AuthenticateRequest, on_done: Callable[[bytes | Status], None]
-    ) -> None:
-        self._authenticator = authenticator
-        self._request = request
-        self._on_done = on_done
-        self._cancel_check: Callable[[], None] | None = None
-        self._is_cancelled = False
-        self._revision = 0
-        self._hash = b""
+@dataclass(eq=False)
+class _Login:
+    tokens: Tokens
+    passwords: PasswordQueue
+    request: AuthenticateRequest
+    call: ServerCall
+    _cancel_check: Callable[[], None] | None = None
+    _is_cancelled: bool = False
 
     def on_hash(self, result: bytes | Status) -> None:
         """Receives the user's password hash from apply; empty for an unknown user."""
         if isinstance(result, Status):
-            self._on_done(result)
+            self.call.fail(*result)
         elif not self._is_cancelled:
-            self._revision, self._hash = int.from_bytes(result[:8], "little"), result[8:]
-            self._cancel_check = self._authenticator.passwords.verify(
-                self._request.password, self._hash, self._on_checked, self._request.name.encode()
-            )
+            revision, hashed = int.from_bytes(result[:8], "little"), result[8:]
+            on_checked, name = partial(self._on_checked, hashed, revision), self.request.name.encode()
+            self._cancel_check = self.passwords.verify(self.request.password, hashed, on_checked, name)
 
     def cancel(self) -> None:
         self._is_cancelled = True
         if self._cancel_check is not None:
             self._cancel_check()
 
-    def _on_checked(self, matches: bool | Status) -> None:
+    def _on_checked(self, hashed: bytes, revision: int, matches: bool | Status) -> None:
         self._cancel_check = None
         if isinstance(matches, Status):
-            self._on_done(matches)
+            self.call.fail(*matches)
         elif not matches:
-            self._on_done(errors.AUTH_FAILED)
+            self.call.fail(*errors.AUTH_FAILED)
         elif not self._is_cancelled:
-            self._authenticator.tokens.issue(self._request.name, self._hash, self._revision, self._on_done)
+            self.tokens.issue(self.request.name, hashed, revision, self._respond)
 
-
-def _respond(call: ServerCall, result: bytes | Status) -> None:
-    if isinstance(result, Status):
-        call.fail(*result)
-    else:
-        call.reply(result)
+    def _respond(self, result: bytes | Status) -> None:
+        if isinstance(result, Status):
+            self.call.fail(*result)
+        else:
+            self.call.reply(result)

@@ -8,12 +8,11 @@ from typing import Any, Final
 
 from kvorum import errors
 from kvorum.base.net.urls import Url, parse_url
-from kvorum.base.protocol.methods import JOIN_RELEASE
+from kvorum.base.protocol import methods
 from kvorum.base.wire.call import ServerCall
 from kvorum.errors import ApiError, Code, Status
 from kvorum.node.front.member import (
     Caller,
-    Handler,
     Member,
     UnaryHandler,
     authorize_unary,
@@ -40,7 +39,7 @@ def unary_handlers(
 ) -> dict[str, UnaryHandler]:
     """The unary methods of etcdserverpb.Cluster by path; an added member's id depends on the time `unix_s` (M3)."""
 
-    def change_handler(message_type: Any, op: Op, to_change: Callable[[Any], MemberChange]) -> Handler:
+    def change_handler(message_type: Any, op: Op, to_change: Callable[[Any], MemberChange]) -> UnaryHandler:
         def handle(call: ServerCall, caller: Caller, _message: bytes, request: Any) -> None:
             try:
                 change = to_change(request)
@@ -53,7 +52,7 @@ def unary_handlers(
             else:
                 authorize_unary(member, caller, Op.IS_ROOT, call, partial(member.calls.send_change, call, op, body))
 
-        return parsing(message_type, handle)
+        return with_admission(member, parsing(message_type, handle))
 
     def add_change(request: MemberAddRequest) -> MemberChange:
         urls = sorted(parse_peer_urls(request.peerURLs), key=str)
@@ -85,17 +84,14 @@ def unary_handlers(
             raise ApiError(_NEEDS_JOIN)
         return MemberChange(ID=request.ID, cause=Cause.RELEASED)
 
-    methods = {
-        "MemberAdd": change_handler(MemberAddRequest, Op.MEMBER_ADD, add_change),
-        "MemberRemove": change_handler(MemberRemoveRequest, Op.MEMBER_REMOVE, remove_change),
-        "MemberUpdate": change_handler(MemberUpdateRequest, Op.MEMBER_UPDATE, update_change),
-        "MemberPromote": change_handler(MemberPromoteRequest, Op.MEMBER_PROMOTE, change_by_id),
+    handlers = {
+        methods.MEMBER_ADD: change_handler(MemberAddRequest, Op.MEMBER_ADD, add_change),
+        methods.MEMBER_REMOVE: change_handler(MemberRemoveRequest, Op.MEMBER_REMOVE, remove_change),
+        methods.MEMBER_UPDATE: change_handler(MemberUpdateRequest, Op.MEMBER_UPDATE, update_change),
+        methods.MEMBER_PROMOTE: change_handler(MemberPromoteRequest, Op.MEMBER_PROMOTE, change_by_id),
+        methods.JOIN_RELEASE: change_handler(MemberRemoveRequest, Op.MEMBER_REMOVE, release_change),
     }
-    wrapped = {f"/etcdserverpb.Cluster/{name}": with_admission(member, handler) for name, handler in methods.items()}
-    wrapped[JOIN_RELEASE] = with_admission(
-        member, change_handler(MemberRemoveRequest, Op.MEMBER_REMOVE, release_change)
-    )
-    return {**wrapped, "/etcdserverpb.Cluster/MemberList": member_list_handler(member)}
+    return {**handlers, methods.MEMBER_LIST: member_list_handler(member)}
 
 
 def member_list_handler(member: Member) -> UnaryHandler:

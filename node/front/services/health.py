@@ -6,15 +6,12 @@ It reports SERVING, except while the keyspace is not active, and during defragme
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
-
 from google.protobuf.message import DecodeError
 
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import Code, unmarshal_error
-from kvorum.node.front.member import CallHeaders, Member, UnaryHandler, register_stream
+from kvorum.node.front.member import CallHeaders, Member, UnaryHandler
 from kvorum.node.front.services.streams import StreamedCall
 from kvorum.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
@@ -29,14 +26,14 @@ WATCH = "/grpc.health.v1.Health/Watch"
 class Health:
     def __init__(self) -> None:
         self.state = SERVING
-        self.watches: dict[HealthWatch, None] = {}
+        self.watches: dict[HealthWatch, ReplyStream] = {}
 
     def set_serving(self, is_serving: bool) -> None:
         state = SERVING if is_serving else NOT_SERVING
         if state != self.state:
             self.state = state
-            for watcher in self.watches:
-                watcher.send_status(state)
+            for stream in self.watches.values():
+                stream.send(state)
 
 
 def unary_handlers(health: Health) -> dict[str, UnaryHandler]:
@@ -56,9 +53,11 @@ def unary_handlers(health: Health) -> dict[str, UnaryHandler]:
 
 
 class HealthWatch(StreamedCall):
+    """A learner serves `Check`, but no stream of this kind (M25, M26)."""
+
     request_type = HealthCheckRequest
 
-    def __init__(self, member: Member, health: Health, stream: ReplyStream) -> None:
+    def __init__(self, member: Member, stream: ReplyStream, health: Health) -> None:
         super().__init__(member, stream)
         self._health = health
         member.streams[self] = None
@@ -68,25 +67,8 @@ class HealthWatch(StreamedCall):
             self._stream.send(SERVICE_UNKNOWN)
         else:
             self._stream.send(self._health.state)
-            self._health.watches[self] = None
-
-    def send_status(self, state: bytes) -> None:
-        self._stream.send(state)
+            self._health.watches[self] = self._stream
 
     def on_cancel(self, reason: object) -> None:
         super().on_cancel(reason)
         self._health.watches.pop(self, None)
-
-    def on_writable(self) -> None:
-        pass
-
-
-def watch_opener(member: Member, health: Health) -> Callable[[Any, CallHeaders], HealthWatch]:
-    """Opens Watch calls. A learner serves `Check`, but no stream of this kind (M25, M26)."""
-
-    def open_(stream: ReplyStream, head: CallHeaders) -> HealthWatch:
-        handler = HealthWatch(member, health, stream)
-        register_stream(member, handler, stream, head)
-        return handler
-
-    return open_

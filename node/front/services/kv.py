@@ -13,17 +13,14 @@ from kvorum.base.protocol import methods
 from kvorum.base.protocol.usage import MAX_DEPTH, MAX_SEPARATOR_BYTES
 from kvorum.base.tenancy.time_slices import Steps
 from kvorum.base.wire.call import ServerCall
-from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import ApiError, Status, unmarshal_error
 from kvorum.node import check
 from kvorum.node.front.member import (
     Caller,
-    CallHeaders,
     Handler,
     Member,
     UnaryHandler,
     is_too_large,
-    register_stream,
     resolve_user,
     with_admission,
 )
@@ -90,7 +87,7 @@ class RangeStreamCall(StreamedCall, ServerCall):
             self._stream.end(0, "")
 
     def fail(self, code: int, text: str) -> None:
-        self.stop(Status(code, text))
+        self._close(code, text)
 
 
 def handlers(member: Member) -> dict[str, Handler]:
@@ -175,24 +172,6 @@ def is_serializable(message: bytes) -> bool:
         return RangeRequest.FromString(message).serializable
     except DecodeError:
         return True
-
-
-def range_stream_opener(member: Member) -> Callable[[Any, CallHeaders], RangeStreamCall]:
-
-    def open_(stream: ReplyStream, head: CallHeaders) -> RangeStreamCall:
-        call = RangeStreamCall(member, stream)
-        call.caller = register_stream(member, call, stream, head)
-        return call
-
-    return open_
-
-
-def parse_error(message_type: Any, message: bytes) -> Status | None:
-    try:
-        message_type.FromString(message)
-    except DecodeError as error:
-        return unmarshal_error(error)
-    return None
 
 
 def parsing(message_type: Any, handler: Callable[[ServerCall, Caller, bytes, Any], None]) -> Handler:

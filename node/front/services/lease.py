@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from kvorum import errors
 from kvorum.base.protocol import methods
@@ -16,21 +16,19 @@ from kvorum.base.protocol.relayed_renewals import MAX_TOKEN_BYTES, PER_RENEWAL_T
 from kvorum.base.timers import CallLater
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.routes import CancelReason, ReplyStream
-from kvorum.errors import Code, Status, unmarshal_error
+from kvorum.errors import Code, unmarshal_error
 from kvorum.node.front.member import (
-    ANONYMOUS,
     KEEP_ALIVE,
     Caller,
-    CallHeaders,
     Handler,
     Member,
     UnaryHandler,
     is_proxy,
-    register_stream,
     resolve_user,
     with_admission,
 )
-from kvorum.node.front.services.kv import parsing
+from kvorum.node.front.services.kv import parsing, read_handler
+from kvorum.node.front.services.streams import OpenStream
 from kvorum.node.links.requests import LINEARIZABLE, Op
 from kvorum.pb.relay_pb2 import RelayedRenewalRequest
 from kvorum.pb.rpc_pb2 import (
@@ -72,7 +70,7 @@ def handlers(
     overload.
     """
     calls = member.calls
-    revoke = calls.propose_urgently if prioritises_revokes else calls.propose
+    propose_revoke = calls.propose_urgently if prioritises_revokes else calls.propose
 
     def grant(call: ServerCall, caller: Caller, _message: bytes, request: LeaseGrantRequest) -> None:
         if request.TTL > MAX_TTL_S:
@@ -86,23 +84,18 @@ def handlers(
         note_grant(call)
         calls.propose(call, Op.LEASE_GRANT, request.SerializeToString(), caller.user)
 
-    def forwarding_handler(message_type: Any, op: Op) -> Handler:
-        def handle(call: ServerCall, caller: Caller, message: bytes, _request: object) -> None:
-            if op is Op.LEASE_REVOKE:
-                revoke(call, op, message, caller.user)
-            elif op is Op.LEASE_TIME_TO_LIVE:  # a linearizable read at the leader
-                request = strip_unknown_fields(message_type, message)
-                calls.query_leader(call, op, request, LINEARIZABLE, caller.user)
-            else:
-                calls.read(call, op, message, 0, caller.user)
+    def revoke(call: ServerCall, caller: Caller, message: bytes, _request: object) -> None:
+        propose_revoke(call, Op.LEASE_REVOKE, message, caller.user)
 
-        return parsing(message_type, handle)
+    def time_to_live(call: ServerCall, caller: Caller, message: bytes, _request: object) -> None:
+        request = strip_unknown_fields(LeaseTimeToLiveRequest, message)
+        calls.query_leader(call, Op.LEASE_TIME_TO_LIVE, request, LINEARIZABLE, caller.user)
 
     return {
         methods.LEASE_GRANT: parsing(LeaseGrantRequest, grant),
-        methods.LEASE_REVOKE: forwarding_handler(LeaseRevokeRequest, Op.LEASE_REVOKE),
-        methods.TIME_TO_LIVE: forwarding_handler(LeaseTimeToLiveRequest, Op.LEASE_TIME_TO_LIVE),
-        methods.LEASE_LEASES: forwarding_handler(LeaseLeasesRequest, Op.LEASE_LEASES),
+        methods.LEASE_REVOKE: parsing(LeaseRevokeRequest, revoke),
+        methods.TIME_TO_LIVE: parsing(LeaseTimeToLiveRequest, time_to_live),
+        methods.LEASE_LEASES: read_handler(member, LeaseLeasesRequest, Op.LEASE_LEASES),
     }
 
 
@@ -113,15 +106,13 @@ def unary_handlers(
     return {path: with_admission(member, handler) for path, handler in unwrapped.items()}
 
 
-def strip_unknown_fields(message_type: Any, message: bytes) -> bytes:
+def strip_unknown_fields(message_type: type[Message], message: bytes) -> bytes:
     """Strips unknown fields, of any size, before a request is forwarded to the leader."""
     if len(message) <= QUERY_BYTES:
         return message
     request = message_type.FromString(message)
     request.DiscardUnknownFields()
-    stripped = request.SerializeToString()
-    assert isinstance(stripped, bytes)
-    return stripped
+    return request.SerializeToString()
 
 
 class RenewalBatch:
@@ -155,7 +146,7 @@ class _Renewal(ServerCall):
         self._stream.on_failed(self._token, code, text)
 
 
-class KeepAliveStream:
+class KeepAliveStream(OpenStream):
     """One LeaseKeepAlive stream: one response per request, in request order (L7).
 
     Apply may delay a response while a revocation is in flight, so later ones are buffered here.
@@ -165,12 +156,10 @@ class KeepAliveStream:
     """
 
     def __init__(self, member: Member, stream: ReplyStream) -> None:
-        self._member = member
-        self._stream = stream
+        super().__init__(member, stream)
         self._first_token = 0
         self._responses: deque[bytes | None] = deque()
         self._half_closed = False
-        self._closed = False
         self._last_response = b""
         self._last_request_at = 0.0
         self._relayed: dict[int, int] = {}
@@ -179,7 +168,6 @@ class KeepAliveStream:
         """The numbers of pending numbered requests. Their tokens are negative."""
         self._last_numbered_token = 0
         self._newest_served_token = 0
-        self.caller = ANONYMOUS
         member.streams[self] = None
 
     def on_message(self, message: bytes) -> None:
@@ -249,15 +237,7 @@ class KeepAliveStream:
 
     def on_cancel(self, reason: CancelReason | None) -> None:
         self._member.count_stream_failure(KEEP_ALIVE, reason)
-        self._closed = True
-        self._member.streams.pop(self, None)
-        self._member.leader_streams.pop(self, None)
-
-    def stop(self, status: Status) -> None:
-        self._close(*status)
-
-    def on_writable(self) -> None:
-        self._send_ready_responses()
+        super().on_cancel(reason)
 
     def on_renewed(self, token: int, message: bytes) -> None:
         if token < self._newest_served_token:
@@ -284,9 +264,10 @@ class KeepAliveStream:
             self._responses.append(with_number(message, self._numbers.pop(token)))
         else:
             self._responses[token - self._first_token] = message
-        self._send_ready_responses()
+        self.on_writable()
 
-    def _send_ready_responses(self) -> None:
+    def on_writable(self) -> None:
+        """Sends the responses that are ready."""
         responses = self._responses
         full = self._pending_count >= MAX_PENDING_KEEP_ALIVES
         while not self._closed and responses and (response := responses[0]) is not None and self._stream.writable:
@@ -298,18 +279,3 @@ class KeepAliveStream:
             self._stream.resume_reading()
         if self._half_closed and not self._pending_count:
             self._close(0, "")
-
-    def _close(self, code: int, text: str) -> None:
-        if not self._closed:
-            self.on_cancel(None)
-            self._stream.end(code, text)
-
-
-def keep_alive_opener(member: Member) -> Callable[[Any, CallHeaders], KeepAliveStream]:
-
-    def open_(stream: ReplyStream, head: CallHeaders) -> KeepAliveStream:
-        handler = KeepAliveStream(member, stream)
-        handler.caller = register_stream(member, handler, stream, head)
-        return handler
-
-    return open_

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from kvorum import API_VERSION, errors
 from kvorum.base.protocol.methods import STATUS
-from kvorum.base.wire.call import CallbackCall, ServerCall
+from kvorum.base.wire.call import ServerCall
 from kvorum.errors import Code, Status
 from kvorum.node.front.member import Caller, Handler, Member, UnaryHandler, authorize_unary, with_admission
 from kvorum.node.front.services.kv import parsing, read_handler
@@ -53,16 +53,14 @@ def unary_handlers(member: Member, states: StateQueries) -> dict[str, UnaryHandl
             call.fail(*errors.NOT_IN_KEYSPACE)
         elif calls.keyspace_id and request.action == AlarmRequest.DEACTIVATE:
             on_done = partial(disarm_below_quota, call, caller, message)
-            describe = partial(calls.read, CallbackCall(on_done), Op.DESCRIBE, b"", LINEARIZABLE, INTERNAL_USER)
+            describe = partial(calls.read, call.then(on_done), Op.DESCRIBE, b"", LINEARIZABLE, INTERNAL_USER)
             authorize_unary(member, caller, Op.IS_ROOT, call, describe)
         else:
             calls.propose(call, Op.ALARM, message, caller.user)
 
-    def disarm_below_quota(call: ServerCall, caller: Caller, message: bytes, reply: bytes | Status) -> None:
+    def disarm_below_quota(call: ServerCall, caller: Caller, message: bytes, reply: bytes) -> None:
         """Only the alarm enforces a quota. Apply cannot decide this: members compact at their own pace."""
-        if isinstance(reply, Status):
-            call.fail(*reply)
-        elif 0 < (usage := Description.FromString(reply)).quota_bytes <= usage.used_bytes:
+        if 0 < (usage := Description.FromString(reply)).quota_bytes <= usage.used_bytes:
             call.fail(*errors.NO_SPACE)
         else:
             calls.propose(call, Op.ALARM, message, caller.user)
@@ -78,7 +76,7 @@ def unary_handlers(member: Member, states: StateQueries) -> dict[str, UnaryHandl
             response = status_response(reports[Process.RAFT], reports[Process.APPLY])
             if calls.keyspace_id:
                 on_described = partial(_respond_with_keyspace_status, call, response)
-                calls.read(CallbackCall(on_described), Op.DESCRIBE, b"", 0, INTERNAL_USER)
+                calls.read(call.then(on_described), Op.DESCRIBE, b"", 0, INTERNAL_USER)
             else:
                 call.reply(response)
 
@@ -132,10 +130,7 @@ def status_response(raft: dict[str, Any], apply: dict[str, Any]) -> bytes:
     return response.SerializeToString()
 
 
-def _respond_with_keyspace_status(call: ServerCall, member_status: bytes, description: bytes | Status) -> None:
-    if isinstance(description, Status):
-        call.fail(*description)
-        return
+def _respond_with_keyspace_status(call: ServerCall, member_status: bytes, description: bytes) -> None:
     response, keyspace = StatusResponse.FromString(member_status), Description.FromString(description)
     response.header.revision = keyspace.header.revision
     response.dbSize = response.dbSizeInUse = max(1, keyspace.used_bytes)  # etcdctl divides by it

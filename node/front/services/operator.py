@@ -13,7 +13,7 @@ from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.errors import Status
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Caller, Member, UnaryHandler, is_too_large, with_admission
-from kvorum.node.front.services.kv import parse_error
+from kvorum.node.front.services.kv import parsing
 from kvorum.node.links.requests import LINEARIZABLE, NOT_LEADER, Op
 from kvorum.pb.operator_pb2 import (
     ChangeRequest,
@@ -37,8 +37,8 @@ def unary_handlers(member: Member, unix_s: Callable[[], float]) -> dict[str, Una
     """The unary methods of kvorum.Operator by path."""
     calls = member.calls
 
-    def propose(op: Op, call: ServerCall, caller: Caller, message: bytes) -> None:
-        op = _logged_op(op, message, is_named=calls.keyspace_id != 0)
+    def propose(op: Op, call: ServerCall, caller: Caller, message: bytes, request: Any) -> None:
+        op = _logged_op(op, request, is_named=calls.keyspace_id != 0)
         if calls.keyspace_id and op in (Op.KEYSPACE_REPLACE, Op.KEYSPACE_CONFIGURE):
             calls.propose_addressed(call, op, message)
         else:
@@ -51,25 +51,18 @@ def unary_handlers(member: Member, unix_s: Callable[[], float]) -> dict[str, Una
             request.now_s = min(request.now_s, int(unix_s()))  # one clock that is ahead must not delete entries
             calls.propose(call, Op.REVOKE_CERTIFICATES, request.SerializeToString(), caller.user)
 
-    def handle(message_type: Any, op: Op, call: ServerCall, caller: Caller, message: bytes) -> None:
-        def read(barrier: bytes | Status = b"") -> None:
-            if isinstance(barrier, Status):
-                call.fail(*barrier)
-            else:
-                calls.read(call, op, message, LINEARIZABLE, caller.user)
-
-        if (status := parse_error(message_type, message)) is not None:
-            call.fail(*status)
-        elif is_too_large(member.limits, message):
+    def handle(op: Op, call: ServerCall, caller: Caller, message: bytes, request: Any) -> None:
+        read = partial(calls.read, call, op, message, LINEARIZABLE, caller.user)
+        if is_too_large(member.limits, message):
             call.fail(*errors.REQUEST_TOO_LARGE)
         elif op == Op.REVOKE_CERTIFICATES:
-            revoke(call, caller, RevokeRequest.FromString(message))
+            revoke(call, caller, request)
         elif op < Op.RANGE:
-            propose(op, call, caller, message)
+            propose(op, call, caller, message, request)
         elif op == Op.SHARE_RATES:
             share_rates(calls, call, message, caller.user)
-        elif op == Op.DESCRIBE and DescribeRequest.FromString(message).leases:
-            calls.query_leader(CallbackCall(read), Op.LEADER_BARRIER, b"", LINEARIZABLE, caller.user)
+        elif op == Op.DESCRIBE and request.leases:
+            calls.query_leader(call.then(lambda _reply: read()), Op.LEADER_BARRIER, b"", LINEARIZABLE, caller.user)
         else:
             read()
 
@@ -87,7 +80,7 @@ def unary_handlers(member: Member, unix_s: Callable[[], float]) -> dict[str, Una
         methods.OPERATOR_REVOKE: (RevokeRequest, Op.REVOKE_CERTIFICATES),
         methods.OPERATOR_ENABLE_IDENTITIES: (EnableIdentitiesRequest, Op.ENABLE_IDENTITIES),
     }
-    return {path: with_admission(member, partial(handle, *row)) for path, row in table.items()}
+    return {path: with_admission(member, parsing(kind, partial(handle, op))) for path, (kind, op) in table.items()}
 
 
 def share_rates(calls: KeyspaceCalls, call: ServerCall, message: bytes, user: bytes) -> None:
@@ -99,30 +92,17 @@ def share_rates(calls: KeyspaceCalls, call: ServerCall, message: bytes, user: by
         else:
             call.fail(*status)
 
-    calls.read(
-        CallbackCall(
-            partial(
-                call.reply,
-            ),
-            on_error,
-        ),
-        Op.SHARE_RATES,
-        message,
-        0,
-        user,
-    )
+    calls.read(CallbackCall(call.reply, on_error), Op.SHARE_RATES, message, 0, user)
 
 
-def _logged_op(op: Op, message: bytes, *, is_named: bool) -> Op:
+def _logged_op(op: Op, request: Any, *, is_named: bool) -> Op:
     """A restore and tenant settings have operations of their own, because earlier releases would ignore the fields."""
     if op == Op.KEYSPACE_CREATE:
-        create = CreateRequest.FromString(message)
-        if has_tenant_settings(create.settings):
+        if has_tenant_settings(request.settings):
             return Op.KEYSPACE_PROVISION
-        return Op.KEYSPACE_STAGE if create.replaces else op
+        return Op.KEYSPACE_STAGE if request.replaces else op
     if op == Op.CATALOG_CHANGE and is_named:
-        change = ChangeRequest.FromString(message)
-        if change.action == ChangeRequest.UPDATE and has_tenant_settings(change.settings):
+        if request.action == ChangeRequest.UPDATE and has_tenant_settings(request.settings):
             return Op.KEYSPACE_CONFIGURE
-        return Op.KEYSPACE_REPLACE if change.action == ChangeRequest.REPLACE else op
+        return Op.KEYSPACE_REPLACE if request.action == ChangeRequest.REPLACE else op
     return op

@@ -18,7 +18,7 @@ from kvorum.base.etcd_files.checksum import CHECKSUM_BYTES
 from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.routes import ReplyStream
-from kvorum.errors import Code, Status
+from kvorum.errors import Code
 from kvorum.node.front.member import (
     Caller,
     CallHeaders,
@@ -112,14 +112,8 @@ class SnapshotCall(StreamedCall):
         resolve_user(self._member, self.caller, self._on_user)
 
     def _on_user(self, user: bytes) -> None:
-        authorize(
-            self._member,
-            user,
-            Op.IS_ROOT,
-            b"",
-            lambda: self._request_file(is_operator=user == INTERNAL_USER),
-            self._close_stream,
-        )
+        request_file = partial(self._request_file, is_operator=user == INTERNAL_USER)
+        authorize(self._member, user, Op.IS_ROOT, b"", request_file, self._close)
 
     def _request_file(self, *, is_operator: bool) -> None:
         if self._closed:
@@ -129,7 +123,7 @@ class SnapshotCall(StreamedCall):
         )
         reserved = 0 if not keyspace_snapshots else RESERVED_SLOTS // 2 if is_operator else RESERVED_SLOTS
         if self._service.in_flight >= MAX_SNAPSHOTS - reserved or keyspace_snapshots > MAX_PER_KEYSPACE:
-            self._close_stream(*reject(Reason.CALL_LIMIT))
+            self._close(*reject(Reason.CALL_LIMIT))
         else:
             self._service.request_file(self)
 
@@ -137,9 +131,6 @@ class SnapshotCall(StreamedCall):
         super().on_cancel(reason)
         if not self._reading:
             self._close_file()
-
-    def on_writable(self) -> None:
-        self._read_next()
 
     def start_streaming(self, path: str) -> None:
         """Takes ownership of the file and starts streaming."""
@@ -154,13 +145,14 @@ class SnapshotCall(StreamedCall):
         if self._closed:
             self._close_file()
         else:
-            self._read_next()
+            self.on_writable()
 
     def fail(self, text: str) -> None:
         self._service.in_flight -= 1
-        self._close_stream(Code.UNKNOWN, text)
+        self._close(Code.UNKNOWN, text)
 
-    def _read_next(self) -> None:
+    def on_writable(self) -> None:
+        """Reads the next piece, unless a read is in flight."""
         if self._fd is not None and not self._reading and not self._closed and self._stream.writable:
             self._reading = True
             self._service.run_in_thread(partial(_read_chunks, self._fd, self._offset, self._size), self._on_read)
@@ -170,18 +162,15 @@ class SnapshotCall(StreamedCall):
         if self._closed:
             self._close_file()
         elif isinstance(messages, OSError):
-            self._close_stream(Code.UNKNOWN, f"cannot read the snapshot: {messages}")
+            self._close(Code.UNKNOWN, f"cannot read the snapshot: {messages}")
         else:
             for message in messages:
                 self._stream.send(message)
             self._offset += PIECE_BYTES
             if self._offset >= self._size - CHECKSUM_BYTES:
-                self._close_stream(Code.OK, "")
+                self._close(Code.OK, "")
             else:
-                self._read_next()
-
-    def _close_stream(self, code: int, text: str) -> None:
-        self.stop(Status(code, text))
+                self.on_writable()
 
     def _close_file(self) -> None:
         if self._fd is not None:

@@ -39,7 +39,7 @@ def _lease_handlers(scope: Scope) -> ByPath:
 
 def _auth_handlers(scope: Scope) -> ByPath:
     member, passwords = scope.member, scope.passwords
-    authenticate = auth.Authenticator(member.calls, scope.tokens, passwords).authenticate
+    authenticate = auth.login_handler(member.calls, scope.tokens, passwords)
     return {**auth.unary_handlers(member, passwords), methods.AUTHENTICATE: with_admission(member, authenticate)}
 
 
@@ -65,8 +65,8 @@ _UNARY_BY_PATH: Final = {
 _STREAMS: Final[dict[str, Callable[[Scope], Callable[..., Any]]]] = {
     methods.WATCH: lambda scope: scope.watches.open,
     methods.OPERATOR_WATCH: lambda scope: scope.watches.open_for_operator,
-    methods.RANGE_STREAM: lambda scope: kv.range_stream_opener(scope.member),
-    methods.KEEP_ALIVE: lambda scope: lease.keep_alive_opener(scope.member),
+    methods.RANGE_STREAM: lambda scope: kv.RangeStreamCall.opener(scope.member),
+    methods.KEEP_ALIVE: lambda scope: lease.KeepAliveStream.opener(scope.member),
     methods.OPERATOR_SNAPSHOT: _snapshot_opener,
     methods.SNAPSHOT: _snapshot_opener,
     methods.OBSERVE: lambda scope: scope.locks.observe,

@@ -308,9 +308,9 @@ class LeaderLost:
 def test_wp11_hasleader_streams_close_when_leader_is_lost() -> None:
     world = LeaderLost()
     alive, ranged, health_watch = Stream(), Stream(), Stream()
-    handler = lease.keep_alive_opener(world.front.member)(alive, world.head)
-    kv.range_stream_opener(world.front.member)(ranged, world.head)
-    health.watch_opener(world.front.member, world.front.health)(health_watch, world.head)
+    handler = lease.KeepAliveStream.opener(world.front.member)(alive, world.head)
+    kv.RangeStreamCall.opener(world.front.member)(ranged, world.head)
+    health.HealthWatch.opener(world.front.member, world.front.health)(health_watch, world.head)
     world.end_leaderless()
     assert alive.end_status == ranged.end_status == health_watch.end_status == tuple(errors.NO_LEADER)
     assert world.front.member.leader_streams == world.front.member.streams == {}
@@ -323,7 +323,7 @@ def test_wp11_hasleader_streams_close_when_leader_is_lost() -> None:
 def test_wp12_wp13_streams_without_hasleader_true_survive_leader_loss(hasleader: str) -> None:
     world = LeaderLost(hasleader)
     stream = Stream()
-    lease.keep_alive_opener(world.front.member)(stream, world.head)
+    lease.KeepAliveStream.opener(world.front.member)(stream, world.head)
     world.end_leaderless()
     assert stream.end_status is None
 
@@ -332,10 +332,10 @@ def test_closed_streams_are_unregistered() -> None:
     world = LeaderLost()
     member = world.front.member
     half_closed, cancelled, ranged, ranged_cancelled = Stream(), Stream(), Stream(), Stream()
-    lease.keep_alive_opener(member)(half_closed, world.head).on_half_close()
-    lease.keep_alive_opener(member)(cancelled, world.head).on_cancel(None)
-    kv.range_stream_opener(member)(ranged, world.head).on_half_close()
-    kv.range_stream_opener(member)(ranged_cancelled, world.head).on_cancel(None)
+    lease.KeepAliveStream.opener(member)(half_closed, world.head).on_half_close()
+    lease.KeepAliveStream.opener(member)(cancelled, world.head).on_cancel(None)
+    kv.RangeStreamCall.opener(member)(ranged, world.head).on_half_close()
+    kv.RangeStreamCall.opener(member)(ranged_cancelled, world.head).on_cancel(None)
     assert member.leader_streams == member.streams == {}
 
 
@@ -343,8 +343,8 @@ def test_wp10_hasleader_stream_is_rejected_without_leader() -> None:
     world = LeaderLost()
     world.front.member.leader = 0
     streams = [Stream(), Stream()]
-    lease.keep_alive_opener(world.front.member)(streams[0], world.head)
-    ranged = kv.range_stream_opener(world.front.member)(streams[1], world.head)
+    lease.KeepAliveStream.opener(world.front.member)(streams[0], world.head)
+    ranged = kv.RangeStreamCall.opener(world.front.member)(streams[1], world.head)
     assert [stream.end_status for stream in streams] == [tuple(errors.NO_LEADER)] * 2
     ranged.on_message(RangeRequest(key=b"k").SerializeToString())
     ranged.on_half_close()
@@ -379,9 +379,9 @@ def test_m25_m26_learner_serves_only_serializable_range_status_and_health() -> N
 def test_MA19_health_check_and_watch_reflect_serving_changes() -> None:
     front = Front()
     stream, other = Stream(), Stream()
-    watching = health.watch_opener(front.member, front.health)(stream, Head())
+    watching = health.HealthWatch.opener(front.member, front.health)(stream, Head())
     watching.on_message(b"")
-    health.watch_opener(front.member, front.health)(other, Head()).on_message(
+    health.HealthWatch.opener(front.member, front.health)(other, Head()).on_message(
         HealthCheckRequest(service="x").SerializeToString()
     )
     for serves in (False, False, True):
@@ -399,9 +399,9 @@ def test_m26_learner_rejects_streams() -> None:
     front = Front()
     front.member.is_learner = True
     streams = [Stream(), Stream(), Stream()]
-    lease.keep_alive_opener(front.member)(streams[0], Head())
-    kv.range_stream_opener(front.member)(streams[1], Head())
-    handler = health.watch_opener(front.member, front.health)(streams[2], Head())
+    lease.KeepAliveStream.opener(front.member)(streams[0], Head())
+    kv.RangeStreamCall.opener(front.member)(streams[1], Head())
+    handler = health.HealthWatch.opener(front.member, front.health)(streams[2], Head())
     handler.on_message(b"")
     handler.on_half_close()
     assert [stream.end_status for stream in streams] == [tuple(errors.NOT_SUPPORTED_FOR_LEARNER)] * 3
@@ -430,7 +430,7 @@ def test_t29_read_only_txn_is_linearizable_unless_all_ranges_are_serializable(
 @pytest.mark.parametrize("serializable", [True, False])
 def test_range_stream_is_flagged_linearizable_unless_serializable(serializable: bool) -> None:
     front = Front()
-    call = kv.range_stream_opener(front.member)(Stream(), Head())
+    call = kv.RangeStreamCall.opener(front.member)(Stream(), Head())
     call.on_message(RangeRequest(key=b"k", serializable=serializable).SerializeToString())
     assert READ.unpack_from(front.sent[-1])[1:3] == (
         Op.RANGE_STREAM,
@@ -440,7 +440,7 @@ def test_range_stream_is_flagged_linearizable_unless_serializable(serializable: 
 
 def test_range_stream_cancelled_before_its_first_chunk_is_cancelled_in_apply() -> None:
     front = Front()
-    call = kv.range_stream_opener(front.member)(Stream(), Head())
+    call = kv.RangeStreamCall.opener(front.member)(Stream(), Head())
     call.on_message(RangeRequest(key=b"k").SerializeToString())
     sequence = READ.unpack_from(front.sent[-1])[4]
     call.on_cancel(None)
@@ -460,7 +460,7 @@ def test_p16_shutdown_closes_each_stream_once() -> None:
     front = Front()
     handler, stream = keep_alive(front)
     watching = Stream()
-    health.HealthWatch(front.member, front.health, watching)
+    health.HealthWatch(front.member, watching, front.health)
     for open_stream in list(front.member.streams):
         open_stream.stop(errors.STOPPED)
     assert stream.end_status == watching.end_status == tuple(errors.STOPPED)

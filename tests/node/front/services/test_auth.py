@@ -193,7 +193,7 @@ def test_a55_certificate_common_name_identifies_user(front: Front) -> None:
 
 def test_each_keep_alive_is_authenticated_with_stream_token(front: Front) -> None:
     front.calls.leader_reads.on_leader(1)
-    stream: Any = lease.keep_alive_opener(front.member)(Stream(), Head({"token": ("new",)}))
+    stream: Any = lease.KeepAliveStream.opener(front.member)(Stream(), Head({"token": ("new",)}))
     for _ in range(2):
         stream.on_message(rpc.LeaseKeepAliveRequest(ID=7).SerializeToString())
         front.tokens.lookups.pop("new")(ANN)

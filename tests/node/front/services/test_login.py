@@ -9,7 +9,7 @@ from kvorum.errors import Code
 from kvorum.node.front.auth.passwords import WORKER_EXITED
 from kvorum.node.front.auth.tokens import SimpleTokenProvider
 from kvorum.node.front.member import ANONYMOUS
-from kvorum.node.front.services.auth import Authenticator
+from kvorum.node.front.services.auth import login_handler
 from kvorum.node.links.requests import Op
 from kvorum.pb.internal_pb2 import Login
 from kvorum.pb.rpc_pb2 import AuthenticateRequest
@@ -22,13 +22,13 @@ class Front:
         self.apply = FakeApply()
         self.worker = Worker()
         self.connection = Responses()
-        tokens = SimpleTokenProvider(self.apply.calls, self.apply.clock.call_later, 300)
-        self.logins = Authenticator(self.apply.calls, tokens, self.worker.passwords)
+        self.tokens = SimpleTokenProvider(self.apply.calls, self.apply.clock.call_later, 300)
+        self.authenticate = login_handler(self.apply.calls, self.tokens, self.worker.passwords)
 
     def begin(self) -> int:
         """Starts a login; returns the sequence of the read for the password hash."""
         request = AuthenticateRequest(name="älice", password="secret")
-        self.logins.authenticate(self.connection(5), ANONYMOUS, request.SerializeToString())
+        self.authenticate(self.connection(5), ANONYMOUS, request.SerializeToString())
         sequence, op, body = self.apply.read()
         assert (op, body) == (Op.PASSWORD, "älice".encode())
         return sequence
@@ -65,7 +65,7 @@ def test_a7_wrong_password_and_unknown_user_get_same_error(front: Front) -> None
 def test_concurrent_logins_do_not_reveal_that_two_users_are_unknown(front: Front) -> None:
     for token, name in enumerate(("nobody", "other")):
         request = AuthenticateRequest(name=name, password="guess")
-        front.logins.authenticate(front.connection(token), ANONYMOUS, request.SerializeToString())
+        front.authenticate(front.connection(token), ANONYMOUS, request.SerializeToString())
         front.apply.reply(front.apply.read()[0], HASH[:8])
     assert len(front.worker.jobs) == 2
 
@@ -77,7 +77,7 @@ def test_login_errors_from_apply_worker_or_parsing_reach_client(front: Front) ->
     front.apply.reply(front.begin(), HASH)
     front.worker.passwords.on_worker_exit()
     assert front.connection.take() == [(5, *WORKER_EXITED)]
-    front.logins.authenticate(front.connection(5), ANONYMOUS, b"\xff\xff")
+    front.authenticate(front.connection(5), ANONYMOUS, b"\xff\xff")
     ((_, code, _),) = front.connection.take()
     assert code == Code.INTERNAL
 
@@ -88,7 +88,7 @@ def test_login_and_a_token_lookup_survive_a_leader_change(front: Front) -> None:
     front.apply.reply(front.apply.read()[0], HASH)
     assert (front.connection.responses, front.worker.passwords.waiting) == ([], 1)
     found = []
-    front.logins.tokens.resolve("token.9", found.append)
+    front.tokens.resolve("token.9", found.append)
     front.apply.reply(front.apply.read()[0], *changed)
     front.apply.reply(front.apply.read()[0], b"user")
     assert found == [b"user"]
