@@ -1,22 +1,25 @@
-"""Header conversion, error responses and limits shared by the JSON gateway's unary and streaming calls."""
+"""Header conversion, error responses, limits and counting shared by the JSON gateway's unary and streaming calls."""
 
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from typing import Final, Generic, NamedTuple, TypeVar
 
 import orjson
 
 from kvorum.base.runtime.side_thread import RunInThread
-from kvorum.base.timers import CallLater
+from kvorum.base.timers import CallLater, Timer
 from kvorum.base.wire.exchange import JSON, Fields, Request
 from kvorum.base.wire.grpc import codec
+from kvorum.base.wire.routes import Route
 from kvorum.errors import Code
 from kvorum.server.bodies import BodyTransfers
 from kvorum.server.json_api import messages as json_messages
 from kvorum.server.json_api.messages import JsonError
 from kvorum.server.json_api.objects import JsonObjectSplitter
 from kvorum.server.json_api.routes import JsonRoute
+
+R = TypeVar("R", bound=Route)
 
 HTTP_STATUS: Final = {
     Code.OK: 200,
@@ -89,15 +92,70 @@ class CallSettings(NamedTuple):
         return 2 * self.message_bytes + 65_536
 
 
-def request_message(objects: JsonObjectSplitter, route: JsonRoute) -> bytes:
-    """Converts the first object in a unary request's body to protobuf (J9, J10). Raises JsonError."""
-    message = route.request()
-    text = objects.next()
-    if text is not None:
-        json_messages.decode(json_messages.parse(text), message)
-    elif objects.has_leftover:
-        raise JsonError("unexpected end of JSON input")
-    return message.SerializeToString()
+class GatewayCall(Generic[R]):
+    """The request, deadline and counts of a unary or streaming call."""
+
+    __slots__ = ("_grpc_route", "_is_counted", "_objects", "_request", "_route", "_settings", "_timer", "head", "peer")
+
+    def __init__(self, settings: CallSettings, request: Request, route: JsonRoute, head: JsonHead, grpc_route: R):
+        self._settings = settings
+        self._request = request
+        self._route = route
+        self.head = head
+        self._grpc_route = grpc_route
+        self.peer = request.exchange.peer
+        self._objects = JsonObjectSplitter(settings.max_json_bytes)
+        self._is_counted = False
+        self._timer: Timer | None = None
+        if head.timeout_s is not None:
+            self._timer = settings.call_later(head.timeout_s, self._on_deadline)
+
+    def _on_deadline(self) -> None:
+        raise NotImplementedError
+
+    def _fail(self, code: int, text: str) -> None:
+        """Fails the call from the gateway's side."""
+        raise NotImplementedError
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _take_only_message(self) -> bytes | None:
+        """Converts the first object of the body to protobuf (J9, J10). None if that has failed the call."""
+        message = self._route.request()
+        try:
+            if (text := self._objects.next()) is not None:
+                json_messages.decode(json_messages.parse(text), message)
+            elif self._objects.has_leftover:
+                raise JsonError("unexpected end of JSON input")
+        except JsonError as error:
+            self._fail(Code.INVALID_ARGUMENT, str(error))
+            return None
+        self._count_start()
+        return message.SerializeToString()
+
+    def _accept(self, message: bytes) -> bool:
+        """Counts a request message, or fails the call if it is too large."""
+        if len(message) > self._settings.message_bytes:
+            self._fail(*too_large_status(len(message), self._settings.message_bytes))
+            return False
+        self._grpc_route.received += 1
+        self._settings.traffic.received_bytes += len(message)
+        return True
+
+    def _count_start(self) -> None:
+        self._is_counted = True
+        self._grpc_route.started += 1
+
+    def _count_end(self, code: int) -> None:
+        if not self._is_counted:
+            return
+        if code == Code.OK:
+            self._grpc_route.ok += 1
+        else:
+            self._grpc_route.count_failed(code)
 
 
 def too_large_status(size_bytes: int, limit_bytes: int) -> tuple[int, str]:

@@ -15,7 +15,7 @@ from typing import Final
 from kvorum.base.protocol import methods
 from kvorum.base.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.base.runtime.side_thread import RunInThread
-from kvorum.base.timers import CallLater, Timer
+from kvorum.base.timers import CallLater
 from kvorum.base.wire.admission.accounts import COUNTED_REQUEST_BYTES
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.call import ServerCall
@@ -32,15 +32,13 @@ from kvorum.server.json_api.call import (
     REPLY_HEADERS,
     THREAD_THRESHOLD_BYTES,
     CallSettings,
+    GatewayCall,
     JsonHead,
     Traffic,
     metadata_of,
-    request_message,
     respond_with_error,
     too_large_status,
 )
-from kvorum.server.json_api.messages import JsonError
-from kvorum.server.json_api.objects import JsonObjectSplitter
 from kvorum.server.json_api.pieces import JsonWriter, Transcoder
 from kvorum.server.json_api.routes import ROUTES, JsonRoute
 from kvorum.server.json_api.stream import BodyStream
@@ -159,48 +157,31 @@ def _is_websocket_upgrade(request: Request) -> bool:
     return is_websocket_upgrade(request.exchange.headers)
 
 
-class JsonCall(ServerCall):
+class JsonCall(GatewayCall[UnaryRoute], ServerCall):
     """One unary JSON call. It reads the body, and invokes the handler."""
 
     __slots__ = (
-        "_grpc_route",
-        "_handler_called",
-        "_head",
         "_is_last_queued",
-        "_objects",
         "_on_cancel",
         "_on_writable",
-        "_request",
         "_responded",
-        "_route",
-        "_settings",
-        "_timer",
         "_upload",
         "_writer",
         "hooks",
-        "peer",
         "recover",
     )
 
     def __init__(
         self, settings: CallSettings, request: Request, route: JsonRoute, head: JsonHead, grpc_route: UnaryRoute
     ) -> None:
-        self._settings = settings
-        self._request = request
-        self._route = route
-        self._head = head
-        self._grpc_route = grpc_route
-        self._handler_called = False
-        self._objects = JsonObjectSplitter(settings.max_json_bytes)
+        super().__init__(settings, request, route, head, grpc_route)
         self._responded = False
-        self._timer: Timer | None = None
         self._on_cancel: Callable[[], None] | None = None
         self._upload: Upload | None = None
         self._writer: JsonWriter | None = None
         """Set while a response is sent in pieces."""
         self._on_writable: Callable[[], None] | None = None
         self._is_last_queued = False
-        self.peer = request.exchange.peer
         self.hooks = self.recover = None
 
     @property
@@ -208,8 +189,6 @@ class JsonCall(ServerCall):
         return self._responded
 
     def start(self) -> None:
-        if self._head.timeout_s is not None:
-            self._timer = self._settings.call_later(self._head.timeout_s, self._on_deadline)
         self._request.exchange.on_disconnect = self._on_disconnect
         self._request.exchange.stream_body(self._on_body, self._on_body_end)
 
@@ -233,19 +212,8 @@ class JsonCall(ServerCall):
             return
         if self._upload is not None:
             self._upload.is_complete = True
-        try:
-            message = request_message(self._objects, self._route)
-        except JsonError as error:
-            self.fail(Code.INVALID_ARGUMENT, str(error))
-            return
-        self._handler_called = True
-        self._grpc_route.started += 1
-        if len(message) > self._settings.message_bytes:
-            self.fail(*too_large_status(len(message), self._settings.message_bytes))
-        else:
-            self._grpc_route.received += 1
-            self._settings.traffic.received_bytes += len(message)
-            self._grpc_route.handler(self, self._head, message)  # type: ignore[arg-type]  # handlers need no more of a head
+        if (message := self._take_only_message()) is not None and self._accept(message):
+            self._grpc_route.handler(self, self.head, message)  # type: ignore[arg-type]  # handlers need no more of a head
 
     def reply(self, message: bytes) -> None:
         self.report_end(0, "", message)
@@ -310,12 +278,13 @@ class JsonCall(ServerCall):
             self._free_request()
             self._end(code, text)
 
+    _fail = fail
+
     def _end(self, code: int, text: str) -> None:
         if not self._responded:
             has_begun = self._writer is not None
             self._mark_responded()
-            if self._handler_called:
-                self._grpc_route.count_failed(code)
+            self._count_end(code)
             if has_begun:
                 self._request.exchange.abort()
             else:
@@ -331,8 +300,7 @@ class JsonCall(ServerCall):
         if not self._responded:
             on_cancel = self._on_cancel
             self._mark_responded()
-            if self._handler_called:
-                self._grpc_route.count_failed(Code.CANCELLED)
+            self._count_end(Code.CANCELLED)
             if on_cancel is not None:
                 on_cancel()
 
@@ -364,6 +332,4 @@ class JsonCall(ServerCall):
     def _end_request(self) -> None:
         if self._upload is not None:
             self._upload.release()
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._cancel_timer()

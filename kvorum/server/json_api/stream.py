@@ -6,7 +6,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from kvorum.base.timers import Timer
 from kvorum.base.wire.admission.accounts import INPUT, REJECT, SMALL_BYTES, Charge
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.exchange import JSON, Request
@@ -19,15 +18,14 @@ from kvorum.server.json_api.call import (
     REPLY_HEADERS,
     THREAD_THRESHOLD_BYTES,
     CallSettings,
+    GatewayCall,
     JsonHead,
     error_body,
     http_status_of,
-    request_message,
     respond_with_error,
     too_large_status,
 )
 from kvorum.server.json_api.messages import JsonError
-from kvorum.server.json_api.objects import JsonObjectSplitter
 from kvorum.server.json_api.pieces import JsonWriter, Transcoder
 from kvorum.server.json_api.routes import JsonRoute
 
@@ -35,7 +33,7 @@ QUEUE_BYTES: Final = ServerLimits().stream_queue_bytes
 """Limit on messages queued by a service that ignores `writable`. Exceeding it fails with RESOURCE_EXHAUSTED."""
 
 
-class BodyStream:
+class BodyStream(GatewayCall[StreamRoute]):
     """One streaming call over HTTP/1.1 (J23-J26), and the stream object that the service writes to.
 
     Headers are sent with the first message, so an earlier error can still set the HTTP status. Large messages are
@@ -48,17 +46,10 @@ class BodyStream:
     def __init__(
         self, settings: CallSettings, request: Request, route: JsonRoute, head: JsonHead, grpc_route: StreamRoute
     ) -> None:
-        self.head = head
-        self.peer = request.exchange.peer
+        super().__init__(settings, request, route, head, grpc_route)
         self.account = self.peer.session.account
-        self._settings = settings
-        self._request = request
         self._exchange = request.exchange
-        self._route = route
-        self._grpc_route = grpc_route
-        self._objects = JsonObjectSplitter(settings.max_json_bytes)
         self._handler: StreamHandler | None = None
-        self._timer: Timer | None = None
         self._headers_sent = False
         self._closed = False
         self._paused = False
@@ -66,7 +57,6 @@ class BodyStream:
         self._body_ended = False
         self._half_closed = False
         self._delivered = False
-        self._counted = False
         self._input = Charge(self.account, INPUT)  # for unfinished objects
         self._transcoder = Transcoder(route.reply, is_stream=route.server_streaming)
         self._writer: JsonWriter | None = None  # set while output is queued
@@ -75,8 +65,6 @@ class BodyStream:
         self._final_status: tuple[int, str] | None = None  # the final status, held until the queue drains
 
     def start(self) -> None:
-        if self.head.timeout_s is not None:
-            self._timer = self._settings.call_later(self.head.timeout_s, self._on_deadline)
         if self._route.client_streaming:
             self._count_start()
         # Services need only the methods that BodyStream has, not a real gRPC stream.
@@ -111,14 +99,9 @@ class BodyStream:
         if self._route.client_streaming:
             self._deliver()
             return
-        try:
-            message = request_message(self._objects, self._route)
-        except JsonError as error:
-            self._fail(Code.INVALID_ARGUMENT, str(error))
-            return
-        self._count_start()
-        self._dispatch(message)
-        self._half_close()
+        if (message := self._take_only_message()) is not None:
+            self._dispatch(message)
+            self._half_close()
 
     def _on_disconnect(self) -> None:
         handler = self._handler
@@ -264,14 +247,10 @@ class BodyStream:
             self._delivering = False
 
     def _dispatch(self, message: bytes) -> None:
-        if len(message) > self._settings.message_bytes:
-            self._fail(*too_large_status(len(message), self._settings.message_bytes))
-            return
-        self._delivered = True
-        self._grpc_route.received += 1
-        self._settings.traffic.received_bytes += len(message)
-        assert self._handler is not None, "a call that is not ended has its handler"
-        self._handler.on_message(message)
+        if self._accept(message):
+            self._delivered = True
+            assert self._handler is not None, "a call that is not ended has its handler"
+            self._handler.on_message(message)
 
     def _half_close(self) -> None:
         if not self._half_closed:
@@ -302,7 +281,6 @@ class BodyStream:
         self._fail(Code.DEADLINE_EXCEEDED, codec.DEADLINE_TEXT, CancelReason.DEADLINE)
 
     def _fail(self, code: int, text: str, reason: CancelReason = CancelReason.BAD_MESSAGE) -> None:
-        """Fails the call from the gateway's side."""
         if self._closed:
             return
         handler = self._handler
@@ -318,22 +296,8 @@ class BodyStream:
         if handler is not None:
             handler.on_cancel(reason)
 
-    def _count_start(self) -> None:
-        self._counted = True
-        self._grpc_route.started += 1
-
-    def _count_end(self, code: int) -> None:
-        if not self._counted:
-            return
-        if code == Code.OK:
-            self._grpc_route.ok += 1
-        else:
-            self._grpc_route.count_failed(code)
-
     def _close(self) -> None:
         self._closed = True
         self._handler = self._on_piece_writable = None  # break the reference cycles
         self._count_input()
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._cancel_timer()
