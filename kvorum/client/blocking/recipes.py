@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, ItemsView, Iterator, Mapping, ValuesView
 from functools import partial, wraps
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from kvorum.client import forks
 from kvorum.client.blocking.runner import Runner, run_across_forks
@@ -25,6 +25,7 @@ from kvorum.client.requests import LeaseId
 from kvorum.client.values import Change, KeyValue, Page, Text
 
 T = TypeVar("T")
+Q = TypeVar("Q", bound=AsyncQueue)
 P = ParamSpec("P")
 
 
@@ -46,12 +47,14 @@ class BlockingFeed(Iterator[T]):
             self._runner.run(self._feed.aclose())
 
 
-class Barrier:
-    """A barrier, which blocks waiters while it is held."""
-
-    def __init__(self, runner: Runner, inner: AsyncBarrier) -> None:
+class _Wrapper(Generic[T]):
+    def __init__(self, runner: Runner, inner: T) -> None:
         self._runner = runner
         self._inner = inner
+
+
+class Barrier(_Wrapper[AsyncBarrier]):
+    """A barrier, which blocks waiters while it is held."""
 
     def hold(self, *, timeout: Timeout = ...) -> None:
         """Block waiters. Raises Conflict if the barrier is already held."""
@@ -66,12 +69,8 @@ class Barrier:
         run_across_forks(self._runner.run, self._inner.wait)
 
 
-class DoubleBarrier:
+class DoubleBarrier(_Wrapper[AsyncDoubleBarrier]):
     """A barrier that `count` processes enter together and leave together."""
-
-    def __init__(self, runner: Runner, inner: AsyncDoubleBarrier) -> None:
-        self._runner = runner
-        self._inner = inner
 
     def enter(self) -> None:
         """Wait until all processes have entered. Raises Refused if there are more than `count`."""
@@ -82,59 +81,40 @@ class DoubleBarrier:
         self._runner.run(self._inner.leave())
 
 
-class Queue:
-    """A FIFO queue. Each item goes to one consumer, and is deleted when it is taken."""
+class _Consumer(_Wrapper[Q]):
+    def take(self, *, timeout: float | None = None) -> bytes:
+        """The next item. Waits until there is one, or raises Timeout after `timeout` seconds. Interrupting it loses no
+        item. An error whose `maybe_applied` is true means that an item may have been deleted."""
+        return self._runner.acquire(partial(self._inner._take, timeout))
 
-    def __init__(self, runner: Runner, inner: AsyncQueue) -> None:
-        self._runner = runner
-        self._inner = inner
+    def take_now(self, *, timeout: Timeout = ...) -> bytes | None:
+        """The next item, or None if there is none."""
+        return self._runner.acquire(partial(self._inner._take_now, timeout))
+
+
+class Queue(_Consumer[AsyncQueue]):
+    """A FIFO queue. Each item goes to one consumer, and is deleted when it is taken."""
 
     def put(self, item: Text, *, timeout: Timeout = ...) -> None:
         """Add an item."""
         self._runner.run(self._inner.put(item, timeout=timeout))
 
-    def take(self, *, timeout: float | None = None) -> bytes:
-        """The next item. Waits until there is one, or raises Timeout after `timeout` seconds. Interrupting it loses no
-        item. An error whose `maybe_applied` is true means that an item may have been deleted."""
-        return self._runner.acquire(partial(self._inner._take, timeout))
 
-    def take_now(self, *, timeout: Timeout = ...) -> bytes | None:
-        """The next item, or None if there is none."""
-        return self._runner.acquire(partial(self._inner._take_now, timeout))
-
-
-class PriorityQueue:
+class PriorityQueue(_Consumer[AsyncPriorityQueue]):
     """A queue that yields the lowest priority number first, and is FIFO within one priority."""
-
-    def __init__(self, runner: Runner, inner: AsyncPriorityQueue) -> None:
-        self._runner = runner
-        self._inner = inner
 
     def put(self, item: Text, priority: int = 0, *, timeout: Timeout = ...) -> None:
         """Add an item."""
         self._runner.run(self._inner.put(item, priority, timeout=timeout))
 
-    def take(self, *, timeout: float | None = None) -> bytes:
-        """The next item. Waits until there is one, or raises Timeout after `timeout` seconds. Interrupting it loses no
-        item. An error whose `maybe_applied` is true means that an item may have been deleted."""
-        return self._runner.acquire(partial(self._inner._take, timeout))
 
-    def take_now(self, *, timeout: Timeout = ...) -> bytes | None:
-        """The next item, or None if there is none."""
-        return self._runner.acquire(partial(self._inner._take_now, timeout))
-
-
-class Live(Scoped, Mapping[Text, KeyValue]):
+class Live(_Wrapper[AsyncLive], Scoped, Mapping[Text, KeyValue]):
     """A read-only mapping of a prefix, which a watch keeps current within `with`: `cfg["cfg/mode"].text`.
 
     It survives lost connections. After a compaction or a rollback of the cluster it reads all keys again. If its
     updates fail permanently, as after a revoked permission, reading it raises that error. In a forked child it catches
     up at its first use.
     """
-
-    def __init__(self, runner: Runner, inner: AsyncLive) -> None:
-        self._runner = runner
-        self._inner = inner
 
     @property
     def revision(self) -> int:
@@ -197,15 +177,11 @@ class Live(Scoped, Mapping[Text, KeyValue]):
         return self._inner
 
 
-class Registration(Scoped):
+class Registration(_Wrapper[AsyncRegistration], Scoped):
     """Keeps an instance registered within `with`, with a new lease whenever one is lost.
 
     If another process registers the same name, this one waits until that registration is deleted.
     """
-
-    def __init__(self, runner: Runner, inner: AsyncRegistration) -> None:
-        self._runner = runner
-        self._inner = inner
 
     @property
     def registered(self) -> bool:
@@ -236,12 +212,8 @@ class Registration(Scoped):
         self.close()
 
 
-class Service:
+class Service(_Wrapper[AsyncService]):
     """The registry of one service's instances."""
-
-    def __init__(self, runner: Runner, inner: AsyncService) -> None:
-        self._runner = runner
-        self._inner = inner
 
     def register(self, instance: Text, address: str, *, metadata: Any = None, ttl: int = 10) -> Registration:
         """A registration that restores itself after a lost lease: `with web.register("one", "10.0.0.1:80")`. An
@@ -267,12 +239,8 @@ class Service:
         return BlockingFeed(self._runner, self._inner.watch())
 
 
-class Mirror:
+class Mirror(_Wrapper[AsyncMirror]):
     """A source for copying a prefix. `revision` is the copy's progress, from which another mirror can resume."""
-
-    def __init__(self, runner: Runner, inner: AsyncMirror) -> None:
-        self._runner = runner
-        self._inner = inner
 
     @property
     def revision(self) -> int:
@@ -288,12 +256,8 @@ class Mirror:
         return BlockingFeed(self._runner, self._inner.changes())
 
 
-class Attempt:
+class Attempt(_Wrapper[AsyncAttempt]):
     """The handle through which one attempt of an `atomic` function reads and writes. Indexing returns text."""
-
-    def __init__(self, runner: Runner, inner: AsyncAttempt) -> None:
-        self._runner = runner
-        self._inner = inner
 
     def get(self, key: Text) -> bytes | None:
         """The value of a key, including this attempt's writes; None if it does not exist."""
