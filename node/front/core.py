@@ -154,7 +154,7 @@ class Front:
             member, max_learners=config.max_learners, unix_s=runtime.unix_s, has_join=config.join is not None
         )
         unary |= health.unary_handlers(self._health)
-        streams[health.WATCH] = health.HealthWatch.opener(member, self._health)
+        streams[methods.HEALTH_WATCH] = health.HealthWatch.opener(member, self._health)
         multi_step = {path: unary[path] for path in (methods.AUTHENTICATE, *RECIPES)}
         unary |= with_slow_log(self.calls.slow_calls, runtime.now, multi_step)
         operator_log = OperatorLog(self.operators, runtime.logger)

@@ -119,11 +119,6 @@ class Committed(NamedTuple):
     contents: Index
 
 
-async def manifest_sequences(objects: Objects) -> list[int]:
-    """Returns the sequences of the manifests that the store lists. A listing may omit some."""
-    return sorted([numbers[0] async for name in objects.store.names(MANIFESTS) if (numbers := parse_name(name))])
-
-
 async def load_newest(objects: Objects) -> Committed | None:
     """Returns the backup's current state, or None if there is no manifest. Raises MissingObject if it is lost."""
     from kvorum.tools.backup.manifests import load_last, newest_sequence  # that module builds on this one

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
 from kvorum import errors
@@ -96,34 +97,32 @@ class LeaseForwarder:
         pending = _PendingQuery(self, request_id, call, op, body, flags, user, address, now + self.calls.timeout_s)
         self._pending[request_id] = pending
         self._by_address[address] += 1
-        self._send_to_leader(request_id, pending, now)
+        self._send_to_leader(pending, now)
 
     def on_leader(self, leader: int) -> None:
         self._leader = leader
         if leader:
             now = self.calls.now()
-            for request_id, query in list(self._pending.items()):
+            for query in list(self._pending.values()):
                 if query.sent_to != leader:
-                    self._send_to_leader(request_id, query, now)
+                    self._send_to_leader(query, now)
 
     def expire(self) -> None:
         now = self.calls.now()
-        timed_out: list[int] = []
-        for request_id, query in self._pending.items():
-            if query.deadline > now:
-                break
-            timed_out.append(request_id)
-        self._fail_requests(timed_out, errors.TIMEOUT if self._leader else errors.NO_LEADER)
+        status = errors.TIMEOUT if self._leader else errors.NO_LEADER
+        for query in list(takewhile(lambda query: query.deadline <= now, self._pending.values())):
+            self.finish(query.request_id, *status)
         if self._leader:
-            for request_id, query in list(self._pending.items()):
+            for query in list(self._pending.values()):
                 # The local apply always responds, so it needs no retry.
                 if query.sent_to == NO_MEMBER or (query.sent_to != self.member_id and now - query.sent_at >= RETRY_S):
-                    self._send_to_leader(request_id, query, now)
+                    self._send_to_leader(query, now)
 
     def fail_all(self, status: Status) -> None:
-        self._fail_requests(list(self._pending), status)
+        for request_id in list(self._pending):
+            self.finish(request_id, *status)
 
-    def _send_to_leader(self, request_id: int, query: _PendingQuery, now: float) -> None:
+    def _send_to_leader(self, query: _PendingQuery, now: float) -> None:
         query.sent_to = self._leader
         if not self._leader:
             return
@@ -131,7 +130,7 @@ class LeaseForwarder:
             self.calls.reads.read(query, query.op, query.body, query.flags, query.user)
             return
         query.sent_at = now
-        sequence = FIRST_FORWARD_SEQUENCE + request_id
+        sequence = FIRST_FORWARD_SEQUENCE + query.request_id
         self.calls.table[sequence] = new_pending(query, b"", now)
         if not self._records:
             self.call_soon(self._flush)
@@ -141,10 +140,6 @@ class LeaseForwarder:
         records = self._records
         self._records = []
         self.send(Process.RAFT, Kind.FORWARDS, self.header + b"".join(records))
-
-    def _fail_requests(self, request_ids: list[int], status: Status) -> None:
-        for request_id in request_ids:
-            self.finish(request_id, *status)
 
     def finish(self, request_id: int, code: int, text: str, message: bytes = b"") -> None:
         if (query := self._pending.pop(request_id, None)) is None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from google.protobuf.message import DecodeError
 
+from kvorum.base.protocol.methods import HEALTH_CHECK
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import Code, unmarshal_error
@@ -18,9 +19,6 @@ from kvorum.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 SERVING = HealthCheckResponse(status=HealthCheckResponse.SERVING).SerializeToString()
 NOT_SERVING = HealthCheckResponse(status=HealthCheckResponse.NOT_SERVING).SerializeToString()
 SERVICE_UNKNOWN = HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN).SerializeToString()
-
-CHECK = "/grpc.health.v1.Health/Check"
-WATCH = "/grpc.health.v1.Health/Watch"
 
 
 class Health:
@@ -49,7 +47,7 @@ def unary_handlers(health: Health) -> dict[str, UnaryHandler]:
         else:
             call.reply(health.state)
 
-    return {CHECK: check}
+    return {HEALTH_CHECK: check}
 
 
 class HealthWatch(StreamedCall):

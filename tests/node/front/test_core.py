@@ -81,7 +81,7 @@ class Harness:
     @property
     def is_healthy(self):
         sink = Responses()
-        self.front.handlers.unary[health.CHECK](sink(0), Head(), b"")
+        self.front.handlers.unary[methods.HEALTH_CHECK](sink(0), Head(), b"")
         return sink.responses == [(0, health.SERVING)]
 
 
@@ -118,7 +118,7 @@ def test_WP11_only_hasleader_streams_close_without_a_leader(h, keyspace_id, meth
 @in_each_keyspace
 @pytest.mark.parametrize("method", [methods.WATCH, methods.KEEP_ALIVE, methods.OBSERVE])
 def test_retirement_closes_only_that_keyspaces_streams_and_shutdown_the_rest(h, keyspace_id, method):
-    own, others = h.open(keyspace_id, method), [h.open(TENANT - keyspace_id, method), h.open(0, health.WATCH)]
+    own, others = h.open(keyspace_id, method), [h.open(TENANT - keyspace_id, method), h.open(0, methods.HEALTH_WATCH)]
     h.set_state(keyspace_id, CatalogEntry.FROZEN)
     assert own.end_status is None
     h.set_state(keyspace_id, CatalogEntry.RETIRED)

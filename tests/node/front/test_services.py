@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvorum import errors
+from kvorum.base.protocol import methods
 from kvorum.base.protocol.relayed_renewals import MAX_TOKEN_BYTES, PER_RENEWAL_TOKEN, encode_error, with_number
 from kvorum.base.wire.routes import CancelReason
 from kvorum.errors import Code
@@ -363,7 +364,7 @@ def test_m25_m26_learner_serves_only_serializable_range_status_and_health() -> N
     front.member.leader = 0
     rejected = [tuple(errors.NOT_SUPPORTED_FOR_LEARNER)]
     for path in front.unary:
-        if path in ("/etcdserverpb.Maintenance/Status", health.CHECK):
+        if path in ("/etcdserverpb.Maintenance/Status", methods.HEALTH_CHECK):
             continue
         assert front.call(path, b"", Head({"hasleader": ("true",)})) == rejected, f"P1: {path}"
     assert front.call("/etcdserverpb.KV/Txn", READ_ONLY) == rejected
@@ -372,7 +373,7 @@ def test_m25_m26_learner_serves_only_serializable_range_status_and_health() -> N
     assert len(front.sent) == 1
     assert front.call("/etcdserverpb.KV/Range", b"\xff") == [], "apply reports the parse error"
     assert front.call("/etcdserverpb.Maintenance/Status", b"") == []
-    ((body,),) = front.call(health.CHECK, b"")
+    ((body,),) = front.call(methods.HEALTH_CHECK, b"")
     assert body == health.SERVING
 
 
@@ -389,7 +390,7 @@ def test_MA19_health_check_and_watch_reflect_serving_changes() -> None:
     assert stream.sent == [health.SERVING, health.NOT_SERVING, health.SERVING]
     assert other.sent == [health.SERVICE_UNKNOWN]
     front.health.set_serving(False)
-    assert front.call(health.CHECK, b"") == [(health.NOT_SERVING,)]
+    assert front.call(methods.HEALTH_CHECK, b"") == [(health.NOT_SERVING,)]
     watching.on_cancel(None)
     front.health.set_serving(True)
     assert len(stream.sent) == 4
