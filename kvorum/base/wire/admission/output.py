@@ -31,7 +31,7 @@ STALL_BYTES: Final = 16 << 10
 
 FULL_STALL_S: Final = 0.5
 FULL: Final = 0.95
-"""That time, from this fill of the pool on. Otherwise the clients that hold nothing would soon be rejected."""
+"""That time for the large holders, from this fill of the pool on. All other clients would soon be rejected."""
 
 SHARED_STALL_S: Final = 30.0
 """A proxy opens a stream's window in large steps, so the slow clients behind it would look stalled."""
@@ -209,7 +209,8 @@ class Output:
             is_needed = used_bytes >= ledger.short_bytes or (
                 backlog.owner in self._waiters.grants and len(self._waiters) > 0
             )
-            stall_s = FULL_STALL_S if used_bytes >= FULL * ledger.max_bytes else STALL_S
+            is_urgent = used_bytes >= FULL * ledger.max_bytes and not backlog.account.fits(REJECT, -freed_bytes)
+            stall_s = FULL_STALL_S if is_urgent else STALL_S
             if self._is_stalled(backlog, stall_s if is_needed else backlog.max_stall_s):
                 freed_bytes += size_bytes
                 self._drop(backlog)

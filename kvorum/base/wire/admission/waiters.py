@@ -76,7 +76,7 @@ class Waiters:
         """Whether more of a large request may be buffered. A proxy's are rejected before its small calls."""
         if key in self.grants:
             return account.fits(GRANTED, is_large=True)
-        return account.fits(REJECT, is_large=account.is_shared)
+        return account.fits(REJECT, is_large=True) if account.is_shared else account.fits_call()
 
     def remove(self, key: Hashable) -> None:
         """The work is finished, whether it waits, has a grant or has needed neither."""

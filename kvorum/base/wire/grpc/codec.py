@@ -81,10 +81,13 @@ def too_large(size_bytes: int, limit_bytes: int) -> MessageError:
 class MessageReader:
     """Reassembles the messages of one stream from DATA payloads."""
 
-    __slots__ = ("_buffer", "_gzip", "_limit", "consume")
+    __slots__ = ("_buffer", "_chunk_bytes", "_chunks", "_gzip", "_limit", "consume")
 
     def __init__(self, limit_bytes: int, *, gzip: bool) -> None:
         self._buffer = bytearray()
+        self._chunks: list[bytes] | None = None
+        """The data behind `_buffer`, while `feed_request` waits for the end of a message."""
+        self._chunk_bytes = 0
         self._limit = limit_bytes
         self._gzip = gzip
         self.consume: PieceConsumer | None = None
@@ -92,12 +95,12 @@ class MessageReader:
 
     @property
     def held_bytes(self) -> int:
-        return len(self._buffer)
+        return len(self._buffer) + self._chunk_bytes
 
     @property
     def missing_bytes(self) -> int:
         """The bytes needed to complete the current message or its prefix."""
-        held = len(self._buffer)
+        held = self.held_bytes
         size: int = unpack_prefix(self._buffer)[1] if held >= PREFIX_SIZE else 0
         return PREFIX_SIZE + size - held
 
@@ -124,6 +127,23 @@ class MessageReader:
 
     def feed(self, data: bytes | memoryview) -> None:
         self._buffer += data
+
+    def feed_request(self, data: memoryview) -> None:
+        """`feed` for a unary call. Hundreds of buffers that grow at once would leave holes of half their size in the
+        heap, so it holds a large message in chunks until that is complete."""
+        chunks = self._chunks
+        if len(self._buffer) > DEFAULT_FRAME_SIZE and len(data) < self.missing_bytes:
+            if chunks and len(chunks[-1]) < DEFAULT_FRAME_SIZE // 4:  # each chunk has an overhead
+                chunks[-1] += data
+            elif chunks:
+                chunks.append(bytes(data))
+            else:
+                self._chunks = [bytes(data)]
+            self._chunk_bytes += len(data)
+        elif chunks:
+            self._buffer, self._chunks, self._chunk_bytes = bytearray().join([self._buffer, *chunks, data]), None, 0
+        else:
+            self._buffer += data
 
     def next(self) -> bytes | None:
         """The next message, if complete. Raises MessageError as soon as an invalid prefix arrives."""

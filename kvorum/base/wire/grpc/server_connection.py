@@ -269,7 +269,7 @@ class ServerConnection(Connection):
     def buffer_input(self, stream: UnaryCall | ServerStream, data: memoryview) -> bool:
         """Buffers part of a message. Over a limit, fails the stream and returns False. That is safe to retry."""
         assert stream.reader is not None
-        stream.reader.feed(data)
+        (stream.reader.feed_request if isinstance(stream, UnaryCall) else stream.reader.feed)(data)
         if self.count_input(stream, len(data)):
             return True
         route = stream.route  # RESOURCE_EXHAUSTED for a watch or a login would close a Go client's watches for good

@@ -97,6 +97,11 @@ def proxy(connect, _random):
         yield
 
 
+def proxy_and_leak(connect, random):
+    for _ in zip(proxy(connect, random), leaked_watches(connect, random), strict=True):
+        yield
+
+
 def late_calls(connect, random):
     """More calls than the backend completes, so that they miss their deadlines."""
     client = connect()
@@ -226,7 +231,13 @@ def test_only_calls_of_the_connection_and_method_that_miss_deadlines_are_shed(ca
 
 
 FAULTS = {
-    "all accounts stop together": (accounts, "_LARGEST_TENANTS", (0.8, 0.8), small_calls, "quiet client"),
+    "all accounts stop together": (
+        accounts.Account,
+        "fits_call",
+        lambda self: not self.ledger.is_short,
+        small_calls,
+        "quiet client",
+    ),
     "no grant in a full pool": (
         waiters.Waiters,
         "try_grant",
@@ -240,8 +251,8 @@ FAULTS = {
     "a proxy is paused": (
         gate.Gate,
         "must_pause",
-        lambda self, calls: calls > 16 and self.account.ledger.is_short,
-        proxy,
+        lambda self, calls: calls > 16,
+        proxy_and_leak,
         "proxy|deadlock",
     ),
     "large requests are not charged": (server_calls, "REQUEST_COPIES", 0, uploads, "without a charge"),
