@@ -10,6 +10,7 @@ from collections.abc import Callable, Container, Iterable
 from math import inf
 from typing import Final, NamedTuple, Protocol
 
+from kvorum.base.runtime.malloc import release_free_memory
 from kvorum.base.timers import CallLater, Timer
 from kvorum.base.wire.admission.accounts import REJECT, RESPONSES, SMALL_BYTES, WAIT, Account, Ledger
 from kvorum.base.wire.admission.waiters import Waiters
@@ -73,7 +74,7 @@ class Output:
         self._is_limited = is_limited
         self._charges: Counter[Account] = Counter()
         """As of the last sweep, plus the estimates since then."""
-        self._unmeasured_bytes = 0
+        self._unmeasured_bytes = self._peak_bytes = 0
         self._holders: dict[Holder, None] = {}
         self._buffers: dict[int, object] = {}
         """The large buffers that are charged, by `id`. Each is referenced, so that no other gets its `id`."""
@@ -165,6 +166,11 @@ class Output:
         self._backlogs = [backlog for backlogs in by_holder.values() for backlog in backlogs]
         self._note_progress(started)
         self._relieve(self._measure())
+        self._peak_bytes = max(self._peak_bytes, used_bytes := self.ledger.used_bytes)
+        if self._peak_bytes - used_bytes > self.ledger.max_bytes // 3:
+            # The holes that the freed buffers have left may be too small for the next ones.
+            self._peak_bytes = used_bytes
+            release_free_memory()
         self._sweep_s = self._now() - started
         if self._holders:
             self._schedule(0)

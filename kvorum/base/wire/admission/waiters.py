@@ -9,7 +9,7 @@ from collections.abc import Callable, Hashable
 from typing import Final, NamedTuple
 
 from kvorum.base.timers import CallLater, Timer
-from kvorum.base.wire.admission.accounts import GRANTED, REJECT, REQUEST_COPIES, Account, Ledger
+from kvorum.base.wire.admission.accounts import GRANTED, REJECT, REQUEST_COPIES, REQUESTS, SESSION, Account, Ledger
 
 POLL_S: Final = 0.005
 MAX_POLL_S: Final = 0.1
@@ -59,12 +59,13 @@ class Waiters:
             self._recent_bytes, self._recent_until = 0, now + RECENT_S
         granted_bytes = self._granted_bytes if self._ledger.is_short else min(self._granted_bytes, self._recent_bytes)
         expected_bytes = REQUEST_COPIES * (granted_bytes + size_bytes)
-        if granted_bytes >= self._ledger.min_progress_bytes:
+        min_bytes = self._ledger.min_progress_bytes
+        if granted_bytes >= min_bytes:
             fits = account.fits_request(expected_bytes)
-        elif self.grants:
-            fits = account.fits(REJECT, expected_bytes, is_large=True)
-        else:
-            fits = account.fits(GRANTED, is_large=True)
+        else:  # the second condition keeps a pool that is full of half-received requests busy
+            fits = account.fits(REJECT, expected_bytes, is_large=True) or (
+                self._ledger.by_purpose[REQUESTS] < REQUEST_COPIES * min_bytes and account.fits(SESSION, is_large=True)
+            )
         if not fits:
             return False
         self.grants[key] = size_bytes
@@ -75,8 +76,12 @@ class Waiters:
     def may_receive(self, key: Hashable, account: Account) -> bool:
         """Whether more of a large request may be buffered. A proxy's are rejected before its small calls."""
         if key in self.grants:
-            return account.fits(GRANTED, is_large=True)
+            return account.fits(SESSION + GRANTED if self._has_few_grants else GRANTED, is_large=True)
         return account.fits(REJECT, is_large=True) if account.is_shared else account.fits_call()
+
+    @property
+    def _has_few_grants(self) -> bool:
+        return len(self.grants) == 1 or self._granted_bytes <= 2 * self._ledger.min_progress_bytes
 
     def remove(self, key: Hashable) -> None:
         """The work is finished, whether it waits, has a grant or has needed neither."""

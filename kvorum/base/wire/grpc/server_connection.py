@@ -258,7 +258,7 @@ class ServerConnection(Connection):
         if windows.unfinished_bytes > self.limits.unfinished_bytes:
             return False
         assert stream.reader is not None
-        if isinstance(stream, UnaryCall) and stream.reader.held_bytes > SMALL_BYTES:
+        if isinstance(stream, UnaryCall) and max(stream.reader.held_bytes, stream.reader.plain_bytes) > SMALL_BYTES:
             return pool.waiters.may_receive(stream, stream.account)
         return stream.account.fits_session(is_flood=windows.unfinished_bytes > 8 * SMALL_BYTES)
 

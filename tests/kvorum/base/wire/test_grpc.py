@@ -93,3 +93,13 @@ def test_gunzip_rejects_oversized_and_corrupt_input() -> None:
         with pytest.raises(codec.MessageError) as caught:
             codec.gunzip(bad, limit)
         assert caught.value.code == code
+
+
+@pytest.mark.parametrize("frame_bytes", [1, 1000, 16384, 100_000])
+def test_request_is_reassembled_from_frames_of_any_size(frame_bytes):
+    message = bytes(range(251)) * 300
+    framed, reader = memoryview(codec.frame(message)), codec.MessageReader(len(message), gzip=False)
+    for start in range(0, len(framed), frame_bytes):
+        assert (reader.next(), reader.held_bytes) == (None, start)
+        reader.feed_request(framed[start : start + frame_bytes])
+    assert (reader.next(), reader.held_bytes) == (message, 0)
