@@ -9,6 +9,7 @@ from typing import Final
 
 from kvorum.base.wire.admission.accounts import (
     COUNTED_REQUEST_BYTES,
+    INPUT,
     REQUEST_COPIES,
     REQUESTS,
     SMALL_BYTES,
@@ -39,14 +40,16 @@ class Upload:
         self._account = exchange.peer.session.account
         self._limit_bytes = limit_bytes
         self._on_rejected: Callable[[], None] | None = on_rejected
-        self.charge = Charge(self._account, REQUESTS)
-        self._is_waiting = self.is_complete = False
+        self.charge = Charge(self._account, INPUT)
+        self._received_bytes = 0
+        self._is_waiting = self._is_complete = False
 
     def on_chunk(self, received_bytes: int) -> None:
         """`received_bytes` is the size of the body so far."""
         if received_bytes <= COUNTED_REQUEST_BYTES or self._on_rejected is None:
             return
-        self.charge.resize(REQUEST_COPIES * received_bytes)
+        self.charge.resize(received_bytes)
+        self._received_bytes = received_bytes
         self._pool.output.track(self, 0)
         has_grant = self in self._pool.waiters.grants
         if not self._pool.waiters.may_receive(self, self._account):
@@ -57,13 +60,18 @@ class Upload:
             self._pool.waiters.add(self, self._account, self._try_resume, self.charge.size_bytes)
             self._exchange.pause_reading()
 
+    def on_complete(self) -> None:
+        """The request is now executed, which takes a second copy."""
+        self._is_complete = True
+        self.charge = Charge(self._account, REQUESTS, REQUEST_COPIES * self._received_bytes)
+
     def release(self) -> None:
         """The request no longer arrives or waits. The charge remains."""
         self._on_rejected = None
         self._pool.waiters.remove(self)
 
     def backlogs(self) -> Iterator[Backlog]:
-        if not self.is_complete and self._on_rejected is not None:
+        if not self._is_complete and self._on_rejected is not None:
             drop = None if self._is_waiting else partial(self._reject, Reason.STALLED_REQUEST)
             yield Backlog(self, self._account, self.charge.size_bytes, (), drop)
 

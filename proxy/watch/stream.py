@@ -22,7 +22,7 @@ from kvorum.base.protocol.watch_replies import (
     encode_rejected,
     watch_id_field,
 )
-from kvorum.base.wire.admission.accounts import CONNECTIONS, WAIT
+from kvorum.base.wire.admission.accounts import CONNECTIONS
 from kvorum.base.wire.admission.watches import WaitingWatches, watch_bytes
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.base.wire.grpc.interceptors import OnWatch
@@ -126,7 +126,7 @@ class WatchStream:
 
     def on_message(self, message: bytes) -> None:
         """Handles a WatchRequest. An empty one is ignored (W19)."""
-        if self._waiting is None and not self.wire.account.fits(WAIT):
+        if self._waiting is None and not self.wire.account.fits_watch():
             self._waiting = WaitingWatches(self._hub.pools.memory.waiters, self.wire.account, self._on_memory_for)
         if self._waiting is None or not self._must_wait(self._waiting, message):
             self._pace(message)

@@ -47,7 +47,7 @@ def test_watch_waits_for_memory_while_its_stream_serves_cancellations_and_progre
     client = Client(kind)
     for watch_id in (1, 2):
         assert client.send(create_request={"key": b"k", "watch_id": watch_id}) == [("created", watch_id)]
-    filler = Charge(client.pool.account, CONNECTIONS, int(0.88 * client.pool.ledger.max_bytes))
+    filler = Charge(client.pool.account, CONNECTIONS, int(0.96 * client.pool.ledger.max_bytes))
     assert client.send(create_request={"key": b"k", "watch_id": 3, "start_revision": 1}) == []
     assert client.send(create_request={"key": b"k", "watch_id": 4}) == []
     assert client.send(cancel_request={"watch_id": 4}) == []
@@ -59,3 +59,14 @@ def test_watch_waits_for_memory_while_its_stream_serves_cancellations_and_progre
     client.send(create_request={"key": b"k"})
     client.peer.core.on_connection_lost("closed")
     assert client.peer.account.size_bytes == 0 and not client.pool.waiters
+
+
+def test_leak_on_one_stream_of_a_proxy_does_not_stop_its_other_streams(monkeypatch):
+    client = Client("relayed")
+    _filler = Charge(client.pool.account, CONNECTIONS, int(0.75 * client.pool.ledger.max_bytes))
+    monkeypatch.setattr("kvorum.base.wire.admission.watches.WATCH_BYTES", client.pool.ledger.max_bytes // 100)
+    assert 0 < sum(len(client.send(create_request={"key": b"%d" % number})) for number in range(20)) < 10
+    request = message(WatchRequest(create_request={"key": b"k"}).SerializeToString())
+    output = client.peer.feed(client.peer.headers(3, request_fields(methods.WATCH)), data(3, request))
+    client.world.run()
+    assert any(frame.kind == frames.DATA and frame.stream_id == 3 for frame in output + client.peer.drain())

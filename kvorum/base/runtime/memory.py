@@ -24,6 +24,9 @@ UNLIMITED: Final = 1 << 62
 CGROUP_MARGIN: Final = 0.1
 """The part of a cgroup's limit that is left to the kernel, which charges it for its tables and dirty pages."""
 
+CLIENTS_PART: Final = 0.75
+"""The clients' part of a limit, after the processes' code. Without a limit, they get half of the machine's memory."""
+
 _NO_CGROUP_LIMIT: Final = 1 << 60  # cgroup v1 shows a number near 2^63
 
 FLAG_HELP: Final = (
@@ -44,14 +47,14 @@ class Share(NamedTuple):
 class Table(NamedTuple):
     code_mib: Mapping[str, int]
     """What each process needs beside its shares: code, the buffers of its links, and one large message in transit."""
-    clients_part: float
-    """The clients' part of a limit, after the code. Without a limit, they get half of the machine's memory."""
+    margin_mib: int
+    """Left out of the calculation of each pool, for its process's caches and for holes in its heap."""
     shares: tuple[Share, ...]
 
 
 MEMBER: Final = Table(
     {"supervisor": 20, "front": 28, "raft": 64, "apply": 40, "watch": 10},
-    0.75,
+    0,
     (
         Share("clients", ("front",), 84, 1760, 9 / 16),
         Share("log_cache", ("raft",), 4, 64),
@@ -75,7 +78,7 @@ MEMBER: Final = Table(
 
 PROXY: Final = Table(
     {"supervisor": 16, "worker": 36},
-    0.65,
+    23,
     (
         Share("clients", ("worker",), 84, 1760, 9 / 16),
         Share("upstream_input", ("worker",), 8, 64),
@@ -126,9 +129,8 @@ class MemoryPlan:
     def __init__(self, table: Table, processes: Mapping[str, int]) -> None:
         self._counts = {share: sum(processes[name] for name in share.holders) for share in table.shares}
         code_mib = sum(size * processes[name] for name, size in table.code_mib.items())
-        self._code_bytes = MIB * code_mib
-        self._clients_part = table.clients_part
         self._pools = self._counts[table.shares[0]]
+        self._set_aside_bytes = MIB * (code_mib + table.margin_mib * self._pools)
         self.min_bytes = MIB * (code_mib + sum(share.min_mib * count for share, count in self._counts.items()))
         self.full_bytes = MIB * (code_mib + sum(share.full_mib * count for share, count in self._counts.items()))
 
@@ -143,7 +145,7 @@ class MemoryPlan:
         for share, count in self._counts.items():
             scaled_mib = share.min_mib + fraction * (share.full_mib - share.min_mib)
             sizes[share.name] = int(scaled_mib * MIB + surplus_bytes * share.surplus / max(1, count))
-        pool_bytes = int(self._clients_part * (max(limit_bytes, self.min_bytes) - self._code_bytes) / self._pools)
+        pool_bytes = int(CLIENTS_PART * (max(limit_bytes, self.min_bytes) - self._set_aside_bytes) / self._pools)
         return sizes | {"clients": max(sizes["clients"], pool_bytes)}
 
     def parse_limit(self, text: str) -> int | None:

@@ -211,7 +211,7 @@ class JsonCall(GatewayCall[UnaryRoute], ServerCall):
         if self._responded:
             return
         if self._upload is not None:
-            self._upload.is_complete = True
+            self._upload.on_complete()
         if (message := self._take_only_message()) is not None and self._accept(message):
             self._grpc_route.handler(self, self.head, message)  # type: ignore[arg-type]  # handlers need no more of a head
 

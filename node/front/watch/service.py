@@ -22,7 +22,7 @@ from kvorum.base.protocol.watch_replies import (
     encode_rejected,
     watch_id_field,
 )
-from kvorum.base.wire.admission.accounts import CONNECTIONS, WAIT
+from kvorum.base.wire.admission.accounts import CONNECTIONS
 from kvorum.base.wire.admission.watches import WaitingWatches, watch_bytes
 from kvorum.base.wire.grpc.interceptors import OnWatch, split_watch_stream
 from kvorum.base.wire.peer import NO_PEER
@@ -82,6 +82,7 @@ class WatchStream(StreamRegistrations):
         self._progress_notify_watches: dict[ClientWatch, None] = {}
         self._ticking = False
         self._notifying = False
+        self._watch_account = self.account.for_watches()
         self._pending = 0
         self._pending_bytes = 0
         self._reading = True
@@ -120,9 +121,9 @@ class WatchStream(StreamRegistrations):
     def _must_wait(self, request: WatchRequest, message: bytes) -> bool:
         """The watch of a lock never does, since that would delay its handover."""
         if self._waiting is None:
-            if self.account.fits(WAIT) or self._wire.peer is NO_PEER:
+            if self._watch_account.fits_watch() or self._wire.peer is NO_PEER:
                 return False
-            self._waiting = WaitingWatches(self._deliveries.pool.waiters, self.account, self._on_memory_for)
+            self._waiting = WaitingWatches(self._deliveries.pool.waiters, self._watch_account, self._on_memory_for)
         return self._waiting.hold(request, message)
 
     def _on_memory_for(self, message: bytes) -> None:
@@ -213,7 +214,7 @@ class WatchStream(StreamRegistrations):
         elif watch_id and watch_id in self.watches:
             reason = DUPLICATE_ID
         else:
-            self.account.charge(memory_bytes := watch_bytes(key, range_end), CONNECTIONS)
+            self._watch_account.charge(memory_bytes := watch_bytes(key, range_end), CONNECTIONS)
             if not watch_id:
                 watch_id = self._allocate_id()
             if self.on_watch is not None:
@@ -253,7 +254,7 @@ class WatchStream(StreamRegistrations):
     def _remove_watch(self, watch: ClientWatch) -> None:
         del self.watches[watch.watch_id]
         self._deliveries.watches -= 1
-        self.account.charge(-watch.size_bytes, CONNECTIONS)
+        self._watch_account.charge(-watch.size_bytes, CONNECTIONS)
         self._progress_notify_watches.pop(watch, None)
         registration = watch.registration
         if registration is None:
@@ -395,7 +396,7 @@ class WatchStream(StreamRegistrations):
         if self._transfer is not None:
             self._transfer.cancel()
         self._deliveries.watches -= len(self.watches)
-        self.account.charge(-sum(watch.size_bytes for watch in self.watches.values()), CONNECTIONS)
+        self._watch_account.charge(-sum(watch.size_bytes for watch in self.watches.values()), CONNECTIONS)
         if self._waiting is not None:
             self._waiting.close()
             self._waiting = None

@@ -17,10 +17,11 @@ from typing import Final
 
 from kvorum.base.runtime.memory import UNLIMITED
 
-CONNECTION_BYTES: Final = 28 << 10
+CONNECTION_BYTES: Final = 6 << 10
+TLS_CONNECTION_BYTES: Final = 28 << 10
 STREAM_BYTES: Final = 3 << 10
 CALL_BYTES: Final = 2 << 10
-"""The memory of each, with TLS and in all processes together. A call's includes a request of half that size."""
+"""The memory of each, in all processes together. A call's includes a request of half that size."""
 
 COUNTED_REQUEST_BYTES: Final = CALL_BYTES // 2
 REQUEST_COPIES: Final = 2
@@ -105,6 +106,14 @@ class Account:
     def fits_call(self) -> bool:
         """A client that holds next to nothing outlasts all large messages, even those with a grant."""
         return self.fits(GRANTED if self.size_bytes <= _LIGHT_BYTES and not self.is_shared else REJECT)
+
+    def fits_watch(self, expected_bytes: int = 0) -> bool:
+        """Every connection that is accepted can also have a few watches, which Go's locks need too."""
+        return self.fits(REJECT if self.size_bytes <= _LIGHT_BYTES else WAIT, expected_bytes)
+
+    def for_watches(self) -> "Account":
+        """A proxy has a stream for each tenant and user. With an account for each, only the one that leaks waits."""
+        return Account(self.ledger, self.tenant) if self.is_shared else self
 
     def fits_session(self, *, is_flood: bool) -> bool:
         """Work that keeps or ends a session is small, so the account's size counts only if there is a flood of it."""

@@ -2,7 +2,8 @@
 
 It acts only on evidence. A call that has missed its deadline shows that the calls which were open before it were too
 many. Half as many are then allowed, and that limit rises until it is gone, unless another call misses. A miss is no
-evidence if the server has stopped completing such calls meanwhile, as in an election or a stall.
+evidence if the server has stopped completing such calls meanwhile, as in an election or a stall. Nor is it if the
+other calls complete quickly: that call was lost, as on its way to a leader that has failed.
 
 If the server's own CPU is the bottleneck, the queue forms in the socket buffers instead, where it has no length that
 the server could count. `InputDelay` measures that part of the wait.
@@ -19,6 +20,7 @@ MIN_CALLS: Final = 16
 CANCELLED_MISS: Final = 0.9
 """A client's timer has started before its call arrived, so it gives up slightly early."""
 STALL: Final = 0.5
+SLOW: Final = 0.4
 QUICK: Final = 0.1
 """While calls complete within it, their number does not matter."""
 
@@ -48,6 +50,7 @@ class CallQueue:
         self._fatal_length = inf
         """The fewest calls ahead that have made one miss its deadline."""
         self._last_wait_s = 0.0
+        """Of the last call that the server has completed."""
 
     def admits(self, timeout_s: float, delay_s: float, now: float) -> bool:
         """`delay_s` is the part of the timeout that the call has used before it arrived here."""
@@ -60,8 +63,9 @@ class CallQueue:
         is_quick = self._last_wait_s < QUICK * timeout_s
         return delay_s <= load * timeout_s / 2 and (is_quick or self.length <= load * self._fatal_length + 1)
 
-    def on_progress(self, timeout_s: float, now: float) -> None:
+    def on_progress(self, wait_s: float, timeout_s: float, now: float) -> None:
         """The server has completed a call, even if too late."""
+        self._last_wait_s = wait_s
         if now - self.progress_at > STALL * timeout_s:
             self._steady_since = now
         self.progress_at = now
@@ -73,10 +77,8 @@ class CallQueue:
         self.length -= 1
         wait_s = now - started_at
         is_late = wait_s > (timeout_s if is_complete else CANCELLED_MISS * timeout_s)
-        if is_complete or is_late:
-            self._last_wait_s = wait_s
         is_steady = self._steady_since <= started_at and now - self.progress_at <= STALL * timeout_s
-        if is_late and (is_steady or delay_s > QUICK * timeout_s):
+        if is_late and self._last_wait_s > SLOW * timeout_s and (is_steady or delay_s > QUICK * timeout_s):
             is_same_series, ahead = now - self._missed_at < timeout_s, int(ahead * min(1.0, timeout_s / wait_s))
             self._missed_at, self._fatal_length = now, min(self._fatal_length, ahead) if is_same_series else ahead
 

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.base.wire.admission.accounts import INPUT, REJECT, WAIT, Account, Charge
+from kvorum.base.wire.admission.accounts import INPUT, REJECT, Account, Charge
 from kvorum.base.wire.admission.waiters import Waiters
 from kvorum.pb.rpc_pb2 import WatchRequest
 
@@ -42,7 +42,7 @@ class WaitingWatches:
 
     def hold(self, request: WatchRequest, message: bytes) -> bool:
         """Returns whether the request waits. A cancellation does if it names a waiting watch."""
-        if request.HasField("create_request") and (self._requests or not self._account.fits(WAIT)):
+        if request.HasField("create_request") and (self._requests or not self._account.fits_watch()):
             self._watch_ids.add(request.create_request.watch_id)
         elif not (request.cancel_request.watch_id and request.cancel_request.watch_id in self._watch_ids):
             return False
@@ -60,7 +60,7 @@ class WaitingWatches:
     def _try_resume(self) -> bool:
         for _ in range(RESUME_BATCH):
             # Its own waiting requests must not be the reason for which it waits.
-            if not (self._requests and self._account.fits(WAIT, -self._charge.size_bytes)):
+            if not (self._requests and self._account.fits_watch(-self._charge.size_bytes)):
                 break
             message = self._requests.popleft()
             self._charge.resize(self._charge.size_bytes - len(message) - REQUEST_OVERHEAD_BYTES)

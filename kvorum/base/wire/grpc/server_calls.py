@@ -241,7 +241,7 @@ class UnaryCall(Stream, ServerCall):
             return
         timeout_s, now = self.head.timeout_s or 0.0, self.connection.shared.clock()
         if is_complete:
-            queue.on_progress(timeout_s, now)
+            queue.on_progress(timeout_s if self.started_at is None else now - self.started_at, timeout_s, now)
         if self.started_at is not None:
             delay_s = self.connection.gate.delay_s(now)
             queue.on_end(self.ahead, self.started_at, timeout_s, now, is_complete=is_complete, delay_s=delay_s)

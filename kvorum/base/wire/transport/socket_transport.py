@@ -93,6 +93,8 @@ class State(Enum):
 class SocketTransport(asyncio.Transport):
     """A plaintext connection. Written data must not be modified afterwards."""
 
+    _MEMORY_BYTES = CONNECTION_BYTES
+
     __slots__ = (
         "_account",
         "_buffer_bytes",
@@ -140,7 +142,7 @@ class SocketTransport(asyncio.Transport):
 
     def start(self) -> None:
         self._transports.add(self)
-        self._account.charge(CONNECTION_BYTES, CONNECTIONS)
+        self._account.charge(self._MEMORY_BYTES, CONNECTIONS)
         self._update_events()
         try:
             self._protocol.connection_made(self)
@@ -379,7 +381,7 @@ class SocketTransport(asyncio.Transport):
     def _notify_lost(self, error: OSError | None) -> None:
         protocol, self._protocol = self._protocol, _NO_PROTOCOL
         self._transports.remove(self)
-        self._account.charge(-CONNECTION_BYTES, CONNECTIONS)
+        self._account.charge(-self._MEMORY_BYTES, CONNECTIONS)
         protocol.connection_lost(error)
 
 

@@ -15,6 +15,7 @@ import ssl
 from collections import deque
 from typing import Any, Final
 
+from kvorum.base.wire.admission.accounts import TLS_CONNECTION_BYTES
 from kvorum.base.wire.tls.contexts import HandshakeFailed
 from kvorum.base.wire.transport.linger import Linger
 from kvorum.base.wire.transport.socket_transport import CHUNK_BYTES, Piece, SocketTransport, State, Transports
@@ -76,6 +77,8 @@ class ServerHandshake:
 
 class TlsTransport(SocketTransport):
     """A connection after its handshake. Only the client can half-close it."""
+
+    _MEMORY_BYTES = TLS_CONNECTION_BYTES
 
     __slots__ = ("_close_timer", "_has_sent_close", "_incoming", "_outgoing", "_session")
 

@@ -447,12 +447,12 @@ def test_json_calls_are_counted_in_grpc_metrics(harness: GatewayHarness) -> None
 
 @pytest.mark.parametrize("ending", ["response", "disconnect"])
 def test_open_calls_with_medium_bodies_fill_the_pool_and_small_ones_go_on(ending, monkeypatch):
-    monkeypatch.setattr(shares, "clients", 100_000)
+    monkeypatch.setattr(shares, "clients", 80_000)
     harness = GatewayHarness()
     monkeypatch.setattr("tests.http_fake.Peer", partial(Peer, session=Session(harness.pool.account)))
     exchanges = [harness.start_request("/v3/kv/put") for _ in range(5)]
     for exchange in exchanges:
-        exchange.body(b'{"key":"YQ=="', b" " * 5000, b" " * 5000, end=False)
+        exchange.body(b'{"key":"YQ=="', b" " * 8000, b" " * 8000, end=False)
     assert [exchange.status for exchange in exchanges] == [None, None, None, None, 500]
     assert b"too many requests" in exchanges[4].chunks[0]
     assert harness.send("/v3/kv/put", b'{"key":"YQ=="}').status == 200

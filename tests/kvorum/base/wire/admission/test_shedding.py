@@ -8,7 +8,14 @@ import pytest
 
 from kvorum.base.protocol.methods import LEASE_REVOKE, PUT
 from kvorum.base.wire.admission.accounts import CONNECTIONS, Charge
-from kvorum.base.wire.admission.shedding import BACKLOG_READ_BYTES, DELAY_PING, MAX_PINGS, MIN_CALLS, InputDelay
+from kvorum.base.wire.admission.shedding import (
+    BACKLOG_READ_BYTES,
+    DELAY_PING,
+    MAX_PINGS,
+    MIN_CALLS,
+    CallQueue,
+    InputDelay,
+)
 from kvorum.base.wire.http2 import frames, hpack
 from kvorum.base.wire.server import GrpcProtocol, Server
 from kvorum.errors import REQUEST_TOO_MANY_REQUESTS
@@ -62,6 +69,16 @@ def test_overloaded_server_completes_its_capacity_in_time_and_then_recovers(fact
 )
 def test_calls_that_can_meet_their_deadline_are_not_rejected(phases):
     assert not any(rejected for _, rejected in run(phases, timeout=b"5S"))
+
+
+def test_calls_that_were_lost_with_a_leader_are_no_evidence():
+    """The others complete again 1.2 s later, long before the lost ones expire."""
+    queue = CallQueue(0.0)
+    queue.length = 100
+    for step in range(12, 31):
+        queue.on_progress(1.2 if step == 12 else 0.35, 3.0, step / 10)
+    queue.on_end(5, 0.0, 3.0, 3.0, is_complete=False)
+    assert queue.admits(3.0, 0.0, 3.0)
 
 
 @pytest.mark.parametrize("options", [{"path": LEASE_REVOKE}, {"settings": {frames.IS_RELAY: 1}}], ids=str)
