@@ -33,6 +33,8 @@ RELEASE_GROUPS: Final = 128
 
 RESTORED: Final = Status(Code.UNAVAILABLE, "the cluster was restored to an earlier revision; open a new stream")
 
+_LEADER_SESSION: Final = (REQUIRE_LEADER, None)
+
 
 class WatchUpstream(UnaryTransport, Protocol):
     def open(self, path: str, handler: CallHandler, metadata: Fields, /) -> UpstreamStream: ...
@@ -60,7 +62,7 @@ class WatchHub:
         """The highest revision that an upstream stream has reported since there was no upstream watch."""
         self.endpoint_changes = 0
         self.groups: dict[Spec, Group] = {}
-        self.sessions: dict[Fields, WatchSession] = {}
+        self.sessions: dict[tuple[Fields, object], WatchSession] = {}
         self.queues: dict[Fields, RequestQueue] = {}
         self.subscribers: dict[CohortMember, None] = {}
         """Client streams, and the observers of shared lists."""
@@ -90,14 +92,14 @@ class WatchHub:
 
     def require_leader(self, stream: WatchStream) -> None:
         self._leader_streams[stream] = None
-        self._session(REQUIRE_LEADER)
+        self._session(_LEADER_SESSION)
 
     def remove_stream(self, stream: WatchStream) -> None:
         del self.subscribers[stream]
         if stream in self._leader_streams:
             del self._leader_streams[stream]
             if not self._leader_streams:
-                self.sessions.pop(REQUIRE_LEADER).close()
+                self.sessions.pop(_LEADER_SESSION).close()
 
     def enqueue(self, request: QueuedRequest) -> None:
         metadata = request.stream.metadata
@@ -186,24 +188,24 @@ class WatchHub:
     def open_upstream(self, watch: UpstreamWatch) -> UpstreamWatch:
         if not self.sessions:
             self.version.reset()  # no stream would have shown a restart of the member
-        self._session(watch.credentials).create(watch)
+        self._session(watch.session_key).create(watch)
         return watch
 
     def close_upstream(self, watch: UpstreamWatch) -> None:
-        session = self.sessions[watch.credentials]
+        session = self.sessions[watch.session_key]
         session.cancel(watch)
         if not session.upstream_watches:
             self.call_soon(partial(self.close_if_unused, session))  # its stream may be dispatching a response
 
     def close_if_unused(self, session: WatchSession) -> None:
-        if self.sessions.get(session.credentials) is session and not session.upstream_watches:
-            del self.sessions[session.credentials]
-            if self.sessions.keys() <= {REQUIRE_LEADER}:
+        if self.sessions.get(session.key) is session and not session.upstream_watches:
+            del self.sessions[session.key]
+            if self.sessions.keys() <= {_LEADER_SESSION}:
                 self.progress_revision = 0
             session.close()
 
-    def _session(self, credentials: Fields) -> WatchSession:
-        session = self.sessions.get(credentials)
+    def _session(self, key: tuple[Fields, object]) -> WatchSession:
+        session = self.sessions.get(key)
         if session is None:
-            session = self.sessions[credentials] = WatchSession(self, credentials)
+            session = self.sessions[key] = WatchSession(self, key)
         return session

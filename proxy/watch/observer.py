@@ -71,7 +71,7 @@ class RangeObserver:
             self._end()
         elif self._session is None:
             self._wanted_revision = revision
-            self._session = self._hub.sessions[upstream.credentials]
+            self._session = self._hub.sessions[upstream.session_key]
             self._session.await_progress(self)
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""Holds the proxy's upstream watches that were created with the same credentials, and requests progress for them.
+"""Holds the proxy's upstream watches that were created with the same credentials and namespace.
 
 Groups share the *live* upstream stream. Lagging watches use a second one, so they never delay progress responses. A
 session exists only while it has upstream watches, whose subscribers may have any credentials.
@@ -68,9 +68,9 @@ class WatchSession:
     """With REQUIRE_LEADER as its credentials, a session has no watches but keeps its live stream open: the end of that
     stream reports the loss of the leader (PX17)."""
 
-    def __init__(self, hub: WatchHub, credentials: Fields) -> None:
+    def __init__(self, hub: WatchHub, key: tuple[Fields, object]) -> None:
         self._hub = hub
-        self.credentials = credentials
+        self.key, self.credentials = key, key[0]
         self._closed = False
         self._timers: dict[str, Timer] = {}
         self._live = UpstreamWatchStream(self, self._open_stream)

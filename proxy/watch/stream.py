@@ -494,7 +494,7 @@ class WatchStream:
         """Waits on every upstream stream that serves a watch. There is no response without one (WP7)."""
         self._stop_waiting()
         groups = {cohort.group: None for cohort in self.watches.values() if cohort is not None}
-        sessions = {self._hub.sessions[item.upstream.credentials]: None for item in groups if item.upstream is not None}
+        sessions = {self._hub.sessions[item.upstream.session_key]: None for item in groups if item.upstream is not None}
         self._sessions = dict(sessions)
         for session in sessions:
             session.await_progress(self)

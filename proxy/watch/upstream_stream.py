@@ -62,6 +62,11 @@ class UpstreamWatch:
         self.closed = False
 
     @property
+    def session_key(self) -> tuple[Fields, object]:
+        """Each namespace has its own streams, because a member that is short of memory delays the largest stream."""
+        return self.credentials, self.group.spec.namespace
+
+    @property
     def start(self) -> int:
         """The start revision.
 

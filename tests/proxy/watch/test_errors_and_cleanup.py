@@ -205,7 +205,7 @@ def test_PX22_watch_sees_only_keys_in_namespace(key: bytes, range_end: bytes, ex
     assert [event.prev_kv.key for event in events] == [b""] * len(expected) + expected
 
 
-def test_two_namespaces_share_upstream_stream_but_not_watches() -> None:
+def test_two_namespaces_share_no_upstream_stream_or_watch() -> None:
     world = ProxyWorld(prefix=b"one/")
     item = open_watch(world, key=b"k")
     world.prefix = b"two/"
@@ -219,7 +219,7 @@ def test_two_namespaces_share_upstream_stream_but_not_watches() -> None:
         put_revisions[1:],
         put_revisions[:1],
     ]
-    assert (world.upstream.opened, world.upstream_watches) == (1, 2)
+    assert (world.upstream.opened, world.upstream_watches) == (2, 2)
 
 
 def test_W7_W9_invalid_range_and_revision_are_rejected_in_namespace() -> None:
