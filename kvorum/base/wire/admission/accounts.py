@@ -32,6 +32,8 @@ SMALL_BYTES: Final = 16 << 10
 
 WAIT: Final = -0.1
 """The level at which work waits: large requests and responses, past events and new watches."""
+_FIRST_WATCHES: Final = -0.03
+"""Watches do not end by themselves, so even these stop before calls do."""
 REJECT: Final = 0.0
 """The level at which new calls and streams are rejected, and output that has begun waits too."""
 GRANTED: Final = 0.05
@@ -104,12 +106,12 @@ class Account:
         return self.fits(WAIT, expected_bytes + (by_purpose[REQUESTS] + by_purpose[INPUT]) // 2, is_large=True)
 
     def fits_call(self) -> bool:
-        """A client that holds next to nothing outlasts all large messages, even those with a grant."""
+        """A client that holds next to nothing outlasts all others that could wait or be rejected."""
         return self.fits(GRANTED if self.size_bytes <= _LIGHT_BYTES and not self.is_shared else REJECT)
 
     def fits_watch(self, expected_bytes: int = 0) -> bool:
         """Every connection that is accepted can also have a few watches, which Go's locks need too."""
-        return self.fits(REJECT if self.size_bytes <= _LIGHT_BYTES else WAIT, expected_bytes)
+        return self.fits(_FIRST_WATCHES if self.size_bytes <= _LIGHT_BYTES else WAIT, expected_bytes)
 
     def for_watches(self) -> "Account":
         """A proxy has a stream for each tenant and user. With an account for each, only the one that leaks waits."""

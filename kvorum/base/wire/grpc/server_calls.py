@@ -218,7 +218,6 @@ class UnaryCall(Stream, ServerCall):
 
     def on_blocked(self) -> None:
         self.leave_queue(is_complete=True)
-        self.call_queue = None
 
     # For the connection.
 
@@ -241,6 +240,7 @@ class UnaryCall(Stream, ServerCall):
             return
         timeout_s, now = self.head.timeout_s or 0.0, self.connection.shared.clock()
         if is_complete:
+            self.call_queue = None
             queue.on_progress(timeout_s if self.started_at is None else now - self.started_at, timeout_s, now)
         if self.started_at is not None:
             delay_s = self.connection.gate.delay_s(now)

@@ -164,8 +164,9 @@ func repeatedCall(all []*v3.Client) func(int) error {
 		if status.Code(err) == codes.Unknown { // rejected
 			return err
 		}
-		// An attempt that has timed out may have got the lock.
-		for invoke(client, "/v3lockpb.Lock/Unlock", field(1, fmt.Sprintf("%s%d/%x", *prefix, name, lease))) != nil {
+		// An attempt that has timed out may have got the lock. The retries are bounded, so that a collapse ends too.
+		unlock := field(1, fmt.Sprintf("%s%d/%x", *prefix, name, lease))
+		for attempt := 0; attempt < 20 && invoke(client, "/v3lockpb.Lock/Unlock", unlock) != nil; attempt++ {
 			time.Sleep(100 * time.Millisecond)
 		}
 		return err

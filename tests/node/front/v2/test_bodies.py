@@ -73,7 +73,7 @@ def test_body_memory_limit_aborts_longest_stalled_exchange_and_counts_shared_dat
 def test_upload_is_charged_for_what_has_arrived_until_it_ends(world, is_completed):
     site, serving, send = world
     upload = send(b"/read", 15 * MIB, bytes(MIB))
-    serving.wait(lambda: site.pool.usage()["requests"] == 2 * MIB)
+    serving.wait(lambda: site.pool.usage()["input"] == MIB)
     if is_completed:
         upload.sendall(bytes(14 * MIB))
         read_until(upload, b"%d" % (15 * MIB))

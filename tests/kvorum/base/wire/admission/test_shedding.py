@@ -234,3 +234,16 @@ def test_rejected_request_is_skipped_if_it_is_complete_and_otherwise_reset(cut):
     assert (core.windows.connection_window, core.streams, caller.peer.account.size_bytes) == (window - 3005, {}, 0)
     caller.peer.feed(caller.put())
     assert list(caller.admitted) == [3]
+
+
+@pytest.mark.parametrize("response_bytes", [10, 20_000])
+def test_lost_calls_among_quick_ones_are_no_evidence_for_any_response_size(response_bytes):
+    caller = Caller()
+    peer = caller.peer
+    peer.feed(*(caller.put() for _ in range(2 * MIN_CALLS)))
+    for _ in range(47):
+        peer.now += STEP_S
+        peer.feed(caller.put())
+        peer.calls[caller.admitted.pop()].reply(bytes(response_bytes))
+    peer.feed(frames.rst_stream(caller.admitted[0], frames.ErrorCode.CANCEL), caller.put())
+    assert not caller.rejected
