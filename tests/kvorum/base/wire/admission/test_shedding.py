@@ -246,4 +246,4 @@ def test_lost_calls_among_quick_ones_are_no_evidence_for_any_response_size(respo
         peer.feed(caller.put())
         peer.calls[caller.admitted.pop()].reply(bytes(response_bytes))
     peer.feed(frames.rst_stream(caller.admitted[0], frames.ErrorCode.CANCEL), caller.put())
-    assert not caller.rejected
+    assert caller.admitted[-1] == caller.stream_id
