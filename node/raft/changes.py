@@ -182,7 +182,8 @@ def _check_promote(member_id: int, view: ClusterView) -> Status | None:
     if match is None:
         return errors.MEMBER_NOT_FOUND
     if match * 10 < view.matches[view.member_id] * 9:
-        return errors.LEARNER_NOT_READY
+        member = view.membership.get(member_id)
+        return errors.LEARNER_NOT_READY if member is None or member.isLearner else errors.MEMBER_NOT_LEARNER
     if view.strict:
         voters = list(view.membership.voters())
         if _count_started(voters) + 1 < _quorum(len(voters) + 1):

@@ -156,6 +156,7 @@ def test_M24_promotion_checks_membership_then_log_progress_then_strict_quorum() 
     assert promote(conditions._replace(strict=False), 11) == errors.LEARNER_NOT_READY
     assert promote(ready._replace(membership=membership(1, 1, learners=1)), 11) is None
     assert promote(ready._replace(membership=membership(3)), 2) is None  # a voter: refused when it is executed
+    assert promote(cluster_view(membership(3), matches={1: 1000, 2: 0}), 2) == errors.MEMBER_NOT_LEARNER
 
 
 def test_M23_promotion_check_on_follower_fails_with_not_leader() -> None:
