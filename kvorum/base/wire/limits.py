@@ -60,7 +60,7 @@ class ConnectionLimits(Limits):
     unfinished_bytes: int = 64 * MIB
     """The maximum inbound data buffered per connection, for incomplete messages and paused streams. Throttling keeps
     a peer below it unless it opens tens of thousands of streams. The stream that exceeds it fails with
-    RESOURCE_EXHAUSTED."""
+    RESOURCE_EXHAUSTED, or with UNAVAILABLE if it is a login or a watch."""
 
     message_bytes: int = 2 * MIB
     """The maximum received message size, also after decompression. If exceeded: grpc-go's RESOURCE_EXHAUSTED error."""

@@ -10,7 +10,14 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from kvorum import errors
-from kvorum.base.wire.admission.accounts import COUNTED_REQUEST_BYTES, REJECT, REQUEST_COPIES, REQUESTS, Charge
+from kvorum.base.wire.admission.accounts import (
+    CALL_BYTES,
+    COUNTED_REQUEST_BYTES,
+    REJECT,
+    REQUEST_COPIES,
+    REQUESTS,
+    Charge,
+)
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
@@ -88,11 +95,10 @@ class V2Calls:
         """Calls `on_done` once. A failure of the cluster arrives as error 300."""
         body = pack_request(request, credentials.caller)
         call = _Call(self, request, credentials, on_done, quorum)
-        if len(body) > COUNTED_REQUEST_BYTES:
-            if not self._account.fits(REJECT):
-                call.fail(*reject(Reason.CALL_MEMORY))
-                return
-            call.charge = Charge(self._account, REQUESTS, REQUEST_COPIES * len(body))
+        if not self._account.fits(REJECT, is_large=len(body) > COUNTED_REQUEST_BYTES):
+            call.fail(*reject(Reason.CALL_MEMORY))
+            return
+        call.charge = Charge(self._account, REQUESTS, max(CALL_BYTES, REQUEST_COPIES * len(body)))
         # HTTP/1.1 clients have a connection per request, so others probably arrive in the same loop iteration.
         self._request_context.has_more = True
         if self.member.calls.rejection and request.action in v2.KEY_WRITES and not request.flags & v2.ANY_STATE:
@@ -122,7 +128,7 @@ class _Call(ServerCall):
     __slots__ = ("_calls", "_credentials", "_is_overwrite", "_on_done", "_quorum", "_request", "charge")
 
     charge: Charge
-    """Set only for a large request."""
+    """Even a small call needs it: it outlives its client, and the queue of writes has no other limit."""
 
     def __init__(
         self, calls: V2Calls, request: Request, credentials: Credentials, on_done: ResponseCallback, quorum: bool

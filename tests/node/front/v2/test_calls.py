@@ -51,7 +51,7 @@ def test_password_verification_is_cached_until_hash_changes():
 
 
 def test_open_writes_are_charged_until_they_finish(monkeypatch):
-    monkeypatch.setattr(shares, "clients", 80_000)
+    monkeypatch.setattr(shares, "clients", 88_000)
     front, proposed = Front(), []
     front.member.calls.propose = lambda sink, *_: proposed.append(sink)
     for size in (10_000,) * 5 + (100,):
@@ -62,6 +62,15 @@ def test_open_writes_are_charged_until_they_finish(monkeypatch):
     while proposed:
         proposed.pop().fail(14, "no leader")
     assert front.pool.ledger.used_bytes == 0
+
+
+def test_small_writes_that_wait_are_limited(monkeypatch):
+    monkeypatch.setattr(shares, "clients", 100_000)
+    front, proposed = Front(), []
+    front.member.calls.propose = lambda call, *_: proposed.append(call)
+    for _ in range(100):
+        front.calls.send(v2.Request(v2.Action.SET, b"/k"), calls.GUEST, lambda code, *_: front.statuses.append(code))
+    assert (len(proposed), front.statuses) == (47, [500] * 53)
 
 
 def test_password_cache_is_bounded(monkeypatch):
@@ -90,3 +99,19 @@ def test_watches_are_limited_and_a_disconnect_frees_one(monkeypatch):
     table.on_event(v2.EVENT.pack(2, 0, 2) + b"/k{}")
     assert [one.write.call_count for one in (first, second, third)] == [0, 1, 1]
     assert (table.count, front.member.streams, len(table._paths)) == (0, {}, 0)
+
+
+def test_request_bytes_awaiting_password_check_are_limited(monkeypatch):
+    monkeypatch.setattr(shares, "clients", 4000)
+    front, waiting = Front(), []
+    front.calls.passwords.verify = lambda _password, _hashed, done, _user: waiting.append(done)
+
+    def send():
+        request = v2.Request(v2.Action.GET, value=bytes(600))
+        front.calls.send(request, calls.Credentials(v2.PASSWORD), lambda status, *_: front.statuses.append(status))
+
+    for _ in range(3):
+        send()
+    waiting.pop()(False)
+    send()
+    assert (front.statuses, len(waiting)) == ([500, 401], 2)
