@@ -23,7 +23,7 @@ from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, rewrite_request
 from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, Credentials, Tenant
 from kvorum.proxy.tenants.tenants import NO_TENANT, REASSIGNED, Tenants
-from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens, jwt_username
+from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens
 
 FORWARDED_METADATA: Final = ("token", "authorization", "hasleader", "client-api-version")
 """Metadata keys that are forwarded to members."""
@@ -131,7 +131,7 @@ class Callers:
         try:
             return self.resolve_or_wait(peer, head)
         except AdmissionPending as pending:
-            pending.enqueue(lambda _status: None)  # the check goes on, for the client's next attempt
+            pending.enqueue(lambda _status: None, None)  # the check goes on, for the client's next attempt
             raise ApiError(NOT_CHECKED) from None
 
     def resolve_or_wait(self, peer: Peer, head: Head) -> Caller:
@@ -227,10 +227,7 @@ class Callers:
             bare_token = strip_bearer(token)
             user = tokens.user_of(bare_token)
             if user is None:
-                claimed_user = jwt_username(bare_token)
-                if claimed_user is None:
-                    raise AdmissionPending(partial(tokens.probe_users, bare_token, tenants.users, fields))
-                raise AdmissionPending(partial(tokens.verify_user, bare_token, claimed_user, fields))
+                raise AdmissionPending(partial(tokens.identify, bare_token, tenants.users, fields))
         tenant = tenants.find(user, peer.common_name, head.authority)
         # The default keyspace holds the keys of all prefix tenants.
         if tenant is None and not (self._has_credentials and tenants.is_loaded and not tenants.has_prefix_tenants):

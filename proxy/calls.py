@@ -12,6 +12,7 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from kvorum.base.protocol.methods import CAMPAIGN, HASH, HASH_KV, HEALTH_WATCH, LOCK, OBSERVE, RANGE_STREAM, SNAPSHOT
+from kvorum.base.protocol.releases import is_release
 from kvorum.base.upstream.interfaces import Call, Transport
 from kvorum.base.upstream.standby import DEADLINE_MARGIN_S
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
@@ -75,7 +76,8 @@ def with_admission(callers: Callers, path: str, serve: Serve, admit: Admit = Cal
             call.fail(*error.status)
         except AdmissionPending as pending:
             again = with_admission(callers, path, serve, admit)  # naming `handle` here would be a cycle
-            pending.enqueue(partial(resume_call, again, call, head, message))
+            release = call if is_release(path, message) else None
+            pending.enqueue(partial(resume_call, again, call, head, message), release)
         else:
             serve(call, head, message, caller, request, response_filter)
 
@@ -107,10 +109,10 @@ def _forwarder(send: Call, path: str) -> Serve:
 
 
 def resume_call(handler: UnaryHandler, call: ServerCall, head: Head, message: bytes, error: Status | None) -> None:
-    """Ends the wait of a unary call: fails it, or starts it again unless its client has gone."""
+    """Ends the wait of a unary call: fails it, or starts it again unless its client has left and it is no release."""
     if error is not None:
         call.fail(*error)
-    elif not call.is_closed:
+    elif not call.is_closed or is_release(head.path, message):
         handler(call, head, message)
 
 
@@ -175,7 +177,7 @@ class Relay:
         except ApiError as error:
             self.end(error.status)
         except AdmissionPending as pending:
-            pending.enqueue(partial(self._retry_admission, message))
+            pending.enqueue(partial(self._retry_admission, message), None)
         else:
             if self._caller.tenant is not None:
                 self._caller.tenant.streams[self] = self.end, self._caller.credentials

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from kvorum.base.runtime.memory import shares
+from kvorum.base.runtime.memory import UNLIMITED, shares
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.upstream.upstream import DialOptions
 from kvorum.base.wire.limits import ClientLimits
@@ -13,9 +13,6 @@ from kvorum.proxy.tls import reloading_upstream_context
 CONNECT_TIMEOUT_S: Final = 5.0
 BACKOFF_MAX_S: Final = 1.0
 """The proxy is close to the members and serves many clients, so it reconnects sooner than a client would."""
-
-MAX_WAITING_CALLS: Final = 100_000
-"""Limit on calls that are queued, each until its timeout, while no member is reachable."""
 
 SHARED_WINDOW_BYTES: Final = 512 << 10
 """A keyspace's response arrives this much per round trip. Those of others wait behind it, for a few milliseconds."""
@@ -34,7 +31,7 @@ def dial_options(
         keepalive_without_streams=config.keepalive.permit_without_stream,
         connect_timeout_s=CONNECT_TIMEOUT_S,
         backoff_max_s=BACKOFF_MAX_S,
-        waiting_calls=MAX_WAITING_CALLS,
+        waiting_calls=UNLIMITED,  # The pool is charged for them, and its limit spares releases and logins.
         max_stream_window_bytes=SHARED_WINDOW_BYTES if is_shared else max_window_bytes,
         message_window_bytes=SHARED_WINDOW_BYTES if is_shared else WINDOW_BYTES,
         throttle_bytes=shares.upstream_input // 2,

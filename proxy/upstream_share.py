@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvorum.base.protocol.keyspaces import ROUTES, route_of
-from kvorum.base.protocol.methods import AUTHENTICATE
+from kvorum.base.protocol.methods import AUTHENTICATE, HEALTH_CHECK
 from kvorum.base.protocol.releases import is_release
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S, PendingCall, Upstream
@@ -74,8 +74,9 @@ class UpstreamShare:
                 self.on_rejected()
                 call.finish(*(error or reject(Reason.QUEUE_TIMEOUT)), b"")
 
-        # A release or login waits for as long as its client does.
-        keeps_session = (method := route_of(path).removeprefix(ROUTES)) == AUTHENTICATE or is_release(method, message)
+        # A release, login or health check waits for as long as its client does.
+        method = route_of(path).removeprefix(ROUTES)
+        keeps_session = method in (AUTHENTICATE, HEALTH_CHECK) or is_release(method, message)
         window.queue.add(resume, queued_at + ((timeout_s or MAX_SESSION_WAIT_S) if keeps_session else RETRY_TIMEOUT_S))
         if not self._is_sweeping:
             self._is_sweeping = True

@@ -17,6 +17,8 @@ from kvorum.base.wire.peer import NO_PEER
 class Head:
     """A call's headers."""
 
+    path = ""
+
     def __init__(self, metadata: Mapping[str, tuple[str | bytes, ...]] | None = None) -> None:
         self.metadata = metadata or {}
 

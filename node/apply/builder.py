@@ -36,7 +36,7 @@ from kvorum.node.apply.snapshots.backups import Backups
 from kvorum.node.apply.snapshots.checkpoint import Checkpoints
 from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.apply.writes.flusher import Flusher
-from kvorum.node.flags.gates import COMPACT_HASH_CHECK, LEASE_CHECKPOINT, PRIORITY_REQUEST, STOP_ON_DEFRAGMENT
+from kvorum.node.flags.gates import COMPACT_HASH_CHECK, LEASE_CHECKPOINT, STOP_ON_DEFRAGMENT
 from kvorum.node.links.frames import (
     DEFRAGMENTING,
     Kind,
@@ -150,7 +150,6 @@ class ApplyComponents:
             send=links.send,
             logger=logger,
             timeout_s=config.request_timeout_s,
-            prioritises_revokes=PRIORITY_REQUEST in config.feature_gates,
         )
         self.lease_expiry = LeaseExpiry(machine, leadership, proposals, self.metrics, host)
         self.space = SpaceMonitor(child, links, host, machine, leadership, proposals, self.flusher)

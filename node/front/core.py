@@ -15,6 +15,7 @@ from kvorum.base.protocol import methods
 from kvorum.base.telemetry.series import MetricValues, add_metric_values
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.base.wire.admission.pool import MemoryPool
+from kvorum.node.flags.gates import PRIORITY_REQUEST
 from kvorum.node.front.auth.enabler import AuthEnabler
 from kvorum.node.front.auth.passwords import PasswordQueue
 from kvorum.node.front.auth.providers import token_providers
@@ -141,6 +142,7 @@ class Front:
             KeyspaceCalls(self.calls),
             client_cert_auth=config.client_tls is not None and config.client_tls.client_cert_auth,
             accepts_proxies=config.client_tls is not None and config.client_tls.client_cert_auth,
+            prioritises_revokes=PRIORITY_REQUEST in config.feature_gates,
             renewals=Renewals(self.runtime.now),
             hold_renewal=lease.RenewalBatch(self.runtime.call_later).add,
             had_outage=self._outages.is_recent,

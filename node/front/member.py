@@ -12,7 +12,9 @@ from typing import Final, NamedTuple, Protocol
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.identities import FORWARDED_USER, OWN_CALL, strip_bearer
+from kvorum.base.protocol.keyspaces import ROUTES, route_of
 from kvorum.base.protocol.relayed_renewals import PER_RENEWAL_TOKEN
+from kvorum.base.protocol.releases import is_release
 from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.base.wire.exchange import Request
@@ -136,6 +138,7 @@ class Member:
     """Whether a client certificate's CN authenticates a user (A55)."""
     accepts_proxies: bool = False
     """Whether a certificate's mark makes it a proxy's. Unlike the above, it also holds in named keyspaces."""
+    prioritises_revokes: bool = False
     hold_renewal: Callable[[Callable[[], None]], None] = operator.call
     """Runs a lease renewal shortly, together with others: see `RenewalBatch`."""
     had_outage: Callable[[], bool] = bool
@@ -231,7 +234,7 @@ def with_admission(
             caller = with_credentials(member, caller, head, call.peer)
             user = cached_user_of(member, caller)
             if user is None:
-                _look_up_token(member, handler, call, caller, message)
+                _look_up_token(member, handler, call, caller, head.path, message)
             else:
                 authenticated = cached_caller(user, caller.needs_leader)
                 if user and not caller.user:
@@ -338,7 +341,7 @@ def cached_user_of(member: Member, caller: Caller) -> bytes | None:
     return caller.user
 
 
-def resolve_user(member: Member, caller: Caller, on_done: Callable[[bytes], None]) -> None:
+def resolve_user(member: Member, caller: Caller, on_done: Callable[[bytes], None], is_release: bool = False) -> None:
     """Resolves the caller for `on_done`, synchronously if cached or not needed. Streams call this for every message,
     which keeps their token from expiring."""
     user = cached_user_of(member, caller) if member.calls.auth_enabled and not caller.user else caller.user
@@ -347,7 +350,7 @@ def resolve_user(member: Member, caller: Caller, on_done: Callable[[bytes], None
     else:
         assert caller.token is not None
         member.tokens.resolve(
-            caller.token, lambda result: on_done(result if isinstance(result, bytes) else pack_rejected_user(*result))
+            caller.token, lambda got: on_done(got if isinstance(got, bytes) else pack_rejected_user(*got)), is_release
         )
 
 
@@ -368,13 +371,15 @@ def _retry_with_credentials(
     return True
 
 
-def _look_up_token(member: Member, handler: Handler, call: ServerCall, caller: Caller, message: bytes) -> None:
-    def resume(user: bytes) -> None:
-        if not call.is_closed:
-            _note_user(call.peer, caller, user)
-            handler(call, Caller(caller.needs_leader, user), message)
+def _look_up_token(member: Member, handler: Handler, call: ServerCall, caller: Caller, path: str, body: bytes) -> None:
+    releases = is_release(route_of(path).removeprefix(ROUTES), body)
 
-    resolve_user(member, caller, resume)
+    def resume(user: bytes) -> None:
+        if releases or not call.is_closed:
+            _note_user(call.peer, caller, user)
+            handler(call, Caller(caller.needs_leader, user), body)
+
+    resolve_user(member, caller, resume, releases)
 
 
 def authorize(

@@ -11,6 +11,7 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from kvorum.base.protocol import methods
+from kvorum.base.protocol.releases import is_release
 
 GROWS: Final = 1 << 0  # NOSPACE rejects it, as it does a transaction with a put (MA13)
 MODIFIES: Final = 1 << 1  # changes keys or leases, so CORRUPT rejects it (MA16)
@@ -178,6 +179,10 @@ class Op(IntEnum):
     USAGE = OpSpec(101, rpc=methods.USAGE)
     REVISION_EVENTS = OpSpec(102, ANY_STATE | NO_TIMEOUT)  # reply: a header, then a watch's `events` of one revision
     REPORT_BACKUP = OpSpec(110, ANY_STATE | CLUSTER_ONLY, methods.OPERATOR_REPORT_BACKUP, waits_for=CALLER)
+
+
+def is_release_op(op: int, body: bytes) -> bool:
+    return is_release(UNARY_RPCS.get(op, ""), body)
 
 
 def having(traits: int) -> frozenset[Op]:

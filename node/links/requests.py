@@ -41,7 +41,7 @@ BATCH: Final = struct.Struct("<IBBHIQQQ")
 """Length of the whole batch, format version, origin process, flags, count, member, incarnation, first sequence."""
 
 URGENT: Final = 1
-"""Batch flag: raft accepts it even when apply's backlog makes it reject others (P5, `PriorityRequest`)."""
+"""Batch flag: a leader before 0.23 accepts it despite apply's backlog (P5, `PriorityRequest`)."""
 
 RECORD: Final = struct.Struct("<IBBH")
 """Payload length, op, flags, and the length of the packed user that precedes the body."""
@@ -171,10 +171,6 @@ def read_waits_for(op: int, flags: int, body: bytes) -> int:
     if flags & PROBE or (body in HEALTH_PROBES and op == Op.RANGE):
         return 0
     return CALLER if body == DESCRIBE_IMMEDIATELY and op == Op.DESCRIBE else WAITS_FOR[op]
-
-
-def is_urgent(batch: bytes) -> bool:
-    return bool(BATCH.unpack_from(batch)[3] & URGENT)
 
 
 def pack_user(name: str, revision: int, method: AuthMethod) -> bytes:

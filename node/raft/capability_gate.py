@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from itertools import groupby
 from typing import Final, NamedTuple
 
 from kvorum.base.telemetry.log import Logger
@@ -20,9 +19,9 @@ from kvorum.errors import Code, Status
 from kvorum.node import capabilities
 from kvorum.node.capabilities import AUTH, DOWNGRADE, LEASE_CHECKPOINT, Capability
 from kvorum.node.links.frames import Process
-from kvorum.node.links.requests import BATCH, RECORD, URGENT, Batch, is_urgent, iter_batches, iter_records, pack_batch
+from kvorum.node.links.requests import RECORD, Batch, iter_batches
 from kvorum.node.membership import Membership
-from kvorum.node.raft.proposals import ProposalQueue, QueuedBatch
+from kvorum.node.raft.proposals import ProposalQueue, QueuedBatch, split
 
 PROBED_CAPABILITIES: Final = frozenset({AUTH.name, DOWNGRADE.name, LEASE_CHECKPOINT.name})
 
@@ -101,15 +100,13 @@ class CapabilityGate:
         if not self._missing:
             return proposals
         admitted = []
-        for proposal in proposals:
-            for missing, data in self._split_by_capability(proposal.data):
-                part = proposal._replace(data=data)
-                if missing is None:
-                    admitted.append(part)
-                # Apply's proposals never wait: they are valid only under the current leader.
-                elif missing.is_final or part.sender == Process.APPLY or not self._waiting.enqueue(part):
-                    self._reject(next(iter_batches(data)), missing.status)
-                    self._log_once(missing)
+        for missing, part in split(proposals, self._missing_for):
+            if missing is None:
+                admitted.append(part)
+            # Apply's proposals never wait: they are valid only under the current leader.
+            elif missing.is_final or part.sender == Process.APPLY or not self._waiting.enqueue(part):
+                self._reject(next(iter_batches(part.data)), missing.status)
+                self._log_once(missing)
         return admitted
 
     def _peer_capabilities(self, membership: Membership, now: float) -> Iterator[tuple[str, frozenset[str], bool]]:
@@ -142,16 +139,6 @@ class CapabilityGate:
                 probe.next_at = now if now < probe.grace_until else now + PROBE_INTERVAL_S
                 self._send_probe(member)
         return probe
-
-    def _split_by_capability(self, data: bytes) -> Iterator[tuple[_MissingCapability | None, bytes]]:
-        """Splits batches into runs of records that lack the same capability, or none; request ids do not change."""
-        for batch in iter_batches(data):
-            flags = URGENT if is_urgent(data[batch.records_at - BATCH.size : batch.records_at]) else 0
-            sequence = batch.first_sequence
-            for missing, run in groupby(iter_records(data, batch), self._missing_for):
-                records = list(run)
-                yield missing, pack_batch(batch.origin, batch.member, batch.incarnation, sequence, records, flags)
-                sequence += len(records)
 
     def _missing_for(self, record: bytes) -> _MissingCapability | None:
         _, op, flags, _ = RECORD.unpack_from(record)

@@ -7,11 +7,12 @@ unknown outcome. Until then it can safely wait.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import groupby
+from typing import Final, NamedTuple, TypeVar
 
 from kvorum.base.runtime.memory import shares
-from kvorum.node.links.requests import iter_batches
+from kvorum.node.links.requests import BATCH, iter_batches, iter_records, pack_batch
 
 ENTRY_BYTES: Final = 1 << 20
 """An entry holds batches up to this size, unless one batch alone is larger."""
@@ -20,6 +21,8 @@ STEP_BYTES: Final = 16 << 20
 """The proposals that are logged or forwarded at once. A longer step would delay the heartbeats."""
 
 MAX_QUEUED_BYTES: Final = 1 << 30
+
+_Key = TypeVar("_Key")
 
 
 def max_queued_bytes() -> int:
@@ -83,6 +86,18 @@ class ProposalQueue:
         self.queued_bytes -= len(batch.data)
         self.queued_requests -= batch.count_requests()
         return batch
+
+
+def split(proposals: Iterable[QueuedBatch], key_of: Callable[[bytes], _Key]) -> Iterator[tuple[_Key, QueuedBatch]]:
+    """Splits batches into runs of records with equal keys. Request IDs do not change."""
+    for queued in proposals:
+        for batch in iter_batches(queued.data):
+            flags, sequence = BATCH.unpack_from(queued.data, batch.records_at - BATCH.size)[3], batch.first_sequence
+            for key, run in groupby(iter_records(queued.data, batch), key_of):
+                records = list(run)
+                data = pack_batch(batch.origin, batch.member, batch.incarnation, sequence, records, flags)
+                yield key, queued._replace(data=data)
+                sequence += len(records)
 
 
 def pack_into_entries(batches: Sequence[bytes]) -> list[bytes]:

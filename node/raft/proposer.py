@@ -9,18 +9,19 @@ from kvorum import errors
 from kvorum.base.telemetry.log import Logger
 from kvorum.errors import Status
 from kvorum.node.links.frames import Process
-from kvorum.node.links.requests import BATCH, NEVER_PROPOSED, RECORD, Op, is_urgent, iter_batches
+from kvorum.node.links.ops import is_release_op
+from kvorum.node.links.requests import BATCH, NEVER_PROPOSED, RECORD, Op, iter_batches
 from kvorum.node.raft.batching import Batching
 from kvorum.node.raft.core import NO_MEMBER, Entry, ProposalDropped, RawNode
 from kvorum.node.raft.delivery import Delivery
-from kvorum.node.raft.proposals import STEP_BYTES, ProposalQueue, QueuedBatch, pack_into_entries
+from kvorum.node.raft.proposals import STEP_BYTES, ProposalQueue, QueuedBatch, pack_into_entries, split
 from kvorum.node.raft.transport import Transport
 from kvorum.node.raft.wal.errors import LogFull
 from kvorum.node.raft.writer import LogWriter
 
 MAX_BACKLOG_BYTES: Final = 256 << 20
 """Limit on committed entries that apply has no credit for. Above it proposals are rejected, because their clients would
-time out and a restart would have to replay them all. Urgent proposals have twice the limit."""
+time out and a restart would have to replay them all. Releases have twice the limit."""
 
 MAX_UNCOMMITTED_BYTES: Final = 64 << 20
 """Above it a leader's proposals wait for its followers."""
@@ -110,9 +111,9 @@ class Proposer:
             proposals = [batch for batch in queue.take(self._now()) if node.is_leader or not _is_leader_only(batch)]
         backlog_bytes = self._delivery.backlog_bytes
         if node.is_leader and backlog_bytes > MAX_BACKLOG_BYTES:
-            urgent = [batch for batch in proposals if is_urgent(batch.data) and backlog_bytes < 2 * MAX_BACKLOG_BYTES]
-            self._reject([batch for batch in proposals if batch not in urgent], errors.REQUEST_TOO_MANY_REQUESTS)
-            proposals = urgent
+            parts = list(split(proposals, lambda record: backlog_bytes < 2 * MAX_BACKLOG_BYTES and _is_release(record)))
+            self._reject([part for passes, part in parts if not passes], errors.REQUEST_TOO_MANY_REQUESTS)
+            proposals = [part for passes, part in parts if passes]
         if not proposals:
             return False
         data = [batch.data for batch in proposals]
@@ -169,6 +170,11 @@ class Proposer:
             if queued.sender:
                 for batch in iter_batches(queued.data):
                     self._send_rejection(queued.sender, batch.first_sequence, batch.size, status)
+
+
+def _is_release(record: bytes) -> bool:
+    _, op, _, user_bytes = RECORD.unpack_from(record)
+    return is_release_op(op, record[RECORD.size + user_bytes :])
 
 
 def _is_leader_only(batch: QueuedBatch) -> bool:

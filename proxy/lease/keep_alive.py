@@ -52,7 +52,7 @@ MAX_PENDING: Final = 1024
 """Pending keep-alives per client stream. At the limit the proxy stops reading the stream."""
 
 MAX_WAITING: Final = 100_000
-"""Pending keep-alives of all streams. A stream that exceeds the limit fails with `too many requests`."""
+"""Pending keep-alives of all streams. A stream that exceeds the limit fails with UNAVAILABLE."""
 
 SEND_LEASES: Final = 1000
 """Renewals per write (16 kB). Writability is checked between writes."""

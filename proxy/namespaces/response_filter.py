@@ -9,6 +9,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum.base.upstream.replies import unmarshal_error_status
 from kvorum.base.wire.admission.wait_queue import Resume
+from kvorum.base.wire.call import ServerCall
 from kvorum.errors import UNDELIVERED, ApiError, Code, Status
 from kvorum.proxy.namespaces.calls import SERVER_STREAMS, UNARY, MethodRewrite, StripReply
 from kvorum.proxy.namespaces.namespace import ForeignKeyError, Namespace
@@ -17,9 +18,9 @@ REWRITES: Final[dict[str, MethodRewrite]] = {**UNARY, **SERVER_STREAMS}
 
 
 class AdmissionPending(Exception):
-    """The admission decision is not available yet. `enqueue` queues the call, or resumes it at once."""
+    """The admission must wait. `enqueue` queues the call, or resumes it at once. It also gets the call of a release."""
 
-    def __init__(self, enqueue: Callable[[Resume], None]) -> None:
+    def __init__(self, enqueue: Callable[[Resume, ServerCall | None], None]) -> None:
         super().__init__("not known yet")
         self.enqueue = enqueue
 

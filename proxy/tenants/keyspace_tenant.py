@@ -68,7 +68,7 @@ class KeyspaceTenant(Tenant):
             self.end_streams_after_move()
 
     def admit(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
-        self.count_request(path)
+        self.count_request(path, message)
         metering = _METERED.get(path)
         if metering is None:
             return message, None
@@ -82,7 +82,7 @@ class KeyspaceTenant(Tenant):
             write_rate.charge(len(message))  # without a limit, an estimate will do
             return message, ReadMeter(self.read_rate)
         may_return_keys = metering[1](request)
-        if may_return_keys and (error := self.read_rate_error(path)):
+        if may_return_keys and (error := self.read_rate_error(path, message)):
             raise ApiError(error)
         if path in _WRITES:
             size_bytes = written_bytes(request, _unknown_value_bytes if write_rate.limit else None)

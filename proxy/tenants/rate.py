@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
@@ -85,30 +86,30 @@ class Pacer:
     def __init__(self, rate: Rate) -> None:
         self._rate = rate
         self.set_limit = self._rate.set_limit
-        self._waiting: dict[object, Callable[[], None]] = {}
+        self.waiting: OrderedDict[object, Callable[[], None]] = OrderedDict()
         self._has_timer = False
 
     def take(self, client: object, resume: Callable[[], None], call_later: CallLater) -> bool:
         """Whether the request may run now. Otherwise `resume` is called when it may."""
-        if not self._waiting and not self._rate.is_exceeded:
+        if not self.waiting and not self._rate.is_exceeded:
             self._rate.charge(1)
             return True
-        self._waiting[client] = resume
+        self.waiting[client] = resume
         self._arm_timer(call_later)
         return False
 
-    def cancel(self, client: object) -> None:
-        self._waiting.pop(client, None)
+    def cancel(self, client: object) -> bool:
+        return self.waiting.pop(client, None) is not None
 
     def _arm_timer(self, call_later: CallLater) -> None:
-        if self._waiting and not self._has_timer:
+        if self.waiting and not self._has_timer:
             self._has_timer = True
             delay_s = 1 / self._rate.limit if self._rate.limit else 0
             call_later(min(max(delay_s, _MIN_PAUSE_S), _MAX_PAUSE_S), lambda: self._release(call_later))
 
     def _release(self, call_later: CallLater) -> None:
-        while self._waiting and not self._rate.is_exceeded:
+        while self.waiting and not self._rate.is_exceeded:
             self._rate.charge(1)
-            self._waiting.pop(next(iter(self._waiting)))()
+            self.waiting.popitem(last=False)[1]()
         self._has_timer = False
         self._arm_timer(call_later)

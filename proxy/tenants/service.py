@@ -151,7 +151,7 @@ class TenantService:
                     call.fail(code, text)
                 elif has_foreign_keys(namespace, reply):
                     call.fail(*errors.PERMISSION_DENIED)
-                elif not call.is_closed:
+                else:
                     revoke(call, head, message)
 
             on_reply = parsing_callback(LeaseTimeToLiveResponse, done)
@@ -188,5 +188,5 @@ def _admit_lookup(caller: Caller, _path: str, message: bytes) -> tuple[bytes, No
     """Admits the lookup of a lease's keys. The revoke itself is charged separately."""
     if caller.tenant is None:
         return b"", None
-    caller.tenant.take_token()
+    caller.tenant.take_token(LEASE_REVOKE, message)
     return LeaseTimeToLiveRequest(ID=parse_request(LeaseRevokeRequest, message).ID, keys=True).SerializeToString(), None

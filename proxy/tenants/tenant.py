@@ -6,18 +6,24 @@ enforces its quotas. A `KeyspaceTenant` (`keyspace_tenant.py`) has a keyspace of
 
 from __future__ import annotations
 
+import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, Final, NamedTuple
 
 from kvorum.base.protocol import methods as paths
 from kvorum.base.protocol.identities import TenantMark
+from kvorum.base.protocol.releases import is_release
 from kvorum.base.tenancy.limit_errors import over_limit_text
+from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
+from kvorum.base.wire.admission.rejections import Reason, reject
+from kvorum.base.wire.admission.wait_queue import Resume
+from kvorum.base.wire.call import ServerCall
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.operator_pb2 import RateReport
 from kvorum.pb.rpc_pb2 import PutRequest, TxnRequest
 from kvorum.proxy.namespaces.namespace import Namespace
-from kvorum.proxy.namespaces.response_filter import ResponseFilter
+from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
 from kvorum.proxy.namespaces_file import LIMIT_NAMES, TenantEntry
 from kvorum.proxy.tenants.rate import Pacer, PerProxyRate, Rate
 from kvorum.proxy.tenants.shared_usage import Field, UsageRow
@@ -100,6 +106,8 @@ class Tenant(ABC):
         self.read_rate = self.rates[RateReport.READ_BYTES]
         self.create_pacer = Pacer(self.rates[RateReport.NEW_WATCHES])
         """New watches have an allowance of their own: after a reconnect, they would use up that of all calls."""
+        self._release_pacer = Pacer(self._request_rate)
+        self._is_prepaid = False
         self.watches = 0
         """Open now, in this worker."""
         self.streams: dict[object, tuple[Callable[[Status], None], Credentials | None]] = {}
@@ -122,28 +130,48 @@ class Tenant(ABC):
     def admit(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
         """Admits a call. Returns the upstream request and an optional response filter.
 
-        Raises ApiError if the call is denied, and AdmissionPending if the usage must be refreshed first.
+        Raises ApiError if the call is denied, and AdmissionPending if it must wait.
         """
 
-    def count_request(self, path: str) -> None:
-        """Counts a call. Raises ApiError if it is forbidden or over the rate limit."""
-        self.requests += 1
+    def count_request(self, path: str, message: bytes = b"") -> None:
+        """Counts a call, and raises as `admit`."""
+        self.requests += not self._is_prepaid
         if path not in self.allowed_methods:
             text = f'tenant "{self.name}" may not call {path}: it concerns the whole cluster'
             raise ApiError(Status(Code.PERMISSION_DENIED, text))
-        self.take_token(path)
+        self.take_token(path, message)
 
-    def take_token(self, path: str = "") -> None:
-        """Charges one request to the rate limit. Raises ApiError if it is exceeded."""
-        rate = self._request_rate
-        if rate.limit is not None and not rate.take():
+    def take_token(self, path: str, message: bytes) -> None:
+        """Charges one request to the rate limit. Above it, releases wait and get the next tokens."""
+        rate, is_prepaid, self._is_prepaid = self._request_rate, self._is_prepaid, False
+        if rate.limit is None or is_prepaid or path in (paths.HEALTH_CHECK, paths.HEALTH_WATCH):
+            return
+        if self._release_pacer.waiting or not rate.take():
+            if is_release(path, message):
+                raise AdmissionPending(self._delay_release)
             # Clients log in before they reopen a stream, and give up its watches unless the error is UNAVAILABLE.
             code = Code.UNAVAILABLE if path == paths.AUTHENTICATE else Code.RESOURCE_EXHAUSTED
-            raise self._limit_error("requests_per_second", f"{self.limits.requests_per_second:g}", code)
+            raise self._limit_error("requests_per_second", f"{rate.limit:g}", code)
 
-    def read_rate_error(self, path: str) -> Status | None:
+    def _delay_release(self, resume: Resume, call: ServerCall | None) -> None:
+        """It keeps waiting for a while after its client has left, because a late release still frees a lock."""
+        assert call is not None
+        call_later, pacer = asyncio.get_running_loop().call_later, self._release_pacer
+
+        def start() -> None:
+            self._is_prepaid = True  # the pacer has charged it, and its admission now starts again
+            resume(None)
+
+        def on_abandon() -> None:
+            call_later(RETRY_TIMEOUT_S, lambda: resume(reject(Reason.QUEUE_TIMEOUT)) if pacer.cancel(call) else None)
+
+        call.on_abandon(on_abandon)
+        if pacer.take(call, start, call_later):
+            start()
+
+    def read_rate_error(self, path: str, message: bytes = b"") -> Status | None:
         """Rejects a call that returns keys while the tenant is over its rate. A queued call is checked again."""
-        if path in READS and self.read_rate.is_exceeded:
+        if path in READS and self.read_rate.is_exceeded and not is_release(path, message):
             return self._limit_error("read_bytes_per_second", self.read_rate.limit).status
         return None
 

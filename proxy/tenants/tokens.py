@@ -14,6 +14,7 @@ import itertools
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from functools import partial
+from math import inf
 from typing import Final
 
 import orjson
@@ -23,7 +24,7 @@ from kvorum import errors
 from kvorum.base.protocol.methods import AUTH_STATUS, USER_GET
 from kvorum.base.upstream.interfaces import UnaryTransport
 from kvorum.base.wire.admission.rejections import Reason, reject
-from kvorum.base.wire.admission.wait_queue import Resume
+from kvorum.base.wire.admission.wait_queue import Resume, WaitQueue
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.errors import Code, Status
 from kvorum.pb.rpc_pb2 import AuthStatusResponse, AuthUserGetRequest
@@ -65,6 +66,7 @@ class Tokens:
         self._upstream = upstream
         self._users: OrderedDict[str, str] = OrderedDict()
         self._checks: dict[str, list[Resume]] = {}
+        self._releases = WaitQueue()
 
     def remember(self, token: str, user: str) -> None:
         self._users[token] = user
@@ -83,27 +85,21 @@ class Tokens:
         for token in [token for token, user in self._users.items() if user == UNLISTED_USER]:
             del self._users[token]
 
-    def verify_user(self, token: str, user: str, metadata: Fields, retry: Resume) -> None:
-        """Verify with the cluster that the token belongs to this user, then call `retry`."""
-        self._check(token, (user,), metadata, retry)
-
-    def probe_users(self, token: str, users: Iterable[str], metadata: Fields, retry: Resume) -> None:
-        """Find which of these users owns the token, if any, then call `retry`."""
-        candidates = (ROOT, *itertools.islice(users, MAX_PROBED_USERS + 1))
-        if len(candidates) > MAX_PROBED_USERS + 1:
+    def identify(self, token: str, listed: Iterable[str], metadata: Fields, retry: Resume, release: object) -> None:
+        """Verifies a JWT's user, or finds which of the listed users owns another token, and then calls `retry`. It may
+        join a check in flight. At the limit, a release waits until another check ends."""
+        claimed = jwt_username(token)
+        users = (claimed,) if claimed else (ROOT, *itertools.islice(listed, MAX_PROBED_USERS + 1))
+        if len(users) > MAX_PROBED_USERS + 1:
             retry(errors.INVALID_AUTH_TOKEN)
-        else:
-            self._check(token, candidates, metadata, retry)
-
-    def _check(self, token: str, users: tuple[str, ...], metadata: Fields, retry: Resume) -> None:
-        """Starts a check, or joins the one in flight."""
-        waiting = self._checks.get(token)
-        if waiting is not None:
-            waiting.append(retry)
+        elif token in self._checks:
+            self._checks[token].append(retry)
         elif len(self._checks) < MAX_CHECKS:
             self._checks[token] = [retry]
             check = _TokenCheck(self._upstream, users, metadata, partial(self._end_check, token))
             self._upstream.call(AUTH_STATUS, b"", check.on_status, metadata, CHECK_TIMEOUT_S)
+        elif release is not None:
+            self._releases.add(retry, inf)
         else:
             reject(Reason.CALL_LIMIT)
             retry(NOT_CHECKED)
@@ -113,6 +109,9 @@ class Tokens:
             self.remember(token, result)
         for retry in self._checks.pop(token):
             retry(result if isinstance(result, Status) else None)
+        if result == NOT_CHECKED:  # their own checks would fail too, only much later
+            self._releases.resume_all(NOT_CHECKED)
+        self._releases.resume_while(lambda: len(self._checks) < MAX_CHECKS)
 
 
 class _TokenCheck:

@@ -6,12 +6,14 @@ import re
 import subprocess
 import time
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 from kvorum import errors
 from kvorum.base.net.listeners import bind_tcp
 from kvorum.base.protocol import methods
+from kvorum.base.protocol.releases import MAY_RELEASE
 from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.wire import server
 from kvorum.base.wire.admission.pool import MemoryPool
@@ -25,7 +27,10 @@ from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.transport import acceptor
 from kvorum.errors import ApiError, Code
+from kvorum.pb.operator_pb2 import RateReport
 from kvorum.pb.rpc_pb2 import LeaseKeepAliveResponse, ResponseHeader, WatchRequest, WatchResponse
+from kvorum.proxy.callers import Caller
+from kvorum.proxy.calls import with_admission
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
 from kvorum.proxy.tenants.tokens import NOT_CHECKED
@@ -64,7 +69,7 @@ class Stub:
         self.pool = MemoryPool(self.loop.call_later, self.loop.time)
         self.server = server.Server(
             unary=dict.fromkeys(UNARY, self.handle),
-            streams={methods.WATCH: partial(Watch, self), methods.KEEP_ALIVE: Renewal},
+            streams={methods.WATCH: partial(Watch, self), methods.KEEP_ALIVE: partial(Renewal, self)},
             limits=ServerLimits(),
             pool=self.pool,
         )
@@ -125,7 +130,15 @@ class Watch(Echo):
 
 
 class Renewal(Echo):
+    def __init__(self, stub, stream, head):
+        super().__init__(stream, head)
+        self.stub = stub
+
     def on_message(self, _message):
+        if self.stub.check and (status := self.stub.check(methods.KEEP_ALIVE)):
+            self.stub.hit()
+            self.stream.end(*status)
+            return
         self.stream.send(LeaseKeepAliveResponse(header=HEADER, ID=1, TTL=60).SerializeToString())
 
 
@@ -222,6 +235,21 @@ def over_tenant_limit(path):
     return rejected.value.status
 
 
+def tenant_rate(stub):
+    """The proxy's admission is real, and the tenant has just used up its rate."""
+    entry = TenantEntry(name="shop", keyspace="shop", limits=Limits(requests_per_second=10))
+    tenant = KeyspaceTenant(entry, stub.loop.time)
+    callers = SimpleNamespace(resolve_or_wait=lambda *_: Caller("", False, (), None, tenant))
+
+    def handle(call, head, request):
+        tenant.rates[RateReport.REQUESTS].charge(12)
+        with_admission(callers, head.path, lambda *_: stub.handle(call, head, request))(call, head, request)
+
+    for path in (methods.DELETE_RANGE, methods.LEASE_REVOKE):
+        stub.patch(stub.server.routes[path], "handler", handle)
+    stub.patch(stub, "check", lambda path: None if path in MAY_RELEASE else over_tenant_limit(path))
+
+
 def shedding_proxy(stub):
     stub.patch(server, "_DISMISS_AFTER_S", 0)
     stub.patch(stub.server, "is_shedding", True)
@@ -279,7 +307,7 @@ LIMITS = {
     "header size": header_size,
     "request size": failing(lambda _: errors.REQUEST_TOO_LARGE),
     "storage quota": failing(lambda _: errors.NO_SPACE),
-    "tenant limit": failing(over_tenant_limit),
+    "tenant limit": tenant_rate,
     "tenant watches": failing(over_tenant_limit),
     "whole response": failing(lambda _: errors.response_too_large(1 << 20)),
     "undelivered response": interrupting(lambda _, call: call.fail(*errors.undelivered_response("too large"))),
@@ -329,6 +357,8 @@ def test_go_client_reacts_as_documented(reason, call, outcome, sends, applied, h
     counted = {counted.value for counted in rejections - before}
     codes = {Code(code).name for route in stub.server.routes.values() for code in route.failed} - {"CANCELLED"}
     assert codes <= set(re.findall(r"[A-Z_]+", sends))
+    if call.endswith("login"):
+        assert codes <= {"UNAVAILABLE"} and "etcdserver" not in error
     if outcome == "unaffected":
         assert (error, counted, codes, stub.executed) == ("", set(), set(), 1)
         return

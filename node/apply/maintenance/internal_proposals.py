@@ -12,7 +12,7 @@ from typing import Final
 
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process
-from kvorum.node.links.requests import INTERNAL_USER, REPLY, URGENT, Op, pack_batch, pack_record
+from kvorum.node.links.requests import INTERNAL_USER, REPLY, Op, pack_batch, pack_record
 from kvorum.pb.rpc_pb2 import (
     AlarmMember,
     AlarmRequest,
@@ -47,10 +47,8 @@ class InternalProposals:
     send: Callable[[int, int, bytes], None]
     logger: Logger
     timeout_s: float
-    prioritises_revokes: bool = False
 
     def __post_init__(self) -> None:
-        self._revoke_flags = URGENT if self.prioritises_revokes else 0
         self._next_sequence = FIRST_SEQUENCE
         self._pending_alarms: dict[tuple[bytes, int], tuple[int, float]] = {}  # address, member -> sequence, deadline
         self._awaited: dict[int, tuple[ReplyCallback, float]] = {}  # sequence -> (callback, deadline)
@@ -59,7 +57,7 @@ class InternalProposals:
     def revoke_leases(self, lease_ids: Iterable[int], address: bytes = b"") -> None:
         """Proposes the revokes of expired leases as one batch. The lessor retries if it is lost (L31)."""
         bodies = [LeaseRevokeRequest(ID=lease_id).SerializeToString() for lease_id in lease_ids]
-        self._propose(Op.LEASE_REVOKE, *bodies, flags=self._revoke_flags, address=address)
+        self._propose(Op.LEASE_REVOKE, *bodies, address=address)
 
     def checkpoint_leases(self, leases: Iterable[tuple[int, int]], address: bytes = b"") -> None:
         """Proposes lease checkpoints. The lessor retries if necessary."""
@@ -114,11 +112,11 @@ class InternalProposals:
             if (awaited := self._awaited.pop(sequence, None)) is not None:
                 awaited[0](reply[REPLY.size :].decode() if code else None, now)
 
-    def _propose(self, op: Op, *bodies: bytes, flags: int = 0, address: bytes = b"") -> int:
+    def _propose(self, op: Op, *bodies: bytes, address: bytes = b"") -> int:
         sequence = self._next_sequence
         self._next_sequence += len(bodies)
         records = [pack_record(op, body, INTERNAL_USER if address else b"", address) for body in bodies]
-        batch = pack_batch(Process.APPLY, self.member_id, self.incarnation, sequence, records, flags)
+        batch = pack_batch(Process.APPLY, self.member_id, self.incarnation, sequence, records)
         self.send(Process.RAFT, Kind.PROPOSALS, batch)
         return sequence
 

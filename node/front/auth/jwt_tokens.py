@@ -144,7 +144,7 @@ class JwtTokens:
     def cached_user(self, token: str) -> bytes | None:
         return self._cache.get(token)
 
-    def resolve(self, token: str, on_done: UserCallback) -> None:
+    def resolve(self, token: str, on_done: UserCallback, _is_release: bool = False) -> None:
         """See Tokens. The reason why a token is invalid is not disclosed."""
         try:
             claims = jwt.decode(

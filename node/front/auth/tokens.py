@@ -38,8 +38,8 @@ class TokenResolver(Protocol):
     def cached_user(self, token: str) -> bytes | None:
         """The token's packed user, if cached. Called for every request while authentication is enabled."""
 
-    def resolve(self, token: str, on_done: UserCallback) -> None:
-        """Resolves a token; may call `on_done` synchronously."""
+    def resolve(self, token: str, on_done: UserCallback, is_release: bool = False, /) -> None:
+        """Resolves a token; may call `on_done` synchronously. Only the memory pool limits the releases that wait."""
 
 
 class Tokens(TokenResolver, Protocol):
@@ -53,7 +53,7 @@ class RejectAllTokens:
     def cached_user(self, _token: str) -> None:
         """See TokenResolver."""
 
-    def resolve(self, _token: str, on_done: UserCallback) -> None:
+    def resolve(self, _token: str, on_done: UserCallback, _is_release: bool = False) -> None:
         on_done(errors.INVALID_AUTH_TOKEN)
 
 
@@ -100,18 +100,17 @@ class SimpleTokenProvider:
                     self._start_lookup(token, [])
         return user
 
-    def resolve(self, token: str, on_done: UserCallback) -> None:
+    def resolve(self, token: str, on_done: UserCallback, is_release: bool = False) -> None:
         if not token.isascii():
             on_done(errors.INVALID_AUTH_TOKEN)
-        elif self._waiting_count >= MAX_WAITING:
+        elif self._waiting_count >= MAX_WAITING and not is_release:
             on_done(reject(Reason.CALL_LIMIT))
         else:
             self._waiting_count += 1
-            waiting = self._lookups.get(token)
-            if waiting is None:
-                self._start_lookup(token, [on_done])
+            if token in self._lookups:
+                self._lookups[token].append(on_done)
             else:
-                waiting.append(on_done)
+                self._start_lookup(token, [on_done])
 
     def issue(self, name: str, hashed: bytes, _revision: int, on_done: Callable[[bytes | Status], None]) -> None:
         number = self._random_below(len(LETTERS) ** PREFIX_LETTERS)  # one system call instead of one per letter

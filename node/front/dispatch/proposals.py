@@ -28,9 +28,9 @@ from kvorum.base.wire.routes import RequestContext
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_PROPOSALS, Batcher
 from kvorum.node.front.dispatch.table import CallTable, Pending, Send, Timeouts, new_pending, with_timeout
-from kvorum.node.front.dispatch.windows import NO_WINDOW, KeyspaceWindows, is_release_op
+from kvorum.node.front.dispatch.windows import NO_WINDOW, KeyspaceWindows
 from kvorum.node.links.frames import Kind, Process
-from kvorum.node.links.ops import REQUEST_TYPES, Op
+from kvorum.node.links.ops import REQUEST_TYPES, Op, is_release_op
 from kvorum.node.links.requests import FIRST_CHANGE_SEQUENCE, NEVER_PROPOSED, URGENT, USER, AuthMethod, pack_record
 from kvorum.node.links.stats import Histograms
 
@@ -188,7 +188,7 @@ class Proposals:
             queue.resume_all(status)
 
     def propose_urgently(self, call: ServerCall, op: int, body: bytes, user: bytes = b"", address: bytes = b"") -> None:
-        """As `propose`, in a separate batch that raft accepts even under overload (P5)."""
+        """As `propose`, but ahead of the writes that wait (P5)."""
         if self._sent_count >= 2 * MAX_PROPOSALS or (user and user[0] == _REJECTED):
             self.propose(call, op, body, user, address)
             return

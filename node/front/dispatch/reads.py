@@ -25,14 +25,14 @@ from kvorum.base.wire.routes import RequestContext
 from kvorum.node.front.dispatch.apply_stall import ApplyStall
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_READS, Batcher
 from kvorum.node.front.dispatch.table import CallTable, Pending, Send, Timeouts, new_pending, with_timeout
-from kvorum.node.front.dispatch.windows import KeyspaceWindows
+from kvorum.node.front.dispatch.windows import KeyspaceWindows, overtakes_queue
 from kvorum.node.links.frames import HELD_READS, Kind, Process
 from kvorum.node.links.linearizable import split_linearizable
 from kvorum.node.links.requests import DEFERRABLE, FIRST_READ_SEQUENCE, OP_OFFSET, READ, STREAM_CREDIT, Op, pack_read
 from kvorum.node.links.shared_indexes import SharedIndexes
 
 MAX_READS: Final = 100_000
-"""The limit on requests in flight; further reads are rejected immediately."""
+"""The limit on requests in flight; further reads are rejected. Logins, tokens and health checks have twice that."""
 
 MAX_HELD_READS: Final = 32
 MAX_HELD_BYTES: Final = 32 << 10
@@ -107,7 +107,8 @@ class Reads:
             and (window := self.windows.enter(call, op, body, flags, user, address)) is None
         ):
             return
-        if len(table) + self._apply_stall.abandoned >= MAX_READS:
+        in_flight = len(table) + self._apply_stall.abandoned
+        if in_flight >= MAX_READS and (in_flight >= 2 * MAX_READS or not overtakes_queue(op, flags, body)):
             if window is not None:
                 window.leave(len(body))
             call.fail(*reject(Reason.CALL_LIMIT))

@@ -13,7 +13,6 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from kvorum.base.protocol.keyspaces import ANY_EPOCH
-from kvorum.base.protocol.releases import is_release
 from kvorum.base.wire.admission.call_window import CallWindow
 from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.errors import Status
@@ -62,8 +61,8 @@ _DEFAULT: Final = 0
 _FIND_KEYSPACES: Final = -1
 
 
-def is_release_op(op: int, body: bytes) -> bool:
-    return is_release(ops.UNARY_RPCS.get(op, ""), body)
+def overtakes_queue(op: int, flags: int, body: bytes) -> bool:
+    return not read_waits_for(op, flags, body) & (ops.QUEUE | ops.EVERY_QUEUE)
 
 
 class _Tenant:
@@ -99,7 +98,7 @@ class KeyspaceWindows:
         if op in PRIORITY_OPS or user == INTERNAL_USER:
             return NO_WINDOW
         # What overtakes the default keyspace's queue also bypasses its windows: a proxy logs in and probes there.
-        if not address and not read_waits_for(op, flags or 0, body) & (ops.QUEUE | ops.EVERY_QUEUE):
+        if not address and overtakes_queue(op, flags or 0, body):
             return NO_WINDOW
         keyspace_id = ADDRESS.unpack(address)[0] if address else _DEFAULT
         tenant = self._tenants.get(keyspace_id)
@@ -112,7 +111,7 @@ class KeyspaceWindows:
             return window
         now = self._calls.now()
         resume = partial(self._resume, call, op, body, flags, user, address, window)
-        window.queue.add(resume, now + self._calls.timeout_s, call, is_release=is_release_op(op, body))
+        window.queue.add(resume, now + self._calls.timeout_s, call, is_release=ops.is_release_op(op, body))
         if now >= tenant.describe_at:
             tenant.describe_at = inf
             self._query(keyspace_id, Op.DESCRIBE, DESCRIBE_IMMEDIATELY, ADDRESS.pack(keyspace_id, ANY_EPOCH))

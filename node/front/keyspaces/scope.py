@@ -62,7 +62,7 @@ class _OperatorTokens:
     def cached_user(self, _token: str) -> bytes:
         return INTERNAL_USER
 
-    def resolve(self, _token: str, on_done: Callable[[bytes | Status], None]) -> None:
+    def resolve(self, _token: str, on_done: Callable[[bytes | Status], None], _is_release: bool = False) -> None:
         on_done(INTERNAL_USER)
 
 

@@ -61,16 +61,11 @@ MIN_PERIOD_S: Final = 1.0
 """A client that renews more often is not periodic, and may be waiting for the response."""
 
 
-def handlers(
-    member: Member, random_lease_id: Callable[[], int], *, prioritises_revokes: bool = False
-) -> dict[str, Handler]:
-    """The unary methods of etcdserverpb.Lease by path, for admitted calls.
-
-    `random_lease_id` returns 63 random bits for a lease ID. `prioritises_revokes` gives revocations priority under
-    overload.
-    """
+def handlers(member: Member, random_lease_id: Callable[[], int]) -> dict[str, Handler]:
+    """The unary methods of etcdserverpb.Lease by path, for admitted calls. `random_lease_id` returns 63 random bits."""
     calls = member.calls
-    propose_revoke = calls.propose_urgently if prioritises_revokes else calls.propose
+    # A tenant's revocations get no priority, because it would exempt them from the tenant's share.
+    propose_revoke = calls.propose_urgently if member.prioritises_revokes and not calls.keyspace_id else calls.propose
 
     def grant(call: ServerCall, caller: Caller, _message: bytes, request: LeaseGrantRequest) -> None:
         if request.TTL > MAX_TTL_S:
@@ -99,11 +94,8 @@ def handlers(
     }
 
 
-def unary_handlers(
-    member: Member, random_lease_id: Callable[[], int], *, prioritises_revokes: bool = False
-) -> dict[str, UnaryHandler]:
-    unwrapped = handlers(member, random_lease_id, prioritises_revokes=prioritises_revokes)
-    return {path: with_admission(member, handler) for path, handler in unwrapped.items()}
+def unary_handlers(member: Member, random_lease_id: Callable[[], int]) -> dict[str, UnaryHandler]:
+    return {path: with_admission(member, handler) for path, handler in handlers(member, random_lease_id).items()}
 
 
 def strip_unknown_fields(message_type: type[Message], message: bytes) -> bytes:

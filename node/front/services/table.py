@@ -11,7 +11,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.base.protocol import methods
-from kvorum.node.flags.gates import PRIORITY_REQUEST
 from kvorum.node.front.handlers import ByPath
 from kvorum.node.front.member import with_admission
 from kvorum.node.front.services import auth, cluster, kv, lease, maintenance, operator
@@ -31,12 +30,6 @@ def build_handler(scope: Scope, path: str) -> Callable[..., Any]:
     return _STREAMS[path](scope) if path in _STREAMS else _UNARY_BY_PATH[path](scope)[path]
 
 
-def _lease_handlers(scope: Scope) -> ByPath:
-    """A tenant's revocations get no priority, because it would exempt them from the tenant's share."""
-    has_priority = PRIORITY_REQUEST in scope.shared.config.feature_gates and not scope.keyspace_id
-    return lease.unary_handlers(scope.member, scope.shared.random_lease_id, prioritises_revokes=has_priority)
-
-
 def _auth_handlers(scope: Scope) -> ByPath:
     member, passwords = scope.member, scope.passwords
     authenticate = auth.login_handler(member.calls, scope.tokens, passwords)
@@ -49,7 +42,7 @@ def _snapshot_opener(scope: Scope) -> Callable[..., Any]:
 
 _UNARY: Final[dict[tuple[str, ...], Callable[[Scope], Mapping[str, Callable[..., Any]]]]] = {
     ("KV", "Storage"): lambda scope: kv.unary_handlers(scope.member),
-    ("Lease",): _lease_handlers,
+    ("Lease",): lambda scope: lease.unary_handlers(scope.member, scope.shared.random_lease_id),
     ("Cluster",): lambda scope: {methods.MEMBER_LIST: cluster.member_list_handler(scope.member)},
     ("Maintenance",): lambda scope: maintenance.unary_handlers(scope.member, scope.shared.states),
     ("Operator",): lambda scope: operator.unary_handlers(scope.member, scope.shared.runtime.unix_s),

@@ -126,7 +126,7 @@ class PrefixTenant(Tenant):
 
     def admit(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
         if self._refreshed is None:  # otherwise the call was counted before it waited
-            self.count_request(path)
+            self.count_request(path, message)
         namespace = self.namespace
         if path == paths.ALARM and parse_request(AlarmRequest, message).action != AlarmRequest.GET:
             raise ApiError(Status(Code.PERMISSION_DENIED, "a tenant may not raise or disarm alarms"))
@@ -136,7 +136,7 @@ class PrefixTenant(Tenant):
         requests: list[Any] = []
         upstream_request, strip = rewrite(namespace, message, requests.append)
         if strip is not None:
-            if error := self.read_rate_error(path):
+            if error := self.read_rate_error(path, message):
                 raise ApiError(error)
             strip = partial(_strip_and_charge, self.read_rate, strip)
         lease_limit = self.limits.leases if path in _LEASE_OF_REPLY and not requests[0].lease else None
@@ -157,7 +157,7 @@ class PrefixTenant(Tenant):
         charged_bytes = written_bytes(request, None if usage is None else self._stored_bytes)
         if charged_bytes and self.write_rate.is_exceeded:
             raise self._limit_error("write_bytes_per_second", self.write_rate.limit)
-        if usage is not None and self._limits_storage:
+        if usage is not None and self._limits_storage and charged_bytes:  # a release must not wait for the usage
             growth = _GROWTH[path](usage, request)
             self._check_growth(usage, growth)
             usage.reserve(growth)
@@ -198,7 +198,7 @@ class PrefixTenant(Tenant):
         # Recent deletes may not be counted yet, so refresh before rejecting.
         raise AdmissionPending(self._enqueue)
 
-    def _enqueue(self, retry: Resume) -> None:
+    def _enqueue(self, retry: Resume, _release: object = None) -> None:
         self._waiting.append(retry)
         if self.on_waiting is not None:
             self.on_waiting(self)

@@ -186,7 +186,7 @@ def test_periodic_renewals_of_a_fleet_are_held_and_sent_together(streams, previo
 def test_relayed_renewal_with_oversized_token_fails_without_a_lookup() -> None:
     front, lookups = Front(), []
     front.member.calls.auth_enabled = True
-    front.member.tokens.resolve = lambda token, _on_done: lookups.append(len(token))
+    front.member.tokens.resolve = lambda token, _on_done, _is_release: lookups.append(len(token))
     handler, stream = keep_alive(front)
     handler.caller = Caller(token=PER_RENEWAL_TOKEN)
     for size_bytes in (MAX_TOKEN_BYTES + 1, MAX_TOKEN_BYTES):

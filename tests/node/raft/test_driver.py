@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from google.protobuf.message import Message
 
 from kvorum import errors
 from kvorum.errors import Status
@@ -20,13 +21,13 @@ from kvorum.node.links.frames import (
     pack_frame,
     unpack_frame,
 )
-from kvorum.node.links.requests import BATCH, URGENT
+from kvorum.node.links.requests import AuthMethod, iter_batches, pack_user
 from kvorum.node.processes.child import ChildContext, Role
 from kvorum.node.raft import proposer
 from kvorum.node.raft.core.messages import EntryType
 from kvorum.node.raft.start import LogMismatch, open_log
 from kvorum.node.raft.wal.errors import LogDamaged, LogFailed, LogFull
-from kvorum.pb.rpc_pb2 import PutRequest
+from kvorum.pb.rpc_pb2 import DeleteRangeRequest, LeaseRevokeRequest, PutRequest, TxnRequest
 from tests.node.apply.entries import MEMBER, batch
 from tests.node.apply.fakes import FRONT, LogCapture, child_context
 from tests.node.raft.driver_group import KIB, SEGMENT_BYTES, RaftUnderTest, bootstrapped, proposal
@@ -37,12 +38,9 @@ def rejections(status: Status, *sequences: int) -> list[tuple[int, int, bytes]]:
     return [(sequence, status.code, status.message.encode()) for sequence in sequences]
 
 
-def urgent(size_bytes: int, first: int) -> Frame:
-    payload = bytearray(proposal(size_bytes, first).data[HEADER_BYTES:])
-    header = list(BATCH.unpack_from(payload))
-    header[3] = URGENT
-    BATCH.pack_into(payload, 0, *header)
-    return unpack_frame(pack_frame(FRONT, Kind.PROPOSALS, 0, bytes(payload)))
+def proposal_of(*requests: Message, first: int) -> Frame:
+    user = pack_user("ann", 1, AuthMethod.LOGIN)
+    return unpack_frame(pack_frame(FRONT, Kind.PROPOSALS, 0, batch(*requests, first=first, user=user)))
 
 
 @pytest.fixture
@@ -251,7 +249,7 @@ def test_proposals_are_rejected_over_apply_backlog_limit_until_it_drains(
     raft.stop()
 
 
-def test_P5_urgent_proposals_are_accepted_up_to_twice_backlog_limit(
+def test_P5_releases_are_accepted_up_to_twice_backlog_limit(
     child: ChildContext, disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(proposer, "MAX_BACKLOG_BYTES", 100 * KIB)
@@ -262,15 +260,19 @@ def test_P5_urgent_proposals_are_accepted_up_to_twice_backlog_limit(
     while not raft.take_replies():
         raft.propose(proposal(5 * KIB, first=sequence))
         sequence += 1
-    logged = raft.wal.last_index
-    raft.propose(proposal(5 * KIB, first=sequence), urgent(5 * KIB, first=sequence + 1))
-    assert raft.take_replies() == rejections(errors.REQUEST_TOO_MANY_REQUESTS, sequence)
-    assert raft.wal.last_index == logged + 1
+    put, unlock = PutRequest(key=b"k"), TxnRequest(success=[{"request_delete_range": {"key": b"k"}}])
+    mixed = [put, LeaseRevokeRequest(ID=1), unlock, DeleteRangeRequest(key=b"a", range_end=b"b"), put]
+    raft.propose(proposal_of(*mixed, DeleteRangeRequest(key=b"k"), first=1000))
+    assert raft.take_replies() == rejections(errors.REQUEST_TOO_MANY_REQUESTS, 1000, 1003, 1004)
+    mixed_index, sequence = raft.wal.last_index, 2000
     while not (rejected := raft.take_replies()):
         sequence += 1
-        raft.propose(urgent(5 * KIB, first=sequence + 1))
+        raft.propose(proposal_of(DeleteRangeRequest(key=bytes(5 * KIB)), first=sequence + 1))
     assert rejected == rejections(errors.REQUEST_TOO_MANY_REQUESTS, sequence + 1)
     assert 195 * KIB <= raft.driver._delivery.backlog_bytes <= 210 * KIB
+    raft.grant(1 << 20)
+    (logged,) = [data for index, _, _, data in raft.entries() if index == mixed_index]
+    assert [(part.first_sequence, part.size) for part in iter_batches(logged)] == [(1001, 2), (1005, 1)]
     raft.stop()
 
 

@@ -110,7 +110,7 @@ def test_invalid_token_is_rejected_instead_of_getting_default_tenant() -> None:
     outcome: list[Status | None] = []
     with pytest.raises(AdmissionPending) as raised:
         harness.caller(token="stranger")
-    raised.value.enqueue(outcome.append)
+    raised.value.enqueue(outcome.append, None)
     harness.upstream.reject(AUTH_STATUS, *errors.INVALID_AUTH_TOKEN)
     assert outcome == [errors.INVALID_AUTH_TOKEN]
 
@@ -120,7 +120,7 @@ def test_token_issued_elsewhere_is_probed_against_configured_users() -> None:
     outcome: list[Status | None] = []
     with pytest.raises(AdmissionPending) as raised:
         harness.caller(token="simple.7")
-    raised.value.enqueue(outcome.append)
+    raised.value.enqueue(outcome.append, None)
     harness.upstream.respond(AUTH_STATUS, AuthStatusResponse(enabled=True))
     harness.upstream.reject(USER_GET, *errors.PERMISSION_DENIED)  # root
     harness.upstream.respond(USER_GET, AuthUserGetResponse())
@@ -138,7 +138,7 @@ def test_jwt_is_admitted_only_after_cluster_verifies_it() -> None:
     outcome: list[Status | None] = []
     with pytest.raises(AdmissionPending) as raised:
         harness.caller(token=JWT)
-    raised.value.enqueue(outcome.append)
+    raised.value.enqueue(outcome.append, None)
     harness.upstream.respond(AUTH_STATUS, AuthStatusResponse(enabled=True))
     harness.upstream.respond(USER_GET, AuthUserGetResponse())
     assert outcome == [None]

@@ -26,6 +26,7 @@ from kvorum.pb.rpc_pb2 import (
     HashKVRequest,
     LeaseGrantRequest,
     LeaseLeasesRequest,
+    LeaseRevokeRequest,
     MemberAddRequest,
     MemberListRequest,
     PutRequest,
@@ -201,6 +202,15 @@ def test_request_rate_limit_rejects_only_that_tenant(connect_tenant: Connect) ->
     assert rejected[0].message == 'tenant "slow" is over its limit: requests_per_second is 1'
     beta(RangeRequest(key=b"a"))
     wait_for(lambda: slow.status(RangeRequest(key=b"a")).code == Code.OK)
+
+
+def test_revoke_over_the_rate_is_applied_after_its_client_has_left(connect_tenant: Connect, direct: Api) -> None:
+    slow, lease = connect_tenant("slow"), direct(LeaseGrantRequest(TTL=600)).ID
+    direct(PutRequest(key=b"slow/lock", lease=lease))
+    wait_for(lambda: slow.status(RangeRequest(key=b"a")).code == Code.RESOURCE_EXHAUSTED)
+    assert slow.status(LeaseRevokeRequest(ID=lease), timeout_s=0.5).code in (Code.DEADLINE_EXCEEDED, Code.OK)
+    slow.close()
+    wait_for(lambda: not direct(RangeRequest(key=b"slow/lock")).count)
 
 
 def created_replies(replies: list[WatchResponse], count: int) -> list[WatchResponse]:

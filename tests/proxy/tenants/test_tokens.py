@@ -18,6 +18,7 @@ from tests.proxy.fakes import FakeUpstream
 from tests.proxy.tenants.jwts import make_jwt
 
 METADATA = ((b"token", b"t"),)
+JWT = make_jwt({"alg": "RS256"}, {"username": "alice"})
 
 
 def test_A14_username_is_read_from_jwt_claims() -> None:
@@ -65,8 +66,8 @@ class TokenCheckHarness:
         self.tokens = Tokens(self.upstream)
         self.outcomes: list[Status | None] = []
 
-    def check(self, token: str = "t") -> None:
-        self.tokens.verify_user(token, "alice", METADATA, self.outcomes.append)
+    def check(self, signature: str = "", release: object = None) -> None:
+        self.tokens.identify(JWT + signature, (), METADATA, self.outcomes.append, release)
 
     def respond_auth_enabled(self) -> None:
         self.upstream.respond(AUTH_STATUS, AuthStatusResponse(enabled=True))
@@ -81,7 +82,7 @@ def test_concurrent_checks_of_one_token_share_one_upstream_call() -> None:
     request = AuthUserGetRequest.FromString(harness.upstream.respond(USER_GET, AuthUserGetResponse()))
     assert request.name == "alice"
     assert harness.outcomes == [None, None]
-    assert harness.tokens.user_of("t") == "alice"
+    assert harness.tokens.user_of(JWT) == "alice"
 
 
 @pytest.mark.parametrize(
@@ -101,7 +102,7 @@ def test_failed_token_check_reports_error_and_caches_nothing(status: Status, out
     harness.respond_auth_enabled()
     harness.upstream.reject(USER_GET, *status)
     assert harness.outcomes == [outcome]
-    assert harness.tokens.user_of("t") is None
+    assert harness.tokens.user_of(JWT) is None
 
 
 def test_A18_token_is_invalid_while_auth_is_disabled() -> None:
@@ -137,12 +138,28 @@ def test_pending_token_checks_are_bounded(monkeypatch: pytest.MonkeyPatch) -> No
     assert harness.outcomes == [NOT_CHECKED], "it joins the check in flight"
 
 
+@pytest.mark.parametrize(
+    ("status", "outcomes"),
+    [(errors.INVALID_AUTH_TOKEN, [errors.INVALID_AUTH_TOKEN, None]), (errors.STOPPED, [NOT_CHECKED] * 2)],
+)
+def test_release_at_the_limit_of_token_checks_waits_for_one_to_end(
+    status: Status, outcomes: list[Status | None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tokens_module, "MAX_CHECKS", 1)
+    harness = TokenCheckHarness()
+    harness.check("a")
+    harness.check("b", release=object())
+    assert (harness.outcomes, len(harness.upstream.calls)) == ([], 1)
+    harness.upstream.reject(AUTH_STATUS, *status)
+    assert harness.outcomes == outcomes
+
+
 class TokenProbeHarness(TokenCheckHarness):
     """A simple token, and a namespaces file with two users."""
 
     def __init__(self, users: tuple[str, ...] = ("alice", "bob")) -> None:
         super().__init__()
-        self.tokens.probe_users("t", users, METADATA, self.outcomes.append)
+        self.tokens.identify("t", users, METADATA, self.outcomes.append, None)
 
     def respond_to_probe(self, status: Status | None) -> str:
         """Responds to the next UserGet, and returns the user that it was for."""

@@ -99,6 +99,16 @@ def test_calls_waiting_for_token_lookup_are_bounded(apply: FakeApply, monkeypatc
     assert results == [errors.REQUEST_TOO_MANY_REQUESTS, b"alice", b"alice"]
 
 
+def test_release_waits_for_token_lookup_beyond_the_limit(apply: FakeApply, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tokens, "MAX_WAITING", 1)
+    cache = make_cache(apply)
+    results: list[object] = []
+    for is_release in (False, True, False):
+        cache.resolve("a.1", results.append, is_release)
+    apply.reply(apply.read()[0], b"alice")
+    assert results == [errors.REQUEST_TOO_MANY_REQUESTS, b"alice", b"alice"]
+
+
 def test_a10_login_proposes_random_16_letter_token_prefix(apply: FakeApply) -> None:
     cache = make_cache(apply)
     results: list[bytes | Status] = []

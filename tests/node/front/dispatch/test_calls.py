@@ -22,6 +22,7 @@ from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame
 from kvorum.node.links.requests import (
     ACCESS,
     ACCESS_SEQUENCE,
+    BATCH,
     DEFERRABLE,
     DEFERRED,
     FIRST_CHANGE_SEQUENCE,
@@ -30,6 +31,7 @@ from kvorum.node.links.requests import (
     MORE,
     NEVER_PROPOSED,
     PIECE,
+    PROBE,
     READ,
     RECORD,
     REPLY,
@@ -37,9 +39,9 @@ from kvorum.node.links.requests import (
     SHARED_ID,
     SHARED_REPLY,
     STREAM_CREDIT,
+    URGENT,
     V2_EVENTS_SEQUENCE,
     Op,
-    is_urgent,
     iter_batches,
     pack_batch,
     pack_record,
@@ -265,6 +267,19 @@ def test_proposal_over_pending_limit_waits_for_a_response() -> None:
     assert h.sink.responses == [(0, b"ok"), (module.MAX_PROPOSALS, b"ok")]
 
 
+@pytest.mark.parametrize(("op", "flags"), [(Op.TOKEN, 0), (Op.PASSWORD, 0), (Op.RANGE, PROBE)])
+def test_logins_and_health_checks_have_twice_the_read_limit(
+    op: Op, flags: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum.node.front.dispatch.reads.MAX_READS", 2)
+    h = Harness()
+    for n in range(3):
+        h.calls.reads.read(h.sink(n), Op.RANGE, b"")
+    for n in range(3, 6):
+        h.calls.reads.read(h.sink(n), op, b"", flags)
+    assert h.sink.take() == [(n, *errors.REQUEST_TOO_MANY_REQUESTS) for n in (2, 5)]
+
+
 def test_P5_urgent_proposal_gets_own_batch_and_extra_capacity() -> None:
     h = Harness()
     h.make_busy()
@@ -273,7 +288,7 @@ def test_P5_urgent_proposal_gets_own_batch_and_extra_capacity() -> None:
     h.calls.proposals.propose(h.sink(3), Op.PUT, b"c")
     h.run_once()
     payloads = [payload for _, _, payload in h.sent]
-    assert [is_urgent(payload) for payload in payloads] == [False, True, False]
+    assert [BATCH.unpack_from(payload)[3] for payload in payloads] == [0, URGENT, 0]
     assert [(batch.first_sequence, batch.size) for payload in payloads for batch in iter_batches(payload)] == [
         (1, 1),
         (2, 1),

@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 
 from kvorum import errors
 from kvorum.base.protocol import methods
+from kvorum.base.protocol.keyspaces import path_prefix
 from kvorum.base.wire.peer import Peer
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.notices import Access
@@ -48,8 +49,8 @@ class Tokens:
     def cached_user(self, token: str) -> bytes | None:
         return ANN if token == "hers" else None
 
-    def resolve(self, token: str, on_done: Callable[[bytes | Status], None]) -> None:
-        self.lookups[token] = on_done
+    def resolve(self, token: str, on_done: Callable[[bytes | Status], None], is_release: bool = False) -> None:
+        self.lookups[token], self.was_release = on_done, is_release
 
 
 class Passwords:
@@ -68,6 +69,8 @@ class ClientSink(Responses):
 
 
 class Front:
+    path_prefix = ""
+
     def __init__(self) -> None:
         self.sent: list[tuple[int, int, bytes]] = []
         self.calls = make_calls(send=lambda process, kind, payload: self.sent.append((process, kind, payload)))
@@ -88,6 +91,7 @@ class Front:
 
     def call(self, path: str, request: Message, **metadata: str) -> None:
         head = Head({name: (value,) for name, value in metadata.items()})
+        head.path = self.path_prefix + path
         self.unary[path](self.sink(5), head, request.SerializeToString())
 
     def take(self) -> tuple[int, bytes, bytes]:
@@ -168,6 +172,18 @@ def test_call_waits_for_token_lookup(front: Front) -> None:
     front.call(methods.RANGE, rpc.RangeRequest(), token="new")
     front.tokens.lookups["new"](errors.INVALID_AUTH_TOKEN)
     assert front.take()[1] == pack_rejected_user(*errors.INVALID_AUTH_TOKEN), "apply validates the fields first (A59)"
+
+
+@pytest.mark.parametrize("prefix", ["", path_prefix(7, 1)])
+@pytest.mark.parametrize(("range_end", "is_release"), [(b"", True), (b"b", False)])
+def test_only_a_release_outlasts_its_client_during_token_lookup(
+    front: Front, prefix: str, range_end: bytes, is_release: bool
+) -> None:
+    front.path_prefix = prefix
+    front.call(methods.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"a", range_end=range_end), token="new")
+    front.sink.close()
+    front.tokens.lookups["new"](ANN)
+    assert front.tokens.was_release == bool(front.sent) == is_release
 
 
 def test_call_is_dropped_if_client_disconnects_during_token_lookup(front: Front) -> None:
