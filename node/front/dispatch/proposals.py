@@ -5,7 +5,8 @@ Invariants:
 - Sequences have no gaps, because a batch stores only its first.
 - A batch is open, sent, overtaken or finished, in that order. Raft may lose a batch, so a response to a later one
   proves nothing about it: it keeps its timeout while any of its calls is neither completed nor parked.
-- `_sent_bytes` counts the sent batches and the parked proposals.
+- The limits count only sent batches. A parked proposal must not make other keyspaces wait, so only its keyspace's
+  window and the memory pool bound those.
 """
 
 from __future__ import annotations
@@ -151,7 +152,7 @@ class Proposals:
     def _has_capacity(self, is_large: bool) -> bool:
         """Small writes have a reserve, so that they never wait behind a burst of large ones."""
         max_bytes = self._max_bytes >> is_large
-        return self._sent_bytes + self._size_bytes < max_bytes and self.pending < MAX_PROPOSALS
+        return self._sent_bytes + self._size_bytes < max_bytes and len(self._records) + self._sent_count < MAX_PROPOSALS
 
     def _resume(
         self,
@@ -249,7 +250,6 @@ class Proposals:
         parked = {sequence: pending for sequence, pending in calls.items() if pending.is_accepted}
         self.parked |= parked
         for pending in parked.values():
-            self._sent_bytes += len(pending.record)
             if pending.op in batch.non_put_ops:
                 batch.non_put_ops.remove(pending.op)
         if len(parked) < len(calls):
@@ -260,7 +260,6 @@ class Proposals:
     def release_parked(self, finished: Iterable[int], now: float) -> None:
         for sequence in self.parked.keys() & finished:
             pending = self.parked.pop(sequence)
-            self._sent_bytes -= len(pending.record)
             self._observe_latency(now - pending.arrived_at, 1, [pending.op])
 
     def _observe_latency(self, took_s: float, count: int, non_put_ops: list[int]) -> None:

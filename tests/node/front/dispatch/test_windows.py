@@ -9,7 +9,7 @@ import pytest
 from kvorum import errors
 from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import Code
-from kvorum.node.front.dispatch import lease_forwarding, windows
+from kvorum.node.front.dispatch import lease_forwarding, proposals, windows
 from kvorum.node.front.dispatch.windows import WINDOW_BYTES
 from kvorum.node.links.frames import HELD_READS, Kind, Process, pack_frame
 from kvorum.node.links.requests import (
@@ -208,6 +208,17 @@ def test_parked_write_outlives_timeout_and_is_timed_once():
     assert (front.results[1], front.calls.proposals.pending, front.calls.proposals._sent_bytes) == (b"abab", 0, 0)
     ((_, histogram),) = front.calls.proposals.request_s.snapshot()
     assert (histogram["count"], histogram["sum"]) == (3, 60)
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_PROPOSALS", 3), ("MAX_PROPOSAL_BYTES", 50)])
+def test_parked_writes_do_not_delay_another_keyspace(monkeypatch, limit, value):
+    monkeypatch.setattr(proposals, limit, value)
+    front = Front()
+    for token in range(3):
+        front.put([token])
+        front.respond(front.sent[b"%d" % token], code=MORE)
+    front.put([3], QUIET)
+    assert front.sent_tokens == [0, 1, 2, 3]
 
 
 @pytest.mark.parametrize("leaves_first", [True, False])
