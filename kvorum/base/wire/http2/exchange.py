@@ -231,6 +231,8 @@ class DiscardedRequest(Stream):
     def on_data(self, connection: "ServerConnection", data: bytes, start: int, end: int, end_stream: bool) -> None:
         if end_stream or self.recv_window < connection.windows.stream_window >> 1:
             connection.stop_request(self)
+        if end_stream:  # curl 7.88 notices that its own frame has closed the stream only when further input arrives
+            connection.send_control(frames.ping(bytes(8), ack=False))
 
     def on_end_without_data(self, connection: "ServerConnection") -> None:
         connection.stop_request(self)

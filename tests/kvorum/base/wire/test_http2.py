@@ -202,6 +202,17 @@ def test_response_before_end_of_request_body_resets_stream_with_no_error(harness
     assert harness.site.events == []
 
 
+def test_request_that_ends_after_its_response_gets_a_ping_that_wakes_curl(harness: Http2Harness) -> None:
+    harness.site.reads_body = True
+    for stream_id in range(1, 10_000, 2):  # its acknowledgements must not count as a flood
+        harness.query(fields(b"POST"), stream_id=stream_id, end=False)
+        harness.site.exchanges.pop().respond(400, [], b"")
+        harness.peer.drain()
+        (ping,) = (frame for frame in harness.peer.feed(data(stream_id, b"{}", end=True)) if frame.kind == frames.PING)
+        harness.peer.feed(frames.ping(ping.payload, ack=True))
+    assert not harness.peer.core.closed
+
+
 def test_streamed_response_sends_one_data_frame_per_write(harness: Http2Harness) -> None:
     harness.query(fields())
     exchange = harness.exchange
