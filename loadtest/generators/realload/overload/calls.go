@@ -67,7 +67,11 @@ func keyRange() []byte {
 }
 
 func invoke(client *v3.Client, method string, request []byte) error {
-	ctx, cancel := context.WithTimeout(context.Background(), *timeout)
+	return invokeWithin(*timeout, client, method, request)
+}
+
+func invokeWithin(limit time.Duration, client *v3.Client, method string, request []byte) error {
+	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
 	options := []grpc.CallOption{grpc.ForceCodecV2(encodedCodec{}), grpc.WaitForReady(true), grpc.MaxCallRecvMsgSize(math.MaxInt32)}
 	return client.ActiveConnection().Invoke(ctx, method, request, nil, options...)
@@ -164,9 +168,10 @@ func repeatedCall(all []*v3.Client) func(int) error {
 		if status.Code(err) == codes.Unknown { // rejected
 			return err
 		}
-		// An attempt that has timed out may have got the lock. The retries are bounded, so that a collapse ends too.
+		// An attempt that has timed out may have got the lock. As in Go's Mutex, the unlock does not share the
+		// attempt's timeout. It is retried only for a server that rejects releases.
 		unlock := field(1, fmt.Sprintf("%s%d/%x", *prefix, name, lease))
-		for attempt := 0; attempt < 20 && invoke(client, "/v3lockpb.Lock/Unlock", unlock) != nil; attempt++ {
+		for attempt := 0; attempt < 20 && invokeWithin(time.Minute, client, "/v3lockpb.Lock/Unlock", unlock) != nil; attempt++ {
 			time.Sleep(100 * time.Millisecond)
 		}
 		return err
