@@ -21,21 +21,23 @@ IDLE_QUEUE_S: Final = 10.0
 
 
 class Gate:
-    __slots__ = ("_calls_at_bound", "account", "input", "queues", "streams")
+    __slots__ = ("_calls_at_bound", "account", "granted_bytes", "input", "queues", "streams")
 
     def __init__(self, account: Account) -> None:
         self.account = account
         self.queues: dict[tuple[str, int], CallQueue] | None = None
         """By path and the order of magnitude of the timeout. None until the connection has had many open calls."""
         self.input: InputDelay | None = None
+        self.granted_bytes = 0
+        """The size of its requests that have waited for memory, and have not finished."""
         self.streams = 0
         """Its open streaming calls."""
         self._calls_at_bound = inf
         """The fewest calls that it has had open since it reached its bound."""
 
     def queue_of(self, route: "Route", path: str, timeout_s: float, now: float) -> CallQueue | None:
-        """The queue in which a call is timed, if it is. A proxy times its own clients' calls, except for lock attempts:
-        only a member knows whether those wait for a holder."""
+        """The queue in which a call is timed, if it is. A proxy times its own clients' calls. Its lock attempts are
+        timed here too, because only a member knows whether they wait for a holder."""
         if not route.is_sheddable or (self.account.is_shared and not route.is_blocking):
             return None
         assert self.queues is not None

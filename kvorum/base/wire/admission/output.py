@@ -222,6 +222,8 @@ class Output:
                 self._drop(backlog)
             else:
                 self._backlogs.append(backlog)
+        stalled = (backlog.owner for backlog in self._backlogs if self._is_stalled(backlog, FULL_STALL_S))
+        self._waiters.stalled_bytes = sum(self._waiters.grants.get(owner, 0) for owner in stalled)
 
     def _is_stalled(self, backlog: Backlog, stall_s: float) -> bool:
         return self._progress[backlog.owner][1] >= max(stall_s, SHARED_STALL_S * backlog.account.is_shared)

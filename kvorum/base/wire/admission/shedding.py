@@ -79,8 +79,11 @@ class CallQueue:
         is_late = wait_s > (timeout_s if is_complete else CANCELLED_MISS * timeout_s)
         is_steady = self._steady_since <= started_at and now - self.progress_at <= STALL * timeout_s
         if is_late and self._last_wait_s + delay_s > SLOW * timeout_s and (is_steady or delay_s > QUICK * timeout_s):
-            is_same_series, ahead = now - self._missed_at < timeout_s, int(ahead * min(1.0, timeout_s / wait_s))
-            self._missed_at, self._fatal_length = now, min(self._fatal_length, ahead) if is_same_series else ahead
+            self.on_miss(int(ahead * min(1.0, timeout_s / wait_s)), timeout_s, now)
+
+    def on_miss(self, ahead: int, timeout_s: float, now: float) -> None:
+        is_same_series = now - self._missed_at < timeout_s
+        self._missed_at, self._fatal_length = now, min(self._fatal_length, ahead) if is_same_series else ahead
 
 
 class InputDelay:

@@ -41,6 +41,8 @@ class Waiters:
         self._now = now
         self._waiting: dict[Hashable, _Waiter] = {}
         self.grants: dict[Hashable, int] = {}
+        self.stalled_bytes = 0
+        """The grants whose clients have sent nothing lately. They must not delay the others until they are dropped."""
         self._granted_bytes = self._recent_bytes = 0
         self._recent_until = 0.0
         self._timer: Timer | None = None
@@ -57,14 +59,16 @@ class Waiters:
     def try_grant(self, key: Hashable, account: Account, size_bytes: int) -> bool:
         if (now := self._now()) >= self._recent_until:
             self._recent_bytes, self._recent_until = 0, now + RECENT_S
-        granted_bytes = self._granted_bytes if self._ledger.is_short else min(self._granted_bytes, self._recent_bytes)
+        active_bytes = max(0, self._granted_bytes - self.stalled_bytes)
+        granted_bytes = active_bytes if self._ledger.is_short else min(active_bytes, self._recent_bytes)
         expected_bytes = REQUEST_COPIES * (granted_bytes + size_bytes)
         min_bytes = self._ledger.min_progress_bytes
         if granted_bytes >= min_bytes:
             fits = account.fits_request(expected_bytes)
         else:  # the second condition keeps a pool that is full of half-received requests busy
+            level = SESSION if self._granted_bytes - active_bytes < min_bytes else REJECT
             fits = account.fits(REJECT, expected_bytes, is_large=True) or (
-                self._ledger.by_purpose[REQUESTS] < REQUEST_COPIES * min_bytes and account.fits(SESSION, is_large=True)
+                self._ledger.by_purpose[REQUESTS] < REQUEST_COPIES * min_bytes and account.fits(level, is_large=True)
             )
         if not fits:
             return False

@@ -1,6 +1,7 @@
 """The state of a gRPC server's unary and streaming calls."""
 
 from collections.abc import Callable
+from functools import partial
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
@@ -17,7 +18,7 @@ from kvorum.base.wire.admission.accounts import (
     Account,
     Charge,
 )
-from kvorum.base.wire.admission.rejections import reject
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.admission.shedding import CallQueue
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.deadlines import NEAR_DEADLINE_S, SLOTS_PER_S
@@ -121,9 +122,8 @@ class UnaryCall(Stream, ServerCall):
     def reply(self, message: bytes) -> None:
         if self.hooks is not None:
             self.report_end(0, "", message)
-        if self.call_queue is not None:
-            self.leave_queue(is_complete=True)
         if self.local_closed or self.tail is not None:
+            self.leave_queue(is_complete=True)
             self.charge = None
             return
         connection, size = self.connection, len(message) + 5
@@ -136,6 +136,8 @@ class UnaryCall(Stream, ServerCall):
             and self.charge is None
             and not self.head.gzip
         ):
+            if self.call_queue is not None:
+                self.leave_queue(is_complete=True)
             stream_id, self.local_closed = self.id, True
             del connection.streams[stream_id]
             account, size_bytes = self.account, self.size_bytes
@@ -176,7 +178,6 @@ class UnaryCall(Stream, ServerCall):
             self._send_piece(piece, is_last)
 
     def _send_headers(self) -> None:
-        self.leave_queue(is_complete=True)
         self.connection.on_finished(self)
         self.tail, self.on_writable, self.charge = b"", None, None
         self.connection.send_reply_headers(self)
@@ -285,21 +286,49 @@ class UnaryCall(Stream, ServerCall):
         except codec.MessageError as error:
             self.fail(error.code, error.text)
             return
-        windows, size_bytes = connection.windows, size_bytes or reader.announced_bytes
-        if self.id in windows.waiting:
-            return
-        if size_bytes > SMALL_BYTES and connection.must_queue(self):
-            connection.queue_request(self, size_bytes)
-        elif end_stream:
-            self.deliver(connection)
+        if connection.windows.is_throttling or not self.account.fits_request():
+            self.wait_for_grant(size_bytes)
+        if end_stream and self.id not in connection.windows.waiting:
+            self._deliver(connection)
 
-    def deliver(self, connection: "ServerConnection") -> None:
+    def wait_for_grant(self, size_bytes: int | None = None) -> None:
+        """Does nothing for a small request, or one that already waits or has its grant."""
+        assert self.reader is not None
+        waiters, waiting = self.connection.shared.pool.waiters, self.connection.windows.waiting
+        size_bytes = size_bytes or self.reader.announced_bytes
+        if size_bytes > SMALL_BYTES and self.id not in waiting and self not in waiters.grants:
+            waiting[self.id] = None
+            waiters.add(self, self.account, partial(self._try_grant, size_bytes), self.reader.held_bytes)
+
+    def _try_grant(self, size_bytes: int) -> bool:
+        connection, gate, pool = self.connection, self.connection.gate, self.connection.shared.pool
+        has_capacity = gate.granted_bytes < connection.limits.throttle_bytes
+        if not (has_capacity and pool.waiters.try_grant(self, self.account, size_bytes)):
+            return False
+        gate.granted_bytes += size_bytes
+        del connection.windows.waiting[self.id]
+        assert self.reader is not None
+        if self.remote_closed:
+            self._deliver(connection)
+        else:
+            connection.send_control(connection.windows.grant(self, self.reader.missing_bytes))
+            pool.output.track(connection, 0)
+        connection.on_granted()
+        return True
+
+    def end_grant(self) -> None:
+        connection, waiters = self.connection, self.connection.shared.pool.waiters
+        connection.windows.waiting.pop(self.id, None)
+        connection.gate.granted_bytes -= waiters.grants.get(self, 0)
+        waiters.remove(self)
+
+    def _deliver(self, connection: "ServerConnection") -> None:
         """Decompresses only now, so that a waiting message takes no more memory than flow control has allowed."""
         reader, self.reader = self.reader, None
         assert reader is not None
         connection.on_input_freed(self, reader.held_bytes)
         if not self.route.is_write:  # a read or a lock may stay open for long
-            connection.end_grant(self)
+            self.end_grant()
         try:
             message = reader.next()
         except codec.MessageError as error:
@@ -309,7 +338,14 @@ class UnaryCall(Stream, ServerCall):
         self._handle(connection, message)
 
     def _handle(self, connection: "ServerConnection", message: bytes) -> None:
-        if (reason := connection.check_request(self, message)) is not None:
+        """Checks the call again, because its request did not come with its headers. A large one has its memory."""
+        queue, route, timeout_s = self.call_queue, self.route, self.head.timeout_s or 0.0
+        is_shed = queue is not None and route.may_release and not queue.admits(timeout_s, 0.0, connection.now)
+        if len(message) > SMALL_BYTES:
+            reason = Reason.MISSED_DEADLINES if is_shed else None
+        else:
+            reason = connection.gate.check_call(route, self.account, message, len(connection.streams), is_shed=is_shed)
+        if reason is not None:
             self.fail(*reject(reason))
             return
         if len(message) > SMALL_BYTES:
@@ -356,6 +392,7 @@ class ServerStream(Stream):
         "response_started",
         "route",
         "slot",
+        "timing",
     )
 
     def __init__(
@@ -367,6 +404,8 @@ class ServerStream(Stream):
         self.head = head
         self.route = route
         self.slot = 0
+        self.timing: tuple[CallQueue, int, float] | None = None
+        """For a lock attempt that a proxy relays: its queue, the calls ahead of it, and the client's start time."""
         self.handler: StreamHandler | None = None
         self.reader = codec.MessageReader(connection.limits.message_bytes, gzip=head.gzip)
         self._half_close_due = False
@@ -484,7 +523,18 @@ class ServerStream(Stream):
         if self.local_closed or self.tail is not None:
             return
         self.handler = self._on_piece_writable = None
+        if self.timing is not None and text == REQUEST_TOO_MANY_REQUESTS.message:
+            # The member's rejection is the evidence that a proxy lacks, and the proxy rejects at far less cost.
+            self.timing[0].on_miss(self.timing[1], self.head.timeout_s or 0.0, self.connection.shared.clock())
+        self.leave_queue(is_complete=not code)
         self.connection.end_stream(self, code, text, self.response_started)
+
+    def leave_queue(self, *, is_complete: bool) -> None:
+        if self.timing is not None:
+            (queue, _, started_at), self.timing, now = self.timing, None, self.connection.shared.clock()
+            queue.length -= 1
+            if is_complete:
+                queue.on_progress(now - started_at, self.head.timeout_s or 0.0, now)
 
     def pause_reading(self) -> None:
         """Pauses `on_message`; at most one stream window is buffered."""

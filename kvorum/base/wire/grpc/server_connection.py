@@ -1,7 +1,7 @@
 """The server's side of one gRPC connection, without I/O: requests to handlers, replies to octets."""
 
 from collections.abc import Callable, Iterator
-from functools import lru_cache, partial
+from functools import lru_cache
 from struct import Struct
 from typing import Any, Final
 
@@ -81,7 +81,6 @@ class ServerConnection(Connection):
         "_bodies",
         "_buffered_bytes",
         "_congested_bytes",
-        "_granted_bytes",
         "_head_bytes",
         "_largest_reply",
         "direct_write_flush_count",
@@ -117,8 +116,6 @@ class ServerConnection(Connection):
         self._bodies = RequestBodies()
         self.keepalive = Keepalive(shared.limits, now)
         self.gate = Gate(peer.session.account)
-        self._granted_bytes = 0
-        """The size of its requests that have waited for memory, and have not finished."""
         self._buffered_bytes = 0
         """All input that its streams have had to buffer, which shows their progress."""
         self._head_bytes = 0
@@ -235,6 +232,10 @@ class ServerConnection(Connection):
         self.send_control(self.windows.replenish(stream))
         self._regulate()
 
+    def on_granted(self) -> None:
+        self._regulate()
+        self._mark_dirty()  # the shell may have to read the socket again
+
     def end_stream(self, stream: UnaryCall | ServerStream, code: int, text: str, headers_sent: bool) -> None:
         """Sends trailers, or a Trailers-Only response."""
         route = stream.route
@@ -242,6 +243,7 @@ class ServerConnection(Connection):
             route.count_failed(code)
         else:
             route.ok += 1
+        stream.leave_queue(is_complete=False)
         self.on_finished(stream)
         block = (_cached_trailer_block if len(text) <= 256 else _trailer_block)(code, text, headers_sent)
         if not headers_sent:
@@ -288,66 +290,25 @@ class ServerConnection(Connection):
         else:
             stream.fail(code, text)
 
-    # For large requests that wait for memory.
-
-    def must_queue(self, call: UnaryCall) -> bool:
-        return call not in self.shared.pool.waiters.grants and (
-            self.windows.is_throttling or not call.account.fits_request()
-        )
-
-    def queue_request(self, call: UnaryCall, size_bytes: int) -> None:
-        assert call.reader is not None
-        self.windows.waiting[call.id] = None
-        try_grant = partial(self._try_grant, call, size_bytes)
-        self.shared.pool.waiters.add(call, call.account, try_grant, call.reader.held_bytes)
-
-    def _on_throttled(self) -> None:
-        """The smaller window applies to all streams, so all of their large requests now need a grant."""
-        waiting, grants = self.windows.waiting, self.shared.pool.waiters.grants
-        for call in self.streams.values():
-            if isinstance(call, UnaryCall) and call.reader is not None and call.reader.announced_bytes > SMALL_BYTES:
-                if call.id in waiting or call in grants:
-                    continue
-                self.queue_request(call, call.reader.announced_bytes)
-
-    def _try_grant(self, call: UnaryCall, size_bytes: int) -> bool:
-        if self._granted_bytes >= self.limits.throttle_bytes:
-            return False
-        if not self.shared.pool.waiters.try_grant(call, call.account, size_bytes):
-            return False
-        self._granted_bytes += size_bytes
-        del self.windows.waiting[call.id]
-        assert call.reader is not None
-        if call.remote_closed:
-            call.deliver(self)
-        else:
-            self.send_control(self.windows.grant(call, call.reader.missing_bytes))
-            self.shared.pool.output.track(self, 0)
-        self._regulate()
-        self._mark_dirty()  # the shell may have to read the socket again
-        return True
-
-    def end_grant(self, call: UnaryCall) -> None:
-        waiters = self.shared.pool.waiters
-        self._granted_bytes -= waiters.grants.get(call, 0)
-        waiters.remove(call)
-
     def backlogs(self) -> Iterator[Backlog]:
         """The half-received requests that only wait for their client."""
-        for call in self.streams.values() if self.windows.unfinished_bytes else ():
-            if isinstance(call, UnaryCall) and call.reader is not None and call.id not in self.windows.waiting:
-                yield Backlog(
-                    call,
-                    call.account,
-                    self._buffered_bytes,
-                    (),
-                    partial(self._reject_request, call, Reason.STALLED_REQUEST),
-                )
+        for call in self._half_received():
+            if call.id not in self.windows.waiting:
+                yield Backlog(call, call.account, self._buffered_bytes, (), self._reject_half_received)
+
+    def _half_received(self) -> list[UnaryCall]:
+        calls = self.streams.values() if self.windows.unfinished_bytes else ()
+        return [call for call in calls if isinstance(call, UnaryCall) and call.reader and not call.remote_closed]
+
+    def _reject_half_received(self) -> None:
+        """The waiting requests of a stalled client would each get a grant in turn, and stall the other clients."""
+        for call in self._half_received():
+            self._reject_request(call, Reason.STALLED_REQUEST)
 
     @property
     def must_pause(self) -> bool:
         """A connection whose responses or granted requests need its input is always read."""
-        return not (self.queued_bytes or self._granted_bytes) and self.gate.must_pause(len(self.streams))
+        return not (self.queued_bytes or self.gate.granted_bytes) and self.gate.must_pause(len(self.streams))
 
     def _charge_heads(self, size_bytes: int) -> None:
         self.gate.account.charge(size_bytes - self._head_bytes, CONNECTIONS)
@@ -460,7 +421,8 @@ class ServerConnection(Connection):
 
     def _regulate(self) -> None:
         if not self.windows.is_throttling and self.windows.should_throttle:
-            self._on_throttled()
+            for call in self._half_received():  # the smaller window applies to all streams
+                call.wait_for_grant()
         super()._regulate()
 
     def _replenish_connection(self) -> None:
@@ -531,9 +493,7 @@ class ServerConnection(Connection):
                     else None
                 )
                 if (reason := gate.check_call(route, account, request, len(self.streams), is_shed=is_shed)) is not None:
-                    self._reject_call(stream_id, route, reason, has_ended=end_stream or request_end > 0)
-                    self.windows.connection_window -= request_end and request_end - end - frames.HEADER_SIZE
-                    return request_end or end
+                    return self._reject_call(stream_id, route, reason, end_stream, end, request_end)
             call = UnaryCall(self, stream_id, head, route, account)
             if queue is not None:
                 call.join_queue(queue, self.now - delay_s)
@@ -565,7 +525,31 @@ class ServerConnection(Connection):
                     route.handler(call, head, data[start:end])
                     request_context.has_more = False
         else:
+            assert isinstance(route, StreamRoute)
+            if route.is_blocking and head.timeout_s and (self.gate.queues or len(self.streams) >= MIN_CALLS):
+                return self._open_lock_attempt(stream_id, head, end_stream, data, end)
             self._open_stream(stream_id, head, end_stream)
+        return end
+
+    def _open_lock_attempt(self, stream_id: int, head: Head, end_stream: bool, data: bytes, end: int) -> int:
+        """A proxy relays these as streams, and cannot tell a lock wait from a slow member. So a late attempt is
+        evidence only if it is late on arrival. See also `ServerStream.end`."""
+        gate, route, timeout_s = self.gate, head.route, head.timeout_s or 0.0
+        assert isinstance(route, StreamRoute)
+        if gate.queues is None:
+            self._time_open_calls()
+        queue = gate.queue_of(route, head.path, timeout_s, self.now)
+        assert queue is not None, "lock attempts are timed on every connection"
+        if (delay_s := gate.delay_s(self.now)) > timeout_s:
+            queue.on_miss(queue.length, timeout_s, self.now)
+        if not queue.admits(timeout_s, delay_s, self.now):
+            route.started += 1
+            request_end = 0 if end_stream else self._single_frame_end(stream_id, head, data, end)
+            return self._reject_call(stream_id, route, Reason.MISSED_DEADLINES, end_stream, end, request_end)
+        self._open_stream(stream_id, head, end_stream)
+        if isinstance(stream := self.streams.get(stream_id), ServerStream) and stream.slot:
+            stream.timing = (queue, queue.length, self.now - delay_s)
+            queue.length += 1
         return end
 
     def _has_too_much_unread(self) -> bool:
@@ -603,24 +587,21 @@ class ServerConnection(Connection):
         fits = size <= min(frames.DEFAULT_FRAME_SIZE, self.windows.connection_window, len(data) - start)
         return start + size if is_whole and fits else 0
 
-    def _reject_call(self, stream_id: int, route: Route, reason: Reason, *, has_ended: bool) -> None:
-        """Rejections take the time that the admitted calls need. So it opens no stream, and the caller skips a request
-        in a single frame, for which both sides would otherwise send a reset."""
+    def _reject_call(
+        self, stream_id: int, route: Route, reason: Reason, end_stream: bool, end: int, request_end: int
+    ) -> int:
+        """Rejections take the time that the admitted calls need. So it opens no stream, and skips a request in a single
+        frame, for which both sides would otherwise send a reset. Returns the offset of the next frame."""
         code, text = reject(reason)
         route.count_failed(code)
         block = self._take_first_block() + _cached_trailer_block(code, text, False)
         self.out.append(frames.headers(stream_id, block, end_stream=True, max_frame_size=self.peer_max_frame))
-        if not has_ended:
+        if request_end:
+            self.windows.connection_window -= request_end - end - frames.HEADER_SIZE
+        elif not end_stream:
             self.out.append(frames.rst_stream(stream_id, ErrorCode.NO_ERROR))
             self._remember_reset(stream_id)
-
-    def check_request(self, call: UnaryCall, request: bytes) -> Reason | None:
-        """Checks a call again whose request did not come with its headers. A large one has waited for its memory."""
-        queue, gate, timeout_s = call.call_queue, self.gate, call.head.timeout_s or 0.0
-        is_shed = queue is not None and call.route.may_release and not queue.admits(timeout_s, 0.0, self.now)
-        if len(request) > SMALL_BYTES:
-            return Reason.MISSED_DEADLINES if is_shed else None
-        return gate.check_call(call.route, call.account, request, len(self.streams), is_shed=is_shed)
+        return request_end or end
 
     def _open_stream(self, stream_id: int, head: Head, end_stream: bool) -> None:
         route = head.route
@@ -746,6 +727,8 @@ class ServerConnection(Connection):
             stream.on_writable()
 
     def _on_local_close(self, stream: OpenStream) -> None:
+        if isinstance(stream, UnaryCall) and stream.call_queue is not None and stream.started_at is not None:
+            stream.leave_queue(is_complete=True)  # a large response is timed until it has left
         if (
             isinstance(stream, Http2Exchange)
             and not stream.remote_closed
@@ -763,6 +746,8 @@ class ServerConnection(Connection):
             elif not isinstance(stream, DiscardedRequest):
                 stream.account.charge(-STREAM_BYTES, CONNECTIONS)
                 self.gate.streams -= 1
+        if isinstance(stream, UnaryCall | ServerStream):
+            stream.leave_queue(is_complete=False)
         super()._remove_stream(stream)
         self.on_finished(stream)
         if stream.reader is not None:
@@ -781,9 +766,7 @@ class ServerConnection(Connection):
     def on_finished(self, call: OpenStream) -> None:
         """The call's outcome is decided. It may stay open until its response is sent."""
         if isinstance(call, UnaryCall):
-            call.leave_queue(is_complete=False)
-            self.windows.waiting.pop(call.id, None)
-            self.end_grant(call)
+            call.end_grant()
         if call.slot:
             self.shared.deadlines.discard(call, call.slot)
             call.slot = 0

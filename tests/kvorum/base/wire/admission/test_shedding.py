@@ -2,11 +2,12 @@
 
 import socket
 from collections import deque
+from itertools import count
 from unittest.mock import Mock
 
 import pytest
 
-from kvorum.base.protocol.methods import LEASE_REVOKE, PUT
+from kvorum.base.protocol.methods import LEASE_REVOKE, LOCK, PUT
 from kvorum.base.wire.admission.accounts import CONNECTIONS, Charge
 from kvorum.base.wire.admission.shedding import (
     BACKLOG_READ_BYTES,
@@ -128,6 +129,58 @@ def test_burst_is_not_rejected_by_a_distant_server_that_has_the_capacity():
         for _ in range(min(len(caller.admitted), arrivals.popleft()) if step >= 20 else 0):
             caller.peer.calls[caller.admitted.popleft()].reply(b"")
     assert caller.rejected == 0
+
+
+@pytest.mark.parametrize(("transit_s", "is_shed"), [(0.3, False), (0.6, True)])
+def test_call_is_timed_until_its_large_response_has_left(transit_s, is_shed):
+    caller = Caller()
+    caller.peer.feed(*(caller.put() for _ in range(2 * MIN_CALLS)))
+    caller.peer.now += 0.45
+    caller.peer.calls[caller.admitted.popleft()].reply(b"")
+    for stream_id in caller.admitted:
+        caller.peer.calls[stream_id].reply(bytes(70_000))  # more than a stream's window
+    caller.peer.now += transit_s / 2
+    caller.peer.feed(frames.window_update(caller.admitted.popleft(), 70_000))
+    caller.peer.now += transit_s / 2
+    caller.peer.feed(*(frames.window_update(stream_id, 70_000) for stream_id in caller.admitted))
+    assert not caller.peer.core.streams
+    caller.peer.feed(*(caller.put() for _ in range(2 * MIN_CALLS)))
+    assert bool(caller.rejected) == is_shed
+
+
+@pytest.mark.parametrize(
+    ("outcome", "input_delay_s", "is_shed"),
+    [
+        ((0, ""), 0, False),
+        (None, 0, False),
+        (None, 0.8, False),
+        (None, 1.1, True),
+        (REQUEST_TOO_MANY_REQUESTS, 0, True),
+    ],
+    ids=["late lock", "held lock", "slow input", "expired in the socket", "rejected by the member"],
+)
+def test_proxy_sheds_lock_attempts_only_on_evidence_other_than_lock_waits(outcome, input_delay_s, is_shed):
+    relayed, stream_ids = deque(), count(1, 2)
+    peer = ServerPeer(streams={LOCK: lambda stream, _head: relayed.append(stream) or Mock()}).started()
+    peer.shared.clock = clock_of(peer)
+    block = hpack.encode_stateless(request_fields(LOCK, [(b"grpc-timeout", b"1S")]))
+
+    def attempt_locks():
+        ids = [next(stream_ids) for _ in range(3 * MIN_CALLS)]
+        peer.feed(*(frames.frame(frames.HEADERS, 4, n, block) + data(n, message(b""), end=True) for n in ids))
+
+    attempt_locks()
+    peer.now += 0.99
+    relayed.pop().end(0, "")
+    while relayed:
+        stream = relayed.pop()
+        stream.end(*outcome) if outcome else peer.core.expire(stream)
+    peer.core.on_socket_read(input_delay_s > 0, peer.now)
+    peer.now += input_delay_s
+    attempt_locks()
+    assert (len(relayed) < 3 * MIN_CALLS) == is_shed
+    peer.core.on_connection_lost("closed")
+    assert not any(queue.length for queue in peer.core.gate.queues.values())
 
 
 def test_connection_with_a_small_part_of_the_capacity_completes_most_of_it_in_time():

@@ -193,6 +193,10 @@ def test_mixes_of_heavy_clients_harm_only_themselves():
         run_mix(seed)
 
 
+def test_stalled_uploads_do_not_take_the_last_grant_one_after_another():
+    run_mix(2, [leaked_watches, stalled_uploads, uploads])
+
+
 def test_announced_sizes_take_no_memory():
     with World(calls_per_s=100) as world:
         for client in [Client(world) for _ in range(40)]:
