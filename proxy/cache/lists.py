@@ -44,9 +44,6 @@ MAX_LISTS: Final = 1024
 OBSERVER_BYTES: Final = 8 << 10
 """Counted for each retained response, which also bounds the upstream watches that lists need."""
 
-MAX_WAITING: Final = 100_000
-"""Calls that wait for one read or check. Further ones are forwarded."""
-
 IDLE_S: Final = 10.0
 """A list is forgotten after once to twice this time without a request."""
 
@@ -182,10 +179,8 @@ class SharedList:
         retained = self._retained
         if retained is not None and retained.unchanged_until and waiter.misses < MAX_MISSES:
             self._check(waiter, retained, is_fresh=False)
-        elif len(self._queue) < MAX_WAITING:
-            self._queue.append(waiter)
         else:
-            waiter.call.forward()
+            self._queue.append(waiter)
 
     # Reads.
 
@@ -280,13 +275,10 @@ class SharedList:
     def _check(self, waiter: _Waiter, result: _Result, *, is_fresh: bool) -> None:
         waiter.result, waiter.is_fresh = result, is_fresh
         metadata = waiter.call.caller.metadata
-        waiting = self._checks.get(metadata)
-        if waiting is None:
-            self._send_check(metadata, [waiter])
-        elif len(waiting) < MAX_WAITING:
-            waiting.append(waiter)
+        if metadata in self._checks:
+            self._checks[metadata].append(waiter)
         else:
-            waiter.call.forward()
+            self._send_check(metadata, [waiter])
 
     def _send_check(self, metadata: Fields, waiters: list[_Waiter]) -> None:
         try:

@@ -98,9 +98,6 @@ class Pacer:
         self._arm_timer(call_later)
         return False
 
-    def cancel(self, client: object) -> bool:
-        return self.waiting.pop(client, None) is not None
-
     def _arm_timer(self, call_later: CallLater) -> None:
         if self.waiting and not self._has_timer:
             self._has_timer = True

@@ -156,17 +156,17 @@ class Tenant(ABC):
     def _delay_release(self, resume: Resume, call: ServerCall | None) -> None:
         """It keeps waiting for a while after its client has left, because a late release still frees a lock."""
         assert call is not None
-        call_later, pacer = asyncio.get_running_loop().call_later, self._release_pacer
+        call_later, pop = asyncio.get_running_loop().call_later, self._release_pacer.waiting.pop
 
         def start() -> None:
             self._is_prepaid = True  # the pacer has charged it, and its admission now starts again
             resume(None)
 
         def on_abandon() -> None:
-            call_later(RETRY_TIMEOUT_S, lambda: resume(reject(Reason.QUEUE_TIMEOUT)) if pacer.cancel(call) else None)
+            call_later(RETRY_TIMEOUT_S, lambda: resume(reject(Reason.QUEUE_TIMEOUT)) if pop(call, None) else None)
 
         call.on_abandon(on_abandon)
-        if pacer.take(call, start, call_later):
+        if self._release_pacer.take(call, start, call_later):
             start()
 
     def read_rate_error(self, path: str, message: bytes = b"") -> Status | None:

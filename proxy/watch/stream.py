@@ -582,7 +582,7 @@ class WatchStream:
         self._deduct_watches(len(self.watches) - self._count_compacted())
         if self._tenant is not None:
             del self._tenant.streams[self]
-            self._tenant.create_pacer.cancel(self)
+            self._tenant.create_pacer.waiting.pop(self, None)
         users: list[tuple[Group, int]] = []
         for cohort in set(self.watches.values()):
             if cohort is not None:

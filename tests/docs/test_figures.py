@@ -6,7 +6,7 @@ from kvorum.base.net import listeners
 from kvorum.base.protocol import identities, keyspaces, limits, usage
 from kvorum.base.runtime import memory
 from kvorum.base.tenancy import tenant_settings
-from kvorum.base.upstream import standby, upstream
+from kvorum.base.upstream import upstream
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.transport import acceptor, linger
 from kvorum.node.apply.machine import lessor, named, parking
@@ -85,7 +85,6 @@ LIMITS = {
     "proxy: namespace of a tenant": namespaces_file.MAX_NAMESPACE_BYTES,
     "proxy: response of a shared list": lists.MAX_RESPONSE_BYTES,
     "proxy: retry timeout": upstream.RETRY_TIMEOUT_S,
-    "proxy: calls held for a standby cluster, per worker": standby.MAX_HELD_BYTES,
     "v2: key": limits.MAX_PATH_BYTES,
     "v2: depth of a key": v2.MAX_DEPTH,
     "v2: fields of a form": forms.MAX_FIELDS,

@@ -16,7 +16,8 @@ from tests.proxy.fake_member import LIMITS, reusable_socket
 class ProxyFront:
     """The proxy's gRPC handlers on a port, and a channel to it."""
 
-    def __init__(self, channel: Channel, relays: Relays) -> None:
+    def __init__(self, channel: Channel, relays: Relays, server: Server) -> None:
+        self.server = server
         self.channel = channel
         self.relays = relays
 
@@ -31,7 +32,7 @@ async def running_front(upstream: Upstream) -> AsyncIterator[ProxyFront]:
     listener = await asyncio.get_running_loop().create_server(server.protocol_factory, sock=sock)
     channel = Channel(f"127.0.0.1:{sock.getsockname()[1]}", limits=LIMITS)
     try:
-        yield ProxyFront(channel, relays)
+        yield ProxyFront(channel, relays, server)
     finally:
         await channel.close()
         listener.close()

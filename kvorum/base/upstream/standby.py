@@ -30,10 +30,6 @@ FIRST_CHOICE_S: Final = 0.5
 """How long the randomly chosen first endpoint may respond after another. Always taking the fastest would send all
 proxies to the leader."""
 
-MAX_HELD_BYTES: Final = 32 << 20
-CALL_OVERHEAD_BYTES: Final = 1024
-"""Limit on held calls, each counted as its request plus this overhead. Further calls fail with the rejection."""
-
 DEADLINE_MARGIN_S: Final = 0.25
 """A rejected call fails up to this long before its deadline, so that the caller sees the reason and not a timeout."""
 
@@ -76,7 +72,6 @@ class ActiveClusterSearch:
         self._standby: set[Endpoint] = set()
         """Endpoints that have ever reported one."""
         self._held: dict[HoldableCall, asyncio.TimerHandle] = {}
-        self._held_bytes = 0
         self._probing: set[Endpoint] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
@@ -118,14 +113,13 @@ class ActiveClusterSearch:
             self._timer = self._loop.call_later(0, self._probe_round, PROBE_BACKOFF.first_s)
 
     def hold(self, call: HoldableCall, text: str, until: float) -> bool:
-        """Retry the call once an endpoint serves, or fail it with `text` by `until`. False if a limit is reached."""
+        """Retry the call once an endpoint serves, or fail it with `text` by `until`. False if that is too soon."""
         now = self._upstream.now()
         if call.deadline_at is not None:
             until = min(until, call.deadline_at - min(DEADLINE_MARGIN_S, (call.deadline_at - now) / 4))
-        if now >= until or self._held_bytes + _held_size(call) > MAX_HELD_BYTES:
+        if now >= until:
             return False
         call.reset_for_retry()
-        self._held_bytes += _held_size(call)
         self._held[call] = self._loop.call_at(until, self._fail, call, Code.UNAVAILABLE, text)
         return True
 
@@ -193,6 +187,8 @@ class ActiveClusterSearch:
 
     def _next_round(self, interval_s: float) -> None:
         self._timer = None
+        for call in [call for call in self._held if call.finished]:  # nothing else bounds a client's cancelled calls
+            self._held.pop(call).cancel()
         if self._held:
             self._probe_round(interval_s)
 
@@ -203,20 +199,12 @@ class ActiveClusterSearch:
         upstream = self._upstream
         upstream.on_probe(endpoint, True)
         for call in list(self._held):
-            self._release(call)
+            self._held.pop(call).cancel()
             if not call.finished:  # its caller may have cancelled it
                 call.channel = upstream.channel(upstream.endpoints.current)
                 call.channel.launch(call, upstream.now())
 
-    def _release(self, call: HoldableCall) -> None:
-        self._held.pop(call).cancel()
-        self._held_bytes -= _held_size(call)
-
     def _fail(self, call: HoldableCall, code: int, text: str) -> None:
-        self._release(call)
+        self._held.pop(call).cancel()
         call.pinned = True  # prevents another retry
         call.finish(code, text, codec.NO_METADATA)
-
-
-def _held_size(call: HoldableCall) -> int:
-    return len(call.message or b"") + CALL_OVERHEAD_BYTES

@@ -5,6 +5,7 @@ from unittest.mock import patch
 
 from kvorum.base.protocol.methods import LOCK, PUT, RANGE, WATCH
 from kvorum.base.upstream import standby
+from kvorum.base.wire.admission.accounts import CALL_BYTES
 from kvorum.errors import IS_FROZEN, IS_REPLICA, Code
 from kvorum.pb.lock_pb2 import LockRequest
 from tests.proxy.fake_member import StreamResult, call_upstream, with_members
@@ -39,13 +40,27 @@ async def test_write_to_unpromoted_replica_returns_the_rejection_before_its_dead
 
 
 @with_members(1)
-async def test_writes_held_for_a_frozen_cluster_are_limited_in_bytes(upstream, source):
+async def test_burst_of_large_writes_outlasts_a_frozen_cluster(upstream, source):
     reject(source, IS_FROZEN)
-    with patch.object(standby, "MAX_HELD_BYTES", 3000):
-        held, excess = (asyncio.create_task(call_upstream(upstream, PUT, bytes(1000))) for _ in range(2))
-        assert await excess == (Code.UNAVAILABLE, IS_FROZEN.message.encode())
-    source.on_call = source.reply
-    assert (await held)[0] == Code.OK
+    writes = [asyncio.create_task(call_upstream(upstream, PUT, bytes(1 << 20))) for _ in range(40)]
+    await poll_until(lambda: len(upstream.search._held) == 40 or any(write.done() for write in writes))
+    source.on_call = lambda call, path, message: call.reply(b"")
+    assert [code for code, _ in await asyncio.gather(*writes)] == [Code.OK] * 40
+
+
+@with_members(1)
+async def test_client_is_charged_for_its_held_write_even_after_it_has_left_the_proxy(upstream, source):
+    for size_bytes in (10, 10_000, 1 << 20):
+        reject(source, IS_FROZEN)
+        async with running_front(upstream) as front:
+            call = front.channel.open(PUT, StreamResult())
+            call.send(bytes(size_bytes))
+            call.half_close()
+            await poll_until(lambda: upstream.search._held)
+            account = front.server.clients[0].connection.gate.account
+        assert account.size_bytes >= max(size_bytes, CALL_BYTES)
+        source.on_call = lambda call, path, message: call.reply(b"")
+        await poll_until(lambda account=account: not account.size_bytes)
 
 
 @with_members(1)
@@ -56,7 +71,9 @@ async def test_cancelled_write_to_frozen_cluster_is_not_retried(upstream, source
     reject(source, IS_FROZEN)
     cancelled, other = asyncio.create_task(write()), asyncio.create_task(write())
     await poll_until(lambda: RANGE in source.calls)
+    await poll_until(lambda: len(upstream.search._held) == 2)
     cancelled.cancel()
+    await poll_until(lambda: len(upstream.search._held) == 1)
     source.on_call = source.reply
     await other
     assert cancelled.cancelled()
