@@ -195,9 +195,11 @@ def check_metadata(member: Member, head: CallHeaders, kind: str) -> Caller | err
                 return errors.NO_LEADER
             caller = _WITH_LEADER
     counts, label = member.requests_by_version, (version, kind)
-    if len(counts) >= MAX_CLIENT_VERSIONS and label not in counts:
-        label = ("other", kind)
-    counts[label] = counts.get(label, 0) + 1
+    try:
+        counts[label] += 1
+    except KeyError:
+        label = label if len(counts) < MAX_CLIENT_VERSIONS else ("other", kind)
+        counts[label] = counts.get(label, 0) + 1
     return caller
 
 

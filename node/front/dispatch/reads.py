@@ -93,20 +93,12 @@ class Reads:
         window: CallWindow | None = None,
     ) -> None:
         """Sends apply a request that bypasses the Raft log, on behalf of `user`. The call gets the response."""
-        if (
-            self.known_sizes
-            and op == _RANGE
-            and window is None
-            and self.wait_if_known(call, body, flags, user, address)
-        ):
-            return
+        if window is None:
+            if self.known_sizes and op == _RANGE and self.wait_if_known(call, body, flags, user, address):
+                return
+            if self.windows.has_tenants and not (window := self.windows.enter(call, op, body, flags, user, address)):
+                return
         table, batcher, sequence = self.table, self.batcher, self.next_sequence
-        if (
-            window is None
-            and self.windows.has_tenants
-            and (window := self.windows.enter(call, op, body, flags, user, address)) is None
-        ):
-            return
         in_flight = len(table) + self._apply_stall.abandoned
         if in_flight >= MAX_READS and (in_flight >= 2 * MAX_READS or not overtakes_queue(op, flags, body)):
             if window is not None:

@@ -23,6 +23,8 @@ class KeyspaceCalls:
         self.now = calls.now
         self.slow_calls = calls.slow_calls
         self.credit_stream = calls.reads.credit_stream
+        if not keyspace_id:  # there is no address or user to add, so the most frequent requests save a call
+            self.read, self.propose = calls.reads.read, calls.proposals.propose  # type: ignore[method-assign]
         self.auth_enabled = False
         """Apply reports a change before it responds to the request that made it."""
         self.rejection: Status | None = None

@@ -161,7 +161,6 @@ class UnaryClientCall(ClientCall):
 
     def send_initial_messages(self, connection: "ClientConnection") -> None:
         self.tail = None
-        self.queue_offset = 0
         assert self.message is not None
         connection.send_stream_data(self, codec.frame(self.message))
         connection.half_close(self)

@@ -92,7 +92,6 @@ class UnaryCall(Stream, ServerCall):
         self.reading = True
         self.throttled = False
         self.queue = None
-        self.queue_offset = 0
         self.queued_bytes = 0
         self.tail = None
         self.connection = connection

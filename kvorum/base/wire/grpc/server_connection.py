@@ -477,7 +477,7 @@ class ServerConnection(Connection):
             route.started += 1
             gate, timeout_s, queue = self.gate, head.timeout_s, None
             account = self._account_of(head) if route.is_named else gate.account
-            is_shed, delay_s = False, 0.0
+            is_shed = False
             if timeout_s is not None and (gate.queues is not None or len(self.streams) >= MIN_CALLS):
                 if gate.queues is None:
                     self._time_open_calls()

@@ -42,8 +42,7 @@ class Stream:
         self.throttled = False
         """Whether the sender was paused and must be notified when it can resume."""
         self.queue: deque[bytes | memoryview] | None = None
-        self.queue_offset = 0
-        self.queued_bytes = 0
+        self.queue_offset = self.queued_bytes = 0
         self.dequeued_bytes = 0
         """While it has a queue, this grows by what the peer reads."""
         self.tail: bytes | None = None
@@ -258,7 +257,7 @@ class Sender:
         elif size:
             self.sent_writes += 1
             if stream.queue is None:
-                stream.queue = deque()
+                stream.queue, stream.queue_offset = deque(), 0
                 stream.dequeued_bytes = self.sent_data_bytes
             stream.queue.append(data)
             stream.queued_bytes += size

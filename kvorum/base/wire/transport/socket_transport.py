@@ -98,6 +98,7 @@ class SocketTransport(asyncio.Transport):
     __slots__ = (
         "_account",
         "_buffer_bytes",
+        "_chunk_bytes",
         "_events",
         "_high_bytes",
         "_is_direct",
@@ -110,12 +111,12 @@ class SocketTransport(asyncio.Transport):
         "_queue",
         "_queued_bytes",
         "_resets",
-        "_sent_bytes",
         "_sock",
         "_state",
         "_tracked_bytes",
         "_transports",
         "_unsent",
+        "_untracked_bytes",
     )
 
     def __init__(self, transports: Transports, sock: socket.socket, peer: object, protocol: asyncio.Protocol) -> None:
@@ -134,10 +135,12 @@ class SocketTransport(asyncio.Transport):
         """Encoded output that the kernel has not accepted yet. It precedes the queue."""
         self._queue: deque[Piece] | None = None
         self._queued_bytes = 0
-        self._sent_bytes = self._tracked_bytes = 0
+        self._tracked_bytes = self._untracked_bytes = 0
+        """What it has sent before and after the pool was last notified."""
         """The output that the kernel has accepted: so far, and when the pool was last notified."""
         self._account = transports.pool.ledger.new_account()
         self._buffer_bytes = transports.pool.socket_bytes(MIN_SEND_BUFFER_BYTES, MAX_SEND_BUFFER_BYTES)
+        self._chunk_bytes = min(CHUNK_BYTES, self._buffer_bytes)
         self._high_bytes, self._low_bytes = 64 * KIB, 16 * KIB
 
     def start(self) -> None:
@@ -185,11 +188,11 @@ class SocketTransport(asyncio.Transport):
         return len(self._unsent) + self._queued_bytes
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if not self._is_direct or len(data) > CHUNK_BYTES or len(data) > self._buffer_bytes:
+        if not self._is_direct or len(data) > self._chunk_bytes:
             self.writelines((data,))
             return
         try:
-            encoded = self._encode(cast(Piece, data))
+            encoded = self._encode(data)  # type: ignore[arg-type]  # a call of `cast` would slow a fan-out
             try:
                 sent = self._sock.send(encoded)
             except BlockingIOError:
@@ -197,11 +200,11 @@ class SocketTransport(asyncio.Transport):
         except OSError as error:
             self._lose(error)
             return
-        self._sent_bytes += sent
+        self._untracked_bytes += sent
         if sent < len(encoded):
             self._unsent = memoryview(encoded)[sent:]
             self._on_output_change()
-        elif self._sent_bytes - self._tracked_bytes > STALL_BYTES:
+        elif self._untracked_bytes > STALL_BYTES:
             self._track_output()
 
     def writelines(self, list_of_data: Iterable[Any]) -> None:
@@ -246,7 +249,8 @@ class SocketTransport(asyncio.Transport):
         """Less than a step of progress is no backlog: a healthy client always has a little in flight."""
         if (size_bytes := undelivered_bytes(self)) >= STALL_BYTES:
             kernel_bytes, pieces = size_bytes - self.get_write_buffer_size(), (self._unsent, *(self._queue or ()))
-            yield Backlog(self, self._account, self._sent_bytes - kernel_bytes, pieces, self._drop_output, kernel_bytes)
+            read_bytes = self._tracked_bytes + self._untracked_bytes - kernel_bytes
+            yield Backlog(self, self._account, read_bytes, pieces, self._drop_output, kernel_bytes)
 
     def _drop_output(self) -> None:
         reject(Reason.STALLED_RESPONSE)
@@ -254,8 +258,8 @@ class SocketTransport(asyncio.Transport):
         self.abort()
 
     def _track_output(self) -> None:
-        self._transports.pool.output.track(self, self._sent_bytes - self._tracked_bytes + self.get_write_buffer_size())
-        self._tracked_bytes = self._sent_bytes
+        self._transports.pool.output.track(self, self._untracked_bytes + self.get_write_buffer_size())
+        self._tracked_bytes, self._untracked_bytes = self._tracked_bytes + self._untracked_bytes, 0
 
     # For the poller.
 
@@ -349,13 +353,13 @@ class SocketTransport(asyncio.Transport):
             pass
         except OSError as error:
             self._lose(error)
-        self._sent_bytes += size_bytes - self.get_write_buffer_size()
+        self._untracked_bytes += size_bytes - self.get_write_buffer_size()
         self._on_output_change()
 
     def _on_output_change(self) -> None:
         self._is_direct = self._state is State.OPEN and not self._unsent
         self._update_events()
-        if self._unsent or self._sent_bytes - self._tracked_bytes > STALL_BYTES:
+        if self._unsent or self._untracked_bytes > STALL_BYTES:
             self._track_output()
         if not self._is_write_paused and self.get_write_buffer_size() > self._high_bytes:
             self._is_write_paused = True

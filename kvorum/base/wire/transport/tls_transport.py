@@ -122,7 +122,7 @@ class TlsTransport(SocketTransport):
 
     def _advance_queue(self, queue: deque[Piece]) -> None:
         pieces: list[Piece] = []
-        free_bytes = chunk_bytes = min(CHUNK_BYTES, self._buffer_bytes)
+        free_bytes = chunk_bytes = self._chunk_bytes
         while queue and free_bytes:
             piece = queue.popleft()
             if len(piece) > free_bytes:
