@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import sys
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
@@ -67,19 +67,6 @@ class SnapshotWriter:
 
     def discard(self) -> None:
         self._open_file.__exit__(InterruptedError, InterruptedError(), None)
-
-
-def save_blocking(replies: Iterable[rpc.SnapshotResponse], path: str | os.PathLike[str]) -> Snapshot:
-    """Raises as `SnapshotWriter`."""
-    writer = SnapshotWriter(path)
-    try:
-        for reply in replies:
-            if writer.add(reply):
-                writer.write_batch()
-        return writer.finish()
-    except BaseException:
-        writer.discard()
-        raise
 
 
 async def save(replies: AsyncIterator[rpc.SnapshotResponse], path: str | os.PathLike[str]) -> Snapshot:

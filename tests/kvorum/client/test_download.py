@@ -1,14 +1,14 @@
-"""A response stream on a blocking socket: its errors, and its fallback to the event loop."""
+"""Downloading a snapshot: errors, and a rejected token."""
 
+import asyncio
 import os
 
 import pytest
 
-from kvorum import Client, EtcdError
+from kvorum import AsyncClient, Client, EtcdError
 from kvorum.base.wire.limits import ClientLimits
 from kvorum.client import api
-from kvorum.client.blocking.download import download
-from kvorum.client.calls.snapshot import save_blocking
+from kvorum.client.calls.snapshot import save
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import SnapshotRequest
 from tests.servers import start_in_process, start_kvorum
@@ -26,16 +26,20 @@ pytestmark = pytest.mark.live
 )
 def test_interrupted_download_fails_and_leaves_no_file(fault, timeout_s, code, tmp_path):
     limits = ClientLimits(keepalive_interval_s=None if timeout_s else 0.1, keepalive_timeout_s=0.1)
+
+    async def download(server):
+        async with AsyncClient(server.address, limits=limits) as client:
+            replies = client.replies(api.SNAPSHOT, SnapshotRequest(), timeout=timeout_s)
+            await anext(replies)
+            getattr(server, fault)()
+            await save(replies, tmp_path / "s.db")
+
     with start_kvorum() as server:
         with Client(server.address) as writer:
             for number in range(24):  # more than the sockets buffer
                 writer.put(f"k{number}", os.urandom(1 << 20))
-        with Client(server.address, limits=limits) as client:
-            replies = download(client, api.SNAPSHOT, SnapshotRequest(), timeout_s)
-            next(replies)
-            getattr(server, fault)()
-            with pytest.raises(EtcdError) as caught:
-                save_blocking(replies, tmp_path / "s.db")
+        with pytest.raises(EtcdError) as caught:
+            asyncio.run(download(server))
     assert caught.value.code == code
     assert list(tmp_path.iterdir()) == []
 
@@ -46,8 +50,8 @@ def test_download_logs_in_again_after_a_rejected_token(tmp_path):
         guest.grant_role("root", "root")
         guest.enable_auth()
         with pytest.raises(EtcdError, match="user name is empty"):
-            next(download(guest, api.SNAPSHOT, SnapshotRequest(), None))
+            guest.snapshot(tmp_path / "s.db")
         with Client(server.address, user="root", password="secret") as root:
             root._settings.credentials.set_token("expired.1")
-            saved = save_blocking(download(root, api.SNAPSHOT, SnapshotRequest(), None), tmp_path / "s.db")
+            saved = root.snapshot(tmp_path / "s.db")
     assert saved.size_bytes == (tmp_path / "s.db").stat().st_size

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
-from collections.abc import Iterable, Iterator
-from contextlib import closing
+from collections.abc import AsyncIterator
 from pathlib import Path
 
-from kvorum import Client, EtcdError
+from kvorum import AsyncClient, EtcdError
 from kvorum.base.cli.commands import CommandFailed, Invocation, format_os_error
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.client import api
-from kvorum.client.blocking.download import download
-from kvorum.client.calls.snapshot import save_blocking
+from kvorum.client.calls import snapshot
 from kvorum.client.values import Snapshot
 from kvorum.ctl.session import Session, create_client, to_command_error
 from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
@@ -32,8 +31,11 @@ def save(invocation: Invocation) -> None:
         raise CommandFailed(
             f"snapshot must be requested to one selected node, not multiple [{endpoint_list}]", EXIT_NOT_SAVED
         )
+    operator_keyspace = None if session.flags["keyspace-user"] else session.keyspace
+    # This may prompt for a password, which Ctrl-C could not interrupt within the event loop.
+    client = create_client(AsyncClient, session.cluster_client_kwargs if operator_keyspace else session.client_kwargs)
     try:
-        saved = _save(session, path)
+        saved = asyncio.run(_save(session, client, operator_keyspace, path))
     except EtcdError as error:
         failure = to_command_error(error)
         raise CommandFailed(failure.text, EXIT_NOT_SAVED, failure.hint) from None
@@ -82,25 +84,22 @@ def moved(invocation: Invocation) -> None:
     raise CommandFailed(f"this command has moved: use `kvorumutl snapshot {name}`, with the same arguments")
 
 
-def _save(session: Session, path: str) -> Snapshot:
-    operator_keyspace = None if session.flags["keyspace-user"] else session.keyspace
-    with create_client(Client, session.cluster_client_kwargs if operator_keyspace else session.client_kwargs) as client:
-        client.log_in(timeout=session.login_timeout_s)
+async def _save(session: Session, client: AsyncClient, operator_keyspace: str | None, path: str) -> Snapshot:
+    async with client:
+        await client.log_in(timeout=session.login_timeout_s)
         method = api.SNAPSHOT
         if operator_keyspace:
             from kvorum.ctl.subcommands.tenants.as_operator import snapshot_method
 
-            method = snapshot_method(client, operator_keyspace, session.login_timeout_s)
-        with (
-            ProgressBar("saving", 0) as progress,
-            closing(download(client, method, SnapshotRequest(), session.timeout_s)) as replies,
-        ):
-            return save_blocking(_with_progress(replies, progress), path)
+            method = await snapshot_method(client, operator_keyspace, session.login_timeout_s)
+        with ProgressBar("saving", 0) as progress:
+            replies = client.replies(method, SnapshotRequest(), timeout=session.timeout_s)
+            return await snapshot.save(_with_progress(replies, progress), path)
 
 
-def _with_progress(replies: Iterable[SnapshotResponse], progress: ProgressBar) -> Iterator[SnapshotResponse]:
-    for reply in replies:
+async def _with_progress(replies: AsyncIterator[SnapshotResponse], bar: ProgressBar) -> AsyncIterator[SnapshotResponse]:
+    async for reply in replies:
         size_bytes = len(reply.blob)
-        progress.total = progress.total or size_bytes + reply.remaining_bytes
-        progress.advance(size_bytes)
+        bar.total = bar.total or size_bytes + reply.remaining_bytes
+        bar.advance(size_bytes)
         yield reply

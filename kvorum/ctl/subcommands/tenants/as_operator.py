@@ -30,12 +30,12 @@ async def operator_method(client: AsyncClient, name: str, method: api.Method[Q, 
     return api.Method(prefix + method.path, method.request, method.reply)
 
 
-def snapshot_method(
-    client: Client, name: str, timeout_s: float
+async def snapshot_method(
+    client: AsyncClient, name: str, timeout_s: float
 ) -> api.StreamingMethod[SnapshotRequest, SnapshotResponse]:
     """The method that saves this keyspace, for a client of the default keyspace. Raises EtcdError."""
     try:
-        catalog = client.call(LIST, ListRequest(names=[name]), timeout=timeout_s)
+        catalog = await client.call(LIST, ListRequest(names=[name]), timeout=timeout_s)
     except EtcdError as error:
         raise EtcdError(UNSUPPORTED, error.code) if error.code == errors.Code.UNIMPLEMENTED else error from None
     return api.StreamingMethod(

@@ -2,6 +2,7 @@
 
 import datetime
 import errno
+import asyncio
 import hashlib
 import os
 import stat
@@ -14,7 +15,7 @@ from kvorum.base.net.self_signed import ensure_certificate, write_certificate
 from kvorum.base.runtime import durable_files
 from kvorum.base.runtime.durable_files import durable_file, write_durably
 from kvorum.base.wire.tls.contexts import server_context
-from kvorum.client.calls.snapshot import save_blocking
+from kvorum.client.calls.snapshot import save
 from kvorum.ctl.subcommands.cluster import secret
 from kvorum.pb.rpc_pb2 import SnapshotResponse
 from ops.certificates import CertificateSpec, Validity, ensure_certificates
@@ -27,7 +28,10 @@ def state(path):
 
 
 def save_snapshot(out):
-    save_blocking([SnapshotResponse(blob=bytes(512) + hashlib.sha256(bytes(512)).digest())], out / "file")
+    async def replies():
+        yield SnapshotResponse(blob=bytes(512) + hashlib.sha256(bytes(512)).digest())
+
+    asyncio.run(save(replies(), out / "file"))
 
 
 def export_backup(out):
