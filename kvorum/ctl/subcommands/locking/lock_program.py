@@ -12,6 +12,7 @@ from typing import Final
 
 from kvorum.base.cli.commands import EXIT_FAILED, format_os_error
 from kvorum.base.runtime.platforms import WAIT_SLICE_S, known_signals, signal_process_group
+from kvorum.client.exceptions import EtcdError
 from kvorum.ctl.subcommands.locking.lock_session import LockSession
 from kvorum.errors import ApiError
 
@@ -27,7 +28,7 @@ def run(program: list[str], lock: LockSession, terminate_on_loss: bool) -> int:
     With `terminate_on_loss` it gets a process group, so that its children end too, and the terminal's signals are
     forwarded as well.
     """
-    variables = {"ETCD_LOCK_KEY": os.fsdecode(lock.key), "ETCD_LOCK_REV": str(lock.header.revision)}
+    variables = {"ETCD_LOCK_KEY": os.fsdecode(lock.entry.key), "ETCD_LOCK_REV": str(lock.entry.header.revision)}
     signal.signal(signal.SIGINT, lambda *_: None)
     try:
         child = subprocess.Popen(
@@ -64,9 +65,10 @@ def _watch_key(lock: LockSession, exited: threading.Event) -> None:
         return
     try:
         lock.watch_key()
-    except ApiError as error:
+    except (ApiError, EtcdError) as error:
         if not exited.is_set():
-            _warn(f"cannot watch the lock's key: {error.status.message}")
+            text = error.status.message if isinstance(error, ApiError) else error.message
+            _warn(f"cannot watch the lock's key: {text}")
 
 
 def _handle_loss(lock: LockSession, exited: threading.Event, child: subprocess.Popen[bytes], terminate: bool) -> None:

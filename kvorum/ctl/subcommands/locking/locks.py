@@ -9,7 +9,7 @@ from kvorum.base.runtime.platforms import WAIT_SLICE_S
 from kvorum.client.exceptions import EtcdError, LockLost
 from kvorum.ctl.session import Session, argument_bytes, to_command_error
 from kvorum.ctl.signals import Stopped, raise_on_signal
-from kvorum.ctl.subcommands.locking.lock_session import LockSession, leaders
+from kvorum.ctl.subcommands.locking.lock_session import LockSession
 from kvorum.ctl.text.printers import fields_range, simple_range
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 
@@ -37,7 +37,7 @@ def _hold(session: Session, lock_session: LockSession, program: list[str], lost_
             try:
                 lock_session.acquire()
                 if not program:
-                    _print_key(session, lock_session.key)
+                    _print_key(session, lock_session.entry.key)
                     while not lock_session.lost.wait(WAIT_SLICE_S):
                         pass
                     raise CommandFailed(lost_text)
@@ -80,7 +80,7 @@ def elect(invocation: Invocation) -> int:
         )
     try:
         with raise_on_signal():
-            for leader in leaders(session.client, name):
+            for leader in session.client.leaders(name):
                 _print_key(session, leader.key, leader.mod_revision)
     except Stopped:
         return 0

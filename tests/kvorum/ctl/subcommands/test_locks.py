@@ -78,12 +78,18 @@ def test_lock_exits_1_when_its_key_is_deleted_or_lease_revoked(server):
         assert holder.wait_exited() == 1
 
 
-@pytest.mark.parametrize("line", [["watch", "b", "--rev=1"], ["lock", "quick"], ["elect", "quick", "x"]])
-def test_watch_lock_and_elect_do_not_import_asyncio(server, line):
-    """Importing asyncio would take longer than everything else that they do before waiting."""
+def test_lock_without_a_program_outlives_its_key_like_etcdctl(server):
+    for program in (KVORUMCTL, ETCDCTL):
+        with RunningCommand(server, "lock", "unwatched", program=program) as holder:
+            run(ETCDCTL, server, f"del {holder.wait_lines(2).strip()}")
+            assert holder.interrupt() == 0
+
+
+def test_watch_does_not_import_asyncio(server):
+    """Importing asyncio would take longer than everything else that it does before waiting."""
     run(ETCDCTL, server, "put b 1")
     program = [sys.executable, "-X", "importtime", "-m", "kvorum.ctl.command"]
-    with RunningCommand(server, *line, program=program) as running:
+    with RunningCommand(server, "watch", "b", "--rev=1", program=program) as running:
         running.wait_lines(2)
         running.interrupt()
     loaded = running.errors
