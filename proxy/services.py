@@ -34,10 +34,11 @@ from kvorum.proxy.cache.shared import open_shared
 from kvorum.proxy.call_log import CallLog
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.credentials import read_credential
-from kvorum.proxy.keyspaces.service import KeyspaceService, Spawn
+from kvorum.proxy.keyspaces.service import KeyspaceService
 from kvorum.proxy.metrics import Measure
 from kvorum.proxy.namespaces_file import NamespacesFile
 from kvorum.proxy.operator_login import LeasingLog, OperatorTransport, endpoints_operator
+from kvorum.proxy.own_calls import Spawn
 from kvorum.proxy.pools import Pools
 from kvorum.proxy.registration import MemberList, Registration, Registry, encode_registration
 from kvorum.proxy.reports import ProxyWatches, Reporter
@@ -134,8 +135,7 @@ class Services:
             )
             if status is not None:
                 keyspaces.new_reporter = lambda cluster: Reporter(cluster, self.scanner, status, logger)
-            tracker = UsageTracker(upstream, call_later=loop.call_later, now=loop.time, logger=logger)
-            upstream.add_change_listener(tracker.reconnect)
+            tracker = UsageTracker(upstream, spawn, logger)
 
             def on_file(file: NamespacesFile) -> None:
                 operator = endpoints_operator(config, file)

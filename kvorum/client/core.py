@@ -50,6 +50,9 @@ _SHED_TEXT = REQUEST_TOO_MANY_REQUESTS.message
 
 
 class Core:
+    retries_calls = True
+    """Whether `call` retries after a transient error."""
+
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._sync_task: asyncio.Task[None] | None = None
@@ -194,16 +197,16 @@ class Core:
                     address = outcome.channel.address
                     raise error_from_status(status.code, status.message, address, path not in IDEMPOTENT) from None
             text = outcome.text
-            action = classify(path, code, text, outcome.sent)
-            if action is Action.RELOGIN and self.should_relogin(text, token, logins):
+            if self.should_relogin(text, token, logins):
                 upstream.notify_retry(path, text)
                 logins += 1
                 now = upstream.now()
                 continue
+            action = classify(path, code, text, outcome.sent)
             backoff_s = CALL_BACKOFF.after(backoff_s)
             needed_s = backoff_s + DEADLINE_MARGIN_S if text in NOT_ACTIVE_MESSAGES else backoff_s
             has_time = deadline_at is None or upstream.now() + needed_s < deadline_at
-            if action is Action.RETRY and endpoint is None and has_time:
+            if action is Action.RETRY and endpoint is None and has_time and self.retries_calls:
                 upstream.notify_retry(path, text)
                 if outcome.head is not None:
                     last_rejection = outcome

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -43,6 +43,7 @@ from kvorum.proxy.keyspaces.transport import KeyspaceTransport, NonHoldingTransp
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.namespaces_file import ClusterEntry, NamespacesFile
 from kvorum.proxy.operator_login import default_operator
+from kvorum.proxy.own_calls import Spawn
 from kvorum.proxy.pools import Pools
 from kvorum.proxy.registration import MemberList
 from kvorum.proxy.reports import Reporter
@@ -65,8 +66,6 @@ ROUTE_CHANGED: Final = Status(Code.UNAVAILABLE, "kvorum: the route to the keyspa
 _COUNTERS: Final = tuple(
     f"etcd_grpc_proxy_{name}_total" for name in ("cache_hits", "cache_misses", "events_coalescing")
 )
-
-Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 
 
 @dataclass

@@ -30,7 +30,7 @@ from kvorum.proxy.calls import with_admission
 from kvorum.proxy.namespaces.calls import parse_request
 from kvorum.proxy.namespaces.lease import has_foreign_keys
 from kvorum.proxy.namespaces_file import NamespacesFile, NamespacesFileError, parse_namespaces_file
-from kvorum.proxy.tenants.prefix.leases import LeaseChecks
+from kvorum.proxy.tenants.prefix.leases import check_leases_forever
 from kvorum.proxy.tenants.prefix.tracking import UsageTracker
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
@@ -85,8 +85,8 @@ class TenantService:
         self._tracker = tracker
         self._logger = logger
         self._is_first_worker = is_first_worker
-        self._lease_checks = LeaseChecks(
-            lambda: (tenant.leases for tenant in tenants.with_prefix), tracker.reader.call, tracker.call_later, logger
+        self._lease_checks = tracker.spawn(
+            check_leases_forever(lambda: (tenant.leases for tenant in tenants.with_prefix), tracker.reader, logger)
         )
         self._apply(file)
 
@@ -106,9 +106,7 @@ class TenantService:
         self._logger.info("reloaded the namespaces file", path=path, tenants=len(file.tenants))
 
     def stop(self) -> None:
-        for tenant in self._tenants.with_prefix:
-            tenant.fail_waiting(errors.STOPPED)
-        self._lease_checks.close()
+        self._lease_checks.cancel()
         self._tracker.close()
 
     def metrics(self) -> dict[str, Any]:

@@ -6,6 +6,8 @@ import pytest
 
 from loadtest.harness.launcher import Server
 from tests.calls import Api
+from tests.fakes import Clock
+from tests.proxy.fakes import running_upstream
 from tests.servers import etcd_server, kvorum_server, start_proxy
 
 __all__ = ["etcd_server", "kvorum_server"]
@@ -30,3 +32,9 @@ def direct(kvorum_server: Server) -> Iterator[Api]:
     """A connection to the member behind the proxy."""
     with Api(kvorum_server.address) as api:
         yield api
+
+
+@pytest.fixture
+def core_upstream():
+    with running_upstream(Clock()) as upstream:
+        yield upstream

@@ -6,6 +6,7 @@ queries the cluster when a lease may have expired.
 
 from __future__ import annotations
 
+import asyncio
 import math
 import secrets
 from collections.abc import Callable, Iterable
@@ -14,13 +15,12 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from kvorum.base.protocol.methods import TIME_TO_LIVE
 from kvorum.base.telemetry.log import Logger
-from kvorum.base.timers import CallLater
-from kvorum.base.upstream.replies import parsing_callback
-from kvorum.base.wire.grpc.calls import UnaryDone
+from kvorum.client import api
+from kvorum.client.core import Core
+from kvorum.client.exceptions import EtcdError
 from kvorum.client.recipes.protocol import SESSION_TTL_S
-from kvorum.pb.rpc_pb2 import LeaseGrantRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
+from kvorum.pb.rpc_pb2 import LeaseGrantRequest, LeaseTimeToLiveRequest
 from kvorum.proxy.tenants.prefix.usage import NOT_APPLIED_CODES, UNKNOWN_OUTCOME_S
 from kvorum.proxy.tenants.shared_usage import Field, UsageRow
 
@@ -126,51 +126,25 @@ class TenantLeases:
         self._counts.set(len(self._leases))
 
 
-class LeaseChecks:
-    """A poller for the leases of all tenants. `call` uses the reader account."""
+async def check_leases_forever(tenants: Callable[[], Iterable[TenantLeases]], reader: Core, logger: Logger) -> None:
+    """Polls the leases of all tenants."""
+    due: list[tuple[TenantLeases, Lease]] = []
+    last_error = ""
 
-    def __init__(
-        self,
-        tenants: Callable[[], Iterable[TenantLeases]],
-        call: Callable[[str, bytes, UnaryDone], None],
-        call_later: CallLater,
-        logger: Logger,
-    ) -> None:
-        self._tenants = tenants
-        self._call = call
-        self._call_later = call_later
-        self._logger = logger
-        self._queue: list[tuple[TenantLeases, Lease]] = []
-        self._in_flight = 0
-        self._last_error = ""
-        self._timer = call_later(POLL_INTERVAL_S, self._poll)
+    async def check_due() -> None:
+        nonlocal last_error
+        while due:
+            leases, lease = due.pop()
+            try:
+                leases.on_ttl(lease, (await reader.call(api.TIME_TO_LIVE, LeaseTimeToLiveRequest(ID=lease.id))).TTL)
+                last_error = ""
+            except EtcdError as error:
+                due.clear()  # the next round retries
+                if error.message != last_error:
+                    logger.warn("cannot check the leases of tenants; expired ones still count", error=error.message)
+                last_error = error.message
 
-    def close(self) -> None:
-        self._timer.cancel()
-        self._queue.clear()
-
-    def _poll(self) -> None:
-        self._timer = self._call_later(POLL_INTERVAL_S, self._poll)
-        if not self._in_flight:
-            self._queue = [(leases, lease) for leases in self._tenants() if leases for lease in leases.due_for_check()]
-            self._send()
-
-    def _send(self) -> None:
-        while self._queue and self._in_flight < CHECKS_IN_FLIGHT:
-            leases, lease = self._queue.pop()
-            self._in_flight += 1
-            done = parsing_callback(LeaseTimeToLiveResponse, partial(self._on_reply, leases, lease))
-            self._call(TIME_TO_LIVE, LeaseTimeToLiveRequest(ID=lease.id).SerializeToString(), done)
-
-    def _on_reply(
-        self, leases: TenantLeases, lease: Lease, code: int, text: str, reply: LeaseTimeToLiveResponse
-    ) -> None:
-        self._in_flight -= 1
-        if code:
-            self._queue.clear()  # the next round retries
-            if text != self._last_error:
-                self._logger.warn("cannot check the leases of tenants; expired ones still count", error=text)
-        else:
-            leases.on_ttl(lease, reply.TTL)
-        self._last_error = text
-        self._send()
+    while True:
+        await asyncio.sleep(POLL_INTERVAL_S)
+        due += [(leases, lease) for leases in tenants() if leases for lease in leases.due_for_check()]
+        await asyncio.gather(*(check_due() for _ in due[:CHECKS_IN_FLIGHT]))

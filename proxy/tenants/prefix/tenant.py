@@ -106,7 +106,7 @@ class PrefixTenant(Tenant):
         """Tracked only if keys, bytes or the write rate are limited."""
         self._waiting: list[Resume] = []
         self._refreshed: bool | None = None  # the result of the refresh, while its waiting calls are retried
-        self.on_waiting: Callable[[PrefixTenant], None] | None = None
+        self.on_waiting: Callable[[], None] | None = None
         """Called when calls start to wait. It must refresh the usage and then call `resume`."""
         super().__init__(entry, now, usage_row, rates)
         self.leases = TenantLeases(self.usage_row, now)
@@ -201,7 +201,7 @@ class PrefixTenant(Tenant):
     def _enqueue(self, retry: Resume, _release: object = None) -> None:
         self._waiting.append(retry)
         if self.on_waiting is not None:
-            self.on_waiting(self)
+            self.on_waiting()
 
     def take_waiting(self) -> list[Resume]:
         """Takes the waiting calls, for a refresh that starts now."""

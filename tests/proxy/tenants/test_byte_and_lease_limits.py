@@ -1,5 +1,6 @@
 """Limits on bytes per second and on leases, across two workers."""
 
+import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from kvorum.base.protocol.methods import (
     RANGE_STREAM,
     TXN,
 )
-from kvorum.base.wire.grpc.calls import UnaryDone
+from kvorum.client.exceptions import error_from_status
 from kvorum.client.recipes.protocol import SESSION_TTL_S
 from kvorum.errors import ApiError, Code
 from kvorum.pb import rpc_pb2 as rpc
@@ -25,12 +26,13 @@ from kvorum.pb.election_pb2 import CampaignRequest, CampaignResponse
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.proxy.namespaces_file import Limits, TenantEntry
-from kvorum.proxy.tenants.prefix.leases import POLL_INTERVAL_S, LeaseChecks
+from kvorum.proxy.tenants.prefix.leases import POLL_INTERVAL_S, check_leases_forever
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.tenants.prefix.usage import UNKNOWN_OUTCOME_S
 from kvorum.proxy.tenants.shared_usage import SharedUsage
 from tests.fakes import Clock
 from tests.node.apply.fakes import LogCapture
+from tests.proxy.fakes import running_upstream
 
 Workers = Callable[..., list[PrefixTenant]]
 LARGE_PUT = rpc.PutRequest(key=b"k", value=bytes(10_000))
@@ -42,8 +44,9 @@ def entry(**limits: int) -> TenantEntry:
 
 
 @pytest.fixture
-def clock() -> Clock:
-    return Clock(100.0)
+def clock() -> Iterator[Clock]:
+    with running_upstream(Clock(100.0)) as upstream:
+        yield upstream.clock
 
 
 @pytest.fixture
@@ -121,13 +124,16 @@ class FakeCluster:
         self.ttl_s = ttl_s
         self.status = (0, "")
         self.checked_leases: list[int] = []
-        self._clock = clock
-        LeaseChecks(lambda: [tenant.leases for tenant in tenants], self._call, clock.call_later, LogCapture().logger)
+        leases = [tenant.leases for tenant in tenants]
+        self._task = asyncio.create_task(check_leases_forever(lambda: leases, self, LogCapture().logger))
+        clock.advance(0)
 
-    def _call(self, _path: str, request: bytes, done: UnaryDone) -> None:
-        self.checked_leases.append(rpc.LeaseTimeToLiveRequest.FromString(request).ID)
-        reply = rpc.LeaseTimeToLiveResponse(TTL=self.ttl_s).SerializeToString()
-        self._clock.call_later(0, lambda: done(*self.status, reply))
+    async def call(self, _method: object, request: rpc.LeaseTimeToLiveRequest) -> rpc.LeaseTimeToLiveResponse:
+        self.checked_leases.append(request.ID)
+        await asyncio.sleep(0)
+        if self.status[0]:
+            raise error_from_status(*self.status)
+        return rpc.LeaseTimeToLiveResponse(TTL=self.ttl_s)
 
 
 def test_lease_limit_counts_in_flight_grants_but_not_failed_or_revoked(workers: Workers) -> None:

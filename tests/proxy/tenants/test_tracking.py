@@ -31,8 +31,7 @@ from kvorum.proxy.tenants.prefix.tracking import (
     UsageTracker,
 )
 from kvorum.proxy.tenants.tenants import Tenants
-from tests.fakes import Clock
-from tests.proxy.fakes import FakeStream, FakeUpstream
+from tests.proxy.fakes import CoreUpstream, FakeStream
 
 LOGGER = Logger((lambda _level, _line: None,), Level.INFO, LogFormat.JSON)
 READER = Account("counter", "secret")
@@ -41,10 +40,17 @@ READER = Account("counter", "secret")
 class TrackerHarness:
     """One tenant with limits, and its usage tracker, with a fake upstream."""
 
-    def __init__(self, *, keys: int | None = 2, max_bytes: int | None = None, reader: Account | None = None) -> None:
-        self.upstream = FakeUpstream()
-        self.clock = Clock()
-        self.tracker = UsageTracker(self.upstream, call_later=self.clock.call_later, now=self.clock.time, logger=LOGGER)
+    def __init__(
+        self,
+        upstream: CoreUpstream,
+        *,
+        keys: int | None = 2,
+        max_bytes: int | None = None,
+        reader: Account | None = None,
+    ) -> None:
+        self.upstream = upstream
+        self.clock = upstream.clock
+        self.tracker = UsageTracker(upstream, upstream.spawn, LOGGER)
         self.tenants = Tenants(self.clock.time)
         self.file = NamespacesFile(
             (TenantEntry(name="a", namespace=b"a/", default=True, limits=Limits(keys=keys, bytes=max_bytes)),), reader
@@ -52,6 +58,11 @@ class TrackerHarness:
         self.tenants.apply(self.file)
         self.tracker.track(self.tenants.with_prefix, reader)
         (self.tenant,) = self.tenants.with_prefix
+        upstream.settle()
+
+    @property
+    def is_listed(self) -> bool:
+        return self.tenant.usage.revision is not None
 
     @property
     def stream(self) -> FakeStream:
@@ -76,6 +87,7 @@ class TrackerHarness:
 
     def send_watch_response(self, response: WatchResponse) -> None:
         self.stream.handler.on_message(response.SerializeToString())
+        self.upstream.settle()
 
     def send_events(self, watch_id: int, *changes: tuple[bytes, bytes | None], revision: int, **fields: Any) -> None:
         watch_events = [
@@ -110,11 +122,12 @@ class TrackerHarness:
         with pytest.raises(AdmissionPending) as raised:
             self.put(key)
         raised.value.enqueue(retry)
+        self.upstream.settle()
         return outcome
 
 
-def test_namespace_is_listed_in_pages_at_one_revision_then_watched() -> None:
-    harness = TrackerHarness()
+def test_namespace_is_listed_in_pages_at_one_revision_then_watched(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream)
     first = harness.respond_to_list([b"k", b"l"], 10, more=True)
     assert first == RangeRequest(key=b"a/\0", range_end=b"a0", limit=FIRST_PAGE_KEYS)
     second = harness.respond_to_list([b"m"], 12)
@@ -122,23 +135,23 @@ def test_namespace_is_listed_in_pages_at_one_revision_then_watched() -> None:
     (message,) = harness.stream.take()
     create = WatchRequest.FromString(message).create_request
     assert (create.key, create.range_end, create.start_revision) == (b"a/\0", b"a0", 11)
-    assert harness.tracker.ready
+    assert harness.is_listed
     usage = harness.tenant.usage
     assert usage is not None
     assert (usage.keys, usage.bytes, usage.revision) == (3, 3, 10)
 
 
-def test_failed_listing_restarts_from_the_beginning() -> None:
-    harness = TrackerHarness()
+def test_failed_listing_restarts_from_the_beginning(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream)
     harness.respond_to_list([b"k"], 10, more=True)
     harness.upstream.reject(RANGE, *errors.COMPACTED)
     harness.clock.advance(RETRY_S)
     assert harness.respond_to_list([b"k"], 20).revision == 0
-    assert harness.tracker.ready
+    assert harness.is_listed
 
 
-def test_lost_watch_stream_resumes_after_last_revision() -> None:
-    harness = TrackerHarness()
+def test_lost_watch_stream_resumes_after_last_revision(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream)
     watch_id = harness.list_and_watch([])
     harness.send_events(watch_id, (b"k", b""), revision=11)
     harness.stream.end(14, "lost")
@@ -148,8 +161,8 @@ def test_lost_watch_stream_resumes_after_last_revision() -> None:
     assert len(harness.upstream.streams) == 2
 
 
-def test_failed_revision_query_is_retried_before_reopening_watch() -> None:
-    harness = TrackerHarness()
+def test_failed_revision_query_is_retried_before_reopening_watch(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream)
     harness.list_and_watch([])
     harness.stream.end(14, "lost")
     harness.clock.advance(RETRY_S)
@@ -159,15 +172,15 @@ def test_failed_revision_query_is_retried_before_reopening_watch() -> None:
     assert len(harness.upstream.streams) == 2
 
 
-def test_cluster_restored_to_earlier_revision_is_relisted() -> None:
-    harness = TrackerHarness()
+def test_cluster_restored_to_earlier_revision_is_relisted(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream)
     harness.list_and_watch([b"k", b"l"])
     response_filter = harness.put(b"k")
     assert response_filter is not None
     response_filter.filter_unary(0, "", PutResponse(header={"revision": 12}).SerializeToString())
     harness.stream.end(14, "lost")
     harness.reopen(3)
-    assert not harness.tracker.ready
+    assert not harness.is_listed
     outcome = harness.put_pending(b"m")
     harness.respond_to_list([b"k"], 3)
     harness.confirm_watch()
@@ -178,18 +191,18 @@ def test_cluster_restored_to_earlier_revision_is_relisted() -> None:
     assert (usage.keys, usage.revision, usage.awaited_revision) == (1, 3, None)
 
 
-def test_endpoint_change_reopens_the_watch_stream() -> None:
-    harness = TrackerHarness()
+def test_endpoint_change_reopens_the_watch_stream(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream)
     harness.list_and_watch([])
-    harness.tracker.reconnect()
+    harness.upstream.change_endpoint()
     assert harness.stream.closed
     harness.reopen()
     harness.confirm_watch()
     assert len(harness.upstream.streams) == 2
 
 
-def test_writes_wait_for_fresh_usage_while_watch_stream_is_lost() -> None:
-    harness = TrackerHarness()
+def test_writes_wait_for_fresh_usage_while_watch_stream_is_lost(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream)
     harness.list_and_watch([])
     harness.stream.end(14, "lost")
     outcome = harness.put_pending(b"k")
@@ -201,8 +214,8 @@ def test_writes_wait_for_fresh_usage_while_watch_stream_is_lost() -> None:
     assert outcome == [Status(Code.RESOURCE_EXHAUSTED, 'tenant "a" is over its limit: keys is 2')]
 
 
-def test_failed_refresh_while_stream_is_lost_rejects_write_as_unavailable() -> None:
-    harness = TrackerHarness()
+def test_failed_refresh_while_stream_is_lost_rejects_write_as_unavailable(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream)
     harness.list_and_watch([])
     harness.stream.end(14, "lost")
     outcome = harness.put_pending(b"k")
@@ -210,8 +223,8 @@ def test_failed_refresh_while_stream_is_lost_rejects_write_as_unavailable() -> N
     assert outcome == [Status(Code.UNAVAILABLE, 'the storage usage of tenant "a" is temporarily unknown')]
 
 
-def test_only_last_fragment_advances_usage_revision() -> None:
-    harness = TrackerHarness()
+def test_only_last_fragment_advances_usage_revision(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream)
     watch_id = harness.list_and_watch([])
     usage = harness.tenant.usage
     assert usage is not None
@@ -221,18 +234,18 @@ def test_only_last_fragment_advances_usage_revision() -> None:
     assert (usage.keys, usage.revision) == (2, 11)
 
 
-def test_compacted_watch_triggers_relisting() -> None:
-    harness = TrackerHarness()
+def test_compacted_watch_triggers_relisting(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream)
     watch_id = harness.list_and_watch([b"k"])
     harness.send_watch_response(WatchResponse(watch_id=watch_id, canceled=True, compact_revision=30))
-    assert not harness.tracker.ready
+    assert not harness.is_listed
     harness.respond_to_list([], 40)
     (message,) = harness.stream.take()
     assert WatchRequest.FromString(message).create_request.start_revision == 41
 
 
-def test_over_limit_write_is_rejected_only_after_usage_refresh() -> None:
-    harness = TrackerHarness(keys=1)
+def test_over_limit_write_is_rejected_only_after_usage_refresh(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream, keys=1)
     watch_id = harness.list_and_watch([b"k"])
     outcome = harness.put_pending(b"l")
     refresh = RangeRequest.FromString(harness.upstream.respond(RANGE, RangeResponse(header={"revision": 12})))
@@ -248,8 +261,8 @@ def test_over_limit_write_is_rejected_only_after_usage_refresh() -> None:
     assert harness.tenant.rejections["keys"] == 1
 
 
-def test_usage_refresh_sees_delete_and_admits_waiting_write() -> None:
-    harness = TrackerHarness(keys=1)
+def test_usage_refresh_sees_delete_and_admits_waiting_write(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream, keys=1)
     watch_id = harness.list_and_watch([b"k"])
     outcomes = [harness.put_pending(b"l"), harness.put_pending(b"l"), harness.put_pending(b"m")]
     assert harness.upstream.pending_count(RANGE) == 1
@@ -264,8 +277,8 @@ def test_usage_refresh_sees_delete_and_admits_waiting_write() -> None:
     assert harness.tenant.requests == 3
 
 
-def test_refresh_timeout_decides_by_last_known_usage() -> None:
-    harness = TrackerHarness(keys=1)
+def test_refresh_timeout_decides_by_last_known_usage(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream, keys=1)
     harness.list_and_watch([b"k"])
     outcome = harness.put_pending(b"l")
     harness.clock.advance(REFRESH_TIMEOUT_S)
@@ -273,8 +286,8 @@ def test_refresh_timeout_decides_by_last_known_usage() -> None:
     assert outcome[0].code == Code.RESOURCE_EXHAUSTED
 
 
-def test_writes_that_arrive_during_a_refresh_share_the_next() -> None:
-    harness = TrackerHarness(keys=1)
+def test_writes_that_arrive_during_a_refresh_share_the_next(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream, keys=1)
     harness.list_and_watch([b"k"])
     harness.put_pending(b"l")  # its refresh has started already
     waiting = [harness.put_pending(b"l"), harness.put_pending(b"l")]
@@ -284,8 +297,8 @@ def test_writes_that_arrive_during_a_refresh_share_the_next() -> None:
     assert [len(outcome) for outcome in waiting] == [1, 1]
 
 
-def test_failed_refresh_decides_by_last_known_usage() -> None:
-    harness = TrackerHarness(keys=1)
+def test_failed_refresh_decides_by_last_known_usage(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream, keys=1)
     harness.list_and_watch([b"k"])
     outcome = harness.put_pending(b"l")
     harness.upstream.reject(RANGE, 14, "away")
@@ -293,8 +306,8 @@ def test_failed_refresh_decides_by_last_known_usage() -> None:
     assert outcome[0].code == Code.RESOURCE_EXHAUSTED
 
 
-def test_write_before_initial_listing_times_out_as_unavailable() -> None:
-    harness = TrackerHarness()
+def test_write_before_initial_listing_times_out_as_unavailable(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream)
     outcome = harness.put_pending(b"k")
     harness.clock.advance(REFRESH_TIMEOUT_S)
     assert outcome == [Status(Code.UNAVAILABLE, 'the storage usage of tenant "a" is temporarily unknown')]
@@ -303,8 +316,8 @@ def test_write_before_initial_listing_times_out_as_unavailable() -> None:
     harness.tenant.admit("/etcdserverpb.KV/DeleteRange", b"")
 
 
-def test_write_before_initial_listing_is_admitted_once_listed() -> None:
-    harness = TrackerHarness()
+def test_write_before_initial_listing_is_admitted_once_listed(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream)
     outcome = harness.put_pending(b"k")
     harness.respond_to_list([], 10)
     harness.confirm_watch()
@@ -312,8 +325,8 @@ def test_write_before_initial_listing_is_admitted_once_listed() -> None:
     assert outcome == [None]
 
 
-def test_reservation_of_no_op_write_is_released_by_progress_notification() -> None:
-    harness = TrackerHarness(keys=1)
+def test_reservation_of_no_op_write_is_released_by_progress_notification(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream, keys=1)
     harness.list_and_watch([])
     response_filter = harness.put(b"k")
     assert response_filter is not None
@@ -333,8 +346,10 @@ def test_reservation_of_no_op_write_is_released_by_progress_notification() -> No
 @pytest.mark.parametrize(
     ("code", "held"), [(Code.INVALID_ARGUMENT, 0), (Code.UNAVAILABLE, 1), (Code.CANCELLED, 1), (Code.OK, 1)]
 )
-def test_write_reservation_is_released_only_on_definite_rejection(code: Code, held: int) -> None:
-    harness = TrackerHarness()
+def test_write_reservation_is_released_only_on_definite_rejection(
+    core_upstream: CoreUpstream, code: Code, held: int
+) -> None:
+    harness = TrackerHarness(core_upstream)
     harness.list_and_watch([])
     response_filter = harness.put(b"k")
     assert response_filter is not None
@@ -343,14 +358,15 @@ def test_write_reservation_is_released_only_on_definite_rejection(code: Code, he
     assert harness.tenant.usage.reserved_keys == held
 
 
-def test_changed_limit_keeps_tracking_and_removed_limit_stops_it() -> None:
-    harness = TrackerHarness(keys=1)
+def test_changed_limit_keeps_tracking_and_removed_limit_stops_it(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream, keys=1)
     watch_id = harness.list_and_watch([b"k"])
 
     def apply(limits: Limits) -> None:
         entry = TenantEntry(name="a", namespace=b"a/", default=True, limits=limits)
         harness.tenants.apply(NamespacesFile((entry,)))
         harness.tracker.track(harness.tenants.with_prefix, None)
+        harness.upstream.settle()
 
     apply(Limits(keys=2))
     assert harness.put(b"l") is not None
@@ -365,8 +381,8 @@ def test_changed_limit_keeps_tracking_and_removed_limit_stops_it() -> None:
     assert harness.upstream.pending_count(RANGE) == 2  # the listing, and the abandoned refresh
 
 
-def test_reader_reauthenticates_when_its_token_is_rejected() -> None:
-    harness = TrackerHarness(reader=READER)
+def test_reader_reauthenticates_when_its_token_is_rejected(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream, reader=READER)
     request = AuthenticateRequest.FromString(harness.upstream.respond(AUTHENTICATE, AuthenticateResponse(token="one")))
     assert request == AuthenticateRequest(name="counter", password="secret")
     assert harness.upstream.calls[-1][3] == ((b"token", b"one"),)
@@ -377,16 +393,16 @@ def test_reader_reauthenticates_when_its_token_is_rejected() -> None:
     assert harness.stream.metadata == ((b"token", b"two"),)
 
 
-def test_usage_tracker_lists_without_a_token_if_auth_is_disabled() -> None:
-    harness = TrackerHarness(reader=READER)
+def test_usage_tracker_lists_without_a_token_if_auth_is_disabled(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream, reader=READER)
     harness.upstream.reject(AUTHENTICATE, *errors.AUTH_NOT_ENABLED)
     assert harness.upstream.calls[-1][3] == ()
     harness.respond_to_list([], 10)
-    assert harness.tracker.ready
+    assert harness.is_listed
 
 
-def test_rejected_watch_is_retried_with_new_token() -> None:
-    harness = TrackerHarness(reader=READER)
+def test_rejected_watch_is_retried_with_new_token(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream, reader=READER)
     harness.upstream.respond(AUTHENTICATE, AuthenticateResponse(token="one"))
     harness.respond_to_list([], 10)
     rejected = WatchResponse(watch_id=-1, created=True, canceled=True, cancel_reason="no")
@@ -397,8 +413,8 @@ def test_rejected_watch_is_retried_with_new_token() -> None:
     assert len(harness.upstream.streams) == 2
 
 
-def test_close_fails_waiting_writes_and_stops_tracking() -> None:
-    harness = TrackerHarness(keys=1)
+def test_close_fails_waiting_writes_and_stops_tracking(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream, keys=1)
     harness.list_and_watch([b"k"])
     outcome = harness.put_pending(b"l")
     harness.tracker.close()

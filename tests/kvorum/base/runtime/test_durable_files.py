@@ -1,8 +1,8 @@
 """Files that are reported as written would survive a power failure, in which only synced data and entries remain."""
 
+import asyncio
 import datetime
 import errno
-import asyncio
 import hashlib
 import os
 import stat
