@@ -1,28 +1,30 @@
-"""Makes the proxy's own calls to --endpoints as the operator. No client's call may pass through here."""
+"""Logs the proxy in as the operator of a cluster, for its own calls. No client's call may pass through here."""
 
 from __future__ import annotations
 
-from functools import partial
-from typing import Final
+from contextlib import suppress
+from typing import Any, ClassVar, Final
 
-from kvorum.base.protocol.identities import OWN_CALL
-from kvorum.base.protocol.methods import MEMBER_LIST
+from google.protobuf.message import Message
+
+from kvorum import errors
+from kvorum.base.protocol.methods import AUTHENTICATE
+from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.log_interface import Log
-from kvorum.base.timers import CallLater
-from kvorum.base.upstream.interfaces import BasicTransport, Stream
-from kvorum.base.upstream.login import Login, is_login_error, is_wrong_password
-from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
-from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.grpc.calls import CallHandler, Fields, UnaryDone, ignore
-from kvorum.proxy.calls import StreamCallbacks
+from kvorum.base.upstream.login import is_login_error, is_wrong_password
+from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S, Upstream
+from kvorum.client import api
+from kvorum.client.api import Q, R
+from kvorum.client.exceptions import EtcdError, error_from_status
+from kvorum.pb.rpc_pb2 import MemberListRequest
 from kvorum.proxy.config import ProxyConfig
 from kvorum.proxy.namespaces_file import Account, NamespacesFile
+from kvorum.proxy.own_calls import OwnCore
 
-OWN_CALL_FIELDS: Final[Fields] = ((OWN_CALL.encode(), b"1"),)
-"""With these, a proxy's credential takes the place of the operator's token for a few methods."""
+RETRY_REJECTED_S: Final = 5.0
+"""The interval for retrying a rejected operator. Each attempt costs the member a password hash and a log line."""
 
-WRONG_PASSWORD_PAUSE_S: Final = 5.0
-"""Each attempt costs the member a password hash and a log line."""
+REJECTED_LOGIN: Final = "a cluster rejects the operator's login"
 
 
 def default_operator(config: ProxyConfig, file: NamespacesFile | None) -> Account | None:
@@ -41,96 +43,117 @@ def endpoints_operator(config: ProxyConfig, file: NamespacesFile | None) -> Acco
     return default_operator(config, file)
 
 
-class OperatorTransport:
-    """A BasicTransport that adds the operator's token. It logs login errors, once, so its callers do not.
+def _is_rejection(error: EtcdError) -> bool:
+    """Whether the password is wrong, the user has none (A7, A8), or the user lacks the root role."""
+    return is_wrong_password(error.message) or error.code == errors.Code.PERMISSION_DENIED
 
-    Only one worker has a `logger`, since all get the same errors.
+
+class OperatorCore(OwnCore):
+    """Makes calls as the operator of one cluster. A new token is adopted only if the request `check` succeeds with it.
+
+    The previous operator serves while a reloaded one is rejected, so a password can be configured before it is set.
     """
 
-    def __init__(self, upstream: BasicTransport, call_later: CallLater, logger: Log | None) -> None:
-        self._upstream = upstream
-        self._call_later = call_later
+    check: ClassVar[tuple[api.Method[Any, Any], Message]]
+
+    def __init__(
+        self, upstream: Upstream, timeout_s: float, cluster: str, logger: Logger, as_proxy: bool = False
+    ) -> None:
+        super().__init__(upstream, timeout_s, as_proxy=as_proxy)
+        self._cluster = cluster
         self._logger = logger
-        self._account: Account | None = None
-        self._login = Login(upstream, RETRY_TIMEOUT_S)
-        self._working: Login | None = None
-        """The login of the last successful call. It serves while a reloaded one is rejected."""
-        self._wrong_password: dict[Login, tuple[int, str]] = {}
+        self._working: Account | None = None
+        """The account whose token is in use."""
+        self._switch_at = 0.0
+
+    def set_account(self, account: Account | None) -> None:
+        """The current token stays in use until `switch` replaces it."""
+        if account != self._account:
+            self._account, self._switch_at = account, 0.0
+
+    async def switch(self) -> None:
+        """Tries a reloaded operator, or a mistake would show only when the previous one is deleted."""
+        account, now = self._account, self.upstream.now()
+        if account is not None and self._working not in (None, account) and now >= self._switch_at:
+            self._switch_at = now + RETRY_REJECTED_S
+            with suppress(EtcdError):  # the current token stays in use
+                token = await self._checked_token_of(account)
+                if self._account is not None:
+                    self._credentials.set_token(token)
+
+    async def _token_of(self, account: Account) -> str:
+        try:
+            return await self._checked_token_of(account)
+        except EtcdError as error:
+            if not _is_rejection(error) or self._working is None or self._working == account:
+                raise
+        return await self._checked_token_of(self._working)
+
+    async def _checked_token_of(self, account: Account) -> str:
+        try:
+            if token := await super()._token_of(account):
+                await OwnCore(self.upstream, self.timeout_s, token).call(*self.check)
+        except EtcdError as error:
+            if _is_rejection(error):
+                self._on_rejected(account, error)
+            raise
+        if token and account != self._working:
+            self._logger.info("logged in as the operator", cluster=self._cluster, user=account.user)
+        self._working = account if token else None
+        return token
+
+    def _on_rejected(self, account: Account, error: EtcdError) -> None:
+        raise NotImplementedError
+
+
+class EndpointsOperator(OperatorCore):
+    """The operator of --endpoints, who logs in before the first call. It logs login errors once, so callers do not."""
+
+    check = api.MEMBER_LIST, MemberListRequest()
+
+    def __init__(self, upstream: Upstream, logger: Logger) -> None:
+        super().__init__(upstream, RETRY_TIMEOUT_S, "--endpoints", logger)
+        self._paused_until = 0.0
         self._denied_paths: set[str] = set()
 
     def set_account(self, account: Account | None) -> None:
-        if account == self._account:
-            return
-        self._account, self._login = account, Login(self._upstream, RETRY_TIMEOUT_S)
-        self._denied_paths.clear()
-        if account is None:
-            self._working = None
-        else:
-            self._login.set_user(account.user, account.password)
-        if self._working is not None:
-            self.call(MEMBER_LIST, b"", ignore)  # or a mistake would show only when the previous user is deleted
+        if account != self._account:
+            super().set_account(account)
+            self._paused_until, self._denied_paths = 0.0, set()
+            if account is None or self._working is None:
+                self._working = None
+                self._credentials.set_token(None)
 
-    def call(
-        self, path: str, message: bytes, done: UnaryDone, metadata: Fields | None = None, timeout_s: float | None = None
-    ) -> None:
-        assert not metadata
-        self._call_as(self._login, path, message, done, timeout_s)
+    async def call(self, method: api.Method[Q, R], request: Q, **options: Any) -> R:
+        await self.switch()
+        try:
+            reply = await super().call(method, request, **options)
+        except EtcdError as error:
+            if is_login_error(error.message):
+                self._on_rejected(self._account, error, method.path)
+            raise
+        if self._working in (None, self._account):
+            self._denied_paths -= {method.path, AUTHENTICATE}
+        return reply
 
-    def open(self, path: str, handler: CallHandler, metadata: Fields | None = None) -> Stream:
-        """If the token is rejected, the stream ends after a new login, so that its owner can reopen it at once."""
-        assert not metadata
-        login = self._working or self._login
+    async def _token_of(self, account: Account) -> str:
+        if self.upstream.now() < self._paused_until:
+            raise error_from_status(*errors.AUTH_FAILED)
+        try:
+            return await super()._token_of(account)
+        except EtcdError as error:
+            if is_wrong_password(error.message) and account == self._account:
+                self._paused_until = self.upstream.now() + RETRY_REJECTED_S
+            raise
 
-        def on_end(code: int, text: str, trailers: codec.Metadata) -> None:
-            if is_login_error(text):
-                login.token = None
-                self.call(MEMBER_LIST, b"", lambda _code, _text, _reply: handler.on_end(code, text, trailers))
-            else:
-                handler.on_end(code, text, trailers)
-
-        callbacks = StreamCallbacks(handler.on_message, on_end, handler.on_writable)
-        return self._upstream.open(path, callbacks, login.token or ())
-
-    def _call_as(self, login: Login, path: str, message: bytes, done: UnaryDone, timeout_s: float | None) -> None:
-        paused_error = self._wrong_password.get(login)
-
-        def on_done(code: int, text: str, reply: bytes) -> None:
-            if is_wrong_password(text) and paused_error is None and login not in self._wrong_password:
-                self._wrong_password[login] = code, text
-                self._call_later(WRONG_PASSWORD_PAUSE_S, partial(self._wrong_password.__delitem__, login))
-            if login is self._login and not code:
-                self._on_success(path)
-            elif login is self._login and is_login_error(text):
-                self._on_denied(path, text)
-                if self._working is not None and self._working is not login:
-                    self._call_as(self._working, path, message, done, timeout_s)
-                    return
-            done(code, text, reply)
-
-        if paused_error is None:
-            login.call(path, message, on_done, timeout_s=timeout_s)
-        else:
-            self._call_later(0, partial(on_done, *paused_error, b""))
-
-    def _on_success(self, path: str) -> None:
-        if self._working is not self._login and self._login.token and self._account and self._logger:
-            self._logger.info("logged in as the operator", cluster="--endpoints", user=self._account.user)
-        self._working = self._login
-        self._denied_paths.discard(path)
-
-    def _on_denied(self, path: str, text: str) -> None:
-        if self._logger is not None and not self._denied_paths:
-            if self._account is None:
-                self._logger.warn("endpoint sync and registration need a login: set --operator-user", error=text)
-            else:
-                user = self._account.user
-                self._logger.warn(
-                    "a cluster rejects the operator's login",
-                    cluster="--endpoints",
-                    user=user,
-                    error=text,
-                    remedy="give --operator-user, or the namespaces file's operator, a login with the root role",
-                )
+    def _on_rejected(self, account: Account | None, error: EtcdError, path: str = AUTHENTICATE) -> None:
+        if not self._denied_paths and account is None:
+            self._logger.warn("endpoint sync and registration need a login: set --operator-user", error=error.message)
+        elif not self._denied_paths and account is not None:
+            remedy = "give --operator-user, or the namespaces file's operator, a login with the root role"
+            self._logger.warn(
+                REJECTED_LOGIN, cluster=self._cluster, user=account.user, error=error.message, remedy=remedy
+            )
         self._denied_paths.add(path)
 
 

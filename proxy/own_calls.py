@@ -1,24 +1,29 @@
-"""The client core and the retry loop for the proxy's own calls. No client's call may pass through here."""
+"""The client core and the loops of the proxy's own calls. No client's call may pass through here."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from kvorum import errors
 from kvorum.base.protocol.identities import OWN_CALL
+from kvorum.base.telemetry.log import Logger
+from kvorum.base.upstream.endpoints import Endpoint
 from kvorum.base.upstream.health import FailureDetector
+from kvorum.base.upstream.login import is_login_error
 from kvorum.base.upstream.upstream import AwaitableCall, Upstream
 from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields
 from kvorum.client import api
+from kvorum.client.auto_sync import endpoints_of
 from kvorum.client.core import Core
 from kvorum.client.credentials import Credentials
 from kvorum.client.exceptions import TOKEN_REJECTED, EtcdError, error_from_status
 from kvorum.client.interfaces import DEFAULT_ENDPOINT
 from kvorum.client.settings import Settings
-from kvorum.pb.rpc_pb2 import AuthenticateRequest
+from kvorum.pb.rpc_pb2 import AuthenticateRequest, MemberListRequest
 from kvorum.proxy.namespaces_file import Account
 
 Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
@@ -59,6 +64,8 @@ class OwnCore(Core):
         self._failure_detector.close()  # the proxy's health prober takes its place
         self._account: Account | None = None
         self._login_lock = asyncio.Lock()
+        self._failed_logins = 0
+        self._login_status = 0, ""
         self._streams: dict[str, ClientStream] = {}
 
     def set_account(self, account: Account | None) -> None:
@@ -95,10 +102,18 @@ class OwnCore(Core):
 
     async def _wait_for_login(self, deadline_at: float | None) -> None:
         """The client's version shares a failed login's exception, which would leave a reference cycle each time."""
+        failed_logins = self._failed_logins
         async with self._login_lock:
+            if self._failed_logins != failed_logins:  # the login that this call has waited for
+                raise error_from_status(*self._login_status)
             while self._credentials.must_log_in:
                 account = self._account
-                token = "" if account is None else await self._token_of(account)
+                try:
+                    token = "" if account is None else await self._token_of(account)
+                except EtcdError as error:
+                    self._failed_logins += 1
+                    self._login_status = error.code, error.message
+                    raise
                 if account == self._account:  # otherwise the user has changed meanwhile
                     self._credentials.set_token(token)
 
@@ -125,6 +140,30 @@ async def repeat(work: Callable[[], Awaitable[object]], pause_s: float, report: 
                 report(error)
             last_error = error.message
         await asyncio.sleep(pause_s)
+
+
+def warn_unless_login_error(logger: Logger, message: str, error: EtcdError) -> None:
+    """The operator's core logs login errors, with their remedy."""
+    if not is_login_error(error.message):
+        logger.warn(message, code=int(error.code), error=error.message)
+
+
+async def sync_endpoints(core: OwnCore, interval_s: float, logger: Logger) -> None:
+    """Keeps replacing the endpoints with the members' client URLs. An error or an empty list changes nothing."""
+    upstream = core.upstream
+
+    def replace(endpoints: Sequence[Endpoint]) -> None:
+        if set(endpoints) != set(upstream.endpoints.all):
+            logger.info("synced endpoints with the member list", endpoints=[endpoint.address for endpoint in endpoints])
+            upstream.replace(endpoints)
+
+    async def sync() -> None:
+        response = await core.call(api.MEMBER_LIST, MemberListRequest(linearizable=True), timeout=max(1.0, interval_s))
+        if endpoints := endpoints_of(response.members):
+            upstream.search.merge_with_standby(endpoints, replace)
+
+    await asyncio.sleep(interval_s)
+    await repeat(sync, interval_s, partial(warn_unless_login_error, logger, "cannot get the members of the cluster"))
 
 
 async def wait_at_most(event: asyncio.Event, timeout_s: float) -> None:

@@ -20,16 +20,14 @@ from kvorum.base.runtime import malloc
 from kvorum.base.runtime.collector import YOUNG_INTERVAL_S, Collector, collector_metrics
 from kvorum.base.runtime.memory import shares
 from kvorum.base.runtime.side_thread import SideThread
-from kvorum.base.telemetry.log import Level, LogFormat, Logger
+from kvorum.base.telemetry.log import MUTED, Logger
 from kvorum.base.telemetry.log_output import dropped_lines
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.tenancy.time_slices import TimeSlices
-from kvorum.base.upstream.endpoint_sync import EndpointSync
 from kvorum.base.upstream.endpoints import Endpoint, Endpoints
 from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.admission.pool import MemoryPool
-from kvorum.base.wire.grpc.calls import Fields, UnaryDone
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.base.wire.server import CLOSED_FOR_VIOLATION, Server
@@ -43,7 +41,6 @@ from kvorum.proxy.dialing import dial_options
 from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
 from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.listeners import BoundSocket
-from kvorum.proxy.operator_login import OWN_CALL_FIELDS
 from kvorum.proxy.readiness import READY_WORKERS, Readiness
 from kvorum.proxy.services import Services
 from kvorum.proxy.shedding import shed_while_unreachable
@@ -58,9 +55,6 @@ DRAIN_S: Final = 5.0
 
 MAX_TENANT_CONNECTIONS: Final = 10_000
 """Of a tenant with a keyspace, per worker. It also leaves half of the descriptors to others."""
-
-_MUTED: Final = Logger((), Level.FATAL, LogFormat.JSON)
-"""The TLS contexts already log each reload."""
 
 
 class Proxy:
@@ -83,15 +77,11 @@ class Proxy:
         self.upstream = Upstream(Endpoints(config.endpoints, random.choice), dial_options(config, logger), logger)
         self._prober = HealthProber(self.upstream)
         cert_file = config.upstream_tls.cert_file
-        self._credential = Reloadable([cert_file], partial(read_credential, cert_file), _MUTED)
+        self._credential = Reloadable([cert_file], partial(read_credential, cert_file), MUTED)  # TLS logs each reload
         if config.has_credentials:
             self._credential.current()  # from now on, it has a value even while the file is being replaced
         status = self._status if config.has_credentials else None
         self.services = Services(worker, self.upstream, self.spawn, logger, status)
-        self._sync: EndpointSync | None = None
-        if config.endpoints_auto_sync_interval_s > 0:
-            call = self._call_as_proxy if config.has_credentials else self.services.operator.call
-            self._sync = EndpointSync(self.upstream, config.endpoints_auto_sync_interval_s, logger, call)
 
         self._worker_metrics = WorkerMetrics(worker.run_dir, worker.index, config.workers, self.metrics)
         self._profiles = None
@@ -161,7 +151,7 @@ class Proxy:
         """Turn new clients away, and move the connected ones elsewhere over the drain period."""
         self._listeners[self.server].close()
         self._worker.clients.close()
-        self.services.deregister()
+        self.spawn(self.services.deregister())
         for pages in self._pages:
             pages.is_draining = True
         period_s = self._config.drain_period_s
@@ -176,15 +166,13 @@ class Proxy:
         if self._worker.metrics is not None:
             self._worker.metrics.close()
         self._prober.close()
-        if self._sync is not None:
-            self._sync.close()
         self._worker_metrics.close()
         if self._profiles is not None:
             self._profiles.finish_early()
         await self.server.stop_accepting()
-        released = asyncio.Event()
-        self.services.stop(released.set)
-        await asyncio.gather(self.server.shutdown(DRAIN_S), self._metrics_server.shutdown(DRAIN_S), released.wait())
+        await asyncio.gather(
+            self.services.stop(), self.server.shutdown(DRAIN_S), self._metrics_server.shutdown(DRAIN_S)
+        )
         for task in self._tasks:
             task.cancel()
         if self._tasks:
@@ -217,11 +205,6 @@ class Proxy:
     def _check_clients(self) -> None:
         self.server.check_clients()
         self._metrics_server.check_clients()
-
-    def _call_as_proxy(
-        self, path: str, message: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None
-    ) -> None:
-        self.upstream.call(path, message, done, metadata + OWN_CALL_FIELDS, timeout_s)
 
     def _status(self) -> ServerProcess:
         credential, config = self._credential.current(), self._config

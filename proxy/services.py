@@ -16,7 +16,7 @@ from pathlib import Path
 
 from kvorum import errors
 from kvorum.base.protocol.methods import AUTHENTICATE, LEASE_GRANT, LEASE_REVOKE, MEMBER_LIST
-from kvorum.base.telemetry.log import Logger
+from kvorum.base.telemetry.log import MUTED, Logger
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.admission.pool import MemoryPool
@@ -37,8 +37,8 @@ from kvorum.proxy.credentials import read_credential
 from kvorum.proxy.keyspaces.service import KeyspaceService
 from kvorum.proxy.metrics import Measure
 from kvorum.proxy.namespaces_file import NamespacesFile
-from kvorum.proxy.operator_login import LeasingLog, OperatorTransport, endpoints_operator
-from kvorum.proxy.own_calls import Spawn
+from kvorum.proxy.operator_login import EndpointsOperator, LeasingLog, endpoints_operator
+from kvorum.proxy.own_calls import OwnCore, Spawn, sync_endpoints
 from kvorum.proxy.pools import Pools
 from kvorum.proxy.registration import MemberList, Registration, Registry, encode_registration
 from kvorum.proxy.reports import ProxyWatches, Reporter
@@ -66,10 +66,15 @@ class Services:
         config = worker.config
         loop = asyncio.get_running_loop()
         self._worker = worker
-        self._upstream = upstream
+        self._spawn = spawn
         self._logger = logger
-        self.operator = OperatorTransport(upstream, loop.call_later, logger if worker.index == 0 else None)
-        self.operator.set_account(endpoints_operator(config, worker.namespaces))
+        # Only one worker logs the operator's logins, since all get the same errors.
+        self._operator = EndpointsOperator(upstream, logger if worker.index == 0 else MUTED)
+        self._operator.set_account(endpoints_operator(config, worker.namespaces))
+        upstream.add_change_listener(self._operator.cancel_streams)
+        if config.endpoints_auto_sync_interval_s > 0:
+            core = OwnCore(upstream, None, as_proxy=True) if config.has_credentials else self._operator
+            spawn(sync_endpoints(core, config.endpoints_auto_sync_interval_s, logger))
 
         # Caller identification.
         tenants = tokens = None
@@ -119,7 +124,6 @@ class Services:
         self._metric_sources: list[Measure] = [cache.metrics, backend.watches.metrics, pools.metrics]
         """Metric sources besides the transport. Every name must be in `metrics.SERIES`."""
 
-        self._registry: Registry | None = None
         self._registration: Registration | None = None
         member_list = self._member_list() if config.advertise_client_url else None
         if member_list is not None:
@@ -139,7 +143,8 @@ class Services:
 
             def on_file(file: NamespacesFile) -> None:
                 operator = endpoints_operator(config, file)
-                self.operator.set_account(operator)
+                self._operator.set_account(operator)
+                spawn(self._operator.switch())
                 keyspaces.apply(file)
                 tracker.track(tenants.with_prefix, file.reader or operator)
 
@@ -188,36 +193,24 @@ class Services:
 
     def start(self) -> None:
         """Start background work, just before the proxy serves."""
-        if self._registry is not None:
-            self._registry.start()
-        if self._registration is not None:
-            self._registration.start()
         if self.leasing is not None:
             self.leasing.start()
 
-    def deregister(self) -> None:
+    async def deregister(self) -> None:
         """Stop advertising this proxy, which keeps serving."""
         if self._registration is not None:
-            self._registration.stop(lambda: None)
+            await self._registration.stop()
 
-    def stop(self, on_released: Callable[[], None]) -> None:
-        """Close all streams. `on_released` is called once the registration and leased keys are released."""
+    async def stop(self) -> None:
+        """Close all streams, and release the registration and leased keys."""
         for stop in self._stop_callbacks:
             stop()
-        if self._registry is not None:
-            self._registry.stop()
-        holders = [holder for holder in (self._registration, self.leasing) if holder is not None]
-        waiting = set(holders)
-
-        def on_stopped(holder: Registration | LeasingTransport) -> None:
-            waiting.remove(holder)
-            if not waiting:
-                on_released()
-
-        for holder in holders:
-            holder.stop(partial(on_stopped, holder))
-        if not holders:
-            on_released()
+        released = asyncio.Event()
+        if self.leasing is not None:
+            self.leasing.stop(released.set)
+        await self.deregister()
+        if self.leasing is not None:
+            await released.wait()
 
     def close(self) -> None:
         """Release resources after the last call has finished."""
@@ -236,23 +229,18 @@ class Services:
         """Builds the MemberList handler. The first worker registers on behalf of all workers."""
         config = self._worker.config
         name = socket.gethostname()
-        call_later = asyncio.get_running_loop().call_later
+        address, registry = config.advertise_client_url, None
         if config.resolver_prefix:
             prefix = os.fsencode(f"{config.namespace}{config.resolver_prefix}/")
-            registry = self._registry = Registry(self.operator, prefix, call_later=call_later, logger=self._logger)
-            self._upstream.add_change_listener(registry.reconnect)
+            registry = Registry(self._operator, prefix, self._logger)
+            self._spawn(registry.run())
             if self._worker.index == 0:
-                registration = self._registration = Registration(
-                    self.operator,
-                    prefix + config.advertise_client_url.encode(),
-                    encode_registration(config.advertise_client_url, name),
-                    config.resolver_ttl_s,
-                    call_later=call_later,
-                    logger=self._logger,
+                key, value = prefix + address.encode(), encode_registration(address, name)
+                self._registration = Registration(
+                    self._operator, key, value, config.resolver_ttl_s, self._spawn, self._logger
                 )
-                registry.on_deleted = registration.on_deleted
-                self._upstream.add_change_listener(registration.reconnect)
-        return MemberList(config.advertise_client_url, name, self._registry, uses_tls=config.listen_tls is not None)
+                registry.on_deleted = self._registration.on_deleted
+        return MemberList(address, name, registry, uses_tls=config.listen_tls is not None)
 
 
 def _note_grant(handler: UnaryHandler, call: ServerCall, head: Head, message: bytes) -> None:

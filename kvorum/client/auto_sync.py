@@ -1,16 +1,28 @@
 """Keeps a client's endpoints equal to the client URLs in the cluster's member list (`auto_sync=`)."""
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 
-from kvorum.base.upstream.endpoint_sync import endpoints_of
-from kvorum.base.upstream.endpoints import Endpoint
+from kvorum.base.upstream.endpoints import Endpoint, parse_endpoint
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.client import api
 from kvorum.client.exceptions import EtcdError
 from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, UnaryCore
 from kvorum.client.settings import Settings, log
-from kvorum.pb.rpc_pb2 import MemberListRequest
+from kvorum.pb.rpc_pb2 import Member, MemberListRequest
+
+
+def endpoints_of(members: Sequence[Member]) -> tuple[Endpoint, ...]:
+    """The client URLs of the voters that have started."""
+    urls = [url for member in members if member.name and not member.isLearner for url in member.clientURLs]
+    endpoints: dict[Endpoint, None] = {}
+    for url in urls:
+        try:
+            endpoints[parse_endpoint(url)] = None
+        except ValueError:
+            continue  # a malformed advertised URL
+    return tuple(endpoints)
 
 
 async def sync_endpoints_forever(core: UnaryCore, upstream: Upstream, settings: Settings, interval_s: float) -> None:

@@ -3,36 +3,32 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 import secrets
 import time
 from collections.abc import Callable, Collection
 from typing import Final
 
-from google.protobuf.message import DecodeError, Message
-
-from kvorum import errors
 from kvorum.base.backoff import Backoff
 from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.tenancy.tenant_settings import has_rate_limit
 from kvorum.base.tenancy.time_slices import TimeSlices
-from kvorum.base.upstream.endpoint_sync import EndpointSync
 from kvorum.base.upstream.endpoints import Endpoints
-from kvorum.base.upstream.login import is_wrong_password
 from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.upstream import PendingCall, Upstream, encode_metadata
 from kvorum.base.wire.admission.output import Output
-from kvorum.base.wire.grpc.calls import Fields, RpcError, UnaryDone
+from kvorum.base.wire.grpc.calls import Fields
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
+from kvorum.client.api import Method
+from kvorum.client.exceptions import EtcdError
 from kvorum.errors import NOT_ACTIVE_MESSAGES, Code
-from kvorum.pb.operator_pb2 import Catalog, ListRequest, ShareResponse
-from kvorum.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse
+from kvorum.pb.operator_pb2 import Catalog, ListRequest, ShareRequest, ShareResponse
 from kvorum.proxy.config import ProxyConfig
 from kvorum.proxy.dialing import dial_options
 from kvorum.proxy.namespaces_file import Account, ClusterEntry
-from kvorum.proxy.operator_login import OWN_CALL_FIELDS
+from kvorum.proxy.operator_login import REJECTED_LOGIN, OperatorCore
+from kvorum.proxy.own_calls import sync_endpoints, wait_at_most
 from kvorum.proxy.tenants.routing import Copy, Route
 from kvorum.proxy.tenants.shares import URGENT_REPORT_S, SharePool
 
@@ -42,17 +38,47 @@ URGENT_POLL_S: Final = 0.02
 POLL_BACKOFF: Final = Backoff(URGENT_POLL_S, POLL_S)
 """The least pause between polls, which grows while they fail."""
 TIMEOUT_S: Final = 5.0
-SWITCH_S: Final = 5.0
-"""The interval for retrying a rejected operator while the previous one works. Each attempt costs a password hash."""
+
+_LIST: Final = Method(methods.OPERATOR_LIST, ListRequest, Catalog)
+_SHARE_RATES: Final = Method(methods.OPERATOR_SHARE_RATES, ShareRequest, ShareResponse)
 
 _LOGIN_ERRORS: Final = (Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED)
 _NO_OPERATOR: Final = "no operator login is set by --operator-user or the namespaces file"
 _NO_SUPPORT: Final = "a proxy's credential requires members of release 0.21.0 or later, with --client-cert-auth"
 
 
-def _is_rejection(error: RpcError) -> bool:
-    """Whether the password is wrong, the user has none (A7, A8), or the user lacks the root role."""
-    return is_wrong_password(error.text) or error.code == Code.PERMISSION_DENIED
+class ClusterOperator(OperatorCore):
+    """Logs in only after a poll is denied, because the proxy's credential may suffice."""
+
+    check = _LIST, ListRequest(names=[""])
+
+    metadata: Fields = ()
+    """The metadata that admits a call to a keyspace."""
+    login_error = ""
+    """Why the cluster rejects the configured operator. An earlier one may still be logged in."""
+
+    def should_relogin(self, text: str, token: str | None, logins: int) -> bool:
+        """The polls keep the token valid, and report login errors."""
+        return False
+
+    async def log_in_again(self, account: Account) -> None:
+        self._credentials.set_token(await self._token_of(account))
+
+    async def switch(self) -> None:
+        """Called after each successful poll."""
+        await super().switch()
+        if self._account is None or self._working in (None, self._account):
+            self.login_error = ""
+
+    async def _checked_token_of(self, account: Account) -> str:
+        token = await super()._checked_token_of(account)
+        self.metadata = encode_metadata({keyspaces.OPERATOR_TOKEN: token}) if token else ()
+        return token
+
+    def _on_rejected(self, account: Account, error: EtcdError) -> None:
+        if account == self._account and error.message != self.login_error:
+            self.login_error = error.message
+            self._logger.error(REJECTED_LOGIN, cluster=self._cluster, user=account.user, error=error.message)
 
 
 class _ClusterUpstream(Upstream):
@@ -96,13 +122,7 @@ class Cluster:
         self.error: str | None = None
         """Of the last poll; empty after a success, and None before the first."""
         self.has_been_read = False
-        self.operator_metadata: Fields = ()
-        """The metadata that admits a call to a keyspace."""
-        self.login_error = ""
-        """Why the cluster rejects the configured operator. An earlier one may still be logged in."""
-        self._account: Account | None = None  # whose token is in use
-        self._switch_at = 0.0
-        self._token: Fields = OWN_CALL_FIELDS if config.has_credentials else ()
+        self.operator = ClusterOperator(self.upstream, TIMEOUT_S, entry.name, logger, config.has_credentials)
         self._no_login_text = _NO_SUPPORT if config.has_credentials else _NO_OPERATOR
         self.revoked: frozenset[bytes] = frozenset()
         """The digests of the certificates that the cluster has revoked."""
@@ -118,16 +138,7 @@ class Cluster:
         self._share_wake = asyncio.Event()
         self.shares = SharePool(secrets.randbits(63) + 1, loop.time, self._share_wake.set)
         self.prober = HealthProber(self.upstream)
-        self._helpers: list[HealthProber | EndpointSync] = [self.prober]
-        if config.endpoints_auto_sync_interval_s > 0:
-            interval_s = config.endpoints_auto_sync_interval_s
-            self._helpers.append(EndpointSync(self.upstream, interval_s, logger, self._call_as_operator))
-
-    def _call_as_operator(
-        self, path: str, message: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None
-    ) -> None:
-        """The polls keep the token valid, and report login errors."""
-        self.upstream.call(path, message, done, metadata + self._token, timeout_s)
+        self._sync_interval_s = config.endpoints_auto_sync_interval_s
 
     def refresh(self, name: str) -> None:
         """Polls this keyspace's entries without waiting for the interval."""
@@ -149,10 +160,10 @@ class Cluster:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._poll_forever())
                 tasks.create_task(self._share_forever())
+                if self._sync_interval_s > 0:
+                    tasks.create_task(sync_endpoints(self.operator, self._sync_interval_s, self._logger))
         finally:
-            for helper in self._helpers:
-                helper.close()
-            self._helpers.clear()  # they refer to this cluster
+            self.prober.close()
             await self.upstream.close()
 
     async def _poll_forever(self) -> None:
@@ -171,9 +182,7 @@ class Cluster:
             self._set_error(error)
             backoff_s = POLL_BACKOFF.after(backoff_s) if self.error else POLL_BACKOFF.first_s
             await asyncio.sleep(backoff_s)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(due_at):
-                    await self._wake.wait()
+            await wait_at_most(self._wake, due_at - self._loop.time())
 
     async def _share_forever(self) -> None:
         """Runs beside the polls, so that an election delays neither."""
@@ -189,39 +198,37 @@ class Cluster:
                 self._logger.warn("cannot share rate limits with other proxies", cluster=self.entry.name, error=error)
             last_error = error
             await asyncio.sleep(URGENT_REPORT_S)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(due_at):
-                    await self._share_wake.wait()
+            await wait_at_most(self._share_wake, due_at - self._loop.time())
 
     async def _share_rates(self, only_urgent: bool) -> str:
         """Returns the error, if any."""
         try:
             for request, rates in self.shares.take_requests(only_urgent=only_urgent):
-                reply = await self._call(methods.OPERATOR_SHARE_RATES, request)
-                self.shares.on_response(rates, ShareResponse.FromString(reply))
-        except RpcError as error:
-            return error.text or Code(error.code).name
-        except (DecodeError, ValueError) as error:
+                self.shares.on_response(rates, await self.operator.call(_SHARE_RATES, request))
+        except EtcdError as error:
+            return error.message
+        except ValueError as error:
             return f"malformed response: {error}"
         return ""
 
     async def _poll(self, names: set[str]) -> str:
         """Returns the error, if any."""
+        self.operator.set_account(account := self.entry.operator)
         try:
             try:
                 await self._read_catalog(names)
-            except RpcError as error:
+            except EtcdError as error:
                 if error.code not in _LOGIN_ERRORS:
                     raise
-                if self.entry.operator is None:
-                    self.login_error = f"{error.text}; {self._no_login_text}"
-                    return self.login_error
-                await self._log_in_again(self.entry.operator)
+                if account is None:
+                    self.operator.login_error = f"{error.message}; {self._no_login_text}"
+                    return self.operator.login_error
+                await self.operator.log_in_again(account)
                 await self._read_catalog(names)
-            await self._switch_operator()
-        except RpcError as error:
-            return keyspaces.UNSUPPORTED if error.code == Code.UNIMPLEMENTED else error.text or Code(error.code).name
-        except (DecodeError, ValueError) as error:
+            await self.operator.switch()
+        except EtcdError as error:
+            return keyspaces.UNSUPPORTED if error.code == Code.UNIMPLEMENTED else error.message
+        except ValueError as error:
             return f"malformed response: {error}"
         return ""
 
@@ -234,53 +241,11 @@ class Cluster:
                 self._logger.info("read the catalog of a cluster", cluster=self.entry.name, keyspaces=len(self.copies))
             self._on_change(None)
 
-    async def _log_in_again(self, operator: Account) -> None:
-        """Falls back to the previous operator, so that a new password can be configured before it is set."""
-        try:
-            await self._log_in(operator)
-        except RpcError as error:
-            if not _is_rejection(error) or self._account is None or self._account == operator:
-                raise
-            await self._log_in(self._account)
-
-    async def _switch_operator(self) -> None:
-        """Tries a reloaded operator at once, or a mistake would show only when the previous one is deleted."""
-        operator = self.entry.operator
-        if operator is None or self._account in (None, operator):
-            self.login_error = ""
-        elif self._loop.time() >= self._switch_at:
-            self._switch_at = self._loop.time() + SWITCH_S
-            try:
-                await self._log_in(operator)
-            except RpcError as error:  # otherwise the current token stays in use, and a later poll tries again
-                if error.text == errors.AUTH_NOT_ENABLED.message:
-                    self._account = None
-
-    async def _log_in(self, account: Account) -> None:
-        """Adopts the new token only if it may read the catalog. Raises RpcError."""
-        try:
-            request = AuthenticateRequest(name=account.user, password=account.password)
-            token = AuthenticateResponse.FromString(await self._call(methods.AUTHENTICATE, request, ())).token
-            fields = encode_metadata({"token": token})
-            await self._call(methods.OPERATOR_LIST, ListRequest(known_digest=self._digest, changes_only=True), fields)
-        except RpcError as error:
-            if _is_rejection(error) and account == self.entry.operator and error.text != self.login_error:
-                self.login_error = error.text
-                text = "a cluster rejects the operator's login"
-                self._logger.error(text, cluster=self.entry.name, user=account.user, error=error.text)
-            raise
-        if account != self._account:
-            self._logger.info("logged in as the operator", cluster=self.entry.name, user=account.user)
-        if account == self.entry.operator:
-            self.login_error = ""
-        self._account, self._token = account, fields
-        self.operator_metadata = encode_metadata({keyspaces.OPERATOR_TOKEN: token})
-
     async def _read_catalog(self, names: set[str]) -> None:
         """Reads the entries with these names, or all."""
         request = ListRequest(names=names) if names else ListRequest(known_digest=self._digest, changes_only=True)
         request.known_identities = self._identities_digest
-        page = first = Catalog.FromString(await self._call(methods.OPERATOR_LIST, request))
+        page = first = await self.operator.call(_LIST, request)
         if first.HasField("identities"):
             self.revoked = frozenset(entry.digest for entry in first.identities.revoked_certificates)
             self._identities_digest = first.identities_digest
@@ -299,7 +264,7 @@ class Cluster:
             if not (page.more and page.keyspaces):
                 break
             request = ListRequest(names=names, after_id=page.keyspaces[-1].entry.id)
-            page = Catalog.FromString(await self._call(methods.OPERATOR_LIST, request))
+            page = await self.operator.call(_LIST, request)
         changed = [
             name
             for name in names or {*copies_by_name, *self.copies}
@@ -316,11 +281,3 @@ class Cluster:
         elif changed:
             self._digest = None
         self._on_change(changed)
-
-    async def _call(self, path: str, request: Message, token: Fields | None = None) -> bytes:
-        now, token = self._loop.time(), self._token if token is None else token
-        call = self.upstream.call_awaitable(path, request.SerializeToString(), token, now, now + TIMEOUT_S)
-        await call
-        if call.code:
-            raise RpcError(call.code, call.text)
-        return call.reply_bytes

@@ -301,7 +301,7 @@ class KeyspaceService:
             ],
             "kvorum_grpc_proxy_cluster_up": [[[name], int(item.error == "")] for name, item in self._clusters.items()],
             "kvorum_grpc_proxy_operator_login_rejected": [
-                [[name], int(bool(item.login_error))] for name, item in self._clusters.items()
+                [[name], int(bool(item.operator.login_error))] for name, item in self._clusters.items()
             ],
         }
         caches = [item.cache.metrics() for item in self._keyspaces.values() if item.cache is not None]

@@ -12,7 +12,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvorum.base.protocol import methods
-from kvorum.base.telemetry.log import Level, LogFormat, Logger
+from kvorum.base.telemetry.log import MUTED
 from kvorum.base.upstream.endpoints import Endpoint, Endpoints, Health
 from kvorum.base.upstream.upstream import AwaitableCall, DialOptions, Upstream
 from kvorum.errors import Code
@@ -65,8 +65,8 @@ class EndpointSurvey:
     async def run(self) -> None:
         if self.is_complete:
             return
-        muted = Logger((), Level.FATAL, LogFormat.JSON)  # the clusters' own connections log the same errors
-        upstream = Upstream(Endpoints(self._endpoints, random.choice), self._dial_options, muted)
+        # The clusters' own connections log the same errors.
+        upstream = Upstream(Endpoints(self._endpoints, random.choice), self._dial_options, MUTED)
         try:
             for rounds in itertools.count(1):
                 async with asyncio.TaskGroup() as group:

@@ -109,7 +109,7 @@ class KeyspaceTransport:
             return self._failed_stream(path, handler, reject(Reason.CALL_LIMIT))
         observer = _StreamObserver(self, handler)
         stream = cluster.upstream.open(
-            self.paths[path], observer, (metadata or ()) + cluster.operator_metadata, timeout_s
+            self.paths[path], observer, (metadata or ()) + cluster.operator.metadata, timeout_s
         )
         if is_shared:
             observer.on_message = partial(self.share.deliver, stream, handler.on_message)
@@ -123,7 +123,7 @@ class KeyspaceTransport:
         if cluster is None:
             return None
         return cluster.upstream.open_elsewhere(
-            self.paths[path], handler, metadata + cluster.operator_metadata, timeout_s
+            self.paths[path], handler, metadata + cluster.operator.metadata, timeout_s
         )
 
     def _failed_stream(self, path: str, handler: CallHandler, error: Status) -> ClientStream:
@@ -147,7 +147,7 @@ class NonHoldingTransport:
         if cluster is None:
             transport.loop.call_soon(done, *errors.NO_KEYSPACE, b"")
             return None
-        metadata = (metadata or ()) + cluster.operator_metadata
+        metadata = (metadata or ()) + cluster.operator.metadata
         return transport.share.call(transport.paths[path], message, done, metadata, timeout_s)
 
     def hold(self, retry: Resume, size_bytes: int, held_since: float, timeout_s: float | None, text: str) -> bool:
@@ -208,7 +208,7 @@ class _Call(PieceReceiver):
         else:
             paths = self._paths = self._transport.paths
             self._sent = self._transport.share.call(
-                paths[self._path], self._message, self, self._metadata + cluster.operator_metadata, timeout_s
+                paths[self._path], self._message, self, self._metadata + cluster.operator.metadata, timeout_s
             )
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:

@@ -10,8 +10,8 @@ from kvorum.base.net.srv import SrvRecord
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.base.upstream.discovery import discover_endpoints
-from kvorum.base.upstream.endpoint_sync import endpoints_of
 from kvorum.base.upstream.endpoints import Endpoint
+from kvorum.client.auto_sync import endpoints_of
 from kvorum.pb.rpc_pb2 import Member
 
 LOG = Logger((), Level.ERROR, LogFormat.JSON)

@@ -5,12 +5,14 @@ from collections.abc import Iterator
 
 import pytest
 
+from kvorum import errors
 from kvorum.base.protocol.methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, PUT, RANGE, WATCH
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.rpc_pb2 import (
     DeleteRangeRequest,
     LeaseGrantResponse,
+    LeaseKeepAliveRequest,
     LeaseKeepAliveResponse,
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
@@ -23,11 +25,11 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
+from kvorum.proxy.own_calls import OwnCore
 from kvorum.proxy.registration import Registration, Registry, decode_registration, encode_registration
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
-from tests.fakes import Clock
-from tests.proxy.fakes import FakeUpstream
+from tests.proxy.fakes import CoreUpstream
 from tests.servers import start_proxy
 from tests.waiting import wait_for
 
@@ -52,12 +54,11 @@ def test_invalid_registration_value_is_ignored(value: bytes) -> None:
 class RegistrationHarness:
     """A registration with a fake upstream."""
 
-    def __init__(self) -> None:
-        self.upstream = FakeUpstream()
-        self.clock = Clock()
-        self.registration = Registration(
-            self.upstream, b"p/me", b"value", 6, call_later=self.clock.call_later, logger=LOGGER
-        )
+    def __init__(self, upstream: CoreUpstream) -> None:
+        self.upstream = upstream
+        self.clock = upstream.clock
+        self.core = OwnCore(upstream, 7.0)
+        self.registration = Registration(self.core, b"p/me", b"value", 6, upstream.spawn, LOGGER)
 
     def register(self, lease: int) -> None:
         self.upstream.respond(LEASE_GRANT, LeaseGrantResponse(ID=lease, TTL=6))
@@ -66,10 +67,8 @@ class RegistrationHarness:
 
 
 @pytest.fixture
-def harness() -> RegistrationHarness:
-    created = RegistrationHarness()
-    created.registration.start()
-    return created
+def harness(core_upstream: CoreUpstream) -> RegistrationHarness:
+    return RegistrationHarness(core_upstream)
 
 
 def test_lease_is_renewed_every_third_of_its_ttl(harness: RegistrationHarness) -> None:
@@ -86,20 +85,22 @@ def test_expired_lease_is_granted_again(harness: RegistrationHarness) -> None:
     harness.register(7)
     harness.clock.advance(2.0)
     harness.upstream.streams[0].handler.on_message(LeaseKeepAliveResponse(ID=7).SerializeToString())
+    harness.clock.advance(1.0)
     harness.register(8)
 
 
 def test_failed_grant_or_put_is_retried(harness: RegistrationHarness) -> None:
-    harness.upstream.reject(LEASE_GRANT, 14, "no")
+    harness.upstream.reject(LEASE_GRANT, *errors.NO_LEADER)
     harness.clock.advance(1.0)
     harness.upstream.respond(LEASE_GRANT, LeaseGrantResponse(ID=7, TTL=6))
     harness.upstream.reject(PUT, 14, "no")
     harness.clock.advance(1.0)
     harness.register(8)
     harness.clock.advance(1.9)
-    assert not harness.upstream.streams  # the chain of the first lease has ended
+    assert not any(stream.take() for stream in harness.upstream.streams)  # the first lease is not renewed
     harness.clock.advance(0.1)
-    assert len(harness.upstream.streams) == 1
+    (stream,) = [stream for stream in harness.upstream.streams if not stream.closed]
+    assert [LeaseKeepAliveRequest.FromString(message).ID for message in stream.take()] == [8]
 
 
 def test_lost_keep_alive_stream_is_reopened_with_one_request(harness: RegistrationHarness) -> None:
@@ -119,7 +120,7 @@ def test_lost_keep_alive_stream_is_reopened_with_one_request(harness: Registrati
 def test_endpoint_change_reopens_keep_alive_stream(harness: RegistrationHarness) -> None:
     harness.register(7)
     harness.clock.advance(2.0)
-    harness.registration.reconnect()  # the keep-alive there may never get a response
+    harness.core.cancel_streams()  # the keep-alive there may never get a response
     harness.clock.advance(1.0)
     assert len(harness.upstream.streams[1].take()) == 1
 
@@ -127,6 +128,7 @@ def test_endpoint_change_reopens_keep_alive_stream(harness: RegistrationHarness)
 def test_deleted_registration_key_is_rewritten(harness: RegistrationHarness) -> None:
     harness.register(7)
     harness.registration.on_deleted(b"p/other")
+    harness.upstream.settle()
     assert not harness.upstream.calls
     harness.registration.on_deleted(b"p/me")
     assert PutRequest.FromString(harness.upstream.respond(PUT, PutResponse())).lease == 7
@@ -134,21 +136,21 @@ def test_deleted_registration_key_is_rewritten(harness: RegistrationHarness) -> 
 
 def test_lease_is_revoked_on_shutdown(harness: RegistrationHarness) -> None:
     harness.register(7)
-    done: list[bool] = []
-    harness.registration.stop(lambda: done.append(True))
-    assert not done
+    stopping = harness.upstream.spawn(harness.registration.stop())
+    harness.upstream.settle()
+    assert not stopping.done()
     assert LeaseRevokeRequest.FromString(harness.upstream.reject(LEASE_REVOKE, 14, "away")).ID == 7
-    assert done
+    assert stopping.done()
     harness.clock.advance(10.0)
-    assert not harness.upstream.streams
+    assert all(stream.closed and not stream.take() for stream in harness.upstream.streams)
 
 
-def test_registry_tracks_proxies_across_stream_loss_and_compaction() -> None:
-    upstream, clock = FakeUpstream(), Clock()
-    registry = Registry(upstream, b"p/", call_later=clock.call_later, logger=LOGGER)
+def test_registry_tracks_proxies_across_stream_loss_and_compaction(core_upstream: CoreUpstream) -> None:
+    upstream, clock = core_upstream, core_upstream.clock
+    registry = Registry(OwnCore(upstream, 7.0), b"p/", LOGGER)
     deleted: list[bytes] = []
     registry.on_deleted = deleted.append
-    registry.start()
+    task = upstream.spawn(registry.run())
     upstream.reject(RANGE, 14, "away")
     clock.advance(1.0)
     kvs = [{"key": b"p/b", "value": encode_registration("b:1", "hb")}, {"key": b"p/x", "value": b"junk"}]
@@ -178,7 +180,7 @@ def test_registry_tracks_proxies_across_stream_loss_and_compaction() -> None:
     upstream.respond(RANGE, RangeResponse(header={"revision": 30}))
     assert registry.members == []
     assert deleted == [b"p/b", b"p/a", b"p/c"]
-    registry.stop()
+    task.cancel()
     clock.advance(1.0)
     assert not upstream.calls
 

@@ -238,3 +238,6 @@ def _journal_sink(path: str) -> Sink:
         return head + len(text).to_bytes(8, "little") + text + b"\n"
 
     return _OutputSink(journal.detach(), frame)
+
+
+MUTED: Final = Logger((), Level.FATAL, LogFormat.JSON)

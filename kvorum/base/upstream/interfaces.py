@@ -32,22 +32,6 @@ class UnaryTransport(Protocol):
         """A unary call; `done` gets (code, text, message), never within this call. None: it cannot be cancelled."""
 
 
-class Stream(Protocol):
-    """The minimal interface of a client stream."""
-
-    def send(self, message: bytes, /) -> None: ...
-
-    def cancel(self) -> None:
-        """Cancels the stream; its handler gets CANCELLED."""
-
-
-class BasicTransport(UnaryTransport, Protocol):
-    """A `UnaryTransport` that also opens a minimal `Stream`."""
-
-    def open(self, path: str, handler: CallHandler, metadata: Fields | None = None, /) -> Stream:
-        """A stream to the endpoint in use; see `Transport`."""
-
-
 class Transport(UnaryTransport, Protocol):
     """`UnaryTransport`, and streams; see `Upstream`."""
 
