@@ -42,6 +42,7 @@ class _Credentials(Credentials):
 
     def set_token(self, token: str | None) -> None:
         super().set_token(token)
+        self.metadata = self.leaderless_metadata
         self.fields = self.leaderless_fields = self.leaderless_fields or self._without_token
 
 

@@ -313,3 +313,26 @@ def test_gateway_leaves_no_cycles(member, tmp_path):
         gateway.flags |= {"metrics-addr": gateway.peer_address, "retry-delay": "10ms"}
         with start_probed(gateway):
             assert_no_cycles(gateway, run_round, gateway.peer_address)
+
+
+@pytest.mark.full
+def test_proxy_worker_leaves_no_cycles_after_its_own_calls(member, tmp_path):
+    def run_round():
+        send_each(proxy.address, [http("GET /proxy/health")])
+        with Api(proxy.address) as api, Api(member.address) as direct:
+            api(rpc.LeaseGrantRequest(TTL=1))
+            assert [bool(api.status(rpc.PutRequest(key=key)).code) for key in (b"a", b"b")] == [False, True]
+            direct(rpc.DeleteRangeRequest(key=b"own/", range_end=b"own0"))
+            for item in direct(rpc.RangeRequest(key=b"proxies/", range_end=b"proxies0")).kvs:
+                direct(rpc.LeaseRevokeRequest(ID=item.lease))
+
+    tenants = tmp_path / "tenants.yaml"
+    tenants.write_text("tenants: [{name: a, namespace: own/, default: true, limits: {keys: 1, leases: 10000}}]")
+    flags = {
+        "namespaces-file": str(tenants),
+        "resolver-prefix": "proxies",
+        "resolver-ttl": "2",
+        "endpoints-auto-sync-interval": "50ms",
+    }
+    with start_probed(Proxy(Kind.KVORUM, tmp_path, [member.address], flags)) as proxy:
+        assert_no_cycles(proxy, run_round, proxy.address, "/proxy/metrics")

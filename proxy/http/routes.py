@@ -18,6 +18,7 @@ from kvorum.base.wire.exchange import JSON, NO_SNIFF, TEXT, Exchange, Request
 from kvorum.proxy.http import health
 from kvorum.proxy.http.fetch import FetchFailed, fetch
 from kvorum.proxy.keyspaces.service import KeyspaceService
+from kvorum.proxy.own_calls import OwnCore
 from kvorum.proxy.readiness import Readiness
 
 if TYPE_CHECKING:
@@ -82,14 +83,15 @@ class HttpRoutes:
             request.text(403, "with keyspace tenants, metrics are served only at --metrics-addr\n")
         elif keyspaces is not None and path.endswith("/metrics") and keyspaces.catalog.is_tenant(exchange):
             request.text(403, "metrics are not served to a tenant's certificate\n")
-        elif path == "/health":
-            health.check_get(self._upstream, lambda reason: _send_health(exchange, reason))
-        elif path == "/proxy/health":
-            health.check_get_and_watch(self._upstream, lambda reason: _send_health(exchange, reason))
+        elif path.endswith("/health"):
+            self._spawn(self._check_health(exchange, with_watch=path == "/proxy/health"))
         elif path == "/proxy/metrics":
             self._spawn(self._send_own_metrics(exchange))
         else:
             self._spawn(self._send_member_metrics(exchange))
+
+    async def _check_health(self, exchange: Exchange, *, with_watch: bool) -> None:
+        _send_health(exchange, await health.check(OwnCore(self._upstream, None), with_watch=with_watch))
 
     async def _check_once_ready(self, exchange: Exchange) -> None:
         if await self._readiness.wait():
