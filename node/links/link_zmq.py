@@ -31,6 +31,9 @@ FLOW_CONTROLLED: Final = frozenset(
 )
 """The flow-controlled streams. On all others the sender limits its data in flight."""
 
+MIN_ENTRIES_WINDOW_BYTES: Final = 12 << 20
+"""A single voter blocks while it syncs, so apply gets at most one window per sync. Less would throttle a slow disk."""
+
 MAX_EVENTS: Final = 5
 """The descriptors of a `BlockingReader`. By default each poll would allocate room for 1,023."""
 
@@ -104,6 +107,8 @@ class Links:
         inlet = self._inlets.get((sender, kind))
         if inlet is None:
             window_bytes = FORWARDED_WINDOW_BYTES if (sender, kind) == (Process.RAFT, Kind.REPLIES) else shares.link
+            if kind == Kind.ENTRIES:
+                window_bytes = max(window_bytes, MIN_ENTRIES_WINDOW_BYTES)
             inlet = self._inlets[sender, kind] = Inlet(PIECES_WINDOW_BYTES if kind == Kind.PIECES else window_bytes)
         return inlet
 

@@ -129,12 +129,13 @@ def test_frames_arrive_in_order_and_consuming_returns_credit(pair: tuple[Links, 
     assert outlet.granted == window + 3 * len(body)
 
 
-def test_window_for_forwarded_replies_does_not_shrink_with_the_memory_limit(
+def test_windows_for_forwarded_replies_and_entries_do_not_shrink_with_the_memory_limit(
     pair: tuple[Links, Links], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shares, "link", 2 << 20)
     _, receiver = pair
-    assert receiver.inlet(Process.RAFT, Kind.ENTRIES).window_bytes == 2 << 20
+    assert receiver.inlet(Process.APPLY, Kind.REPLIES).window_bytes == 2 << 20
+    assert receiver.inlet(Process.RAFT, Kind.ENTRIES).window_bytes == 12 << 20
     assert receiver.inlet(Process.RAFT, Kind.REPLIES).window_bytes == 32 << 20
 
 
