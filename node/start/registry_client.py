@@ -3,36 +3,29 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, TypeVar
-
-from google.protobuf.message import Message
+from typing import Final
 
 from kvorum.base.backoff import Backoff
-from kvorum.base.protocol import methods
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.telemetry.log import Logger
-from kvorum.base.upstream.endpoints import Endpoints, parse_endpoint
-from kvorum.base.upstream.login import Login
-from kvorum.base.upstream.replies import parsing_callback
+from kvorum.base.upstream.endpoints import parse_endpoint
 from kvorum.base.upstream.upstream import DialOptions, Upstream
 from kvorum.base.wire import tls as wire
 from kvorum.base.wire.limits import ClientLimits
-from kvorum.errors import Code
+from kvorum.client import api
+from kvorum.client.api import Q, R
+from kvorum.client.core import Core
+from kvorum.client.exceptions import EtcdError
+from kvorum.client.interfaces import DEFAULT_ENDPOINT
+from kvorum.client.settings import Settings
+from kvorum.errors import PERMISSION_DENIED, Code
 from kvorum.node.config import Discovery
 from kvorum.node.start import registry
 from kvorum.node.start.first_start import Members
 from kvorum.node.start.registry import Registration
-from kvorum.pb.rpc_pb2 import (
-    PutRequest,
-    PutResponse,
-    RangeRequest,
-    RangeResponse,
-)
-
-M = TypeVar("M", bound=Message)
+from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest
 
 PERMANENT_CODES: Final = frozenset(
     (
@@ -68,49 +61,51 @@ async def _run(discovery: Discovery, log: Logger, protocol: Callable[[RegistryCl
         await client.close()
 
 
-class RegistryClient:
+class RegistryClient(Core):
     """A `Service` that retries each call until it gets a response."""
 
     def __init__(self, discovery: Discovery, log: Logger) -> None:
-        self._log = log
-        endpoints = tuple(parse_endpoint(endpoint) for endpoint in discovery.endpoints)
-        self._upstream = Upstream(Endpoints(endpoints, random.choice), _dial_options(discovery), log)
-        self._login = Login(self._upstream, discovery.request_timeout_s)
-        self._login.set_user(discovery.user, discovery.password)
+        user, password = (discovery.user, discovery.password) if discovery.user else (None, None)
+        timeout_s = discovery.request_timeout_s
+        settings = Settings(
+            DEFAULT_ENDPOINT, tls=None, user=user, password=password, token=None, timeout_s=timeout_s, limits=None
+        )
+        settings.endpoints = tuple(map(parse_endpoint, discovery.endpoints))  # their schemes may differ
+        super().__init__(settings)
+        self._dial_options, self._log = _dial_options(discovery), log
 
-    async def close(self) -> None:
-        await self._upstream.close()
+    def _new_upstream(self) -> Upstream:
+        return Upstream(self._new_endpoints(), self._dial_options, self._log)
+
+    def should_relogin(self, text: str, token: str | None, logins: int) -> bool:
+        """Without a token, a denial means that authentication has been enabled since the login."""
+        needs_token = not token and not logins and text == PERMISSION_DENIED.message
+        return self.invalidate_token(token) if needs_token else super().should_relogin(text, token, logins)
 
     async def get(self, key: str) -> str | None:
-        reply = await self._call(methods.RANGE, RangeRequest(key=key.encode()), RangeResponse)
+        reply = await self._call(api.RANGE, RangeRequest(key=key.encode()))
         return _text(reply.kvs[0].value) if reply.kvs else None
 
     async def get_prefix(self, prefix: str) -> Sequence[Registration]:
         request = RangeRequest(key=prefix.encode(), range_end=end_of_prefix(prefix.encode()))
-        reply = await self._call(methods.RANGE, request, RangeResponse)
+        reply = await self._call(api.RANGE, request)
         return [Registration(kv.create_revision, _text(kv.key), _text(kv.value)) for kv in reply.kvs]
 
     async def put(self, key: str, value: str) -> None:
-        await self._call(methods.PUT, PutRequest(key=key.encode(), value=value.encode()), PutResponse)
+        await self._call(api.PUT, PutRequest(key=key.encode(), value=value.encode()))
 
-    async def _call(self, path: str, request: Message, response_type: type[M]) -> M:
+    async def _call(self, method: api.Method[Q, R], request: Q) -> R:
         """Retries the call, and the login before it, until it succeeds. Raises StartFailed for a permanent error."""
         backoff_s = BACKOFF.first_s
         while True:
-            code, text, reply = await self._call_once(path, request, response_type)
-            if not code:
-                return reply
-            if code in PERMANENT_CODES:
-                raise StartFailed(f"discovery: {text}")
-            self._log.warn("retry connecting to discovery service", reason=text, backoff_s=backoff_s)
+            try:
+                return await self.call(method, request)
+            except EtcdError as error:
+                if error.code in PERMANENT_CODES:
+                    raise StartFailed(f"discovery: {error.message}") from None
+                self._log.warn("retry connecting to discovery service", reason=error.message, backoff_s=backoff_s)
             await asyncio.sleep(backoff_s)
             backoff_s = BACKOFF.after(backoff_s)
-
-    async def _call_once(self, path: str, request: Message, response_type: type[M]) -> tuple[int, str, M]:
-        future: asyncio.Future[tuple[int, str, M]] = asyncio.get_running_loop().create_future()
-        done = parsing_callback(response_type, lambda *result: future.set_result(result))
-        self._login.call(path, request.SerializeToString(), done)
-        return await future
 
 
 def _text(value: bytes) -> str:
