@@ -149,6 +149,9 @@ class Tenant(ABC):
         if self._release_pacer.waiting or not rate.take():
             if is_release(path, message):
                 raise AdmissionPending(self._delay_release)
+            # Releases can take the whole rate for long, and no stream reopens without a login.
+            if path == paths.AUTHENTICATE and self.rates[RateReport.NEW_WATCHES].take():
+                return
             # Clients log in before they reopen a stream, and give up its watches unless the error is UNAVAILABLE.
             code = Code.UNAVAILABLE if path == paths.AUTHENTICATE else Code.RESOURCE_EXHAUSTED
             raise self._limit_error("requests_per_second", f"{rate.limit:g}", code)

@@ -105,6 +105,17 @@ def test_waiting_release_is_not_starved_by_other_calls(proxy):
     assert proxy.served == 4 and proxy.clock.now < 100.6
 
 
+def test_logins_are_served_at_the_rate_while_releases_wait(proxy):
+    for _ in range(10 * RATE):
+        proxy.call(*DELETE)
+    proxy.clock.advance(1)
+    for _ in range(RATE):
+        proxy.tenant.count_request(methods.AUTHENTICATE)
+    with pytest.raises(errors.ApiError) as rejected:
+        proxy.tenant.count_request(methods.AUTHENTICATE)
+    assert rejected.value.status.code == Code.UNAVAILABLE
+
+
 def test_abandoned_releases_are_served_late_but_do_not_accumulate(proxy):
     proxy.exceed_rate()
     clients = [proxy.call(*DELETE) for _ in range(100 * RATE)]
