@@ -34,9 +34,11 @@ class SharedRate:
         """These two change when the keyspace moves."""
         self.limit: float | None = None
         self.total_bytes = 0
+        self.rejected_calls = 0
+        """Since the last report. The tenant counts them, because a call over the rate may wait instead."""
         self._tokens = self._share = self._share_until = self._demand = 0.0
         self._refilled_at = self._counted_since = self._now()
-        self._used = self._rejected = 0
+        self._used = self._unmet = 0
         self._last_size = 1
 
     def set_limit(self, limit: float | None) -> None:
@@ -47,7 +49,7 @@ class SharedRate:
 
     @property
     def is_exceeded(self) -> bool:
-        """Counts a rejected call if so."""
+        """If so, the call counts as unmet demand."""
         if self.limit is None:
             return False
         now = self._now()
@@ -55,7 +57,7 @@ class SharedRate:
         if self._tokens >= 1:
             return False
         self._activate(now)
-        self._rejected += 1
+        self._unmet += 1
         if self._measured_demand(now) > 2 * self._demand or now > self._counted_since + THROTTLED_REPORT_S:
             self.pool.report_soon(self)
         return True
@@ -96,28 +98,28 @@ class SharedRate:
         return capacity
 
     def _measured_demand(self, now: float) -> float:
-        return (self._used + self._rejected * self._last_size) / max(now - self._counted_since, URGENT_REPORT_S)
+        return (self._used + self._unmet * self._last_size) / max(now - self._counted_since, URGENT_REPORT_S)
 
     def take_report(self, pool: SharePool, *, is_urgent: bool) -> RateReport | None:
         """None while the use is too light to matter: it adds up until it does."""
         now = self._now()
-        if self.limit is None or pool is not self.pool or not (self._used or self._rejected or self._demand):
+        if self.limit is None or pool is not self.pool or not (self._used or self._unmet or self._demand):
             pool.active.pop(self, None)
             return None
         light = self.limit / pool.workers / 2
-        if not (is_urgent or self._rejected or self._demand or self._used >= light):
+        if not (is_urgent or self._unmet or self._demand or self._used >= light):
             return None
         demand = max(self._measured_demand(now), self._demand * DEMAND_DECAY)
-        self._demand = demand if demand >= light or self._rejected else 0.0
+        self._demand = demand if demand >= light or self._unmet else 0.0
         report = RateReport(
             keyspace_id=self.keyspace_id,
             rate=self._kind,
             used=self._used,
             current_share=self._share if now < self._share_until else 0,
             demand=min(self._demand, 1e17),
-            rejected_calls=0 if self._kind == RateReport.NEW_WATCHES else self._rejected,  # those only wait
+            rejected_calls=self.rejected_calls,
         )
-        self._used = self._rejected = 0
+        self._used = self._unmet = self.rejected_calls = 0
         self._counted_since = now
         return report
 

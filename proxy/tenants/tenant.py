@@ -27,6 +27,7 @@ from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFi
 from kvorum.proxy.namespaces_file import LIMIT_NAMES, TenantEntry
 from kvorum.proxy.tenants.rate import Pacer, PerProxyRate, Rate
 from kvorum.proxy.tenants.shared_usage import Field, UsageRow
+from kvorum.proxy.tenants.shares import SharedRate
 
 PUBLIC_METHODS: Final = frozenset({paths.HEALTH_CHECK, paths.HEALTH_WATCH, paths.AUTHENTICATE})
 """Methods open to all clients, including those without a tenant."""
@@ -44,6 +45,11 @@ _RATE_FIELDS: Final = {
     RateReport.NEW_WATCHES: Field.CREATES_PAID_AT,
 }
 RATE_KINDS: Final = tuple(_RATE_FIELDS)
+_RATE_OF_LIMIT: Final = {
+    "requests_per_second": RateReport.REQUESTS,
+    "write_bytes_per_second": RateReport.WRITE_BYTES,
+    "read_bytes_per_second": RateReport.READ_BYTES,
+}
 
 
 def written_bytes(request: Any, stored_bytes: Callable[[bytes], int] | None) -> int:
@@ -180,6 +186,8 @@ class Tenant(ABC):
 
     def _limit_error(self, limit: str, maximum: object, code: Code = Code.RESOURCE_EXHAUSTED) -> ApiError:
         self.rejections[limit] += 1
+        if limit in _RATE_OF_LIMIT and isinstance(rate := self.rates[_RATE_OF_LIMIT[limit]], SharedRate):
+            rate.rejected_calls += 1
         return ApiError(Status(code, over_limit_text(self.name, limit, maximum)))
 
     # Watches and other streams.

@@ -116,6 +116,17 @@ def test_logins_are_served_at_the_rate_while_releases_wait(proxy):
     assert rejected.value.status.code == Code.UNAVAILABLE
 
 
+@pytest.mark.parametrize("proxy", ["catalog"], indirect=True)
+def test_reports_to_the_leader_count_rejected_calls_and_not_waiting_releases(proxy):
+    for _ in range(10 * RATE):
+        proxy.call(*DELETE)
+    proxy.clock.advance(5)
+    assert all(proxy.call(*PUT).responses for _ in range(3))
+    for expected in (3, 0):
+        ((request, _),) = proxy.tenant.read_rate.pool.take_requests(only_urgent=False)
+        assert sum(report.rejected_calls for report in request.reports) == expected
+
+
 def test_abandoned_releases_are_served_late_but_do_not_accumulate(proxy):
     proxy.exceed_rate()
     clients = [proxy.call(*DELETE) for _ in range(100 * RATE)]

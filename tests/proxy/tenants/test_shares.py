@@ -173,6 +173,7 @@ def test_many_active_rates_are_split_into_requests_that_the_leader_accepts():
         rate.set_limit(1)
         rate.charge(1)
         assert rate.is_exceeded
+        rate.rejected_calls += 1
     requests = [request for request, _ in pool.take_requests(only_urgent=False)]
     assert [len(leader.exchange(request, 0).shares) for request in requests] == [MAX_REPORTS, 1]
     assert leader.exchange(ShareRequest(keyspace_ids=[0, 9999]), 0).rejected_calls == [1, 0]
