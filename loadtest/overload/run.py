@@ -185,7 +185,8 @@ def _start_servers(stack: contextlib.ExitStack, load: Load, settings: Settings) 
             cluster.enable_auth({})
         if not settings.through_proxy:
             return cluster, cluster.members[0]
-        flags = limits["proxy"] | ({} if load.has_quorum else {"endpoints": cluster.addresses[0]})
+        # The errors of a stall depend on the member that the proxy uses, which it would choose at random.
+        flags = limits["proxy"] | ({} if load.has_quorum and not load.stall_s else {"endpoints": cluster.addresses[0]})
         if load.tenants:
             deployment = Deployment([cluster])
             deployment.issue_certificates(create_keyspaces(deployment, 0, range(load.tenants + 1), identified=True))
