@@ -275,7 +275,7 @@ class ClientConnection(Connection):
         elif call is None:
             if self._is_idle(stream_id):
                 raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "HEADERS on an idle stream")
-            self._flood.charge_control_frames(1, self)
+            self._flood.charge_late_frame(self)
         elif call.remote_closed:
             self._reset_for_stream_error(stream_id, ErrorCode.STREAM_CLOSED)
         elif head.too_large:

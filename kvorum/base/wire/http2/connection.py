@@ -269,7 +269,7 @@ class Connection(Sender):
         start, end = self._unpad(flags, data, start, end)
         stream = self.streams.get(stream_id)
         if stream is None:
-            self._flood.charge_control_frames(1, self)
+            self._flood.charge_late_frame(self)
             if stream_id not in self._flood.reset_ids:
                 # Not a premature reset: no work is lost, and more streams may have been reset than are remembered.
                 self.out.append(frames.rst_stream(stream_id, ErrorCode.STREAM_CLOSED))
@@ -348,7 +348,7 @@ class Connection(Sender):
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "RST_STREAM on an idle stream")
         stream = self.streams.get(stream_id)
         if stream is None:
-            self._flood.charge_control_frames(1, self)
+            self._flood.charge_late_frame(self)
             return
         self._charge_peer_reset(stream)
         self._remove_stream(stream)

@@ -8,6 +8,8 @@ from kvorum.base.wire.limits import ConnectionLimits
 _WORK_PER_STREAM: Final = 8  # control frames allowed per new stream
 _WORK_PER_WRITE: Final = 8  # per sent message: grpcio responds to each with two WINDOW_UPDATEs and a PING
 _WORK_BYTES: Final = 512  # bytes of sent DATA that allow one control frame
+_LATE_PER_STREAM: Final = 3  # a response's headers, data and trailers may all cross its reset
+_MAX_LATE_FRAMES: Final = 300_000
 _MAX_RESET_IDS: Final = 1024
 
 
@@ -33,6 +35,7 @@ class FloodBudgets:
         "_control_budget",
         "_control_credited",
         "_control_time",
+        "_late_frames",
         "_limits",
         "_recent_id",
         "_reset_budget",
@@ -45,7 +48,7 @@ class FloodBudgets:
     def __init__(self, limits: ConnectionLimits, now: float) -> None:
         self._limits = limits
         self._control_budget = limits.control_frames_burst
-        self._control_credited = 0
+        self._control_credited = self._late_frames = 0
         self._reset_budget: float = limits.resets_burst
         self._control_time = self._reset_time = now
         self._backlog_resets = self._backlog_s = 0.0
@@ -73,6 +76,14 @@ class FloodBudgets:
         self._control_budget = min(self._control_budget + earned, self._limits.control_frames_burst)
         if self._control_budget < 0:
             raise ProtocolViolation(ErrorCode.ENHANCE_YOUR_CALM, "too many control frames")
+
+    def charge_late_frame(self, work: Work) -> None:
+        """For a closed stream. Far more calls than a burst can time out at once, and both sides then close each."""
+        allowed = (work.last_stream_id + 1) // 2 * _LATE_PER_STREAM
+        if self._late_frames < allowed:
+            self._late_frames = max(self._late_frames, allowed - _MAX_LATE_FRAMES) + 1
+        else:
+            self.charge_control_frames(1, work)
 
     def charge_reset(self, now: float) -> None:
         earned = (now - self._reset_time) * self._limits.resets_per_s

@@ -171,6 +171,16 @@ def test_late_data_on_thousands_of_refused_streams_keeps_the_connection() -> Non
     assert peer.core.alive
 
 
+def test_late_resets_of_more_finished_calls_than_a_burst_keep_the_connection() -> None:
+    peer = started_peer(ServerLimits(control_frames_burst=100))
+    ids = range(1, 4_001, 2)
+    for stream_id in ids:
+        peer.feed(peer.request(stream_id, path="/t.S/None"))
+    peer.feed(*[frames.rst_stream(stream_id, 8) for stream_id in ids])
+    assert peer.core.alive
+    assert until_goaway(peer, lambda _: frames.rst_stream(1, 8), 5_000) <= 4_200
+
+
 def test_rapid_reset_gets_goaway_even_if_calls_have_deadlines() -> None:
     for timeout in (b"10S", b"1n", b"5m"):
         peer = started_peer(ServerLimits(resets_burst=100))
