@@ -25,10 +25,13 @@ QUICK: Final = 0.1
 """While calls complete within it, their number does not matter."""
 
 FIRST_LOAD: Final = 0.5
-LOAD_PER_S: Final = 0.1
+RAMP_S: Final = 10.0
 LAST_LOAD: Final = 1.5
-"""After a miss, the allowed part of the load that has caused it. It rises more slowly for timeouts above a second.
+"""After a miss, the allowed part of the load that has caused it. It rises for that time, or for ten longer timeouts.
 It rises beyond that load before it ends, so that a lasting overload causes a few further misses instead of a flood."""
+
+RELAYED_RAMP_S: Final = 3.0
+"""A proxy cannot see that contended lock attempts are served again, but a member that still sheds renews the limit."""
 
 BACKLOG_READ_BYTES: Final = 4 << 10
 """A server is not keeping up with a connection if it reads this much at once, and still leaves input unread."""
@@ -41,12 +44,12 @@ MAX_PINGS: Final = 64
 class CallQueue:
     """A connection's open calls of one method and a similar timeout."""
 
-    __slots__ = ("_fatal_length", "_last_wait_s", "_missed_at", "_steady_since", "length", "progress_at")
+    __slots__ = ("_fatal_length", "_last_wait_s", "_missed_at", "_ramp_s", "_steady_since", "length", "progress_at")
 
     def __init__(self, now: float) -> None:
         self.length = 0
         self.progress_at = self._steady_since = now
-        self._missed_at = -inf
+        self._missed_at, self._ramp_s = -inf, RAMP_S
         self._fatal_length = inf
         """The fewest calls ahead that have made one miss its deadline."""
         self._last_wait_s = 0.0
@@ -56,7 +59,7 @@ class CallQueue:
         """`delay_s` is the part of the timeout that the call has used before it arrived here."""
         if self._fatal_length == inf:
             return True
-        load = FIRST_LOAD + LOAD_PER_S * (now - self._missed_at) / max(1.0, timeout_s)
+        load = FIRST_LOAD + (LAST_LOAD - FIRST_LOAD) * (now - self._missed_at) / self._ramp_s
         if load >= LAST_LOAD:
             self._fatal_length = inf
             return True
@@ -79,9 +82,10 @@ class CallQueue:
         is_late = wait_s > (timeout_s if is_complete else CANCELLED_MISS * timeout_s)
         is_steady = self._steady_since <= started_at and now - self.progress_at <= STALL * timeout_s
         if is_late and self._last_wait_s + delay_s > SLOW * timeout_s and (is_steady or delay_s > QUICK * timeout_s):
-            self.on_miss(int(ahead * min(1.0, timeout_s / wait_s)), timeout_s, now)
+            self.on_miss(int(ahead * min(1.0, timeout_s / wait_s)), timeout_s, now, RAMP_S * max(1.0, timeout_s))
 
-    def on_miss(self, ahead: int, timeout_s: float, now: float) -> None:
+    def on_miss(self, ahead: int, timeout_s: float, now: float, ramp_s: float = RELAYED_RAMP_S) -> None:
+        self._ramp_s = ramp_s
         is_same_series = now - self._missed_at < timeout_s
         self._missed_at, self._fatal_length = now, min(self._fatal_length, ahead) if is_same_series else ahead
 

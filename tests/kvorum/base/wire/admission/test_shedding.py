@@ -179,6 +179,11 @@ def test_proxy_sheds_lock_attempts_only_on_evidence_other_than_lock_waits(outcom
     peer.now += input_delay_s
     attempt_locks()
     assert (len(relayed) < 3 * MIN_CALLS) == is_shed
+    peer.core.on_socket_read(False, peer.now)
+    peer.now += 3
+    relayed.clear()
+    attempt_locks()
+    assert len(relayed) == 3 * MIN_CALLS
     peer.core.on_connection_lost("closed")
     assert not any(queue.length for queue in peer.core.gate.queues.values())
 
