@@ -34,7 +34,7 @@ from kvorum.base.wire.http2.frames import DEFAULT_FRAME_SIZE
 from kvorum.base.wire.http2.hpack import COMMON_NAMES, Field
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.peer import Peer
-from kvorum.errors import Code
+from kvorum.errors import LOGIN_DEFERRED, REQUEST_TOO_MANY_REQUESTS, Code
 
 if TYPE_CHECKING:
     from kvorum.base.wire.grpc.server_calls import ServerStream
@@ -159,6 +159,12 @@ class Route:
         self.ok = 0
         self.failed: dict[int, int] = {}
         """Failed calls by gRPC code. A client's cancellation counts as CANCELLED."""
+
+    def client_status(self, code: int, text: str) -> tuple[int, str]:
+        """Clients take etcd's error for a rejected login as final."""
+        return (
+            LOGIN_DEFERRED if self.rpc == AUTHENTICATE and text == REQUEST_TOO_MANY_REQUESTS.message else (code, text)
+        )
 
     @property
     def sent_messages(self) -> int:

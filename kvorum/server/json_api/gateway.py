@@ -276,7 +276,7 @@ class JsonCall(GatewayCall[UnaryRoute], ServerCall):
         if not self.has_recovered(code, text):
             self.report_end(code, text)
             self._free_request()
-            self._end(code, text)
+            self._end(*self._grpc_route.client_status(code, text))
 
     _fail = fail
 

@@ -5,7 +5,6 @@ from functools import partial
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
-from kvorum.base.protocol.methods import AUTHENTICATE
 from kvorum.base.wire.admission.accounts import (
     CALL_BYTES,
     CALLS,
@@ -28,7 +27,7 @@ from kvorum.base.wire.http2 import frames, hpack
 from kvorum.base.wire.http2.flow import Stream
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import CancelReason, Route, StreamHandler, UnaryRoute
-from kvorum.errors import LOGIN_DEFERRED, REQUEST_TOO_MANY_REQUESTS, Code
+from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, Code
 
 if TYPE_CHECKING:
     from kvorum.base.wire.grpc.server_connection import ServerConnection
@@ -205,9 +204,7 @@ class UnaryCall(Stream, ServerCall):
                 return  # the client cancels the call, or it expires
         if self.tail is None:
             self.on_cancel = None
-        if self.route.rpc == AUTHENTICATE and text == REQUEST_TOO_MANY_REQUESTS.message:
-            code, text = LOGIN_DEFERRED
-        self.end(code, text)
+        self.end(*self.route.client_status(code, text))
         self.charge = None
 
     def on_abandon(self, on_cancel: Callable[[], None]) -> None:

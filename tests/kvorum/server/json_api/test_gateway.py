@@ -7,7 +7,7 @@ import orjson
 import pytest
 
 from kvorum import errors
-from kvorum.base.protocol.methods import JSON_PATHS
+from kvorum.base.protocol.methods import AUTHENTICATE, JSON_PATHS
 from kvorum.base.runtime.memory import shares
 from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.wire.exchange import Fields
@@ -15,7 +15,7 @@ from kvorum.base.wire.peer import Peer, Session
 from kvorum.errors import Code
 from kvorum.node.front.http.access import HttpAccess
 from kvorum.pb import rpc_pb2
-from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader
+from kvorum.pb.rpc_pb2 import AuthenticateRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader
 from kvorum.server.json_api.call import THREAD_THRESHOLD_BYTES, metadata_of
 from kvorum.server.json_api.gateway import JsonGateway
 from kvorum.server.json_api.routes import METHODS, ROUTES
@@ -29,15 +29,16 @@ JSON_ERROR = {"content-type": "application/json"}
 
 
 class GatewayHarness:
-    """A gateway with a Put and a Range behind it."""
+    """A gateway with a Put, a Range and a login behind it."""
 
     def __init__(self, run_in_thread: RunInThread = run_inline) -> None:
         self.clock, self.pool = Clock(), pool_on()
         self.put = FakeUnary(PutRequest)
         self.put.response = PutResponse(header=HEADER)
         self.range = FakeUnary(RangeRequest)
+        self.login = FakeUnary(AuthenticateRequest)
         self.gateway = JsonGateway(
-            unary={"/etcdserverpb.KV/Put": self.put, "/etcdserverpb.KV/Range": self.range},
+            unary={"/etcdserverpb.KV/Put": self.put, "/etcdserverpb.KV/Range": self.range, AUTHENTICATE: self.login},
             streams={},
             call_later=self.clock.call_later,
             run_in_thread=run_in_thread,
@@ -137,6 +138,12 @@ def test_j13_response_has_json_headers_and_no_trailing_newline(harness: GatewayH
     assert exchange.reply_headers == JSON_REPLY
     assert not exchange.reply.endswith(b"\n")
     assert not exchange.chunked
+
+
+def test_rejected_login_gets_an_error_that_clients_retry(harness: GatewayHarness) -> None:
+    harness.login.response = errors.REQUEST_TOO_MANY_REQUESTS
+    exchange = harness.send("/v3/auth/authenticate", b"{}")
+    assert (exchange.status, exchange.json["message"]) == (503, errors.LOGIN_DEFERRED.message)
 
 
 def test_j14_error_body_has_code_and_message(harness: GatewayHarness) -> None:
