@@ -54,7 +54,7 @@ class Table(NamedTuple):
 
 MEMBER: Final = Table(
     {"supervisor": 20, "front": 28, "raft": 64, "apply": 40, "watch": 10},
-    0,
+    40,
     (
         Share("clients", ("front",), 84, 1760, 9 / 16),
         Share("log_cache", ("raft",), 4, 64),
