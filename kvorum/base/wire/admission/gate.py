@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 from kvorum.base.protocol.releases import is_release
 from kvorum.base.wire.admission.accounts import CALL_BYTES, REJECT, WAIT, Account
 from kvorum.base.wire.admission.rejections import Reason
-from kvorum.base.wire.admission.shedding import MIN_CALLS, CallQueue, InputDelay
+from kvorum.base.wire.admission.shedding import MIN_CALLS, CallQueue, InputDelay, Progress
 
 if TYPE_CHECKING:
     from kvorum.base.wire.routes import Route
@@ -43,7 +43,10 @@ class Gate:
         assert self.queues is not None
         self.input = self.input or InputDelay()
         key = (path, frexp(timeout_s)[1])
-        return self.queues.get(key) or self.queues.setdefault(key, CallQueue(now))
+        if (queue := self.queues.get(key)) is None:
+            progress = self.account.tenant.progress.setdefault((route, key[1]), Progress(now, now))
+            queue = self.queues[key] = CallQueue(now, progress)
+        return queue
 
     def delay_s(self, now: float) -> float:
         return 0.0 if self.input is None else self.input.delay_s(now)

@@ -16,6 +16,7 @@ from kvorum.base.wire.admission.shedding import (
     MIN_CALLS,
     CallQueue,
     InputDelay,
+    Progress,
 )
 from kvorum.base.wire.http2 import frames, hpack
 from kvorum.base.wire.server import GrpcProtocol, Server
@@ -80,6 +81,30 @@ def test_calls_that_were_lost_with_a_leader_are_no_evidence():
         queue.on_progress(1.2 if step == 12 else 0.35, 3.0, step / 10)
     queue.on_end(5, 0.0, 3.0, 3.0, is_complete=False)
     assert queue.admits(3.0, 0.0, 3.0)
+
+
+@pytest.mark.parametrize(("seconds", "is_shed"), [(0.5, False), (1.2, True)])
+def test_misses_beside_a_few_quick_calls_are_evidence_once_they_outlast_a_timeout(seconds, is_shed):
+    """Lists that join a read in flight complete quickly, however long the queue of the others is."""
+    queue = CallQueue(0.0)
+    queue.length = 100
+    for step in range(1, 11 + round(10 * seconds)):
+        queue.on_progress(0.2, 1.0, now := step / 10)
+        if step > 10:
+            queue.on_end(10 * step, now - 1, 1.0, now, is_complete=False)
+    assert queue.admits(1.0, 0.0, now) != is_shed
+
+
+@pytest.mark.parametrize("others_complete", [False, True])
+def test_connection_that_completes_few_calls_is_stalled_only_if_the_others_are(others_complete):
+    progress = Progress(0.0, 0.0)
+    queue, other = CallQueue(0.0, progress), CallQueue(0.0, progress)
+    queue.length = 100
+    queue.on_progress(0.9, 1.0, 0.1)
+    for step in range(2, 12) if others_complete else ():
+        other.on_progress(0.9, 1.0, step / 10)
+    queue.on_end(50, 0.1, 1.0, 1.1, is_complete=False)
+    assert queue.admits(1.0, 0.0, 1.1) != others_complete
 
 
 @pytest.mark.parametrize("options", [{"path": LEASE_REVOKE}, {"settings": {frames.IS_RELAY: 1}}], ids=str)
