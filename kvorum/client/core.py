@@ -443,8 +443,11 @@ class Core:
             self.avoid(outcome.channel.address)
             await self.sleep_with_jitter(backoff_s)
             backoff_s = CALL_BACKOFF.after(backoff_s)
-        if not credentials.accept_login(outcome.code, outcome.text, outcome.reply_bytes):
-            raise self._error_for(outcome, False)
+        try:
+            if not credentials.accept_login(outcome.code, outcome.text, outcome.reply_bytes):
+                raise self._error_for(outcome, False)
+        except DecodeError as error:
+            raise error_from_status(*unmarshal_error_status(error), outcome.channel.address, False) from None
 
 
 def _retrieve_exception(task: asyncio.Task[None]) -> None:

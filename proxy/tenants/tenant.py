@@ -156,7 +156,8 @@ class Tenant(ABC):
             if is_release(path, message):
                 raise AdmissionPending(self._delay_release)
             # Releases can take the whole rate for long, and no stream reopens without a login.
-            if path == paths.AUTHENTICATE and self.rates[RateReport.NEW_WATCHES].take():
+            watch_rate = self.rates[RateReport.NEW_WATCHES]
+            if path == paths.AUTHENTICATE and not self.create_pacer.waiting and watch_rate.take():
                 return
             # Clients log in before they reopen a stream, and give up its watches unless the error is UNAVAILABLE.
             code = Code.UNAVAILABLE if path == paths.AUTHENTICATE else Code.RESOURCE_EXHAUSTED

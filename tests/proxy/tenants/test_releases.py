@@ -127,6 +127,14 @@ def test_reports_to_the_leader_count_rejected_calls_and_not_waiting_releases(pro
         assert sum(report.rejected_calls for report in request.reports) == expected
 
 
+def test_login_over_the_rate_does_not_take_the_token_of_a_waiting_watch(proxy):
+    proxy.exceed_rate()
+    proxy.tenant.create_pacer.waiting[object()] = lambda: None
+    with pytest.raises(errors.ApiError) as rejected:
+        proxy.tenant.count_request(methods.AUTHENTICATE)
+    assert rejected.value.status.code == Code.UNAVAILABLE
+
+
 def test_abandoned_releases_are_served_late_but_do_not_accumulate(proxy):
     proxy.exceed_rate()
     clients = [proxy.call(*DELETE) for _ in range(100 * RATE)]

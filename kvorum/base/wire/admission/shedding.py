@@ -3,8 +3,7 @@
 It acts only on evidence. A call that has missed its deadline shows that the calls which were open before it were too
 many. Half as many are then allowed, and that limit rises until it is gone, unless another call misses. A miss is no
 evidence if the server has stopped completing such calls meanwhile, as in an election or a stall. Nor is it if the
-other calls complete quickly: that call was lost, as on its way to a leader that has failed. But such losses do not go
-on for longer than a timeout.
+other calls complete quickly: that call was lost, as on its way to a leader that has failed.
 
 If the server's own CPU is the bottleneck, the queue forms in the socket buffers instead, where it has no length that
 the server could count. `InputDelay` measures that part of the wait.
@@ -57,7 +56,6 @@ class CallQueue:
     __slots__ = (
         "_fatal_length",
         "_last_wait_s",
-        "_late",
         "_missed_at",
         "_progress",
         "_ramp_s",
@@ -72,8 +70,6 @@ class CallQueue:
         self._missed_at, self._ramp_s = -inf, RAMP_S
         self._fatal_length = inf
         """The fewest calls ahead that have made one miss its deadline."""
-        self._late = (now, -inf, 0)
-        """The latest series of late calls: its start, its end, and the fewest calls ahead of one."""
         self._last_wait_s = 0.0
         """Of the last call that the server has completed."""
 
@@ -103,14 +99,8 @@ class CallQueue:
         wait_s = now - started_at
         is_late = wait_s > (timeout_s if is_complete else CANCELLED_MISS * timeout_s)
         is_steady = self._progress.steady_since <= started_at and now - self._progress.last_at <= STALL * timeout_s
-        if not (is_late and (is_steady or delay_s > QUICK * timeout_s)):
-            return
-        since, last_at, fewest = self._late
-        since, fewest = (since, fewest) if now - last_at < STALL * timeout_s else (now, ahead)
-        fewest = min(fewest, int(ahead * min(1.0, timeout_s / wait_s)))
-        self._late = since, now, fewest
-        if self._last_wait_s + delay_s > SLOW * timeout_s or now - since > timeout_s:
-            self.on_miss(fewest, timeout_s, now, RAMP_S * max(1.0, timeout_s))
+        if is_late and self._last_wait_s + delay_s > SLOW * timeout_s and (is_steady or delay_s > QUICK * timeout_s):
+            self.on_miss(int(ahead * min(1.0, timeout_s / wait_s)), timeout_s, now, RAMP_S * max(1.0, timeout_s))
 
     def on_miss(self, ahead: int, timeout_s: float, now: float, ramp_s: float = RELAYED_RAMP_S) -> None:
         self._ramp_s = ramp_s

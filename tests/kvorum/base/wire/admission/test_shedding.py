@@ -1,7 +1,7 @@
 """Load shedding on a real connection, in front of a simulated server that completes 1,000 calls a second in order."""
 
 import socket
-from collections import deque
+from collections import defaultdict, deque
 from itertools import count
 from unittest.mock import Mock
 
@@ -83,16 +83,20 @@ def test_calls_that_were_lost_with_a_leader_are_no_evidence():
     assert queue.admits(3.0, 0.0, 3.0)
 
 
-@pytest.mark.parametrize(("seconds", "is_shed"), [(0.5, False), (1.2, True)])
-def test_misses_beside_a_few_quick_calls_are_evidence_once_they_outlast_a_timeout(seconds, is_shed):
-    """Lists that join a read in flight complete quickly, however long the queue of the others is."""
-    queue = CallQueue(0.0)
-    queue.length = 100
-    for step in range(1, 11 + round(10 * seconds)):
-        queue.on_progress(0.2, 1.0, now := step / 10)
-        if step > 10:
-            queue.on_end(10 * step, now - 1, 1.0, now, is_complete=False)
-    assert queue.admits(1.0, 0.0, now) != is_shed
+@pytest.mark.parametrize("is_late", [lambda n: n % 50 == 0, lambda n: 400 <= n < 1000], ids=["trickle", "own stall"])
+def test_late_calls_among_quick_ones_cause_no_rejection(is_late):
+    """200 calls a second take 0.15 s, while another connection of the tenant makes progress."""
+    progress, ends = Progress(0.0, 0.0), defaultdict(list)
+    queue, other = CallQueue(0.0, progress), CallQueue(0.0, progress)
+    for number in range(2400):
+        other.on_progress(0.01, 1.0, now := number / 200)
+        for ahead, started_at, is_complete in ends.pop(number, ()):
+            if is_complete:
+                queue.on_progress(now - started_at, 1.0, now)
+            queue.on_end(ahead, started_at, 1.0, now, is_complete=is_complete)
+        assert queue.admits(1.0, 0.0, now)
+        ends[number + (200 if is_late(number) else 30)].append((queue.length, now, not is_late(number)))
+        queue.length += 1
 
 
 @pytest.mark.parametrize("others_complete", [False, True])
