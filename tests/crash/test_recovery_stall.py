@@ -18,8 +18,8 @@ pytestmark = pytest.mark.live
 
 VALUE = bytes(16_000)
 """Larger requests are slowed by flow control instead."""
-PUTS = 6_400
-"""More than fit in the pool at the smallest memory limit: 80 % of 163 MiB, or 4,000 of these."""
+PUTS = 5_200
+"""More than fit in the pool at the smallest memory limit: 80 % of 133 MiB, or 3,300 of these."""
 TIMEOUT_S = 100.0
 FLAGS = {"election-timeout": "50000", "memory-limit": "380MiB"}
 """Raises the request timeout to 105 s. A put that timed out would make space in the queue for another."""

@@ -66,7 +66,8 @@ def test_removing_the_limit_releases_delayed_creates(world):
 
 def test_login_over_the_rate_is_retriable(world):
     """clientv3 logs in before it reopens a stream, and ends all its watches unless that fails with UNAVAILABLE."""
+    for _ in range(20):  # the allowances of requests and of new watches
+        world.tenant.count_request(AUTHENTICATE)
     with pytest.raises(ApiError, match="requests_per_second is 10") as rejected:
-        for _ in range(11):
-            world.tenant.count_request(AUTHENTICATE)
+        world.tenant.count_request(AUTHENTICATE)
     assert rejected.value.status.code == Code.UNAVAILABLE
