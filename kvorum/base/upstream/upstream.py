@@ -66,6 +66,7 @@ class PendingCall(HoldableCall):
             return
         if code != Code.UNAVAILABLE or self.done is None or not self.upstream.retry_if_safe(self, text):
             super().finish(code, text, trailers)
+            self.reply = None  # the timer of `abandon` may retain this call, and no pool counts its response
 
     def forbid_retry(self) -> None:
         self.pinned = True
