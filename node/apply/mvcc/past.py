@@ -40,6 +40,8 @@ DELTA_BUDGET_ROWS: Final = 500
 MAX_SKIPPED: Final = 2000
 """Uncommitted rows, and keys created since, are skipped outside of slices. More of either need the scan."""
 
+ABSENT: Final = (b"", 0)
+
 _KEYS_PER_BUDGET: Final = 1000
 _PAGED_KEYS_PER_BUDGET: Final = 100  # further pages will share the delta, whereas each would need its own scan
 _CHUNK_ROWS: Final = 100
@@ -172,24 +174,31 @@ class PastVersions:
         size = 0 if key in self._uncommitted else int.from_bytes(self._seeker.value())
         return encode_pointer(row, size, b"") if size >= engine.LARGE_VALUE_BYTES else self.view.get(row)
 
-    def stored_many(self, keys: list[bytes]) -> Iterator[bytes | None]:
-        """As `stored` for each key, but small KeyValues may be pointers too. No write may intervene.
+    def locate_many(self, keys: list[bytes]) -> list[tuple[bytes, int]]:
+        """The history row of each key's version and the size of its KeyValue, or ABSENT. No write may intervene.
 
         One scan finds the versions of neighbouring keys. The keys that it does not reach are looked up.
         """
         if not keys:
-            return
+            return []
         prefixes, before, max_rows = list(versions_prefixes(keys)), self._before, _SCANNED_PER_KEY * len(keys)
         end = max(prefixes) + before
         versions = list(islice(self._database.scan(min(prefixes), end), max_rows))
-        reached = versions[-1][0][:-MARK_BYTES] if len(versions) == max_rows else end
         visible = {row[:-MARK_BYTES]: (mark, size) for row, size in versions if (mark := row[-MARK_BYTES:]) < before}
-        for key, prefix in zip(keys, prefixes, strict=True):
-            mark, size = visible.get(prefix, (b"", TOMBSTONE))
-            if prefix >= reached or not size:  # versions from before format 3 have no size
-                yield self.stored(key)
-            else:
-                yield None if size == TOMBSTONE else encode_pointer(HISTORY + mark, int.from_bytes(size), b"")
+        reached = versions[-1][0][:-MARK_BYTES] if len(versions) == max_rows else end
+        return [
+            self._locate(key)
+            if prefix >= reached or not size  # versions from before format 3 have no size
+            else (ABSENT if size == TOMBSTONE else (HISTORY + mark, int.from_bytes(size)))
+            for key, prefix in zip(keys, prefixes, strict=True)
+            for mark, size in (visible.get(prefix, (b"", TOMBSTONE)),)
+        ]
+
+    def _locate(self, key: bytes) -> tuple[bytes, int]:
+        if (row := self.row(key)) is None:
+            return ABSENT
+        size = 0 if key in self._uncommitted else int.from_bytes(self._seeker.value())
+        return row, size or len(self.view.get(row))
 
 
 def values_of(database: Database, rows: list[bytes], sizes: Sequence[int]) -> Iterator[bytes]:

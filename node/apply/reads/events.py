@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Hashable, Iterator
-from itertools import islice
+from functools import lru_cache
+from itertools import accumulate, islice
+from operator import itemgetter
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -14,14 +16,12 @@ from kvorum.base.runtime.memory import shares
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc import rows as row_keys
 from kvorum.node.apply.mvcc.database import Database, HistoryView
-from kvorum.node.apply.mvcc.history import load_previous
 from kvorum.node.apply.mvcc.message import key_of
-from kvorum.node.apply.mvcc.past import PastVersions
-from kvorum.node.apply.mvcc.pointers import kv_size
+from kvorum.node.apply.mvcc.past import ABSENT, PastVersions
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
-from kvorum.node.apply.mvcc.spans import CHUNK_ROWS, PIECE_BYTES, Pieces, Span, repeated_field_bytes
+from kvorum.node.apply.mvcc.spans import CHUNK_ROWS, PIECE_BYTES, Pieces, Span
 from kvorum.node.apply.mvcc.state import MvccState, key_interval
-from kvorum.node.links.events import Change, encode_event_field
+from kvorum.node.links.events import DELETE_TYPE, EVENTS_TAG, KV_TAG, PREV_TAG
 from kvorum.node.links.requests import REVISION_EVENTS
 from kvorum.node.links.watches import NODELETE, NOPUT, PREV
 from kvorum.pb.varint import varint
@@ -34,6 +34,11 @@ RECENT_BYTES: Final = 2 << 20
 
 _ENTRY_BYTES: Final = 300
 _TOMBSTONE_BYTES: Final = row_keys.TOMBSTONE_ROW_BYTES
+
+_Shape = tuple[bool, int, int]
+"""Whether an event is a deletion, and the sizes of its KeyValue and of the previous one."""
+_Change = tuple[bytes, bytes, bytes, _Shape]
+"""The key, the KeyValue, and the history row of the previous KeyValue, which is empty if there is none."""
 
 
 class _Chunk(NamedTuple):
@@ -77,31 +82,31 @@ class _Events:
         changes, end, is_cut = self.read(self._position, self._end, self._max_rows)
         # The rows after a cut are read again, so chunks with large previous values must not list many.
         self._max_rows = min(CHUNK_ROWS, 2 * (len(changes) if is_cut else self._max_rows))
-        if keys := [change[1] for change in changes]:
+        if keys := [change[0] for change in changes]:
             data = self.encode(changes) if may_hold else None
             size_bytes = len(data) if data else _encoded_bytes(changes)
             self.chunks.append(_Chunk(self._position, end, min(keys), max(keys), size_bytes, data))
             self.held_bytes += len(data or b"")
         self._position = end
 
-    def read(self, start: bytes, end: bytes, max_rows: int) -> tuple[list[Change], bytes, bool]:
+    def read(self, start: bytes, end: bytes, max_rows: int) -> tuple[list[_Change], bytes, bool]:
         """The first changes of these history rows, the position after them, and whether the size of their previous
-        values has cut them short. Those may be pointers. No view of the database outlasts the call."""
+        values has cut them short. No view of the database outlasts the call."""
         selected, end = self._select(start, end, max_rows)
-        deleted = b"\x18" + varint(self._revision)  # the mod_revision that a tombstone lacks (WE8)
-        changes: list[Change] = [
-            (True, key_of(kv), kv + deleted, None) if len(row) == _TOMBSTONE_BYTES else (False, key_of(kv), kv, None)
-            for row, kv in selected
-        ]
+        keys = [key_of(kv) for _, kv in selected]
+        previous = [ABSENT] * len(keys)
         if self._has_prev:
-            size_bytes, keys = 0, [change[1] for change in changes]
-            for index, before in enumerate(PastVersions(self._database, self._revision - 1).stored_many(keys)):
-                if size_bytes >= PIECE_BYTES:
-                    return changes[:index], selected[index][0], True
-                is_delete, key, kv, _ = changes[index]
-                changes[index] = is_delete, key, kv, before
-                size_bytes += len(kv) + (kv_size(before) if before else 0)
-        return changes, end, False
+            previous = PastVersions(self._database, self._revision - 1).locate_many(keys)
+        deleted = b"\x18" + varint(self._revision)  # the mod_revision that a tombstone lacks (WE8)
+        changes = [
+            (key, kv + deleted, row_before, (True, len(kv) + len(deleted), size))
+            if len(row) == _TOMBSTONE_BYTES
+            else (key, kv, row_before, (False, len(kv), size))
+            for key, (row, kv), (row_before, size) in zip(keys, selected, previous, strict=True)
+        ]
+        sizes = [size + size_before for _, size, size_before in map(itemgetter(3), changes)]
+        count = bisect_left(list(accumulate(sizes)), PIECE_BYTES) + 1
+        return (changes[:count], selected[count][0], True) if count < len(changes) else (changes, end, False)
 
     def _select(self, start: bytes, end: bytes, max_rows: int) -> tuple[list[tuple[bytes, bytes]], bytes]:
         """The history row and KeyValue of the first events, and the position after them."""
@@ -119,26 +124,34 @@ class _Events:
             end = rows[-1][0] + b"\0"
         return [item for item in rows if item[1] and not skips[len(item[0]) == _TOMBSTONE_BYTES]], end
 
-    def changes_of(self, chunk: _Chunk) -> list[Change]:
+    def changes_of(self, chunk: _Chunk) -> list[_Change]:
         changes, position = [], chunk.start
         while position < chunk.end:
             more, position, _ = self.read(position, chunk.end, CHUNK_ROWS)
             changes += more
         return changes
 
-    def encode(self, changes: list[Change]) -> bytes:
-        if self._has_prev:
-            deque(load_previous([(self._revision, changes)], HistoryView(self._database)), maxlen=0)
-        return b"".join([encode_event_field(change, True) for change in changes])
+    def encode(self, changes: list[_Change]) -> bytes:
+        loaded = iter(HistoryView(self._database).get_many([change[2] for change in changes if change[2]]))
+        parts: list[bytes] = []
+        for _, kv, row_before, shape in changes:
+            head, middle = _framing(shape)
+            parts += head, kv, middle, next(loaded) if row_before else b""
+        return b"".join(parts)
 
 
-def _encoded_bytes(changes: list[Change]) -> int:
-    """Most events of a large revision have one of a few sizes."""
-    shapes = Counter([(is_delete, len(kv), kv_size(before) if before else 0) for is_delete, _, kv, before in changes])
-    return sum(
-        count * repeated_field_bytes([2 * is_delete + repeated_field_bytes([size, before] if before else [size])])
-        for (is_delete, size, before), count in shapes.items()
-    )
+@lru_cache(1024)
+def _framing(shape: _Shape) -> tuple[bytes, bytes]:
+    """The bytes that precede an event's KeyValue and its previous one. Most events have one of a few shapes."""
+    is_delete, size, size_before = shape
+    head = DELETE_TYPE * is_delete + KV_TAG + varint(size)
+    middle = PREV_TAG + varint(size_before) if size_before else b""
+    return EVENTS_TAG + varint(len(head) + size + len(middle) + size_before) + head, middle
+
+
+def _encoded_bytes(changes: list[_Change]) -> int:
+    shapes = Counter(map(itemgetter(3), changes))
+    return sum(count * (sum(map(len, _framing(shape))) + shape[1] + shape[2]) for shape, count in shapes.items())
 
 
 class SharedEvents:
@@ -210,9 +223,9 @@ class _Selection:
     def _covers(self, chunk: _Chunk) -> bool:
         return self._start <= chunk.min_key and (self._end is None or chunk.max_key < self._end)
 
-    def _filter(self, chunk: _Chunk) -> list[Change]:
+    def _filter(self, chunk: _Chunk) -> list[_Change]:
         start, end, changes = self._start, self._end, self.events.changes_of(chunk)
-        return [change for change in changes if start <= change[1] and (end is None or change[1] < end)]
+        return [change for change in changes if start <= change[0] and (end is None or change[0] < end)]
 
 
 def _search(database: Database, revision: int, start: bytes, end: bytes | None) -> list[bytes] | None:
