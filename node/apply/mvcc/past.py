@@ -7,7 +7,7 @@ that delta would cost more than the range itself, all versions in the range are 
 from array import array
 from collections.abc import Iterator, Sequence
 from itertools import islice
-from operator import itemgetter
+from operator import itemgetter, sub
 from typing import Final, NamedTuple
 
 from kvorum import errors
@@ -47,6 +47,8 @@ _PAGED_KEYS_PER_BUDGET: Final = 100  # further pages will share the delta, where
 _CHUNK_ROWS: Final = 100
 _CHUNK_BYTES: Final = 1 << 20
 _UNKNOWN_SIZE: Final = 4096
+_ADJACENT: Final = (1, 1 << 72)
+"""As numbers, history rows differ by this from the previous change of their revision, or the previous revision."""
 _SCANNED_PER_KEY: Final = 4
 """Scanning this many versions costs a quarter of one seek."""
 
@@ -199,6 +201,27 @@ class PastVersions:
             return ABSENT
         size = 0 if key in self._uncommitted else int.from_bytes(self._seeker.value())
         return row, size or len(self.view.get(row))
+
+
+def load_rows(database: Database, rows: list[bytes]) -> list[bytes]:
+    """The KeyValues of history rows that exist. Keys that were written in order, as by an import, have adjacent rows,
+    and stepping to the next one costs a fifth of a lookup."""
+    view, numbers = HistoryView(database), list(map(int.from_bytes, rows))
+    steps = list(map(sub, numbers[1:], numbers))
+    if sum(map(steps.count, _ADJACENT)) < max(_CHUNK_ROWS, 0.9 * len(rows)):
+        return view.get_many(rows)
+    values, seeker = [], database.seeker()
+    for row, step in zip(rows, [0, *steps], strict=True):
+        if step in _ADJACENT and seeker.valid():
+            seeker.next()
+        else:
+            seeker.seek(row)
+        if seeker.valid() and seeker.key() == row:
+            values.append(seeker.value())
+        else:  # it is uncommitted, or the previous revision has further rows
+            values.append(view.get(row))
+            seeker.seek(row)
+    return values
 
 
 def values_of(database: Database, rows: list[bytes], sizes: Sequence[int]) -> Iterator[bytes]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Hashable, Iterator
@@ -15,9 +16,9 @@ from kvorum import errors
 from kvorum.base.runtime.memory import shares
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc import rows as row_keys
-from kvorum.node.apply.mvcc.database import Database, HistoryView
+from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.message import key_of
-from kvorum.node.apply.mvcc.past import ABSENT, PastVersions
+from kvorum.node.apply.mvcc.past import ABSENT, PastVersions, load_rows
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
 from kvorum.node.apply.mvcc.spans import CHUNK_ROWS, PIECE_BYTES, Pieces, Span
 from kvorum.node.apply.mvcc.state import MvccState, key_interval
@@ -31,6 +32,9 @@ MAX_VERSIONS: Final = 2000
 
 RECENT_BYTES: Final = 2 << 20
 """Encoded events are retained for the watchers that are up to this far behind another, twice their credit window."""
+
+_SMALL_EVENT_BYTES: Final = 160
+"""Smaller events mostly repeat their neighbours, and compressing them costs less than reading them again."""
 
 _ENTRY_BYTES: Final = 300
 _TOMBSTONE_BYTES: Final = row_keys.TOMBSTONE_ROW_BYTES
@@ -50,7 +54,7 @@ class _Chunk(NamedTuple):
     max_key: bytes
     size_bytes: int
     data: bytes | None
-    """The encoded events, unless they are read again for each watcher."""
+    """The encoded events, unless they are read again for each watcher. They are compressed if they are shorter."""
 
 
 class _Events:
@@ -85,6 +89,8 @@ class _Events:
         if keys := [change[0] for change in changes]:
             data = self.encode(changes) if may_hold else None
             size_bytes = len(data) if data else _encoded_bytes(changes)
+            if data and size_bytes < _SMALL_EVENT_BYTES * len(keys):
+                data = min(data, zlib.compress(data, 1), key=len)
             self.chunks.append(_Chunk(self._position, end, min(keys), max(keys), size_bytes, data))
             self.held_bytes += len(data or b"")
         self._position = end
@@ -132,7 +138,7 @@ class _Events:
         return changes
 
     def encode(self, changes: list[_Change]) -> bytes:
-        loaded = iter(HistoryView(self._database).get_many([change[2] for change in changes if change[2]]))
+        loaded = iter(load_rows(self._database, [change[2] for change in changes if change[2]]))
         parts: list[bytes] = []
         for _, kv, row_before, shape in changes:
             head, middle = _framing(shape)
@@ -173,13 +179,16 @@ class SharedEvents:
 
     def encode(self, events: _Events, chunk: _Chunk) -> tuple[bytes, bool]:
         """Also returns whether the chunk was retained."""
-        if (data := chunk.data or self._recent.get((events.identity, chunk.start))) is not None:
+        if chunk.data and len(chunk.data) == chunk.size_bytes:
+            return chunk.data, True
+        if (data := self._recent.get((events.identity, chunk.start))) is not None:
             return data, True
-        data = self._recent[events.identity, chunk.start] = events.encode(events.changes_of(chunk))
+        data = zlib.decompress(chunk.data) if chunk.data else events.encode(events.changes_of(chunk))
+        self._recent[events.identity, chunk.start] = data
         self._recent_bytes += len(data) + _ENTRY_BYTES
         while self._recent_bytes > RECENT_BYTES:
             self._recent_bytes -= len(self._recent.pop(next(iter(self._recent)))) + _ENTRY_BYTES
-        return data, False
+        return data, bool(chunk.data)
 
 
 class _Selection:

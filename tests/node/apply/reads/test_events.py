@@ -113,3 +113,25 @@ def test_stopped_watchers_of_other_ranges_do_not_size_the_revision_again(db, mon
     reader = open_span(shared, db, revision)
     assert len(b"".join(reader.read())) == len(reader) == len(stopped[0])
     assert len(positions) <= 2 * len(set(positions)) + len(stopped)
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+@pytest.mark.parametrize("keys_per_revision", [1, 100])
+@pytest.mark.parametrize("has_foreign_rows", [False, True])
+def test_previous_values_of_imported_keys_are_complete(
+    db, monkeypatch, is_committed, keys_per_revision, has_foreign_rows
+):
+    monkeypatch.setattr(events, "CHUNK_ROWS", 200)
+    monkeypatch.setattr(events, "PIECE_BYTES", 1 << 20)
+    db.database.require_format(POINTERS_FORMAT)
+    for first in range(0, 500, keys_per_revision):
+        keys = [b"k%03d" % number for number in range(first, first + keys_per_revision)] + [b"x"] * has_foreign_rows
+        db.txn([RequestOp(request_put={"key": key, "value": key * 2}) for key in keys])
+        if is_committed or first < 250:
+            db.commit()
+    db.store.take_events()
+    db.delete(b"k", b"l")
+    ((revision, changes),) = db.store.take_events()
+    span = open_span(shared := SharedEvents(), db, revision)
+    assert b"".join(span.read()) == b"".join(encode_event_field(change, True) for change in changes)
+    assert 0 < shared.held_bytes < len(span) / 2
