@@ -15,7 +15,7 @@ from kvorum.base.runtime.signals import exit_on_stop_signals, ignore_hangup
 
 COMMANDS: Final = {
     "gateway": "kvorum.gateway.command",
-    "grpc-proxy": "kvorum.proxy.command",
+    "grpc-proxy": "kvorum.proxy.server.command",
 }
 """The first argument that chooses a command, and the module whose `main` takes the arguments after it."""
 

@@ -2,7 +2,7 @@
 
 import sys
 
-from kvorum.proxy.command import main
+from kvorum.proxy.server.command import main
 
 if __name__ == "__main__":
     main(sys.argv[1:])

@@ -40,7 +40,7 @@ PRELOADED = {
         "bcrypt",
     ),
     "tests.node.member": ("kvorum.node.__main__", "kvorum.node.processes.shared_code", "tests.node.children"),
-    "kvorum.proxy": ("kvorum.proxy.command", "kvorum.proxy.supervisor", "kvorum.proxy.process"),
+    "kvorum.proxy": ("kvorum.proxy.server.command", "kvorum.proxy.server.supervisor", "kvorum.proxy.server.process"),
     "kvorum.gateway": ("kvorum.gateway.command", "kvorum.gateway.process"),
     "kvorum.ctl.command": (
         "kvorum.ctl.command",

@@ -11,7 +11,7 @@ from kvorum.ctl.v2.commands import ROOT as CTL_V2
 from kvorum.gateway.command import FLAGS as GATEWAY_FLAGS
 from kvorum.node.flags.gates import GATES
 from kvorum.node.flags.table import GROUPS, Support
-from kvorum.proxy.command import FLAGS as PROXY_FLAGS
+from kvorum.proxy.server.command import FLAGS as PROXY_FLAGS
 from kvorum.utl.command import ROOT as UTL
 from ops.reference.markdown import code, paragraphs, prose, table
 

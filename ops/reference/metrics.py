@@ -6,7 +6,7 @@ from typing import Final
 from kvorum.base.telemetry.series import Series
 from kvorum.gateway.metrics import SERIES as GATEWAY_SERIES
 from kvorum.node.links.stats import SERIES as MEMBER_SERIES
-from kvorum.proxy.metrics import SERIES as PROXY_SERIES
+from kvorum.proxy.metrics.definitions import SERIES as PROXY_SERIES
 from ops.reference.markdown import code, prose, table
 
 _HEADER: Final = ("metric", "type", "description")

@@ -26,8 +26,8 @@ from kvorum.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvorum.proxy.cache.range_cache import RangeCache
+from kvorum.proxy.forward.terms import HEAD_BYTES, TermTracker
 from kvorum.proxy.namespaces.kv import is_deeply_nested
-from kvorum.proxy.terms import HEAD_BYTES, TermTracker
 
 SERIALIZABLE: Final = b"8\x01"
 """The encoding of `serializable = true` in a RangeRequest."""

@@ -27,9 +27,9 @@ from kvorum.base.wire.grpc.calls import Fields
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER, Code
 from kvorum.pb.rpc_pb2 import RangeRequest, ResponseHeader
 from kvorum.pb.varint import read_varint
-from kvorum.proxy.callers import Caller
-from kvorum.proxy.checks import credentials_of, permission_check_txn
-from kvorum.proxy.terms import header_field_of
+from kvorum.proxy.callers.checks import credentials_of, permission_check_txn
+from kvorum.proxy.callers.resolver import Caller
+from kvorum.proxy.forward.terms import header_field_of
 from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.watch.observer import RangeObserver
 from kvorum.proxy.watch.spec import Spec

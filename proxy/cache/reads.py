@@ -29,12 +29,12 @@ from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.reply_budget import MEDIUM_REPLY_BYTES
 from kvorum.base.wire.routes import UnaryHandler
 from kvorum.errors import Code
-from kvorum.proxy import calls
 from kvorum.proxy.cache.invalidation import ON_SUCCESS, Invalidator, header_revision, is_serializable, to_linearizable
 from kvorum.proxy.cache.lists import SharedList, SharedLists, is_shareable, max_response_bytes
 from kvorum.proxy.cache.range_cache import MAX_SHARE
-from kvorum.proxy.callers import Caller, Callers
-from kvorum.proxy.large_reads import BudgetedCall, LargeReads
+from kvorum.proxy.callers.resolver import Caller, Callers
+from kvorum.proxy.forward import calls
+from kvorum.proxy.forward.large_reads import BudgetedCall, LargeReads
 from kvorum.proxy.namespaces.response_filter import ResponseFilter
 
 _OBSERVED_STREAMS: Final = frozenset({RANGE_STREAM, LOCK, CAMPAIGN})

@@ -21,7 +21,7 @@ from kvorum.base.wire.exchange import JSON, Exchange, Request
 from kvorum.base.wire.routes import UnaryHandler
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
-from kvorum.proxy.callers import Callers
+from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.server.console.files import NO_STORE, ROOT, SECURITY_HEADERS, ServerKind, redirect_browser, send_file

@@ -17,9 +17,9 @@ from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.exchange import JSON, NO_SNIFF, TEXT, Exchange, Request
 from kvorum.proxy.http import health
 from kvorum.proxy.http.fetch import FetchFailed, fetch
+from kvorum.proxy.http.readiness import Readiness
 from kvorum.proxy.keyspaces.service import KeyspaceService
-from kvorum.proxy.own_calls import OwnCore
-from kvorum.proxy.readiness import Readiness
+from kvorum.proxy.operator.own_calls import OwnCore
 
 if TYPE_CHECKING:
     from kvorum.server.profiling.routes import ProfileRoutes, Rejection

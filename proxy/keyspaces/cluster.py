@@ -24,11 +24,11 @@ from kvorum.client.api import Method
 from kvorum.client.exceptions import EtcdError
 from kvorum.errors import NOT_ACTIVE_MESSAGES, Code
 from kvorum.pb.operator_pb2 import Catalog, ListRequest, ShareRequest, ShareResponse
-from kvorum.proxy.config import ProxyConfig
-from kvorum.proxy.dialing import dial_options
-from kvorum.proxy.namespaces_file import Account, ClusterEntry
-from kvorum.proxy.operator_login import REJECTED_LOGIN, OperatorCore
-from kvorum.proxy.own_calls import sync_endpoints, wait_at_most
+from kvorum.proxy.operator.login import REJECTED_LOGIN, OperatorCore
+from kvorum.proxy.operator.own_calls import sync_endpoints, wait_at_most
+from kvorum.proxy.settings.config import ProxyConfig
+from kvorum.proxy.settings.dialing import dial_options
+from kvorum.proxy.settings.namespaces_file import Account, ClusterEntry
 from kvorum.proxy.tenants.routing import Copy, Route
 from kvorum.proxy.tenants.shares import URGENT_REPORT_S, SharePool
 

@@ -28,29 +28,29 @@ from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import StreamHandler, StreamOpen, UnaryHandler
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.rpc_pb2 import AuthenticateRequest
-from kvorum.proxy.backend import Backend
 from kvorum.proxy.cache.range_cache import CachePool, RangeCache
 from kvorum.proxy.cache.shared import KEYSPACE_SLOTS, open_shared, remove_unmapped
-from kvorum.proxy.callers import Callers
-from kvorum.proxy.calls import resume_call
-from kvorum.proxy.config import UpstreamTls
-from kvorum.proxy.dialing import dial_options
+from kvorum.proxy.callers.resolver import Callers
+from kvorum.proxy.forward.calls import resume_call
+from kvorum.proxy.forward.pools import Pools
+from kvorum.proxy.keyspaces.backend import Backend
 from kvorum.proxy.keyspaces.catalog import CatalogTenants
 from kvorum.proxy.keyspaces.cluster import POLL_S, Cluster
 from kvorum.proxy.keyspaces.held_calls import HeldCalls
 from kvorum.proxy.keyspaces.survey import EndpointSurvey
 from kvorum.proxy.keyspaces.transport import KeyspaceTransport, NonHoldingTransport, hold_timeout_s
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
-from kvorum.proxy.namespaces_file import ClusterEntry, NamespacesFile
-from kvorum.proxy.operator_login import default_operator
-from kvorum.proxy.own_calls import Spawn
-from kvorum.proxy.pools import Pools
-from kvorum.proxy.registration import MemberList
-from kvorum.proxy.reports import Reporter
+from kvorum.proxy.operator.login import default_operator
+from kvorum.proxy.operator.own_calls import Spawn
+from kvorum.proxy.operator.registration import MemberList
+from kvorum.proxy.operator.reports import Reporter
+from kvorum.proxy.server.worker_context import WorkerContext
+from kvorum.proxy.settings.config import UpstreamTls
+from kvorum.proxy.settings.dialing import dial_options
+from kvorum.proxy.settings.namespaces_file import ClusterEntry, NamespacesFile
 from kvorum.proxy.tenants.routing import Route, choose_route
 from kvorum.proxy.tenants.tenants import NOT_LOADED, REASSIGNED, Tenants
 from kvorum.proxy.watch.hub import WatchHub
-from kvorum.proxy.worker_context import WorkerContext
 
 FIRST_POLL_S: Final = 1.0
 """How long the first routes wait for all catalogs, any of which may have a later epoch."""

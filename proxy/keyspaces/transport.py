@@ -30,10 +30,10 @@ from kvorum.base.wire.grpc.calls import (
     piece_consumer,
 )
 from kvorum.errors import NOT_ACTIVE_MESSAGES, Code, Status
+from kvorum.proxy.forward.upstream_share import MAX_BLOCKING_STREAMS, MAX_STREAMS, UpstreamShare, WindowCall
 from kvorum.proxy.keyspaces.cluster import Cluster
 from kvorum.proxy.keyspaces.held_calls import HeldCalls
 from kvorum.proxy.tenants.routing import Route
-from kvorum.proxy.upstream_share import MAX_BLOCKING_STREAMS, MAX_STREAMS, UpstreamShare, WindowCall
 
 REJECTIONS: Final = NOT_ACTIVE_MESSAGES | {errors.OPERATOR_REQUIRED.message}
 

@@ -32,8 +32,10 @@ from kvorum.base.wire.routes import CancelReason, StreamHandler, UnaryHandler
 from kvorum.errors import ApiError, Code, Status, unmarshal_error
 from kvorum.pb.relay_pb2 import RelayedRenewalResponse
 from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseRevokeRequest
-from kvorum.proxy import calls
-from kvorum.proxy.callers import Caller, Callers
+from kvorum.proxy.callers.resolver import Caller, Callers
+from kvorum.proxy.forward import calls
+from kvorum.proxy.forward.pools import Pools
+from kvorum.proxy.forward.terms import HEAD_BYTES, TermTracker
 from kvorum.proxy.lease.hedging import (
     HEDGE_AFTER_S,
     HEDGE_CHECK_S,
@@ -44,9 +46,7 @@ from kvorum.proxy.lease.hedging import (
     encode_renewal,
 )
 from kvorum.proxy.lease.renewals import LeaseKey, Renewal, Renewals
-from kvorum.proxy.pools import Pools
 from kvorum.proxy.tenants.tenant import Tenant
-from kvorum.proxy.terms import HEAD_BYTES, TermTracker
 
 MAX_PENDING: Final = 1024
 """Pending keep-alives per client stream. At the limit the proxy stops reading the stream."""

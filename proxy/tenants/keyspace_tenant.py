@@ -22,7 +22,7 @@ from kvorum.pb.usage_pb2 import UsageRequest
 from kvorum.proxy.namespaces import kv
 from kvorum.proxy.namespaces.calls import parse_request
 from kvorum.proxy.namespaces.response_filter import ResponseFilter
-from kvorum.proxy.namespaces_file import TenantEntry
+from kvorum.proxy.settings.namespaces_file import TenantEntry
 from kvorum.proxy.tenants.rate import Rate
 from kvorum.proxy.tenants.shares import SharedRate
 from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, UNKNOWN_VALUE_BYTES, Tenant, written_bytes

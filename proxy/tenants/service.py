@@ -25,16 +25,16 @@ from kvorum.pb.rpc_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from kvorum.proxy.callers import Caller, Callers
-from kvorum.proxy.calls import with_admission
+from kvorum.proxy.callers.resolver import Caller, Callers
+from kvorum.proxy.forward.calls import with_admission
 from kvorum.proxy.namespaces.calls import parse_request
 from kvorum.proxy.namespaces.lease import has_foreign_keys
-from kvorum.proxy.namespaces_file import NamespacesFile, NamespacesFileError, parse_namespaces_file
+from kvorum.proxy.settings.namespaces_file import NamespacesFile, NamespacesFileError, parse_namespaces_file
+from kvorum.proxy.settings.tls import upstream_context
 from kvorum.proxy.tenants.prefix.leases import check_leases_forever
 from kvorum.proxy.tenants.prefix.tracking import UsageTracker
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
-from kvorum.proxy.tls import upstream_context
 
 MAX_FILE_BYTES: Final = 16 << 20
 

@@ -24,7 +24,7 @@ from kvorum.pb.operator_pb2 import RateReport
 from kvorum.pb.rpc_pb2 import PutRequest, TxnRequest
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
-from kvorum.proxy.namespaces_file import LIMIT_NAMES, TenantEntry
+from kvorum.proxy.settings.namespaces_file import LIMIT_NAMES, TenantEntry
 from kvorum.proxy.tenants.rate import Pacer, PerProxyRate, Rate
 from kvorum.proxy.tenants.shared_usage import Field, UsageRow
 from kvorum.proxy.tenants.shares import SharedRate

@@ -10,7 +10,7 @@ from kvorum.base.protocol.identities import MALFORMED_MARK, TenantMark
 from kvorum.base.tenancy.tenant_settings import AUTHORITY, COMMON_NAME, Identity, host_of, rate_limit
 from kvorum.errors import CERTIFICATE_REVOKED, ApiError, Code, Status
 from kvorum.pb.operator_pb2 import RateReport
-from kvorum.proxy.namespaces_file import Limits, NamespacesFile, TenantEntry
+from kvorum.proxy.settings.namespaces_file import Limits, NamespacesFile, TenantEntry
 from kvorum.proxy.tenants.directory import Directory, Listing
 from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant

@@ -9,7 +9,7 @@ from math import inf
 from operator import attrgetter
 from typing import Final
 
-from kvorum.proxy.pools import Pool, Share
+from kvorum.proxy.forward.pools import Pool, Share
 from kvorum.proxy.watch.batch import Batch
 
 MAX_BUFFER_BYTES: Final = 4 << 20

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.errors import Status
 from kvorum.pb.rpc_pb2 import WatchResponse
-from kvorum.proxy.pools import Pool, Share
+from kvorum.proxy.forward.pools import Pool, Share
 from kvorum.proxy.watch.batch import Batch, EventsResponse, batch_of
 from kvorum.proxy.watch.buffer import EventBuffer
 from kvorum.proxy.watch.cohort import (

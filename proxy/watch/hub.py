@@ -10,10 +10,10 @@ from kvorum.base.timers import CallLater, CallSoon, Timer
 from kvorum.base.upstream.interfaces import UnaryTransport
 from kvorum.base.wire.grpc.calls import CallHandler, Fields
 from kvorum.errors import Code, Status
-from kvorum.proxy.checks import REQUIRE_LEADER
+from kvorum.proxy.callers.checks import REQUIRE_LEADER
+from kvorum.proxy.forward.pools import Pools
+from kvorum.proxy.forward.terms import TermTracker
 from kvorum.proxy.namespaces.namespace import Namespace
-from kvorum.proxy.pools import Pools
-from kvorum.proxy.terms import TermTracker
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.requests import QueuedRequest, RequestQueue
 from kvorum.proxy.watch.session import WatchSession

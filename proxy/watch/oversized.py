@@ -24,7 +24,7 @@ from kvorum.errors import Code
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.relay_pb2 import EncodedEvents
 from kvorum.pb.rpc_pb2 import WatchResponse
-from kvorum.proxy.forwarding import pause_until
+from kvorum.proxy.forward.pieces import pause_until
 from kvorum.proxy.watch.batch import FRAGMENT_BYTES, batch_of
 from kvorum.proxy.watch.spec import FRAGMENT, Spec, create_message
 

@@ -20,7 +20,7 @@ from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.errors import Status
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse, StatusResponse, TxnResponse
-from kvorum.proxy.checks import Range, permission_check_txn
+from kvorum.proxy.callers.checks import Range, permission_check_txn
 from kvorum.proxy.watch.batch import header_field
 from kvorum.proxy.watch.session import RETRY_BACKOFF, is_permanent_error
 from kvorum.proxy.watch.spec import rejection_text

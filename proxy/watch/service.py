@@ -9,7 +9,7 @@ from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.interceptors import split_watch_stream
 from kvorum.base.wire.routes import StreamHandler
 from kvorum.errors import ApiError, Status
-from kvorum.proxy.callers import Caller
+from kvorum.proxy.callers.resolver import Caller
 from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.watch.stream import WatchStream
 

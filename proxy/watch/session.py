@@ -15,7 +15,7 @@ from kvorum.base.protocol.methods import WATCH
 from kvorum.base.timers import Timer
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.errors import Code, Status
-from kvorum.proxy.checks import REQUIRE_LEADER
+from kvorum.proxy.callers.checks import REQUIRE_LEADER
 from kvorum.proxy.watch.upstream_stream import UpstreamStream, UpstreamWatch, UpstreamWatchStream
 
 if TYPE_CHECKING:

@@ -29,7 +29,7 @@ from kvorum.base.wire.grpc.interceptors import OnWatch
 from kvorum.base.wire.routes import CancelReason
 from kvorum.errors import ApiError, Status
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
-from kvorum.proxy.checks import credentials_of
+from kvorum.proxy.callers.checks import credentials_of
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.tenants.tenant import Credentials, Tenant
 from kvorum.proxy.watch.batch import Batch, header_field

@@ -21,8 +21,10 @@ from kvorum.node.front.dispatch import lease_forwarding, proposals, reads, windo
 from kvorum.node.front.services import snapshots
 from kvorum.node.front.v2 import forms, watches
 from kvorum.node.links import v2
-from kvorum.proxy import namespaces_file, process, upstream_share
 from kvorum.proxy.cache import lists
+from kvorum.proxy.forward import upstream_share
+from kvorum.proxy.server import process
+from kvorum.proxy.settings import namespaces_file
 from kvorum.proxy.tenants import service
 from kvorum.server import bodies
 from kvorum.server.audit import records

@@ -11,8 +11,8 @@ from kvorum.gateway.command import ROOT as GATEWAY
 from kvorum.node.flags.gates import GATES
 from kvorum.node.flags.table import FLAGS
 from kvorum.node.links.stats import SERIES as MEMBER_SERIES
-from kvorum.proxy.command import ROOT as PROXY
-from kvorum.proxy.metrics import SERIES as PROXY_SERIES
+from kvorum.proxy.metrics.definitions import SERIES as PROXY_SERIES
+from kvorum.proxy.server.command import ROOT as PROXY
 from kvorum.tools.backup.metrics import BackupCollector
 from kvorum.utl.command import ROOT as UTL
 from ops.reference.__main__ import FOLDER, PAGES, render

@@ -29,9 +29,9 @@ from kvorum.base.wire.transport import acceptor
 from kvorum.errors import ApiError, Code
 from kvorum.pb.operator_pb2 import RateReport
 from kvorum.pb.rpc_pb2 import LeaseKeepAliveResponse, ResponseHeader, WatchRequest, WatchResponse
-from kvorum.proxy.callers import Caller
-from kvorum.proxy.calls import with_admission
-from kvorum.proxy.namespaces_file import Limits, TenantEntry
+from kvorum.proxy.callers.resolver import Caller
+from kvorum.proxy.forward.calls import with_admission
+from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
 from kvorum.proxy.tenants.tokens import NOT_CHECKED
 from kvorum.proxy.watch.spec import rejection_text

@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from kvorum.proxy.namespaces_file import parse_namespaces_file
+from kvorum.proxy.settings.namespaces_file import parse_namespaces_file
 from loadtest import run_scenario
 from loadtest.harness.launcher import Port, wait_until
 from tests.servers import start_kvorum

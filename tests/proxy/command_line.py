@@ -6,9 +6,9 @@ import pytest
 
 from kvorum.base.cli.daemon import run
 from kvorum.base.telemetry.log import Logger
-from kvorum.proxy import supervisor
-from kvorum.proxy.command import ROOT
-from kvorum.proxy.config import ProxyConfig
+from kvorum.proxy.server import supervisor
+from kvorum.proxy.server.command import ROOT
+from kvorum.proxy.settings.config import ProxyConfig
 
 
 @pytest.fixture

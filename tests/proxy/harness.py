@@ -8,8 +8,8 @@ from kvorum.base.protocol.methods import LOCK, OBSERVE, PUT, RANGE, RANGE_STREAM
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.server import Server
-from kvorum.proxy.callers import Callers
-from kvorum.proxy.calls import Relays, pass_through
+from kvorum.proxy.callers.resolver import Callers
+from kvorum.proxy.forward.calls import Relays, pass_through
 from tests.proxy.fake_member import LIMITS, reusable_socket
 
 

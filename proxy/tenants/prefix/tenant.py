@@ -25,7 +25,7 @@ from kvorum.proxy.cache.invalidation import header_revision
 from kvorum.proxy.namespaces.calls import StripReply, parse_request
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import REWRITES, AdmissionPending, ResponseFilter
-from kvorum.proxy.namespaces_file import TenantEntry
+from kvorum.proxy.settings.namespaces_file import TenantEntry
 from kvorum.proxy.tenants.prefix.leases import TenantLeases
 from kvorum.proxy.tenants.prefix.usage import NOT_APPLIED_CODES, Growth, Usage
 from kvorum.proxy.tenants.rate import Rate

@@ -28,9 +28,9 @@ from kvorum.base.wire.grpc.calls import ClientStream, ignore
 from kvorum.client import api
 from kvorum.client.exceptions import EtcdError
 from kvorum.pb import rpc_pb2 as rpc
-from kvorum.proxy.calls import StreamCallbacks
-from kvorum.proxy.namespaces_file import Account
-from kvorum.proxy.own_calls import OwnCore, Spawn, repeat, wait_at_most
+from kvorum.proxy.forward.calls import StreamCallbacks
+from kvorum.proxy.operator.own_calls import OwnCore, Spawn, repeat, wait_at_most
+from kvorum.proxy.settings.namespaces_file import Account
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.tenants.prefix.usage import Usage
 

@@ -8,7 +8,7 @@ from kvorum.base.runtime.exit import StartFailed
 from kvorum.ctl.settings import apply_environment
 from kvorum.gateway import command as gateway
 from kvorum.node.flags import Start
-from kvorum.proxy import command as proxy
+from kvorum.proxy.server import command as proxy
 from tests.node.flags.parsing import error, run
 
 JOIN = ("--address=a", "--join=a")

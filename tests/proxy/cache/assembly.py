@@ -19,8 +19,8 @@ from kvorum.proxy.cache.invalidation import Invalidator
 from kvorum.proxy.cache.lists import SharedLists
 from kvorum.proxy.cache.range_cache import RangeCache
 from kvorum.proxy.cache.reads import CachedReads
-from kvorum.proxy.callers import Caller
-from kvorum.proxy.large_reads import LargeReads
+from kvorum.proxy.callers.resolver import Caller
+from kvorum.proxy.forward.large_reads import LargeReads
 from kvorum.proxy.tenants.tenant import Tenant
 from tests.fakes import pool_on
 from tests.linearizability.history import Revision

@@ -22,8 +22,8 @@ from kvorum.pb.rpc_pb2 import (
     RangeRequest,
     RangeResponse,
 )
-from kvorum.proxy import checks
 from kvorum.proxy.cache import lists
+from kvorum.proxy.callers import checks
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.observer import RangeObserver
 from kvorum.proxy.watch.session import RETRY_BACKOFF

@@ -51,8 +51,8 @@ from kvorum.proxy.cache.invalidation import (
 )
 from kvorum.proxy.cache.range_cache import RangeCache
 from kvorum.proxy.cache.reads import CachedReads, InvalidatingUpstream
-from kvorum.proxy.callers import Caller, Callers
-from kvorum.proxy.large_reads import LargeReads
+from kvorum.proxy.callers.resolver import Caller, Callers
+from kvorum.proxy.forward.large_reads import LargeReads
 from kvorum.proxy.namespaces.namespace import Namespace
 from tests.fakes import Clock, Responses, pool_on
 

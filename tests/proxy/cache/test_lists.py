@@ -12,7 +12,7 @@ from kvorum.errors import Code, Status
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.proxy.cache import lists
 from kvorum.proxy.cache.lists import IDLE_S, is_shareable
-from kvorum.proxy.namespaces_file import Limits, TenantEntry
+from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.watch.hub import RESTORED
 from tests.proxy.cache.assembly import ListClient, ListWorld

@@ -12,10 +12,10 @@ from kvorum.base.wire.peer import Peer
 from kvorum.errors import Code
 from kvorum.pb.election_pb2 import LeaderRequest, LeaderResponse
 from kvorum.pb.rpc_pb2 import PutResponse, RangeRequest, RangeResponse
-from kvorum.proxy.callers import Callers
-from kvorum.proxy.calls import Relays, pass_through
+from kvorum.proxy.callers.resolver import Callers
+from kvorum.proxy.forward.calls import Relays, pass_through
 from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
-from kvorum.proxy.namespaces_file import parse_namespaces_file
+from kvorum.proxy.settings.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
 from kvorum.server.json_api.gateway import JsonGateway

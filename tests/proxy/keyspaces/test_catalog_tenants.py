@@ -13,9 +13,9 @@ from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.tls.guard import certificate_digest
 from kvorum.errors import ApiError
 from kvorum.pb.operator_pb2 import CatalogEntry, Settings
-from kvorum.proxy.callers import Callers
+from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.keyspaces.catalog import CatalogTenants
-from kvorum.proxy.namespaces_file import parse_namespaces_file
+from kvorum.proxy.settings.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.routing import Copy, Route
 from kvorum.proxy.tenants.shares import SharePool
 from kvorum.proxy.tenants.tenant import Credentials

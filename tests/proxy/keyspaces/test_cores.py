@@ -8,7 +8,7 @@ from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.proxy.cache.range_cache import CachePool, RangeCache
 from kvorum.proxy.keyspaces.held_calls import HeldCalls
 from kvorum.proxy.keyspaces.survey import WITHOUT_KEYSPACES, group_by_cluster
-from kvorum.proxy.namespaces_file import NamespacesFileError, parse_namespaces_file
+from kvorum.proxy.settings.namespaces_file import NamespacesFileError, parse_namespaces_file
 from kvorum.proxy.tenants.routing import Copy, Route, choose_route
 
 OLD, NEW = Route("east", 1, 10, 7, 1), Route("west", 2, 20, 7, 2)

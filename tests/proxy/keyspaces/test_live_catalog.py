@@ -23,7 +23,7 @@ from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.lock_pb2 import LockRequest
 from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, ListRequest, ShareRequest
-from kvorum.proxy.command import ROOT
+from kvorum.proxy.server.command import ROOT
 from kvorum.tools.source.catalog import PROVISION
 from loadtest.harness.deployment import running_deployment
 from loadtest.harness.launcher import server_environment, wait_until

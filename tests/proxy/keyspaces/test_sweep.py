@@ -8,8 +8,8 @@ from unittest.mock import Mock
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.proxy.cache.range_cache import CachePool
 from kvorum.proxy.cache.shared import open_shared, remove_unmapped
+from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.keyspaces import service
-from kvorum.proxy.pools import Pools
 from kvorum.proxy.tenants.routing import Copy, Route
 from kvorum.proxy.watch.service import WatchService
 from tests.fakes import pool_on

@@ -21,7 +21,8 @@ from kvorum.base.wire.routes import CancelReason
 from kvorum.errors import ApiError, Code
 from kvorum.pb.relay_pb2 import RelayedRenewalRequest
 from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest
-from kvorum.proxy.callers import Caller, Callers
+from kvorum.proxy.callers.resolver import Caller, Callers
+from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.lease import keep_alive
 from kvorum.proxy.lease.keep_alive import (
     BACKOFF,
@@ -31,8 +32,7 @@ from kvorum.proxy.lease.keep_alive import (
     STALL_TIMEOUT_S,
     KeepAliveService,
 )
-from kvorum.proxy.namespaces_file import Limits, TenantEntry
-from kvorum.proxy.pools import Pools
+from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from tests.fakes import Clock, Responses, Stream, pool_on
 

@@ -25,7 +25,7 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.election_pb2 import CampaignRequest, CampaignResponse
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse
 from kvorum.pb.mvcc_pb2 import KeyValue
-from kvorum.proxy.namespaces_file import Limits, TenantEntry
+from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.leases import POLL_INTERVAL_S, check_leases_forever
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.tenants.prefix.usage import UNKNOWN_OUTCOME_S

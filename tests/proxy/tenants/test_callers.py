@@ -10,9 +10,9 @@ from kvorum.base.protocol.methods import AUTH_STATUS, RANGE, USER_GET
 from kvorum.base.wire.peer import Peer
 from kvorum.errors import ApiError, Status
 from kvorum.pb.rpc_pb2 import AuthStatusResponse, AuthUserGetResponse
-from kvorum.proxy.callers import Caller, Callers
+from kvorum.proxy.callers.resolver import Caller, Callers
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
-from kvorum.proxy.namespaces_file import parse_namespaces_file
+from kvorum.proxy.settings.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.tenants import NO_TENANT, Tenants
 from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens
 from tests.proxy.fakes import FakeUpstream

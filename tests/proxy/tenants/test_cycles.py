@@ -5,7 +5,7 @@ import gc
 from kvorum.errors import ApiError
 from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
-from kvorum.proxy.namespaces_file import Limits, TenantEntry
+from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 
 KV = "/etcdserverpb.KV/"

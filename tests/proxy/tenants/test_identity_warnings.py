@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from kvorum.base.cli.daemon import run
-from kvorum.proxy.command import ROOT
+from kvorum.proxy.server.command import ROOT
 from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import Proxy
 from tests.servers import start_in_process

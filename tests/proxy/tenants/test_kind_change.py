@@ -5,7 +5,7 @@ import pytest
 from kvorum.base.protocol.methods import RANGE
 from kvorum.errors import ApiError, Code
 from kvorum.pb.rpc_pb2 import RangeRequest
-from kvorum.proxy.namespaces_file import Limits, NamespacesFile, TenantEntry
+from kvorum.proxy.settings.namespaces_file import Limits, NamespacesFile, TenantEntry
 from kvorum.proxy.tenants.tenants import Tenants
 
 LIMITS = Limits(requests_per_second=3)

@@ -11,9 +11,9 @@ from kvorum.errors import Code
 from kvorum.pb.election_pb2 import ResignRequest
 from kvorum.pb.lock_pb2 import UnlockRequest
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, LeaseRevokeRequest, PutRequest, TxnRequest
-from kvorum.proxy.callers import Caller
-from kvorum.proxy.calls import with_admission
-from kvorum.proxy.namespaces_file import Limits, TenantEntry
+from kvorum.proxy.callers.resolver import Caller
+from kvorum.proxy.forward.calls import with_admission
+from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants import tenant as tenant_module
 from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant

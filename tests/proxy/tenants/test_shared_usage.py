@@ -7,7 +7,7 @@ import pytest
 
 from kvorum.base.protocol.methods import RANGE
 from kvorum.errors import ApiError, Code
-from kvorum.proxy.namespaces_file import Limits, TenantEntry
+from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.tenants.shared_usage import ROWS, Field, SharedUsage
 

@@ -20,7 +20,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
-from kvorum.proxy.namespaces_file import Account, Limits, NamespacesFile, TenantEntry
+from kvorum.proxy.settings.namespaces_file import Account, Limits, NamespacesFile, TenantEntry
 from kvorum.proxy.tenants.prefix.tracking import (
     FIRST_PAGE_KEYS,
     PROGRESS_S,

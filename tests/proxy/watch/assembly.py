@@ -12,7 +12,7 @@ from kvorum.base.upstream.upstream import encode_metadata
 from kvorum.base.wire.grpc.calls import CallHandler, Fields, UnaryDone
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import ResponseHeader, StatusResponse, TxnRequest, TxnResponse, WatchRequest
-from kvorum.proxy.pools import Pools
+from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.watch.service import WatchService

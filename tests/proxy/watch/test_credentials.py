@@ -9,7 +9,7 @@ import pytest
 from kvorum import errors
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import CompactionResponse, ResponseHeader
-from kvorum.proxy.namespaces_file import Limits, TenantEntry
+from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.watch import buffer
 from kvorum.proxy.watch.group import CATCH_UP_WAIT_S

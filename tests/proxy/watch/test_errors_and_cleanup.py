@@ -12,7 +12,7 @@ import pytest
 from kvorum import errors
 from kvorum.errors import ApiError, Code
 from kvorum.pb.rpc_pb2 import WatchResponse
-from kvorum.proxy.namespaces_file import Limits, TenantEntry
+from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.service import WatchService

@@ -4,7 +4,7 @@ import pytest
 
 from kvorum.base.protocol.methods import AUTHENTICATE, RANGE
 from kvorum.errors import ApiError, Code
-from kvorum.proxy.namespaces_file import Limits, TenantEntry
+from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from tests.proxy.watch.assembly import ProxyWorld
 

@@ -10,7 +10,7 @@ from kvorum import errors
 from kvorum.base.wire.grpc.codec import Metadata
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import ResponseHeader, WatchResponse
-from kvorum.proxy.pools import Pool
+from kvorum.proxy.forward.pools import Pool
 from kvorum.proxy.watch.cohort import Cohort, CohortPhase
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.session import REFRESH_S

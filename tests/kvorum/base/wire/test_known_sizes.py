@@ -17,8 +17,8 @@ from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.proxy.cache.invalidation import Invalidator
 from kvorum.proxy.cache.range_cache import RangeCache
 from kvorum.proxy.cache.reads import CachedReads
-from kvorum.proxy.callers import Caller
-from kvorum.proxy.large_reads import LargeReads
+from kvorum.proxy.callers.resolver import Caller
+from kvorum.proxy.forward.large_reads import LargeReads
 from tests.fakes import Clock, pool_on
 from tests.kvorum.base.wire.peer import ServerPeer
 from tests.node.front.calls import make_calls

@@ -13,7 +13,7 @@ from kvorum.base.cli import main
 from kvorum.base.cli.commands import find_command
 from kvorum.base.net.cluster_secret import ClusterSecret, ca_bundle
 from kvorum.ctl.commands import ROOT
-from kvorum.proxy.tls import common_name
+from kvorum.proxy.settings.tls import common_name
 
 SECRET = Path("cluster.pem")
 NOW_S = 1_800_000_000

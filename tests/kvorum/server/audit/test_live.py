@@ -332,6 +332,6 @@ def test_servers_load_audit_code_only_with_the_flag(tmp_path, monkeypatch, is_en
     always = {"kvorum.server.audit", "kvorum.server.audit.settings", "kvorum.node.front.keyspaces.audit"}
     imported = set(re.findall(r"kvorum[\w.]*\.audit[\w.]*", output))
     if is_enabled:
-        assert imported > {*always, "kvorum.proxy.audit", "kvorum.node.apply.maintenance.audit"}
+        assert imported > {*always, "kvorum.proxy.callers.audit", "kvorum.node.apply.maintenance.audit"}
     else:
         assert imported == always

@@ -16,7 +16,7 @@ from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.log_rotation import MEGABYTE, Rotation, clean_backups
 from kvorum.node.__main__ import run
 from kvorum.pb import rpc_pb2 as rpc
-from kvorum.proxy.command import FLAGS, read_config
+from kvorum.proxy.server.command import FLAGS, read_config
 from kvorum.server.audit import log as log_module
 from kvorum.server.audit.reader import read_entries
 from kvorum.server.audit.settings import AuditSettings

@@ -1,0 +1,1 @@
+"""Identifies the proxy's callers, checks their permissions, and logs their calls."""

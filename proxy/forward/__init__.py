@@ -1,0 +1,1 @@
+"""Forwards the calls of the proxy's clients to a member, and their responses back."""

@@ -1,0 +1,337 @@
+"""Bounds the proxy's memory for large responses with a reply budget, shared per tenant or else per connection.
+
+A read is forwarded immediately. If its response is large while the budget is exhausted, the proxy drops the response
+and retries the read in its client's turn. Such requests are remembered, and next time wait before they are sent. A
+tenant's Txn or DeleteRange that may return many keys always waits first, because a write cannot be retried. A response
+above `PIECEWISE_BYTES` is forwarded in pieces.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from functools import partial
+from math import inf
+from typing import ClassVar, Final, Protocol
+
+from google.protobuf.message import DecodeError
+
+from kvorum import errors
+from kvorum.base.protocol.methods import DELETE_RANGE, TXN
+from kvorum.base.runtime.memory import shares
+from kvorum.base.upstream.interfaces import Call, SentCall, Transport
+from kvorum.base.wire.admission.rejections import Reason, reject
+from kvorum.base.wire.admission.wait_queue import Resume
+from kvorum.base.wire.call import ServerCall
+from kvorum.base.wire.grpc.calls import CANCELLED_TEXT, PIECEWISE_BYTES, ClientCall, PieceConsumer, PieceReceiver
+from kvorum.base.wire.grpc.codec import MessageError
+from kvorum.base.wire.grpc.head import Head
+from kvorum.base.wire.grpc.reply_budget import ReplyBudget
+from kvorum.base.wire.routes import UnaryHandler
+from kvorum.errors import Code, Status
+from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RequestOp, TxnRequest
+from kvorum.proxy.callers.resolver import Caller, Callers
+from kvorum.proxy.forward import calls
+from kvorum.proxy.forward.pieces import WINDOW_BYTES, FilteredPieces, Forwarder
+from kvorum.proxy.namespaces.kv import is_deeply_nested
+from kvorum.proxy.namespaces.response_filter import ResponseFilter
+
+MAX_REMEMBERED: Final = 1024
+
+STRIP_COPIES: Final = 3
+"""Removing a namespace holds a response as received, parsed and serialized."""
+
+MANY_KEYS: Final = 8
+"""A call that returns fewer is sent immediately. The transaction of a lock returns two."""
+
+
+class NonHoldingUpstream(Transport, Protocol):
+    """A keyspace's transport for calls with a slot. If it held them, a frozen keyspace would keep the slot."""
+
+    def now(self) -> float:
+        """Monotonic seconds."""
+
+    def hold(self, retry: Resume, size_bytes: int, held_since: float, timeout_s: float | None, text: str) -> bool:
+        """Holds a call that has failed with this text, unless that is no rejection."""
+
+
+class LargeReads:
+    """One worker's shared state for budgeted reads. Also serves Txn and DeleteRange, which may return keys."""
+
+    def __init__(self, call: Call, callers: Callers, budget: ReplyBudget) -> None:
+        self.call = self.call_with_slot = call
+        self.non_holding: NonHoldingUpstream | None = None
+        self.budget = budget
+        self.known_large: set[int] = set()
+        """Hashes of the requests whose last reply was large."""
+        self._callers = callers
+
+    def unary(self) -> dict[str, UnaryHandler]:
+        return {
+            kind.path: calls.with_admission(self._callers, kind.path, partial(self._serve, kind))
+            for kind in (_Txn, _DeleteRange)
+        }
+
+    def _serve(
+        self,
+        read_type: type[_Txn | _DeleteRange],
+        call: ServerCall,
+        head: Head,
+        _message: bytes,
+        caller: Caller,
+        request: bytes,
+        response_filter: ResponseFilter | None,
+    ) -> None:
+        read = read_type(self, call, head, caller, request, response_filter)
+        if read_type is _Txn:
+            read.cancel_if_abandoned()
+        if response_filter is not None and caller.tenant is not None and read.may_return_many_keys():
+            read.defer()
+        else:
+            read.send()
+
+
+class BudgetedCall(PieceReceiver):
+    """One unary call; the upstream calls it with the outcome."""
+
+    __slots__ = (
+        "_call",
+        "_caller",
+        "_forwarder",
+        "_has_slot",
+        "_head",
+        "_held_since",
+        "_pieces",
+        "_reads",
+        "_request",
+        "_response_filter",
+        "_sent",
+    )
+
+    path: ClassVar[str]
+
+    def __init__(
+        self,
+        reads: LargeReads,
+        call: ServerCall,
+        head: Head,
+        caller: Caller,
+        request: bytes,
+        response_filter: ResponseFilter | None,
+    ) -> None:
+        self._reads = reads
+        self._call = call
+        self._head = head
+        self._caller = caller
+        self._request = request
+        self._response_filter = response_filter
+        self._has_slot = False
+        self._held_since = 0.0  # of its first rejection
+        self._sent: SentCall | None = None
+        self._pieces: FilteredPieces | None = None
+        """Set while the response arrives in pieces. `_forwarder` is set only then."""
+        self._forwarder: Forwarder | None
+
+    def cancel_if_abandoned(self) -> None:
+        """For a call that may be a long read."""
+        self._call.on_abandon(self._on_abandoned)
+
+    def _on_abandoned(self) -> None:
+        if self._sent is not None and self._is_idempotent():
+            self._sent.abandon()
+
+    def send(self) -> None:
+        """Forwards the request, now or in the client's turn."""
+        reads = self._reads
+        if reads.known_large and not self._has_slot and hash(self._request) in reads.known_large:
+            self.defer()
+        else:
+            call = reads.call_with_slot if self._has_slot else reads.call
+            self._sent = call(self.path, self._request, self, self._caller.metadata, self._head.timeout_s)
+
+    def __call__(self, code: int, text: str, reply: bytes) -> None:
+        self._sent = None  # it holds the response
+        if self._pieces is not None and self._finish_pieces(code, text):
+            return
+        if len(reply) <= self._reads.budget.max_unchecked_bytes and not self._has_slot:
+            self._respond(code, text, reply)
+            return
+        if not code:
+            self._record_size(len(reply))
+        elif self._has_slot and self._try_hold(text):
+            self._release_slot()
+            return
+        if (
+            self._has_slot
+            or self._reads.budget.may_send(self._client, self._call, len(reply))
+            or not self._is_idempotent()
+        ):
+            self._respond(code, text, reply)
+            self._charge_reply(len(reply))
+        else:
+            self.defer(len(reply))
+
+    # Responses in pieces.
+
+    def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
+        self._record_size(size_bytes)
+        self._has_slot = self._has_slot or self._reads.budget.acquire(self._client, self._call)
+        self._pieces, self._forwarder = FilteredPieces(self._response_filter), None
+        return partial(self._on_piece, call, size_bytes)
+
+    def _on_piece(self, call: ClientCall, size_bytes: int, piece: bytes, is_last: bool) -> None:
+        pieces, forwarder = self._pieces, self._forwarder
+        assert pieces is not None
+        if forwarder is None:
+            if self._call.is_closed or not self._may_begin(piece):
+                raise MessageError(Code.CANCELLED, CANCELLED_TEXT)
+            is_padded = self._response_filter is not None and self._response_filter.parses
+            forwarder = self._forwarder = Forwarder(call, self._call, size_bytes, is_padded=is_padded)
+            self._charge_reply(WINDOW_BYTES, WINDOW_BYTES)
+            self._call.on_abandon(forwarder.cancel)  # at once, if a JSON client has left
+        if not call.finished:
+            forwarder.send(pieces.filter(piece, is_last, keeps_size=True), is_last)
+
+    def _may_begin(self, first_piece: bytes) -> bool:
+        return self._has_slot or not self._is_idempotent()
+
+    def _finish_pieces(self, code: int, text: str) -> bool:
+        """Returns False if nothing was forwarded, and the outcome is to be handled like any other."""
+        forwarder, self._forwarder, self._pieces = self._forwarder, None, None
+        if forwarder is not None:
+            if self._response_filter is not None:
+                self._response_filter.end(0)  # a write was applied, even if its response is lost
+            if code:
+                self._call.fail(code, text)
+            else:
+                forwarder.finish()
+        elif text == CANCELLED_TEXT and not self._has_slot and self._is_idempotent():
+            self.defer()
+        else:
+            return False
+        return True
+
+    def _try_hold(self, text: str) -> bool:
+        non_holding = self._reads.non_holding
+        if non_holding is None:
+            return False
+        self._held_since = self._held_since or non_holding.now()
+        return non_holding.hold(self._on_released, len(self._request), self._held_since, self._head.timeout_s, text)
+
+    def _on_released(self, error: Status | None) -> None:
+        if error is None:
+            self.defer()
+        else:
+            self._respond(*error, b"")
+
+    def _is_idempotent(self) -> bool:
+        return True
+
+    def _respond(self, code: int, text: str, reply: bytes) -> None:
+        calls.respond_filtered(self._call, self._response_filter, code, text, reply)
+
+    @property
+    def _client(self) -> Hashable:
+        return self._caller.budget_client(self._call)
+
+    def _record_size(self, size_bytes: int) -> None:
+        known = self._reads.known_large
+        if size_bytes <= PIECEWISE_BYTES:
+            known.discard(hash(self._request))
+            return
+        if len(known) >= MAX_REMEMBERED:
+            known.clear()
+        known.add(hash(self._request))
+
+    def defer(self, dropped_bytes: float = inf) -> None:
+        self._wait(dropped_bytes, self.send)
+
+    def _wait(self, size_bytes: float, send: Callable[[], None]) -> None:
+        start = partial(self._start, send)
+        if not self._reads.budget.defer(self._client, self._call, size_bytes, start):
+            self._respond(*reject(Reason.CALL_LIMIT), b"")
+
+    def _start(self, send: Callable[[], None], has_slot: bool) -> bool:
+        if self._call.is_closed:
+            self._respond(Code.CANCELLED, CANCELLED_TEXT, b"")
+            return False
+        if self._caller.tenant is not None and (error := self._caller.tenant.read_rate_error(self.path)):
+            self._respond(*error, b"")
+            return False
+        self._has_slot = has_slot
+        send()
+        return True
+
+    def _charge_reply(self, size_bytes: int, reserved_bytes: int = 0) -> None:
+        self._reads.budget.track_reply(self._client, self._call, size_bytes, reserved_bytes)
+        self._release_slot()
+
+    def _release_slot(self) -> None:
+        if self._has_slot:
+            self._has_slot = False
+            self._reads.budget.release(self._client)
+
+
+class _Txn(BudgetedCall):
+    __slots__ = ()
+
+    path = TXN
+
+    def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
+        """A namespace can only be removed from a whole response, because its keys are in nested messages."""
+        if self._response_filter is None or not self._response_filter.parses:
+            return super().receive_pieces(call, size_bytes)
+        return None if size_bytes <= shares.whole_response // STRIP_COPIES else self._reject_size
+
+    def _reject_size(self, _piece: bytes, _is_last: bool) -> None:
+        status = errors.response_too_large(shares.whole_response // STRIP_COPIES)
+        code, text = status if self._is_idempotent() else errors.undelivered_response(status.message)
+        raise MessageError(Code(code), text)
+
+    def may_return_many_keys(self) -> bool:
+        request = TxnRequest.FromString(self._request)
+        return is_deeply_nested(request, len(self._request)) or _max_keys_of_txn(request) >= MANY_KEYS
+
+    def _is_idempotent(self) -> bool:
+        try:
+            request = TxnRequest.FromString(self._request)
+        except DecodeError:
+            return False  # the member rejects it
+        return all(operation.HasField("request_range") for operation in (*request.success, *request.failure))
+
+
+class _DeleteRange(BudgetedCall):
+    __slots__ = ()
+
+    path = DELETE_RANGE
+
+    def may_return_many_keys(self) -> bool:
+        return _max_keys_of_delete(DeleteRangeRequest.FromString(self._request)) >= MANY_KEYS
+
+    def _is_idempotent(self) -> bool:
+        return False
+
+
+def _max_keys_of_txn(request: TxnRequest) -> int:
+    """How many keys the reply may hold; an unlimited range counts as MANY_KEYS."""
+    return max(sum(map(_max_keys_of_operation, request.success)), sum(map(_max_keys_of_operation, request.failure)))
+
+
+def _max_keys_of_delete(request: DeleteRangeRequest) -> int:
+    if not request.prev_kv:
+        return 0
+    return MANY_KEYS if request.range_end else 1
+
+
+def _max_keys_of_operation(operation: RequestOp) -> int:
+    match operation.WhichOneof("request"):
+        case "request_put":
+            return int(operation.request_put.prev_kv)
+        case "request_range" if not (read := operation.request_range).count_only:
+            if not read.range_end:
+                return 1
+            return read.limit if read.limit > 0 else MANY_KEYS
+        case "request_delete_range":
+            return _max_keys_of_delete(operation.request_delete_range)
+        case "request_txn":
+            return _max_keys_of_txn(operation.request_txn)
+    return 0

@@ -1,0 +1,79 @@
+"""The handlers that serve one revision order and lease table: the default keyspace, or a named one."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Final
+
+from kvorum.base.protocol import methods as paths
+from kvorum.base.upstream.interfaces import Transport
+from kvorum.base.wire.grpc.reply_budget import ReplyBudget
+from kvorum.errors import Status
+from kvorum.proxy.cache.invalidation import Invalidator
+from kvorum.proxy.cache.lists import SharedLists
+from kvorum.proxy.cache.range_cache import RangeCache
+from kvorum.proxy.cache.reads import CachedReads, InvalidatingUpstream
+from kvorum.proxy.callers.resolver import Callers
+from kvorum.proxy.forward import calls
+from kvorum.proxy.forward.calls import Relays
+from kvorum.proxy.forward.large_reads import LargeReads, NonHoldingUpstream
+from kvorum.proxy.forward.pools import Pools
+from kvorum.proxy.lease.hedging import OpenElsewhere
+from kvorum.proxy.lease.keep_alive import KeepAliveService
+from kvorum.proxy.watch.hub import WatchHub
+from kvorum.proxy.watch.service import WatchService
+
+_BLOCKING: Final = (paths.LOCK, paths.CAMPAIGN)  # unary, but relayed as streams so that cancellation reaches the member
+
+
+class Backend:
+    """`unary` and `streams` hold the handlers by gRPC path. See `CachedReads` for `ordered` and `read_owned`."""
+
+    def __init__(
+        self,
+        upstream: Transport,
+        callers: Callers,
+        cache: RangeCache,
+        budget: ReplyBudget,
+        pools: Pools,
+        *,
+        ordered: bool,
+        read_owned: Callable[[bytes], bytes | None] | None = None,
+        non_holding: NonHoldingUpstream | None = None,
+        open_elsewhere: OpenElsewhere = lambda *_: None,
+    ) -> None:
+        loop = asyncio.get_running_loop()
+        invalidator = Invalidator(cache)
+        transport = InvalidatingUpstream(upstream, invalidator)
+        self._relays = Relays(transport, callers, budget)
+        large_reads = LargeReads(transport.call, callers, budget)
+        if non_holding is not None:
+            large_reads.non_holding = non_holding
+            large_reads.call_with_slot = InvalidatingUpstream(non_holding, invalidator).call
+        self.keep_alives = KeepAliveService(
+            transport,
+            callers,
+            pools,
+            now=time.monotonic,
+            call_soon=loop.call_soon,
+            call_later=loop.call_later,
+            open_elsewhere=open_elsewhere,
+        )
+        hub = WatchHub(transport, pools, loop.call_soon, loop.call_later, loop.time)
+        self.watches = WatchService(hub, callers.resolve)
+        self.lists = SharedLists(hub)
+        self.keep_alives.terms = hub.terms = invalidator.terms
+        reads = CachedReads(large_reads, callers, invalidator, self.lists, ordered=ordered, read_owned=read_owned)
+        forwarded = calls.pass_through(transport.call, callers, [path for path in paths.UNARY if path not in _BLOCKING])
+        self.unary = forwarded | large_reads.unary() | reads.unary() | self.keep_alives.unary()
+        self.streams = self._relays.handlers_for((*paths.STREAMING, *_BLOCKING))
+        self.streams[paths.KEEP_ALIVE], self.streams[paths.WATCH] = self.keep_alives.open, self.watches.open
+
+    def stop(self, status: Status) -> None:
+        """Closes the long-lived streams."""
+        self._relays.stop(status)
+        self.keep_alives.stop(status)
+        self.lists.stop()
+        self.watches.stop(status)

@@ -1,0 +1,1 @@
+"""The proxy's metrics, and their sums over workers."""

@@ -1,0 +1,1 @@
+"""The calls that the proxy makes on its own behalf."""

@@ -1,0 +1,1 @@
+"""The proxy's configuration: flags, files, certificates and dialing options."""

@@ -1,0 +1,73 @@
+"""A keyspace's share of the proxy's connection to a cluster."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from kvorum import errors
+from kvorum.base.tenancy.time_slices import SLICE_S, TimeSlices
+from kvorum.errors import Code
+from kvorum.proxy.forward import upstream_share
+from kvorum.proxy.forward.upstream_share import UpstreamShare
+
+
+class World:
+    def __init__(self):
+        self.time, self.sent, self.abandoned, self.results, self.rejections, self.soon = 0.0, {}, [], {}, [], []
+        slices = TimeSlices(self.soon.append, lambda: self.time)
+        self.share = UpstreamShare(self, slices, lambda: self.rejections.append(1))
+
+    def call(self, _path, message, done, _metadata, timeout_s):
+        self.sent[message] = (done, timeout_s)
+        return SimpleNamespace(abandon=lambda: self.abandoned.append(message))
+
+    def start(self, message, timeout_s=None):
+        return self.share.call("/p", message, lambda code, *_: self.results.update({message: code}), (), timeout_s)
+
+
+@pytest.fixture
+def run(monkeypatch):
+    monkeypatch.setattr(upstream_share, "WINDOW_CALLS", 1)
+
+    async def start(scenario):
+        world = World()
+        monkeypatch.setattr(upstream_share, "time", SimpleNamespace(monotonic=lambda: world.time))
+        await scenario(world)
+
+    return lambda scenario: asyncio.run(start(scenario))
+
+
+def test_queued_calls_start_in_order_unless_expired_or_abandoned(run):
+    async def scenario(world):
+        calls = [world.start(*call) for call in ((b"first",), (b"expired", 1), (b"left",), (b"next", 5))]
+        calls[0].abandon()
+        calls[2].abandon()
+        assert not world.results  # never within the call
+        await asyncio.sleep(0)
+        world.time = 2
+        world.sent[b"first"][0](0, "", b"")
+        rejected = errors.REQUEST_TOO_MANY_REQUESTS.code
+        assert world.results == {b"first": 0, b"expired": rejected, b"left": Code.CANCELLED}
+        assert (list(world.sent), world.sent[b"next"][1]) == ([b"first", b"next"], 3)
+        assert (world.abandoned, len(world.rejections)) == ([b"first"], 1)
+
+    run(scenario)
+
+
+def test_stream_pauses_after_a_slice_until_its_turn(run):
+    async def scenario(world):
+        log = []
+        stream = SimpleNamespace(pause_reading=lambda: log.append("pause"), resume_reading=lambda: log.append("resume"))
+
+        def on_message(message):
+            world.time += 0.6 * SLICE_S
+            log.append(message)
+
+        for message in (b"1", b"2"):
+            world.share.deliver(stream, on_message, message)
+        assert log == [b"1", b"2", "pause"]
+        world.soon.pop()()
+        assert log[3:] == ["resume"]
+
+    run(scenario)

@@ -1,0 +1,103 @@
+"""A proxy that crashes restarts on the same socket, and exits if restarts keep failing."""
+
+import os
+import signal
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from kvorum.base.net.urls import parse_url
+from kvorum.base.runtime.exit import StartFailed
+from kvorum.base.telemetry.log import Level, LogFormat, Logger
+from kvorum.proxy.server import listeners, supervisor
+from kvorum.proxy.server.listeners import BoundSocket
+from kvorum.proxy.server.process import Control
+from kvorum.proxy.server.worker_context import WorkerContext
+from kvorum.proxy.settings.config import ProxyConfig
+from tests.proxy.command_line import config_of, started_configs
+
+__all__ = ["started_configs"]
+
+LOG = Logger((), Level.FATAL, LogFormat.JSON)
+
+
+@pytest.fixture
+def bound_socket() -> Iterator[BoundSocket]:
+    (bound_socket,) = listeners.bind_clients("127.0.0.1:0", 1)
+    yield bound_socket
+    bound_socket.close()
+
+
+class ScriptedWorker:
+    """Each run crashes before or after it is ready, or exits on SIGTERM."""
+
+    def __init__(self, *runs: str) -> None:
+        self.remaining = list(runs)
+
+    def __call__(self, worker: WorkerContext, logger: Logger, control: Control) -> None:
+        outcome = self.remaining.pop(0)
+        with worker.clients.socket() as sock:
+            sock.listen()
+            with socket.create_connection(sock.getsockname()):
+                pass
+        if outcome != "unready":
+            control.ready()
+        if outcome != "ends":
+            raise RuntimeError(outcome)
+        assert isinstance(control, supervisor._SignalControl)
+        control.received = signal.SIGTERM
+
+
+def serve(monkeypatch: pytest.MonkeyPatch, config: ProxyConfig, bound_socket: BoundSocket, runs: ScriptedWorker) -> int:
+    monkeypatch.setattr(supervisor, "run", runs)
+    monkeypatch.setattr(supervisor, "RESTART_WAIT_S", 0.0)
+    return supervisor._serve_single(WorkerContext(config, 0, None, bound_socket, None), LOG)
+
+
+def test_crashed_worker_is_restarted(
+    monkeypatch: pytest.MonkeyPatch, started_configs: list[ProxyConfig], bound_socket: BoundSocket
+) -> None:
+    runs = ScriptedWorker("fails", "unready", "unready", "fails", "unready", "unready", "ends")
+    assert serve(monkeypatch, config_of(started_configs), bound_socket, runs) == -signal.SIGTERM
+    assert not runs.remaining
+
+
+def test_supervisor_exits_after_three_restarts_that_never_become_ready(
+    monkeypatch: pytest.MonkeyPatch, started_configs: list[ProxyConfig], bound_socket: BoundSocket
+) -> None:
+    runs = ScriptedWorker("fails", "unready", "unready", "unready", "ends")
+    assert serve(monkeypatch, config_of(started_configs), bound_socket, runs) == 1
+    assert runs.remaining == ["ends"]
+
+
+def test_metrics_listener_cannot_share_client_port(bound_socket: BoundSocket) -> None:
+    with socket.socket(fileno=os.dup(bound_socket.fd)) as bound:
+        host, port = bound.getsockname()
+    with pytest.raises(StartFailed, match=f"listen tcp {host}:{port}: bind: address already in use"):
+        listeners.bind_url(parse_url(f"http://{host}:{port}"))
+
+
+def test_closed_bound_socket_refuses_connections(bound_socket: BoundSocket) -> None:
+    sock = bound_socket.socket()
+    sock.listen()
+    address = sock.getsockname()
+    sock.close()
+    with socket.create_connection(address):
+        pass  # it waits in the socket that is still held
+    bound_socket.close()
+    bound_socket.close()
+    with pytest.raises(ConnectionRefusedError), socket.create_connection(address):
+        raise AssertionError("the socket should be closed")
+
+
+def test_exiting_proxy_keeps_the_unix_socket_of_its_successor(tmp_path: Path) -> None:
+    path = tmp_path / "proxy"
+    with socket.socket(socket.AF_UNIX) as successor:
+        successor.bind(str(path))
+        successor.listen()
+        listeners.unlink_socket(f"unix://{path}")
+        assert path.exists()
+    listeners.unlink_socket(f"unix://{path}")
+    assert not path.exists()
