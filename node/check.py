@@ -173,15 +173,6 @@ def _check_duplicates(operations: Iterable[RequestOp]) -> Generator[None, None, 
     return puts, deletes
 
 
-def is_read_only(request: TxnRequest) -> bool:
-    """Whether every operation of both branches is a plain range, or there is none; a nested one is a write (T28)."""
-    return all(
-        operation.WhichOneof("request") == "request_range"
-        for branch in (request.success, request.failure)
-        for operation in branch
-    )
-
-
 def is_serializable(request: TxnRequest) -> bool:
     """Whether a read-only transaction needs no read index: every range of both branches is serializable (T29)."""
     return all(

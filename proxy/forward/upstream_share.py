@@ -1,7 +1,7 @@
 """One keyspace's share of the proxy's connection to a cluster, which all keyspaces use.
 
-Its calls in flight are bounded, so that its requests cannot fill the connection, nor its responses the event loop. Its
-streams deliver their messages in time slices.
+Its calls in flight are bounded, so that its requests cannot fill the connection, nor its responses the event loop. As
+at a member, reads never wait behind writes. Its streams deliver their messages in time slices.
 """
 
 from __future__ import annotations
@@ -9,11 +9,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
+from google.protobuf.message import DecodeError
+
 from kvorum.base.protocol.keyspaces import ROUTES, route_of
-from kvorum.base.protocol.methods import AUTHENTICATE, HEALTH_CHECK
-from kvorum.base.protocol.releases import is_release
+from kvorum.base.protocol.methods import AUTHENTICATE, HEALTH_CHECK, IDEMPOTENT, TXN
+from kvorum.base.protocol.releases import is_read_only, is_release
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S, PendingCall, Upstream
 from kvorum.base.wire.admission.call_window import CallWindow
@@ -30,6 +33,7 @@ from kvorum.base.wire.grpc.calls import (
     piece_consumer,
 )
 from kvorum.errors import Code, Status
+from kvorum.pb.rpc_pb2 import TxnRequest
 
 WINDOW_CALLS: Final = 384
 WINDOW_BYTES: Final = 2 << 20
@@ -44,13 +48,15 @@ MAX_SESSION_WAIT_S: Final = 60.0
 
 SWEEP_INTERVAL_S: Final = 0.5
 
+_READS: Final = tuple(sorted(IDEMPOTENT))
+
 
 class UpstreamShare:
     """`on_rejected` is called for each call that waits in the queue for too long."""
 
     def __init__(self, upstream: Upstream, slices: TimeSlices, on_rejected: Callable[[], None]) -> None:
-        self.upstream = upstream
-        self.window = CallWindow(WINDOW_CALLS, WINDOW_BYTES)
+        self._upstream = upstream
+        self._reads, self._writes = CallWindow(WINDOW_CALLS, WINDOW_BYTES), CallWindow(WINDOW_CALLS, WINDOW_BYTES)
         self.on_rejected = on_rejected
         self._loop = asyncio.get_running_loop()
         self._time = TimeShare(slices)
@@ -58,7 +64,12 @@ class UpstreamShare:
 
     def call(self, path: str, message: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None) -> WindowCall:
         """See `Upstream.call`."""
-        call, window = WindowCall(self, done, len(message)), self.window
+        window = self._reads if path.endswith(_READS) else self._writes
+        # Parsing is left until it matters. The proxy's own permission checks are such transactions.
+        if path.endswith(TXN) and (window.queue or not window.has_capacity()):
+            with suppress(DecodeError):  # the member rejects it
+                window = self._reads if is_read_only(TxnRequest.FromString(message)) else window
+        call = WindowCall(self._upstream, window, done, len(message))
         if not window.queue and window.has_capacity():
             call.send(path, message, metadata, timeout_s)
             return call
@@ -84,8 +95,9 @@ class UpstreamShare:
         return call
 
     def _sweep(self) -> None:
-        self.window.queue.expire(time.monotonic())
-        self._is_sweeping = bool(self.window.queue)
+        for window in (self._reads, self._writes):
+            window.queue.expire(time.monotonic())
+        self._is_sweeping = bool(self._reads.queue or self._writes.queue)
         if self._is_sweeping:
             self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
 
@@ -105,10 +117,10 @@ class UpstreamShare:
 class WindowCall(PieceReceiver):
     """A unary call; the upstream calls it with the outcome."""
 
-    __slots__ = ("_done", "_sent", "_share", "_size_bytes", "is_abandoned")
+    __slots__ = ("_done", "_sent", "_size_bytes", "_upstream", "_window", "is_abandoned")
 
-    def __init__(self, share: UpstreamShare, done: UnaryDone, size_bytes: int) -> None:
-        self._share = share
+    def __init__(self, upstream: Upstream, window: CallWindow, done: UnaryDone, size_bytes: int) -> None:
+        self._upstream, self._window = upstream, window
         self._done: UnaryDone = done
         self._size_bytes = size_bytes
         self._sent: PendingCall | None = None
@@ -118,8 +130,8 @@ class WindowCall(PieceReceiver):
         return piece_consumer(self._done, call, size_bytes)
 
     def send(self, path: str, message: bytes, metadata: Fields, timeout_s: float | None) -> None:
-        self._share.window.enter(self._size_bytes)
-        self._sent = self._share.upstream.call(path, message, self, metadata, timeout_s)
+        self._window.enter(self._size_bytes)
+        self._sent = self._upstream.call(path, message, self, metadata, timeout_s)
 
     def abandon(self) -> None:
         self.is_abandoned = True
@@ -131,7 +143,7 @@ class WindowCall(PieceReceiver):
         done(code, text, reply)
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:
-        window = self._share.window
+        window = self._window
         window.leave(self._size_bytes)
         self.finish(code, text, reply)
         if window.queue:

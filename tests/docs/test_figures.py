@@ -74,8 +74,8 @@ LIMITS = {
     "keyspace: snapshots in flight, per front": snapshots.MAX_PER_KEYSPACE,
     "keyspace: writes in flight, and reads in flight, per front; times its weight, up to 4": windows.WINDOW_CALLS,
     "keyspace: size of those writes, and of those reads; times the same weight": windows.WINDOW_BYTES,
-    "keyspace: calls in flight, per proxy worker": upstream_share.WINDOW_CALLS,
-    "keyspace: size of those calls": upstream_share.WINDOW_BYTES,
+    "keyspace: writes in flight, and reads in flight, per proxy worker": upstream_share.WINDOW_CALLS,
+    "keyspace: size of those writes, and of those reads": upstream_share.WINDOW_BYTES,
     "keyspace: keep-alives and TTL queries in flight, per front": lease_forwarding.MAX_REQUESTS // 2,
     "keyspace: connections, per proxy worker; at most half of its descriptors": process.MAX_TENANT_CONNECTIONS,
     "keyspace: waiting locks and campaigns, observers, snapshots and range streams, per proxy worker": (

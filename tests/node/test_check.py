@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from kvorum import errors
+from kvorum.base.protocol.releases import is_read_only
 from kvorum.errors import ApiError, Status
 from kvorum.node import check
 from kvorum.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
@@ -206,7 +207,7 @@ KINDS = {
 def test_txn_is_classified_as_read_only_and_serializable(
     request_: TxnRequest, read_only: bool, serializable: bool | None
 ) -> None:
-    assert check.is_read_only(request_) == read_only
+    assert is_read_only(request_) == read_only
     if read_only:
         assert check.is_serializable(request_) == serializable
 

@@ -1,4 +1,7 @@
-"""Recognizes the calls that end a session or free a lock. A server never sheds them: the lock would stay held."""
+"""Recognizes the kinds of request that a server admits differently: reads, and releases.
+
+A release ends a session or frees a lock. A server never sheds it, because the lock would stay held.
+"""
 
 from typing import Final
 
@@ -27,3 +30,12 @@ def is_release(method: str, request: bytes) -> bool:
         return method != DELETE_RANGE or not DeleteRangeRequest.FromString(request).range_end
     except DecodeError:
         return False  # its handler rejects it
+
+
+def is_read_only(request: TxnRequest) -> bool:
+    """Whether every operation of both branches is a plain range, or there is none; a nested one is a write (T28)."""
+    return all(
+        operation.WhichOneof("request") == "request_range"
+        for branch in (request.success, request.failure)
+        for operation in branch
+    )

@@ -10,6 +10,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.protocol import methods
+from kvorum.base.protocol.releases import is_read_only
 from kvorum.base.protocol.usage import MAX_DEPTH, MAX_SEPARATOR_BYTES
 from kvorum.base.tenancy.time_slices import Steps
 from kvorum.base.wire.call import ServerCall
@@ -134,7 +135,7 @@ def handlers(member: Member) -> dict[str, Handler]:
         except ApiError as error:
             call.fail(*error.status)
         else:
-            if check.is_read_only(request):
+            if is_read_only(request):
                 flags = 0 if check.is_serializable(request) else LINEARIZABLE
                 calls.read(call, Op.TXN_READ, message, flags | DEFERRABLE, caller.user)
             elif is_too_large(limits, message):

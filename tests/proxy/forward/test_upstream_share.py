@@ -6,8 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum import errors
+from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.tenancy.time_slices import SLICE_S, TimeSlices
 from kvorum.errors import Code
+from kvorum.pb.rpc_pb2 import TxnRequest
 from kvorum.proxy.forward import upstream_share
 from kvorum.proxy.forward.upstream_share import UpstreamShare
 
@@ -22,8 +24,8 @@ class World:
         self.sent[message] = (done, timeout_s)
         return SimpleNamespace(abandon=lambda: self.abandoned.append(message))
 
-    def start(self, message, timeout_s=None):
-        return self.share.call("/p", message, lambda code, *_: self.results.update({message: code}), (), timeout_s)
+    def start(self, message, timeout_s=None, path="/p"):
+        return self.share.call(path, message, lambda code, *_: self.results.update({message: code}), (), timeout_s)
 
 
 @pytest.fixture
@@ -51,6 +53,34 @@ def test_queued_calls_start_in_order_unless_expired_or_abandoned(run):
         assert world.results == {b"first": 0, b"expired": rejected, b"left": Code.CANCELLED}
         assert (list(world.sent), world.sent[b"next"][1]) == ([b"first", b"next"], 3)
         assert (world.abandoned, len(world.rejections)) == ([b"first"], 1)
+
+    run(scenario)
+
+
+READ_ONLY = TxnRequest(success=[{"request_range": {"key": b"k"}}]).SerializeToString()
+WRITING = TxnRequest(failure=[{"request_put": {"key": b"k"}}]).SerializeToString()
+
+
+@pytest.mark.parametrize("busy", [methods.PUT, methods.RANGE])
+@pytest.mark.parametrize(
+    ("method", "message", "waits_behind"),
+    [
+        (methods.RANGE, b"r", methods.RANGE),
+        (methods.AUTHENTICATE, b"a", methods.RANGE),
+        (methods.TXN, READ_ONLY, None),
+        (methods.TXN, WRITING, methods.PUT),
+        (methods.TXN, b"\xff", methods.PUT),
+        (methods.LEASE_GRANT, b"g", methods.PUT),
+    ],
+)
+def test_reads_and_writes_do_not_wait_for_each_other(run, busy, method, message, waits_behind):
+    async def scenario(world):
+        prefix = keyspaces.path_prefix(1, 1)
+        world.start(b"first", path=prefix + busy)
+        world.start(message, path=prefix + method)
+        assert (message in world.sent) == (busy != waits_behind)
+        world.sent[b"first"][0](0, "", b"")
+        assert message in world.sent
 
     run(scenario)
 
