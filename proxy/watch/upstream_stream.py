@@ -287,7 +287,10 @@ class UpstreamWatchStream(PieceReceiver):
     def _on_canceled(self, watch: UpstreamWatch, reply: WatchResponse) -> None:
         if watch.closed:
             return
-        self._remove(watch)
+        if reply.compact_revision:
+            self.cancel(watch)  # until then the member keeps its ID, and reports no progress on this stream (W16)
+        else:
+            self._remove(watch)
         if any(reply.cancel_reason.endswith(error.message) for error in LOGIN_ERRORS):
             watch.group.on_rejected(watch, LOGIN_NEEDED)
         elif reply.cancel_reason.endswith(errors.NO_MEMORY_FOR_STREAM.message):
