@@ -160,7 +160,9 @@ async def sync_endpoints(core: OwnCore, interval_s: float, logger: Logger) -> No
 
     async def sync() -> None:
         response = await core.call(api.MEMBER_LIST, MemberListRequest(linearizable=True), timeout=max(1.0, interval_s))
-        if endpoints := endpoints_of(response.members):
+        # An endpoint without a scheme stays: replacing it with its URL would interrupt all watches.
+        known = {item.address: item for item in upstream.endpoints.all if item.secure is None}
+        if endpoints := [known.get(item.address, item) for item in endpoints_of(response.members)]:
             upstream.search.merge_with_standby(endpoints, replace)
 
     await asyncio.sleep(interval_s)

@@ -164,6 +164,7 @@ def test_auto_sync_discovers_all_members_endpoints(healthy_cluster: Cluster) -> 
             return all(other.address in proxy.log_path.read_text() for other in others)
 
         wait_until(has_synced, "the endpoints to be those of all members")
+        assert not proxy.log_records("endpoint in use changed"), "the first endpoint lacks only its URL's scheme"
         first.kill()
         put_with_retries(api, b"failover/e", b"1")
 
