@@ -9,17 +9,12 @@ the clock or code that it shares with them.
 import asyncio
 import contextlib
 import os
-import threading
 import time
-import traceback
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from concurrent.futures import FIRST_COMPLETED, Future, InvalidStateError, wait
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-
-import uvloop
 
 from kvorum.base.runtime.lifeline import ControlMessage, InheritedFd, Lifeline
 from kvorum.base.telemetry.log import Logger
@@ -47,6 +42,7 @@ from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.start.bootstrap import load_or_create_identity
 from kvorum.node.watch.process import Watch
 from loadtest.harness.launcher import Kind, Server
+from tests.server_thread import ServerThread
 from tests.waiting import DEADLINE_S
 
 SEGMENT_BYTES = 1 << 20
@@ -65,51 +61,22 @@ class InProcessMember(Server):
         config = parsed.config
         log_file = self._resources.enter_context(self.log_path.open("ab", buffering=0))
         logger = Logger((lambda _level, line: log_file.write(line),), config.log.level, config.log.format)
-        generation = Generation(config, logger)
-        threading.Thread(target=generation.run, name="member", daemon=True).start()
-        self._resources.callback(generation.stop)
-        wait((generation.ready, generation.exited), timeout, FIRST_COMPLETED)
-        assert generation.ready.done(), self.log_tail()
+        thread = ServerThread(logger)
+        self._resources.callback(thread.stop)
+        assert thread.start(Generation(config, logger, thread).serving(), timeout), self.log_tail()
 
 
 class Generation:
     """Takes the place of the supervisor and of each process's main loop."""
 
-    def __init__(self, config: Config, logger: Logger) -> None:
-        self.ready: Future[None] = Future()
-        self.exited: Future[None] = Future()
-        self._stop_requested: Future[None] = Future()
+    def __init__(self, config: Config, logger: Logger, thread: ServerThread) -> None:
         self._config = config
         self._logger = logger
-        self._failures: list[BaseException] = []
+        self._thread = thread
 
-    def run(self) -> None:
-        try:
-            uvloop.run(self._serve())
-        except BaseException as error:
-            self._failures.append(error)
-        self.exited.set_result(None)
-
-    def stop(self) -> None:
-        self._request_stop()
-        self.exited.result(DEADLINE_S)
-        if self._failures:
-            raise self._failures[0]
-
-    def _request_stop(self) -> None:
-        with contextlib.suppress(InvalidStateError):  # a failure has requested it already
-            self._stop_requested.set_result(None)
-
-    def _fail(self, error: BaseException) -> None:
-        self._failures.append(error)
-        self._logger.error("process failed", stacktrace="".join(traceback.format_exception(error)))
-        self._request_stop()
-
-    async def _serve(self) -> None:
+    @contextlib.asynccontextmanager
+    async def serving(self) -> AsyncIterator[None]:
         config, logger = self._config, self._logger
-        asyncio.get_running_loop().set_exception_handler(
-            lambda _loop, context: self._fail(context.get("exception") or RuntimeError(context["message"]))
-        )
         child = self._bootstrap()
         links = MemoryLinks.connect(Process.RAFT, Process.APPLY, Process.WATCH, Process.FRONT)
         raft_links, apply_links, watch_links, front_links = links
@@ -122,19 +89,19 @@ class Generation:
             stack.enter_context(driving_core(apply, apply_links))
 
             watchdog = DiskWatchdog(DiskActivity(), logger, child.lifeline.heartbeat)
-            raft = RaftProcess(child, raft_links, _create_wal(child), logger, self._fail, watchdog)
+            raft = RaftProcess(child, raft_links, _create_wal(child), logger, self._thread.fail, watchdog)
             await stack.enter_async_context(driving_shell(raft))
 
             bound = listeners.bind(
                 [entry for entry in listeners.configured_listeners(config) if entry[1] is not ListenerKind.PEERS], False
             )
             listeners.listen(bound)
-            lifeline = MemoryLifeline(partial(self.ready.set_result, None))
+            lifeline = MemoryLifeline(partial(self._thread.ready.set_result, None))
             child = replace(child, role=Role.FRONT, listeners=tuple(bound), lifeline=lifeline)
             front = FrontProcess(child, front_links, logger)
             front._password_process.start = lambda: InlineBcrypt(front._password_process.passwords)
             await stack.enter_async_context(driving_shell(front))
-            await asyncio.wrap_future(self._stop_requested)
+            yield
 
     def _bootstrap(self) -> ChildContext:
         config, logger = self._config, self._logger

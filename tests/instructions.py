@@ -28,6 +28,7 @@ from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest, ResponseHeader, TxnReque
 from loadtest.harness.launcher import Port
 from tests.fakes import Clock
 from tests.in_process_member import Generation
+from tests.server_thread import ServerThread
 
 OBJECT = Random(0).randbytes(3000)
 MAX_WINDOW = (1 << 31) - 1
@@ -150,9 +151,9 @@ async def run_loads(directory, port, names):
     url = f"http://127.0.0.1:{port}"
     flags = [f"--data-dir={directory}/data", f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
     config = parse(["kvorum", "--front-workers=1", "--enable-console=false", *flags], {}, Path.read_bytes).config
-    generation = Generation(config, Logger((), config.log.level, config.log.format))
-    serving = asyncio.create_task(generation._serve())
-    while not generation.ready.done():
+    server = ServerThread(logger := Logger((), config.log.level, config.log.format))
+    serving = asyncio.create_task(server.serve(Generation(config, logger, server).serving()))
+    while not server.ready.done():
         assert not serving.done(), serving.result()
         await run_iterations(0.01)
     header = ResponseHeader(cluster_id=0xCDF818194E3A8C32).SerializeToString()  # The default flags give this ID.

@@ -103,6 +103,20 @@ def start_proxy(
     return running_proxy(kind, endpoints, {"shed-after": "0", **(flags or {})} if kind is Kind.KVORUM else flags)
 
 
+@contextlib.contextmanager
+def start_in_process_proxy(endpoints: Sequence[str], flags: Mapping[str, str] | None = None) -> Iterator[Server]:
+    """Like `start_proxy`, but kvorum's runs in this process (tests/in_process_proxy.py)."""
+    from tests.in_process_proxy import InProcessProxy  # imports the whole proxy
+
+    if SUBJECT is Kind.ETCD:
+        with start_proxy(endpoints, flags) as proxy:
+            yield proxy
+    else:
+        flags = {"shed-after": "0", **(flags or {})}
+        with memory_directory() as directory, InProcessProxy(directory, endpoints, flags) as proxy:
+            yield proxy
+
+
 def start_gateway(
     endpoints: Sequence[str], flags: Mapping[str, str] | None = None, kind: Kind = SUBJECT
 ) -> AbstractContextManager[Server]:

@@ -19,7 +19,7 @@ from kvorum import Client
 from kvorum.pb.operator_pb2 import CreateRequest
 from kvorum.tools.source.catalog import CREATE
 from loadtest.harness.launcher import Server
-from tests.servers import start_proxy
+from tests.servers import start_in_process_proxy
 from tests.waiting import DEADLINE_S
 
 PROXIED, KEYSPACE, TENANT = "proxied_server", "keyspace_server", "tenant_server"
@@ -143,5 +143,5 @@ def start_tenant_proxy(member: Server, **tenant: str) -> Iterator[Server]:
     with tempfile.NamedTemporaryFile("w") as file:
         json.dump({"tenants": [{"name": "tenant", "authorities": ["127.0.0.1", "localhost"], **tenant}]}, file)
         file.flush()
-        with start_proxy([member.address], {"namespaces-file": file.name}) as proxy:
+        with start_in_process_proxy([member.address], {"namespaces-file": file.name}) as proxy:
             yield proxy

@@ -8,15 +8,22 @@ from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.fakes import Clock
 from tests.proxy.fakes import running_upstream
-from tests.servers import etcd_server, kvorum_server, start_proxy
+from tests.servers import etcd_server, start_in_process, start_in_process_proxy
 
-__all__ = ["etcd_server", "kvorum_server"]
+__all__ = ["etcd_server"]
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
+def kvorum_server() -> Iterator[Server]:
+    """An in-process member. It stops after the file, because other files patch the clock."""
+    with start_in_process() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
 def proxy(kvorum_server: Server) -> Iterator[Server]:
-    """A proxy without further flags, in front of the member."""
-    with start_proxy([kvorum_server.address]) as server:
+    """An in-process proxy without further flags, in front of the member."""
+    with start_in_process_proxy([kvorum_server.address]) as server:
         yield server
 
 

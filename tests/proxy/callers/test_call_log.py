@@ -1,21 +1,18 @@
 """--experimental-enable-grpc-logging: a line for each call that has ended."""
 
 import orjson
-import pytest
 
 from kvorum.errors import EMPTY_KEY, Code
 from kvorum.pb.rpc_pb2 import LeaseTimeToLiveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest
 from loadtest.harness.launcher import wait_until
 from tests.calls import Api
-from tests.servers import start_in_process, start_proxy
-
-pytestmark = pytest.mark.live
+from tests.servers import start_in_process, start_in_process_proxy
 
 
 def test_unary_and_streaming_calls_are_logged_on_completion() -> None:
     with (
         start_in_process() as member,
-        start_proxy([member.address], {"experimental-enable-grpc-logging": "true"}) as proxy,
+        start_in_process_proxy([member.address], {"experimental-enable-grpc-logging": "true"}) as proxy,
     ):
 
         def lines() -> list[tuple[str, str]]:

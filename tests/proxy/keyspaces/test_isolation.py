@@ -18,10 +18,8 @@ from kvorum.pb.operator_pb2 import CreateRequest, ListRequest
 from kvorum.pb.usage_pb2 import UsageRequest
 from kvorum.server.json_api.routes import METHODS
 from tests.calls import Api, status_of
-from tests.servers import start_in_process, start_proxy
+from tests.servers import start_in_process, start_in_process_proxy, start_proxy
 from tests.waiting import DEADLINE_S, wait_for
-
-pytestmark = pytest.mark.live
 
 FILE = """
 operator: {user: root, password: p}
@@ -141,7 +139,7 @@ def two_tenant_setup(tmp_path, tokens, workers=1):
             cluster(CreateRequest(name=name, nonce=nonce, lineage=nonce))
         fill(cluster, "SECRET")
         with (
-            start_proxy(
+            (start_in_process_proxy if workers == 1 else start_proxy)(
                 [member.address], {"namespaces-file": str(tmp_path / "file"), "workers": str(workers)}
             ) as proxy,
             Api(proxy.address) as own,
@@ -213,6 +211,7 @@ def test_no_rpc_reads_or_changes_another_keyspace(tmp_path, transport, tokens):
         assert json.loads(http(own.address, "/console/api/use")[1])["tenant"] == "own"
 
 
+@pytest.mark.live
 def test_each_keyspace_has_a_cache_that_all_workers_invalidate(tmp_path):
     read = rpc.RangeRequest(key=b"k", serializable=True)
     with two_tenant_setup(tmp_path, "simple", workers=2) as (cluster, own, other), contextlib.ExitStack() as stack:

@@ -53,6 +53,7 @@ class ScriptedWorker:
 def serve(monkeypatch: pytest.MonkeyPatch, config: ProxyConfig, bound_socket: BoundSocket, runs: ScriptedWorker) -> int:
     monkeypatch.setattr(supervisor, "run", runs)
     monkeypatch.setattr(supervisor, "RESTART_WAIT_S", 0.0)
+    monkeypatch.setattr(supervisor, "collect_after_failure", lambda: None)  # it would scan the whole test suite
     return supervisor._serve_single(WorkerContext(config, 0, None, bound_socket, None), LOG)
 
 

@@ -18,8 +18,6 @@ from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.servers import start_proxy
 
-pytestmark = pytest.mark.live
-
 
 def test_put_range_and_delete_are_forwarded_to_member(api: Api, direct: Api) -> None:
     put = api(PutRequest(key=b"unary/a", value=b"1"))
@@ -45,6 +43,7 @@ def test_unknown_method_is_unimplemented(api: Api) -> None:
     assert status.code == Code.UNIMPLEMENTED
 
 
+@pytest.mark.live
 def test_proxy_raises_fd_soft_limit_to_hard_limit(kvorum_server: Server) -> None:
     soft, hard = resource.prlimit(os.getpid(), resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, 256), hard))

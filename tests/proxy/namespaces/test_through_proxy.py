@@ -23,22 +23,20 @@ from kvorum.pb.rpc_pb2 import (
 )
 from loadtest.harness.launcher import Server
 from tests.calls import Api
-from tests.servers import start_proxy
-
-pytestmark = pytest.mark.live
+from tests.servers import start_in_process_proxy
 
 
 @pytest.fixture(scope="module")
 def namespaced(kvorum_server: Server) -> Iterator[Api]:
     """A connection to a proxy with a namespace, in front of kvorum."""
-    with start_proxy([kvorum_server.address], {"namespace": "live/"}) as proxy, Api(proxy.address) as api:
+    with start_in_process_proxy([kvorum_server.address], {"namespace": "live/"}) as proxy, Api(proxy.address) as api:
         yield api
 
 
 @pytest.fixture(scope="module")
 def namespaced_etcd(etcd_server: Server) -> Iterator[Api]:
     """The same in front of etcd."""
-    with start_proxy([etcd_server.address], {"namespace": "live/"}) as proxy, Api(proxy.address) as api:
+    with start_in_process_proxy([etcd_server.address], {"namespace": "live/"}) as proxy, Api(proxy.address) as api:
         yield api
 
 
@@ -65,7 +63,7 @@ def test_PX22_keys_are_prefixed_and_stripped(namespaced: Api, direct: Api) -> No
 
 def test_namespace_prefix_may_be_non_utf8(kvorum_server: Server, direct: Api) -> None:
     with (
-        start_proxy([kvorum_server.address], {"namespace": os.fsdecode(b"\xff\xfe")}) as proxy,
+        start_in_process_proxy([kvorum_server.address], {"namespace": os.fsdecode(b"\xff\xfe")}) as proxy,
         Api(proxy.address) as api,
     ):
         direct(PutRequest(key=b"\xff\xffbehind"))
@@ -91,6 +89,7 @@ def test_lease_time_to_live_lists_only_keys_in_namespace(namespaced: Api, direct
     assert list(namespaced(LeaseTimeToLiveRequest(ID=lease, keys=True)).keys) == [b"leased"]
 
 
+@pytest.mark.live
 def test_LE22_locks_and_elections_are_within_the_namespace(namespaced_etcd: Api, etcd_server: Server) -> None:
     api = namespaced_etcd
     lock = api(LockRequest(name=b"lock"))
@@ -112,6 +111,7 @@ def test_LE22_locks_and_elections_are_within_the_namespace(namespaced_etcd: Api,
     assert not api(RangeRequest(key=b"\0", range_end=b"\0")).kvs
 
 
+@pytest.mark.live
 def test_role_permissions_are_prefixed_and_filtered(namespaced_etcd: Api, etcd_server: Server) -> None:
     api = namespaced_etcd
     api(AuthRoleAddRequest(name="live-role"))

@@ -42,10 +42,8 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness import processes
 from loadtest.harness.launcher import Server
 from tests.calls import Api
-from tests.servers import start_proxy
+from tests.servers import start_in_process_proxy, start_proxy
 from tests.waiting import DEADLINE_S, wait_for
-
-pytestmark = pytest.mark.live
 
 FILE = """
 tenants:
@@ -77,7 +75,7 @@ def namespaces_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def tenants_proxy(kvorum_server: Server, namespaces_file: Path) -> Iterator[Server]:
-    with start_proxy([kvorum_server.address], {"namespaces-file": str(namespaces_file)}) as proxy:
+    with start_in_process_proxy([kvorum_server.address], {"namespaces-file": str(namespaces_file)}) as proxy:
         yield proxy
 
 
@@ -176,7 +174,7 @@ def test_two_proxies_agree_on_tenant_storage_usage(
 ) -> None:
     small = connect_tenant("small")
     with (
-        start_proxy([kvorum_server.address], {"namespaces-file": str(namespaces_file)}) as other,
+        start_in_process_proxy([kvorum_server.address], {"namespaces-file": str(namespaces_file)}) as other,
         Api(other.address, authority="small.test") as via_other_proxy,
     ):
         small(PutRequest(key=b"a"))
@@ -289,17 +287,18 @@ def test_reload_closes_only_watches_of_changed_or_removed_tenants(
             namespaces_file.write_text(
                 FILE.replace("namespace: beta/", "namespace: elsewhere/").replace("name: slow", "name: swift")
             )
-            os.kill(tenants_proxy.pid, signal.SIGHUP)
+            tenants_proxy.reload()
             assert beta_stream.wait_closed() == Status(Code.UNAVAILABLE, 'the namespace of tenant "beta" has changed')
             assert slow_stream.wait_closed() == Status(Code.PERMISSION_DENIED, 'tenant "slow" is no longer served')
             connect_tenant("alpha")(PutRequest(key=b"w"))
             alpha_stream.wait(lambda replies: [reply for reply in replies if reply.events])
         finally:
             namespaces_file.write_text(FILE)
-            os.kill(tenants_proxy.pid, signal.SIGHUP)
+            tenants_proxy.reload()
             wait_for(lambda: connect_tenant("slow").status(RangeRequest(key=b"a")).code != Code.PERMISSION_DENIED)
 
 
+@pytest.mark.live
 def test_several_workers_share_limits_and_reload_together(kvorum_server: Server, tmp_path: Path) -> None:
     path = tmp_path / "tenants.yaml"
     path.write_text(FILE)
@@ -325,20 +324,20 @@ def test_a_reload_drops_no_connection(connect_tenant: Connect, tenants_proxy: Se
     small(PutRequest(key=b"a"))
     try:
         namespaces_file.write_text(FILE + "  - {name: gamma}")
-        os.kill(tenants_proxy.pid, signal.SIGHUP)
+        tenants_proxy.reload()
         wait_for(lambda: "cannot reload the namespaces file" in tenants_proxy.log_path.read_text())
         assert "is missing" in tenants_proxy.log_path.read_text()
         assert all_keys(alpha) == [b"r"]
         assert small.status(PutRequest(key=b"a")).code == Code.OK
         namespaces_file.write_text(FILE.replace("keys: 3", "keys: 1").replace("- {name: beta", "- {name: delta"))
-        os.kill(tenants_proxy.pid, signal.SIGHUP)
+        tenants_proxy.reload()
         key_numbers = itertools.count()
         over_limit_message = 'tenant "small" is over its limit: keys is 1'
         wait_for(lambda: small.status(PutRequest(key=b"z%d" % next(key_numbers))).message == over_limit_message)
         assert all_keys(alpha) == [b"r"]
     finally:
         namespaces_file.write_text(FILE)
-        os.kill(tenants_proxy.pid, signal.SIGHUP)
+        tenants_proxy.reload()
         small(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
         small(PutRequest(key=b"a"))
         wait_for(lambda: small.status(PutRequest(key=b"b")).code == Code.OK)
@@ -346,6 +345,7 @@ def test_a_reload_drops_no_connection(connect_tenant: Connect, tenants_proxy: Se
         alpha(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
 
 
+@pytest.mark.live
 def test_worker_restarts_while_namespaces_file_is_invalid(kvorum_server: Server, tmp_path: Path) -> None:
     path = tmp_path / "tenants.yaml"
     path.write_text(FILE)
@@ -363,6 +363,7 @@ def test_worker_restarts_while_namespaces_file_is_invalid(kvorum_server: Server,
         assert "a worker failed" not in log.read_text()
 
 
+@pytest.mark.live
 def test_invalid_namespaces_file_fails_startup(tmp_path: Path) -> None:
     path = tmp_path / "broken.yaml"
     path.write_text(FILE + "  - {name: gamma, namespace: alpha/x, users: [g]}")

@@ -25,8 +25,6 @@ from tests.calls import Api
 from tests.servers import start_proxy
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def cache_counters(proxy: Server) -> "CacheCounters":
@@ -128,6 +126,7 @@ def test_write_bypassing_proxy_is_seen_after_entry_expires(api: Api, bypass: Api
     wait_until(lambda: read(api, b"cache/aged") == [b"2"], "the cache entry to expire")
 
 
+@pytest.mark.live
 def test_write_through_one_worker_invalidates_all_workers_caches(kvorum_server: Server) -> None:
     with start_proxy([kvorum_server.address], {"workers": "2"}) as proxy, ExitStack() as stack:
         apis = [stack.enter_context(Api(proxy.address)) for _ in range(8)]

@@ -23,9 +23,7 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import OK, Api
 from tests.differential.realm import Realm, read, read_write
-from tests.servers import start_in_process, start_proxy
-
-pytestmark = pytest.mark.live
+from tests.servers import start_in_process, start_in_process_proxy
 
 Proxy = Callable[..., Server]
 
@@ -42,7 +40,7 @@ def realm() -> Iterator[Realm]:
 @pytest.fixture
 def proxy(realm: Realm) -> Iterator[Proxy]:
     with ExitStack() as stack:
-        yield lambda **flags: stack.enter_context(start_proxy([realm.address], flags))
+        yield lambda **flags: stack.enter_context(start_in_process_proxy([realm.address], flags))
 
 
 def test_revoked_permission_is_not_bypassed_by_cache(realm: Realm, proxy: Proxy) -> None:

@@ -9,6 +9,7 @@ import pytest
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
+from tests.servers import start_in_process
 from kvorum import errors
 from kvorum.errors import Code
 from kvorum.pb.auth_pb2 import Permission
@@ -25,9 +26,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
-from tests.servers import start, start_proxy
-
-pytestmark = pytest.mark.live
+from tests.servers import start, start_in_process_proxy
 
 FILE = """
 reader: {user: counter, password: secret}
@@ -67,7 +66,7 @@ def cluster(token_type: str, jwt_keys: tuple[Path, Path], request: pytest.Fixtur
         if token_type == "simple"
         else f"jwt,pub-key={jwt_keys[1]},priv-key={jwt_keys[0]},sign-method=RS256,ttl=10m"
     )
-    with start(request.param, {"auth-token": option}) as server:
+    with start_in_process({"auth-token": option}, request.param) as server:
         with Api(server.address) as root:
             root(AuthRoleAddRequest(name="all"))
             root(
@@ -86,7 +85,7 @@ def cluster(token_type: str, jwt_keys: tuple[Path, Path], request: pytest.Fixtur
 def users_proxy(cluster: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     path = tmp_path_factory.mktemp("users") / "tenants.yaml"
     path.write_text(FILE)
-    with start_proxy([cluster.address], {"namespaces-file": str(path)}) as proxy:
+    with start_in_process_proxy([cluster.address], {"namespaces-file": str(path)}) as proxy:
         yield proxy
 
 

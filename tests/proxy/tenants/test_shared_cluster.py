@@ -21,9 +21,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from loadtest.harness.launcher import Server
 from tests.calls import Api, WatchStream
-from tests.servers import start_proxy
-
-pytestmark = pytest.mark.live
+from tests.servers import start_in_process_proxy
 
 FILE = """
 tenants:
@@ -36,7 +34,7 @@ tenants:
 def shared_proxy(kvorum_server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     path = tmp_path_factory.mktemp("shared") / "tenants.yaml"
     path.write_text(FILE)
-    with start_proxy([kvorum_server.address], {"namespaces-file": str(path)}) as proxy:
+    with start_in_process_proxy([kvorum_server.address], {"namespaces-file": str(path)}) as proxy:
         yield proxy
 
 
