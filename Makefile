@@ -123,16 +123,16 @@ loadtest: $(VENV)/installed-test  ## a locust scenario against a temporary clust
 	  --duration $(or $(DURATION),10s) --target $(or $(TARGET),member) --members $(or $(MEMBERS),1) \
 	  --tenants $(or $(TENANTS),4) $(ARGS)
 
-# `make test` uses fixed seeds, so that its result repeats. The long rounds draw new ones and print them.
-crash damage sim: export KVORUM_FRESH_SEEDS = 1
+# `make test` uses fixed seeds, so that its result repeats. The long rounds draw a new one and print it.
+LONG_ROUND = KVORUM_FULL=1 $(BIN)/python -m pytest --seed=$(or $(SEED),random)
 
-crash: $(VENV)/installed-test  ## the long round of faults: kills of one member (ROUNDS=25), a cluster (CLUSTER_SECONDS=300), its clients (CLIENT_SECONDS=300)
-	KVORUM_CRASH_ROUNDS=$(or $(ROUNDS),25) KVORUM_CLUSTER_SECONDS=$(or $(CLUSTER_SECONDS),300) \
-	  KVORUM_CLIENT_SECONDS=$(or $(CLIENT_SECONDS),300) KVORUM_UPGRADE_WRITES=2000 KVORUM_FULL=1 \
-	  $(BIN)/python -m pytest tests/crash tests/upgrade tests/kvorum/client/faults -s $(ARGS)
+crash: $(VENV)/installed-test  ## the long round of faults: kills of one member (ROUNDS=25); a cluster, its clients and upgrades (CLUSTER_SECONDS=300)
+	$(LONG_ROUND) -s --scale=$(or $(ROUNDS),25)/5 tests/crash --ignore=tests/crash/test_cluster.py $(ARGS) $(ALLOW_EMPTY)
+	$(LONG_ROUND) -s --scale=$(or $(CLUSTER_SECONDS),300)/15 \
+	  tests/crash/test_cluster.py tests/upgrade tests/kvorum/client/faults $(ARGS) $(ALLOW_EMPTY)
 
 damage: $(VENV)/installed-test  ## the damage sweep: DAMAGES=500 corrupted, truncated, deleted or unreadable files
-	KVORUM_FULL=1 KVORUM_DAMAGES=$(or $(DAMAGES),500) $(BIN)/python -m pytest --numprocesses=$(or $(JOBS),2) tests/damage/test_sweep.py $(ARGS)
+	$(LONG_ROUND) --scale=$(or $(DAMAGES),500)/16 --numprocesses=$(or $(JOBS),2) tests/damage/test_sweep.py $(ARGS)
 
 restarts: $(VENV)/installed-test  ## 30 rolling restarts with mTLS and authentication, under puts, watches and leases
 	$(BIN)/python -m loadtest.standalone.rolling_restart $(ARGS)
@@ -150,10 +150,10 @@ standby: $(VENV)/installed-test  ## one replicator and one cutover for 1,000 key
 	$(BIN)/python -m loadtest.keyspaces.standby $(ARGS)
 
 sim: $(VENV)/installed-test  ## simulated clusters, raft cores and cutovers: SEEDS=1000 by default, or one SEED of a cluster with its trace
-	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000)) $(ARGS)
+	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--first random --seeds $(or $(SEEDS),1000)) $(ARGS)
 	$(if $(SEED),,KVORUM_FULL=1 $(BIN)/python -m pytest tests/sim/test_mutations.py)
-	$(if $(SEED),,KVORUM_RAFT_SEEDS=$(or $(SEEDS),1000) $(BIN)/python -m pytest tests/node/raft/test_core_properties.py)
-	$(if $(SEED),,KVORUM_FULL=1 KVORUM_REPLICATION_ROUNDS=$(or $(ROUNDS),10) $(BIN)/python -m pytest tests/kvorum/tools/replication/test_*simulation.py)
+	$(if $(SEED),,$(LONG_ROUND) --scale=$(or $(SEEDS),1000)/80 tests/node/raft/test_core_properties.py)
+	$(if $(SEED),,$(LONG_ROUND) --scale=$(or $(ROUNDS),10) tests/kvorum/tools/replication/test_*simulation.py)
 
 upgrade:  ## constraints.txt with the newest versions that pyproject.toml allows, and `make test` with them
 	rm -rf $(VENV)

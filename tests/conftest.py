@@ -6,17 +6,17 @@ import random
 import signal
 import sys
 from collections.abc import Generator
+from fractions import Fraction
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import BUILD_CACHE_DIR
-from tests import fork_server
+from tests import fork_server, seeds
 from tests.pauses import PAUSE_S, Pauses
-from tests.seeds import FRESH, seed
 from tests.servers import STABLE_LEADER, attach_logs, in_process_member
-from tests.tiers import Tiers, is_long
+from tests.tiers import QUICK, Tiers, is_long
 
 __all__ = ["in_process_member"]
 
@@ -33,19 +33,27 @@ if sys.dont_write_bytecode:
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# A busy machine is slow, and no test asserts a duration.
-settings.register_profile(
-    "kvorum", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=not FRESH, print_blob=True
-)
-settings.load_profile("kvorum")
-
-SEED = seed("KVORUM_TEST_SEED")
-
 GC_THRESHOLD = 50_000
 """Allocations between garbage collections. With Python's 700, simulations spend much of their time collecting."""
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--seed", type=seeds.parse_seed, help="Seed of all random tests: a number, or `random`")
+    parser.addoption("--scale", type=Fraction, help="Factor for the full number of random cases, such as 10 or 1/4")
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
+    seeds.use_options(config.option.seed, config.option.scale)
+    if (seed := seeds.seed(None)) is not None:
+        config.option.hypothesis_seed = seed
+    # A busy machine is slow, and no test asserts a duration.
+    options = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow], "print_blob": True}
+    settings.register_profile("kvorum", derandomize=seed is None, **options)
+    settings.load_profile("kvorum")
+    if config.args_source is not config.ArgsSource.ARGS and not (config.option.markexpr or config.option.keyword):
+        config.option.markexpr = QUICK
+        config.option.workers = config.option.workers or os.cpu_count() + 1
     config.pluginmanager.register(Tiers())
     if PAUSE_S:
         config.pluginmanager.register(Pauses())
@@ -56,13 +64,9 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(fork_server.stop)
 
 
-def pytest_report_header() -> str:
-    return f"KVORUM_TEST_SEED={SEED}"
-
-
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    random.seed(f"{SEED} {item.nodeid}")  # independently of the tests that ran before
+    random.seed(f"{seeds.seed()} {item.nodeid}")  # independently of the tests that ran before
     fork_server.enabled = item.get_closest_marker("real_exec") is None
 
 
@@ -94,7 +98,9 @@ def collected_garbage() -> Generator[None]:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Prints what tests have recorded with `record_property("hint", …)`."""
+    """Prints what tests have recorded with `record_property("hint", …)`, and the seed that repeats the run."""
+    if (seed := seeds.seed(None)) is not None:
+        terminalreporter.write_line(f"--seed={seed}")
     for report in terminalreporter.getreports("passed"):
         if hint := dict(report.user_properties).get("hint"):
             terminalreporter.write_line(f"hint: {hint}")

@@ -1,9 +1,12 @@
-"""Seeds of randomized tests: fixed, so that a failure repeats, unless `KVORUM_FRESH_SEEDS=1` requests new ones."""
+"""Seeds and sizes of randomized tests. The seeds are fixed, so that a failure repeats, unless `--seed` is given.
+
+The options are stored in the environment, where other test processes inherit them.
+"""
 
 import os
 import random
-
-FRESH = os.environ.get("KVORUM_FRESH_SEEDS") == "1"
+from fractions import Fraction
+from math import ceil
 
 FULL = os.environ.get("KVORUM_FULL") == "1"
 """Set by `make test-full`."""
@@ -15,19 +18,28 @@ rounds_was_called = False
 """Lets tests/extra_stage.py detect a missing marker."""
 
 
-def rounds(full: int, variable: str = "", *, in_make_test: int = 0) -> int:
-    """The number of random cases: that of the environment variable, else `full`; in `make test`, an eighth."""
+def parse_seed(text: str) -> int:
+    return random.SystemRandom().randrange(1 << 32) if text == "random" else int(text)
+
+
+def use_options(seed: int | None, scale: Fraction | None) -> None:
+    for variable, value in (("KVORUM_SEED", seed), ("KVORUM_SCALE", scale)):
+        if value is not None:
+            os.environ.setdefault(variable, str(value))  # a worker of xdist would otherwise draw its own seed
+
+
+def seed(fixed: int | None = 1) -> int | None:
+    return int(text) if (text := os.environ.get("KVORUM_SEED")) else fixed
+
+
+def scaled(size: int, default: int | None = None) -> int:
+    """`size` times `--scale`. Without that option it is `default`, if there is one."""
+    scale = os.environ.get("KVORUM_SCALE")
+    return ceil(size * Fraction(scale)) if scale else size if default is None else default
+
+
+def rounds(full: int, *, in_make_test: int = 0) -> int:
+    """The number of random cases: `full` times `--scale`; in `make test`, an eighth."""
     global rounds_was_called
     rounds_was_called = True
-    return int(os.environ.get(variable, full if FULL else in_make_test or (full + 7) // 8))
-
-
-def seed(variable: str, fixed: int = 1) -> int:
-    """The value of an environment variable if it is set, else a fresh seed or `fixed`.
-
-    A fresh seed is printed and stored in the variable, so that one value replays the whole run.
-    """
-    if FRESH and variable not in os.environ:
-        os.environ[variable] = str(random.SystemRandom().randrange(1 << 32))
-        print(f"{variable}={os.environ[variable]}", flush=True)
-    return int(os.environ.get(variable, fixed))
+    return scaled(full, full if FULL else in_make_test or (full + 7) // 8)

@@ -20,6 +20,9 @@ from tests import fork_server
 
 ROOT = Path(__file__).parents[1]
 
+QUICK = "not live and not timed and not long"
+"""What `pytest` runs if it is given no path, marker or keyword."""
+
 LONG = (
     "sim/test_mutations.py",
     "sim/test_sim.py",

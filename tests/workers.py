@@ -17,7 +17,7 @@ from tests.scheduling import Schedule, SharedCpu
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--workers", type=int, default=1, metavar="N", help="Run N test files at a time")
+    parser.addoption("--workers", type=int, default=0, metavar="N", help="Run N test files at a time")
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -1,6 +1,6 @@
 """Three members under load and faults: nothing acknowledged is lost, the history is linearizable, the stores are equal.
 
-`KVORUM_CLUSTER_SECONDS=N` sets how long faults are injected, `KVORUM_CRASH_SEED=S` replays their choice (but not their
+`--scale` multiplies how long faults are injected, `--seed` replays their choice (but not their
 timing). For each fault the test prints how long after its start and its end writes succeeded again: that should be
 within about two election timeouts, which are 2 s here. Every other round has delayed syncs.
 
@@ -27,8 +27,8 @@ from tests.servers import FAST_ELECTIONS, SUBJECT
 
 pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
-SECONDS = rounds(15, "KVORUM_CLUSTER_SECONDS", in_make_test=5)
-SEED = seed("KVORUM_CRASH_SEED")
+SECONDS = rounds(15, in_make_test=5)
+SEED = seed()
 RECOVERY_TIMEOUT_S = 30.0
 MEAN_PAUSE_S = 0.02
 FLAGS = {
@@ -51,7 +51,7 @@ def wait_for_next_write(clients: Clients, moment_s: float) -> float:
 
 @pytest.mark.real_exec  # forked members would share one hash seed
 def test_cluster_stays_linearizable_under_random_faults(tmp_path: Path) -> None:
-    print(f"KVORUM_CRASH_SEED={SEED}")
+    print(f"--seed={SEED}")
     rng = random.Random(SEED)
     runs = MemberRuns(3, stable_across_restarts=SUBJECT is Kind.KVORUM)
     with closing(Cluster(SUBJECT, tmp_path, 3, FAST_ELECTIONS | FLAGS, relayed=True)) as cluster:

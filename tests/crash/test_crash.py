@@ -1,6 +1,6 @@
 """A member is killed again and again under load: nothing acknowledged is lost, no revision repeats or is skipped.
 
-`KVORUM_CRASH_ROUNDS=N` sets the number of crashes, `KVORUM_CRASH_SEED=S` replays the choices of a run (the moments of
+`--scale` multiplies the number of crashes, `--seed` replays the choices of a run (the moments of
 the kills are the machine's). A crash takes one of the member's processes, the root alone, or all at once; the member
 must come back by itself after the first, and on its data after the others. Every other round has delayed syncs.
 """
@@ -28,8 +28,8 @@ from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
-ROUNDS = rounds(5, "KVORUM_CRASH_ROUNDS")
-SEED = seed("KVORUM_CRASH_SEED")
+ROUNDS = rounds(5)
+SEED = seed()
 
 
 @pytest.fixture
@@ -99,7 +99,7 @@ def wait_for_more_writes(clients: Clients, rng: random.Random) -> None:
 
 
 def test_repeated_crashes_lose_and_duplicate_no_write(server: Server) -> None:
-    print(f"KVORUM_CRASH_SEED={SEED}")
+    print(f"--seed={SEED}")
     rng = random.Random(SEED)
     delay = SyncDelay(server)
     server.flags["enable-v2"] = "true"

@@ -36,7 +36,7 @@ from tests.v2 import V2
 
 pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
-CASES = rounds(16, "KVORUM_DAMAGES")
+CASES = rounds(16)
 FLAGS = {"front-workers": "1", "enable-v2": "true"}
 V2_KEYS = [f"/d{n % 5}/e{n % 3}/k{n}" for n in range(60)]
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -257,13 +257,13 @@ def server(tmp_path, io_errors):
 @pytest.mark.parametrize("number", range(CASES))
 @pytest.mark.full
 def test_damaged_file_yields_correct_data_or_explicit_error(number, originals, server, io_errors):
-    sweep_seed = seed("KVORUM_DAMAGE_SEED")
+    sweep_seed = seed()
     random = Random(f"{sweep_seed} {number}")
     kind, damage = choose_kind(originals, number), DAMAGES[number % len(DAMAGES)]
     original = random.choice([original for original in originals if kind in original.files])
     path = server.data_dir / "member" / random.choice(original.files[kind])
     while_running = kind in ("db/N.sst", "db/N.blob") and random.random() < 0.5
-    print(f"KVORUM_DAMAGE_SEED={sweep_seed}: {damage} {path}, {while_running=}")
+    print(f"--seed={sweep_seed}: {damage} {path}, {while_running=}")
     copy_sparse(original.data_dir, server.data_dir)
     if while_running:
         server.start()

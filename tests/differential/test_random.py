@@ -1,7 +1,6 @@
 """Random call sequences sent to kvorum and etcd in lockstep: one member each, also through a gateway and a proxy.
 
-`KVORUM_DIFFERENTIAL_EXAMPLES=N` sets the number of sequences (about 30 steps each), and
-`KVORUM_DIFFERENTIAL_PROXY_EXAMPLES=N` the number through a proxy. A failing sequence is shrunk and printed with the
+`--scale` multiplies the number of sequences (about 30 steps each). A failing sequence is shrunk and printed with the
 line that replays it. It is also saved in .hypothesis and tried first in the next run.
 """
 
@@ -18,8 +17,8 @@ from tests.servers import start_etcd, start_kvorum, start_proxy_and_gateway
 
 pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
-EXAMPLES = rounds(150, "KVORUM_DIFFERENTIAL_EXAMPLES")
-PROXY_EXAMPLES = rounds(60, "KVORUM_DIFFERENTIAL_PROXY_EXAMPLES")
+EXAMPLES = rounds(150)
+PROXY_EXAMPLES = rounds(60)
 
 
 @contextlib.contextmanager

@@ -1,6 +1,6 @@
 """Random call sequences spread over the members of two three-member clusters, one of kvorum and one of etcd.
 
-`KVORUM_DIFFERENTIAL_CLUSTER_EXAMPLES=N` sets the number of sequences: see `test_random.py`.
+`--scale` multiplies the number of sequences: see `test_random.py`.
 """
 
 import contextlib
@@ -16,7 +16,7 @@ from tests.servers import start_etcd_cluster, start_kvorum_cluster
 
 pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
-EXAMPLES = rounds(30, "KVORUM_DIFFERENTIAL_CLUSTER_EXAMPLES")
+EXAMPLES = rounds(30)
 
 
 @contextlib.contextmanager

@@ -1,6 +1,6 @@
 """Random calls by several users, sent to kvorum and etcd in lockstep, also through a gateway and a proxy.
 
-`KVORUM_DIFFERENTIAL_USERS_EXAMPLES=N` sets the number of sequences, of about 30 steps each.
+`--scale` multiplies the number of sequences, of about 30 steps each.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from tests.servers import start_etcd, start_in_process, start_proxy_and_gateway
 
 pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
-EXAMPLES = rounds(100, "KVORUM_DIFFERENTIAL_USERS_EXAMPLES")
+EXAMPLES = rounds(100)
 
 ANONYMOUS, CALLERS = 0, 4
 """Callers are numbered: the anonymous one, then clients that each use their latest token."""

@@ -17,7 +17,7 @@ from tests.v2 import FLAGS, V2
 
 pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
-SEED = seed("KVORUM_V2_SEED")
+SEED = seed()
 NAMES = ["a", "a", "b", "b", "c", "_h", "x%20y+", "%C3%A9%FF", "p%2Fq"]
 VALUES = [b"", b"1", b"1", b"2", b'<"\\\n\0>&=; +%', "é€😀".encode(), b"\xe2\x82 \xff", b"v" * 3000]
 BOOLEANS = ["true", "True", "1", "t", "false", "0", "FALSE"]
@@ -108,7 +108,7 @@ def random_call(rng, ours):
     return call
 
 
-@pytest.mark.parametrize("number", range(rounds(3, "KVORUM_V2_ROUNDS")))
+@pytest.mark.parametrize("number", range(rounds(3)))
 def test_random_v2_key_requests_match_etcd(pair, number):
     rng = random.Random(f"{SEED} {number}")
     statuses = set()
@@ -122,7 +122,7 @@ def test_random_v2_key_requests_match_etcd(pair, number):
     assert [node["key"] for node in ours.get("nodes", ())] == [node["key"] for node in theirs.get("nodes", ())]
 
 
-@pytest.mark.parametrize("number", range(rounds(3, "KVORUM_V2_ROUNDS")))
+@pytest.mark.parametrize("number", range(rounds(3)))
 def test_random_v2_watches_get_same_events_as_from_etcd(pair, number):
     """Waiting watches get the same events. Each round ends with a write that every watch gets, if none came before."""
     rng = random.Random(f"{SEED} {number}")
@@ -213,7 +213,7 @@ def random_auth_call(rng):
     return {"method": method, "path": f"auth/{kind}/{name}", "json": body if method == "PUT" else None}
 
 
-@pytest.mark.parametrize("number", range(rounds(3, "KVORUM_V2_ROUNDS")))
+@pytest.mark.parametrize("number", range(rounds(3)))
 def test_random_v2_user_and_role_requests_match_etcd(pair, number):
     """etcd keeps its users in the tree, so the indexes differ. It needs 60 ms for each password."""
     rng = random.Random(f"{SEED} {number}")

@@ -7,7 +7,7 @@ import os
 import sys
 from pathlib import Path
 
-from tests.seeds import seed
+from tests.seeds import parse_seed
 from tests.sim.seeds import REPOSITORY, Report, hash_seed, replay, run_seeds
 
 TRACE_LINES = 400
@@ -17,7 +17,7 @@ def main() -> int:
     """Returns the exit code."""
     parser = argparse.ArgumentParser(prog="tests.sim", description=__doc__)
     parser.add_argument("--seeds", type=int, default=200, help="how many seeds")
-    parser.add_argument("--first", type=int, help="the first seed; default: 1, or random with KVORUM_FRESH_SEEDS=1")
+    parser.add_argument("--first", type=parse_seed, default=1, help="the first seed, or `random`")
     parser.add_argument("--seed", type=int, help="one seed, with its trace")
     parser.add_argument("--lines", type=int, default=TRACE_LINES, help="how many lines of the trace, from its end")
     arguments = parser.parse_args()
@@ -31,7 +31,8 @@ def main() -> int:
             os.execve(sys.executable, [sys.executable, "-m", "tests.sim", *sys.argv[1:]], environment)
         outcome = replay(arguments.seed, arguments.lines)
         return 1 if outcome.problems else 0
-    first = seed("KVORUM_SIM_FIRST_SEED") if arguments.first is None else arguments.first
+    first = arguments.first
+    print(f"--first={first}")
     report: Report = run_seeds(range(first, first + arguments.seeds), print)
     print(report.summary())
     return 1 if report.failures else 0

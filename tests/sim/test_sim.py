@@ -12,7 +12,7 @@ from tests.sim.seeds import digest_with_hash_seed, run_seeds
 pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
 SEEDS_IN_MAKE_TEST = 4
-SEEDS = rounds(40, "KVORUM_SIM_SEEDS", in_make_test=SEEDS_IN_MAKE_TEST)
+SEEDS = rounds(40, in_make_test=SEEDS_IN_MAKE_TEST)
 
 
 @pytest.mark.full

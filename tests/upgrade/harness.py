@@ -1,6 +1,5 @@
 """A TLS cluster of a given release, and writers that keep running while it is upgraded."""
 
-import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -9,11 +8,12 @@ from itertools import count
 from kvorum import EtcdError
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind, wait_until
+from tests.seeds import scaled
 from tests.servers import COMMON_FLAGS, FAST_ELECTIONS
 from tests.upgrade.releases import use_source_tree
 from tests.waiting import DEADLINE_S
 
-WRITES = int(os.environ.get("KVORUM_UPGRADE_WRITES", "100"))
+WRITES = scaled(100)
 WRITERS = 4
 REPEATS = 300
 """Of the key in its value: enough for the migration to format 3 to have work."""

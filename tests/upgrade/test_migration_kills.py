@@ -1,6 +1,5 @@
 """A member that is killed again and again while it migrates its store loses nothing."""
 
-import os
 import time
 from contextlib import closing
 from random import Random
@@ -11,19 +10,19 @@ from kvorum.pb.rpc_pb2 import RangeRequest, TxnRequest
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.kvorum.utl.commands import hash_kv
-from tests.seeds import seed
+from tests.seeds import scaled, seed
 from tests.upgrade.releases import PREVIOUS, export_source_tree, use_source_tree
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
-ROUNDS = int(os.environ.get("KVORUM_CRASH_ROUNDS", "3"))
+ROUNDS = scaled(3)
 BATCHES = 10 * ROUNDS
 
 
 def test_random_kills_during_store_migration_lose_no_data(tmp_path):
-    run_seed = seed("KVORUM_CRASH_SEED")
-    print(f"KVORUM_CRASH_SEED={run_seed}")
+    run_seed = seed()
+    print(f"--seed={run_seed}")
     random, expected = Random(run_seed), {}
 
     def write(api, batch):

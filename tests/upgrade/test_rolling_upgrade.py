@@ -1,6 +1,6 @@
 """A rolling upgrade from the previous release, under writes, with mTLS and authentication, loses nothing.
 
-`KVORUM_UPGRADE_WRITES=N` sets the number of acknowledged writes between two steps.
+`--scale` multiplies the number of acknowledged writes between two steps.
 """
 
 from contextlib import closing

@@ -1,6 +1,6 @@
 """Groups of cores keep raft's safety properties under random faults, and make progress once the faults stop.
 
-`KVORUM_RAFT_SEEDS`: how many seeds (`make sim` runs 1000), from `KVORUM_RAFT_FIRST_SEED` on. A failing seed is in the
+`--seed` sets the first seed, and `--scale` multiplies their number. A failing seed is in the
 test's name and replays exactly.
 """
 
@@ -12,8 +12,8 @@ from tests.seeds import rounds
 
 pytestmark = pytest.mark.rounds
 
-FIRST = seeds.seed("KVORUM_RAFT_FIRST_SEED", 0)
-SEEDS = rounds(80, "KVORUM_RAFT_SEEDS")
+FIRST = seeds.seed(0)
+SEEDS = rounds(80)
 STEPS = 8000
 
 

@@ -238,8 +238,8 @@ class Simulation:
 @pytest.mark.rounds
 def test_shared_reads_are_linearizable_and_authorized() -> None:
     shared_lists = 0
-    first = seed("KVORUM_SHARING_SEED")
-    for number in range(first, first + rounds(150, "KVORUM_SHARING_ROUNDS")):
+    first = seed()
+    for number in range(first, first + rounds(150)):
         simulation = Simulation(number)
         assert simulation.run() == [], f"seed {number}"
         shared_lists += simulation.world.pools.shared_lists

@@ -9,7 +9,6 @@ import pytest
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
-from tests.servers import start_in_process
 from kvorum import errors
 from kvorum.errors import Code
 from kvorum.pb.auth_pb2 import Permission
@@ -26,7 +25,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
-from tests.servers import start, start_in_process_proxy
+from tests.servers import start_in_process, start_in_process_proxy
 
 FILE = """
 reader: {user: counter, password: secret}

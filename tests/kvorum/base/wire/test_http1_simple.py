@@ -27,7 +27,7 @@ FIELDS = [
 
 @pytest.mark.rounds
 def test_fast_path_parses_accepted_requests_exactly_like_h11():
-    rng, accepted = random.Random(seed("KVORUM_HTTP1_SEED")), 0
+    rng, accepted = random.Random(seed()), 0
     for _ in range(rounds(60_000)):
         line = b"%b /a?b=%%20 HTTP/1.1" % rng.choice([b"GET", b"PUT", b"POST", b"DELETE", b"HEAD"])
         data = bytearray(b"\r\n".join([line, *rng.sample(FIELDS, rng.randint(0, 3)), b"", rng.choice([b"", b"abc"])]))

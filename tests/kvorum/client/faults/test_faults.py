@@ -1,11 +1,10 @@
 """Locks, elections, writes and watches of client programs while members and programs are killed, paused and
 partitioned.
 
-No event is lost or repeated, nothing is held twice, and etcdctl contends with our programs. `KVORUM_CLIENT_SECONDS=N`
-sets how long faults are injected at each server, `KVORUM_CRASH_SEED=S` replays their choice.
+No event is lost or repeated, nothing is held twice, and etcdctl contends with our programs. `--scale` times 15 s
+is how long faults are injected at each server, and `--seed` replays their choice.
 """
 
-import os
 import random
 import time
 from contextlib import closing
@@ -19,16 +18,16 @@ from tests.kvorum.client.faults.checks import check_mutual_exclusion, check_watc
 from tests.kvorum.client.faults.disturbances import REQUIRED_FAULTS, ClientLinks, Scene, random_faults
 from tests.kvorum.client.faults.processes import EtcdctlContender, Programs
 from tests.kvorum.client.faults.program import RESOURCES
-from tests.seeds import seed
+from tests.seeds import scaled, seed
 from tests.servers import FAST_ELECTIONS, start_etcd_cluster, start_kvorum_cluster
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
-SECONDS = float(os.environ.get("KVORUM_CLIENT_SECONDS", "0"))
+SECONDS = scaled(15, default=0)
 """The required faults are injected even if this is 0."""
 
-SEED = seed("KVORUM_CRASH_SEED")
+SEED = seed()
 PROGRAMS = 3
 FAULT_DURATIONS_S = (0.2, 1.0, 1.8)
 
@@ -53,7 +52,7 @@ def put(cluster, key):
 
 @pytest.mark.full
 def test_faults_cause_no_lost_or_repeated_event_and_no_lock_held_twice(cluster):
-    print(f"KVORUM_CRASH_SEED={SEED}")
+    print(f"--seed={SEED}")
     rng = random.Random(SEED)
     after = put(cluster, "begin")
     with (

@@ -85,14 +85,14 @@ def restored_keys(snapshot, directory, *, is_started):
 @pytest.mark.rounds
 @pytest.mark.parametrize("kind", list(Kind))
 def test_exports_match_the_source_although_the_backup_is_killed_and_its_store_fails(kind, tmp_path):
-    rng, source, backup = random.Random(seed("KVORUM_BACKUP_SEED")), SourceRecord(), tmp_path / "backup"
+    rng, source, backup = random.Random(seed()), SourceRecord(), tmp_path / "backup"
     with start(kind) as server, Client([server.address], timeout=TIMEOUT_S) as db:
         flags = [f"--endpoints={server.address}", f"--to={backup}", *TIMEOUTS]
         record(db, source)
         with following(backup, flags[0]):
             wait_for_revision(backup, 1)
         compacted = 0
-        for _ in range(rounds(10, "KVORUM_BACKUP_KILLS", in_make_test=1)):
+        for _ in range(rounds(10, in_make_test=1)):
             numbers = [str(rng.randrange(1000)), str(rng.randint(15, 45))]
             command = [
                 sys.executable,

@@ -84,6 +84,6 @@ async def run(clusters, wiped, directory, seed):
     await world.assert_verifies()
 
 
-@pytest.mark.parametrize("seed", range(rounds(12, "KVORUM_BACKUP_SEEDS", in_make_test=1)))
+@pytest.mark.parametrize("seed", range(rounds(12, in_make_test=1)))
 def test_every_listed_moment_matches_the_source(clusters, new_cluster, tmp_path, seed):
     simulate(run(clusters, new_cluster(1), tmp_path, seed))

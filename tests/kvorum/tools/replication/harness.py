@@ -2,12 +2,12 @@
 
 import asyncio
 import functools
-import os
 
 from kvorum.pb.operator_pb2 import Attempt, ChangeRequest
 from tests.kvorum.tools.replication.world import Process, World, simulate
+from tests.seeds import scaled
 
-ROUNDS = int(os.environ.get("KVORUM_REPLICATION_ROUNDS", "1"))
+ROUNDS = scaled(1)
 
 
 def simulated(test):

@@ -302,7 +302,7 @@ def random_change(rng):
     )
 
 
-@pytest.mark.parametrize("seed", range(rounds(24, "KVORUM_PARKING_SEEDS", in_make_test=1)))
+@pytest.mark.parametrize("seed", range(rounds(24, in_make_test=1)))
 def test_requests_that_overtake_parked_ones_have_the_results_of_strict_log_order(tmp_path, seed):
     rng = random.Random(seed)
     with closing(ParkingMember(tmp_path / "a")) as member, closing(ParkingMember(tmp_path / "b", parks=False)) as plain:

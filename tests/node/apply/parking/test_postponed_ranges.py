@@ -102,7 +102,7 @@ def random_operations(rng, keys, revision, depth=0):
     return operations
 
 
-@pytest.mark.parametrize("seed", range(rounds(16, "KVORUM_PARKING_SEEDS", in_make_test=2)))
+@pytest.mark.parametrize("seed", range(rounds(16, in_make_test=2)))
 def test_postponed_ranges_see_what_they_would_have_seen_within_the_write(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)
     with closing(ParkingMember(tmp_path / "a")) as inline, closing(ParkingMember(tmp_path / "b")) as postponing:

@@ -385,7 +385,7 @@ def large_request(rng):
     )
 
 
-@pytest.mark.parametrize("seed", range(rounds(24, "KVORUM_PARKING_SEEDS", in_make_test=3)))
+@pytest.mark.parametrize("seed", range(rounds(24, in_make_test=3)))
 def test_rows_and_responses_do_not_depend_on_steps_or_crashes(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)
     with (

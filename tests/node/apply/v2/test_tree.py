@@ -93,7 +93,7 @@ def tree(tmp_path):
 
 @pytest.mark.parametrize("number", range(rounds(6)))
 def test_random_writes_expiry_and_restarts_agree_with_a_model_and_leave_no_rows(member, number):
-    rng = random.Random(f"{seed('KVORUM_V2_SEED')} {number}")
+    rng = random.Random(f"{seed()} {number}")
     model = {}  # path -> (value or None, deadline)
 
     def remove(path):

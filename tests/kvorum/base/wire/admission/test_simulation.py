@@ -188,7 +188,7 @@ def test_each_heavy_client_harms_only_itself(kind):
 
 @pytest.mark.rounds
 def test_mixes_of_heavy_clients_harm_only_themselves():
-    for seed in range(rounds(48, "KVORUM_ADMISSION_SEEDS")):
+    for seed in range(rounds(48)):
         print(f"seed {seed}")
         run_mix(seed)
 
