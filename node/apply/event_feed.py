@@ -6,7 +6,7 @@ now needed. So an event can be delayed, but never lost.
 
 A large revision is sent in parts, one per loop iteration, and later revisions and requests wait behind it. It is sent
 from memory, so a compaction cannot take it from the synced watchers. One that exceeds its share of memory is only
-announced, and pinned until the fronts have begun to read it.
+announced. Either may fill a stream, so the history from it on is pinned for the watchers that resume afterwards.
 """
 
 from __future__ import annotations
@@ -46,6 +46,13 @@ MAX_REQUESTS: Final = 2
 PART_EVENTS: Final = 1024
 PART_BYTES: Final = 512 << 10
 """Encoded per loop iteration, in about a millisecond. A revision above either is large."""
+
+PINNED_BYTES: Final = 4 << 20
+"""A proxy may have to read a larger revision again for each watch."""
+
+PIN_S: Final = 3.0
+OVERSIZED_PIN_S: Final = 5.0
+"""How long such a revision is pinned after its last read. A physical compaction waits meanwhile."""
 
 _UNCHECKED_REVISIONS: Final = 4
 
@@ -101,15 +108,17 @@ class ReadHistory(Protocol):
         max_bytes: int,
         ranges: KeyRanges | None,
         want_prev: bool,
+        oldest: int,
     ) -> HistorySteps:
-        """Raises ApiError(COMPACTED) when `from_revision` is below the compacted revision."""
+        """Raises ApiError(COMPACTED) when `from_revision` is below `oldest`."""
         ...
 
 
 class EventFeed:
     """One keyspace's part of the EVENTS stream. `wants_events` and `wants_prev` select what the store reports.
 
-    `new_view` is needed for previous values that are pointers. `pin` retains an oversized revision.
+    `new_view` is needed for previous values that are pointers. `pin` retains a revision for some seconds, and
+    `pinned` returns the revisions from which history is retained.
     """
 
     def __init__(
@@ -117,9 +126,10 @@ class EventFeed:
         history: ReadHistory,
         auth_enabled: Callable[[], bool] = lambda: False,
         new_view: Callable[[], HistoryView | None] = lambda: None,
-        pin: Callable[[int], None] = lambda _revision: None,
+        pin: Callable[[int, float], None] = lambda _revision, _seconds: None,
+        pinned: Callable[[], list[int]] = list,
     ) -> None:
-        self._pin = pin
+        self._pin, self._pinned = pin, pinned
         self._new_view = new_view
         self._backlog: deque[_Queued] = deque()
         self._backlog_bytes = 0
@@ -176,12 +186,15 @@ class EventFeed:
         self.on_revisions(events, with_prev=True)
 
     def _enqueue(self, revision: int, changes: list[Change]) -> None:
-        if len(changes) > 1 and memory_of(changes, with_prev=self.wants_prev) > shares.events:
+        memory_bytes = memory_of(changes, with_prev=self.wants_prev) if len(changes) > 1 else 0
+        if memory_bytes > shares.events:
             keys = Oversized()
             keys.cover(changes)
             changes = keys
+        elif memory_bytes > PINNED_BYTES:
+            self._pin(revision, PIN_S)
         if type(changes) is Oversized:
-            self._pin(revision)
+            self._pin(revision, OVERSIZED_PIN_S)
             self._backlog.append(_Queued(revision, _split([]), 0, None, changes))
         elif not self._backlog or self._backlog_bytes - self._backlog[0].size_bytes < shares.events:
             size_bytes = len(changes) * EVENT_BYTES + (_size_of(changes, False) if len(changes) <= PART_EVENTS else 0)
@@ -288,6 +301,7 @@ class EventFeed:
 
     def _read_history_slice(self, request: HistoryRequest, compacted: int) -> Iterator[list[bytes] | None]:
         ranges = None if request.ranges is None else KeyRanges(key_interval(*key_range) for key_range in request.ranges)
+        oldest = min([compacted, *self._pinned()])
         try:
             revisions, last_revision = yield from self._history(
                 request.start,
@@ -295,13 +309,14 @@ class EventFeed:
                 max_bytes=request.max_bytes,
                 ranges=ranges,
                 want_prev=request.want_prev,
+                oldest=oldest,
             )
         except ReadFailed as error:
             yield [encode_history_error(request.request_id, request.start, compacted, error.status.message)]
         except ApiError as error:
             if error.status is not COMPACTED:
                 raise
-            yield [encode_history(request.request_id, request.start, 0, compacted, None, request.want_prev)]
+            yield [encode_history(request.request_id, request.start, oldest, compacted, None, request.want_prev)]
         else:
             if revisions and type(keys := revisions[0][1]) is Oversized:
                 yield [encode_oversized(request.start, keys, request.request_id)]

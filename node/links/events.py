@@ -97,7 +97,7 @@ class EncodedEvents(NamedTuple):
 
 
 class History(NamedTuple):
-    """The events of [start, end]; none if `is_compacted`, which means that `start` is compacted."""
+    """The events of [start, end]; none if `is_compacted`, which means that the store has none before `end`."""
 
     request_id: int
     start: int

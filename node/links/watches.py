@@ -28,12 +28,6 @@ from enum import IntEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-NOPUT: Final = 1
-NODELETE: Final = 2
-PREV: Final = 4
-FRAGMENT: Final = 8
-"""Registration flags. Only the front acts on `FRAGMENT`, but it also separates groups."""
-
 
 class WatchCommand(IntEnum):
     CREATE = 1
@@ -54,7 +48,10 @@ class WatchDelivery(IntEnum):
 
 
 class Create(NamedTuple):
-    """A new registration for (key, range_end) as in the API. `start` 0 means after the response's revision."""
+    """A new registration for (key, range_end) as in the API. `start` 0 means after the response's revision.
+
+    Only the front acts on the flag `FRAGMENT`, but it also separates groups.
+    """
 
     handle: int
     key: bytes

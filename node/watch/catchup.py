@@ -15,10 +15,11 @@ from typing import Final
 from sortedcontainers import SortedDict
 
 from kvorum.node.links.events import Change, EncodedEvents, RevisionChanges, encode_event_field
-from kvorum.node.links.watches import NODELETE, NOPUT, PREV, encode_caught_up
+from kvorum.node.links.watches import encode_caught_up
 from kvorum.node.watch.large import LargeRevision, Steps, is_large
 from kvorum.node.watch.ranges import Range, RangeIndex
 from kvorum.node.watch.watcher import FrontWatches, Phase, Watcher
+from kvorum.server.watch.options import NODELETE, NOPUT, PREV, RESUMED
 
 MAX_REVISIONS: Final = 1000
 """Revisions per response (WE3)."""
@@ -28,7 +29,7 @@ SLICE_BYTES: Final = 1 << 20
 MAX_HITS: Final = 8192
 """Limit on (event, range) matches per slice, which delays live events by about 5 ms."""
 
-_FILTERS: Final = NOPUT | NODELETE | PREV
+_FILTERS: Final = NOPUT | NODELETE | PREV | RESUMED
 
 _Reply = tuple[FrontWatches, list[Watcher], int, Sequence[bytes | memoryview]]
 """A front, its watchers that get the reply, the number of events, and their encoding."""
@@ -130,9 +131,9 @@ class Lane:
         """Delivers `revisions` to the watchers positioned in [start, end].
 
         `revisions` must be complete for that interval and all ranges in the lane. Compacted previous values are
-        omitted, even if the ring still has them (WE10). Returns the last revision served (below `end` if the slice hit
-        a limit or a large revision) and the watchers whose fronts had no credit. Those are removed with their position
-        unchanged; the others advance.
+        omitted for new watchers, even if the ring still has them (WE10). Returns the last revision served (below `end`
+        if the slice hit a limit or a large revision) and the watchers whose fronts had no credit. Those are removed
+        with their position unchanged; the others advance.
         """
         hits: dict[int, tuple[dict[Watcher, None], list[tuple[int, Change]]]] = {}
         count = matched_revisions = 0
@@ -196,7 +197,7 @@ class Lane:
 
         bucket = self._buckets.get(revision)
         if bucket is not None:
-            yield from large.deliver(list(bucket.members), encode, with_prev=revision > compacted)
+            yield from large.deliver(list(bucket.members), encode, is_compacted=revision <= compacted)
         self._advance(revision, revision)
         self._cursor = revision + 1
 
@@ -251,8 +252,9 @@ def _encode_replies(
     for (_, filters, first), (front, watchers) in by_reply.items():
         events = encoded.get((filters, first))
         if events is None:
+            prev_after = 0 if filters & RESUMED else compacted
             events = encoded[filters, first] = [
-                encode_event_field(change, filters & PREV != 0 and revision > compacted)
+                encode_event_field(change, filters & PREV != 0 and revision > prev_after)
                 for revision, change in matched[first:]
                 if not filters & (NODELETE if change[0] else NOPUT)
             ]

@@ -7,6 +7,7 @@ from kvorum.node.links.watches import encode_events
 from kvorum.node.watch.large import is_large
 from kvorum.node.watch.ranges import RangeIndex
 from kvorum.node.watch.watcher import FrontWatches, Group, Phase, Watcher
+from kvorum.server.watch.options import RESUMED
 
 
 class Groups:
@@ -23,6 +24,7 @@ class Groups:
     def join(self, watcher: Watcher) -> Group:
         """Makes a watcher live; returns its group, which may be new."""
         front = watcher.front
+        watcher.flags |= RESUMED  # in case it falls behind
         key = (watcher.key_range, watcher.flags)
         group = front.groups.get(key)
         if group is None:

@@ -14,9 +14,10 @@ from typing import Any, Final, TypeVar
 
 from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.node.links.events import Change, encode_event_field
-from kvorum.node.links.watches import NODELETE, NOPUT, PREV, encode_events_part
+from kvorum.node.links.watches import encode_events_part
 from kvorum.node.watch.ranges import RangeIndex
 from kvorum.node.watch.watcher import FrontWatches, Group, Watcher
+from kvorum.server.watch.options import NODELETE, NOPUT, PREV, RESUMED
 
 SLICE_EVENTS: Final = 2048
 """Events or recipients per slice, a few milliseconds. A revision with more events is large."""
@@ -56,7 +57,7 @@ class LargeRevision:
         return self._count
 
     def deliver(
-        self, recipients: Iterable[R], encode: Callable[[list[R], int, bytes], bytes], *, with_prev: bool = True
+        self, recipients: Iterable[R], encode: Callable[[list[R], int, bytes], bytes], *, is_compacted: bool = False
     ) -> Steps:
         """Pushes `encode(recipients, count, events)` for those of a front that want the same events, after its parts.
 
@@ -65,13 +66,13 @@ class LargeRevision:
         """
         if self._unindexed:
             yield from self._index()
-        filters = NOPUT | NODELETE | (PREV if with_prev else 0)
         by_reply: dict[tuple[FrontWatches, int, int, int], list[R]] = {}
         for number, recipient in enumerate(recipients, 1):
             start, end = recipient.key_range
             first = bisect_left(self._keys, start)
             last = len(self._keys) if end == FROM_KEY else bisect_left(self._keys, end or start + b"\0")
             if first < last:
+                filters = NOPUT | NODELETE | (0 if is_compacted and not recipient.flags & RESUMED else PREV)  # WE10
                 by_reply.setdefault((recipient.front, first, last, recipient.flags & filters), []).append(recipient)
             if number % SLICE_EVENTS == 0:
                 yield True

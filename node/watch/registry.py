@@ -55,6 +55,7 @@ from kvorum.node.watch.large import SLICE_EVENTS, LargeRevision, Steps
 from kvorum.node.watch.outbox import Outbox, Pieces
 from kvorum.node.watch.ring import Ring
 from kvorum.node.watch.watcher import FrontWatches, Group, Phase, Watcher
+from kvorum.server.watch.options import RESUMED
 
 MAX_RANGES: Final = 16
 """With more unsynced ranges than this, history is requested for all keys."""
@@ -64,6 +65,9 @@ MARKER_REQUESTS: Final = 1024
 
 LINGER_S: Final = 10.0
 """Events and previous values are still requested for this long after their last watcher is cancelled."""
+
+LARGE_LINGER_S: Final = 30.0
+"""The last large revision is retained for this long after a delivery: a stream's next watch waits for its client."""
 
 
 class Registry:
@@ -332,7 +336,7 @@ class Registry:
                 continue
             if watcher.position == 0:
                 watcher.position = self.revision + 1
-            elif watcher.position < self.compacted:
+            elif watcher.position < self.compacted and not watcher.flags & RESUMED:
                 self._cancel_compacted(watcher)
                 continue
             self._assign_phase(watcher)
@@ -352,7 +356,7 @@ class Registry:
         self.compacted = max(self.compacted, history.compacted)
         lane = self._history_lane
         if history.is_compacted:
-            for watcher in lane.take_below(self.compacted):
+            for watcher in lane.take_below(history.end):
                 self._cancel_compacted(watcher)
         elif history.error:
             for watcher in lane.take_at(history.start):
@@ -442,7 +446,7 @@ class Registry:
 
     def _step_large_delivery(self, work: Steps, now_s: float) -> bool:
         """Runs a slice of a large revision; False while it waits for credit."""
-        self._large_until_s = now_s + LINGER_S
+        self._large_until_s = now_s + LARGE_LINGER_S
         can_continue = next(work, None)
         if can_continue is None:
             self._large_delivery = None
@@ -482,7 +486,8 @@ class Registry:
         large = self._large
         if (
             large
-            and lane.next_revision() == large.revision > self.compacted
+            and lane.next_revision() == large.revision
+            and (large.revision > self.compacted or any(item.flags & RESUMED for item in lane.at(large.revision)))
             and (large.has_prev or not lane.prev_kv_watchers)
         ):
             self._large_delivery = self._catch_up_large(lane, large)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Any
 
-from kvorum.node.links.watches import NODELETE, NOPUT, PREV
 from kvorum.node.watch.outbox import Outbox
 from kvorum.node.watch.ranges import Range
+from kvorum.server.watch.options import NODELETE, NOPUT, PREV
 
 
 class Phase(Enum):

@@ -142,6 +142,7 @@ class Cohort:
         "group",
         "history",
         "is_oversized",
+        "is_resumed",
         "members",
         "next",
         "phase",
@@ -157,6 +158,8 @@ class Cohort:
         self.members: dict[CohortMember, Ids] = {}
         self.size = 0
         self.is_oversized = False
+        self.is_resumed = True
+        """False if its start revision may turn out to be compacted (W14)."""
         self.upstream: UpstreamWatch | None = None
         self.history: EventBuffer | None = None
         """The events that a lagging cohort has received, which extend the group's buffer once it has caught up."""

@@ -35,8 +35,9 @@ from kvorum.proxy.watch.cohort import (
     send_to_watches,
     without,
 )
-from kvorum.proxy.watch.spec import FRAGMENT, Spec
+from kvorum.proxy.watch.spec import Spec
 from kvorum.proxy.watch.upstream_stream import UpstreamWatch
+from kvorum.server.watch.options import FRAGMENT
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.hub import WatchHub
@@ -116,12 +117,13 @@ class Group:
         else:
             self.catch_up(stream, ids, next_revision)
 
-    def catch_up(self, stream: CohortMember, ids: Ids, next_revision: int) -> None:
+    def catch_up(self, stream: CohortMember, ids: Ids, next_revision: int, *, is_resumed: bool = True) -> None:
         """Adds watches that get their first events from the member."""
         self._ensure_upstream(stream.credentials)
         cohort = self.behind.get(next_revision)
         if cohort is None:
             cohort = self.behind[next_revision] = Cohort(self, CohortPhase.BEHIND, next_revision)
+            cohort.is_resumed = is_resumed
             cohort.upstream = self.hub.open_upstream(UpstreamWatch(self, cohort, stream.credentials, exact=True))
             cohort.history = EventBuffer(self._pool, next_revision - 1)
             if self._oldest_catch_up is None or cohort.history.floor < self._oldest_catch_up.floor:

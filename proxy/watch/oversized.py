@@ -16,17 +16,17 @@ from kvorum.base.protocol.methods import WATCH
 from kvorum.base.protocol.watch_replies import PiecewiseReply
 from kvorum.base.runtime.memory import MIB, shares
 from kvorum.base.timers import Timer
-from kvorum.base.wire.admission.output import STALL_S
-from kvorum.base.wire.admission.rejections import Reason, reject
+from kvorum.base.wire.admission.accounts import INPUT, WAIT, Charge
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientCall, PieceConsumer, PieceReceiver
 from kvorum.errors import Code
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.relay_pb2 import EncodedEvents
 from kvorum.pb.rpc_pb2 import WatchResponse
-from kvorum.proxy.forward.pieces import pause_until
+from kvorum.proxy.forward.pieces import WINDOW_BYTES, pause_until
 from kvorum.proxy.watch.batch import FRAGMENT_BYTES, batch_of
-from kvorum.proxy.watch.spec import FRAGMENT, Spec, create_message
+from kvorum.proxy.watch.spec import Spec, create_message
+from kvorum.server.watch.options import FRAGMENT
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.hub import WatchHub
@@ -37,6 +37,9 @@ MIN_OVERSIZED_BYTES: Final = 4 * MIB
 """A batch of past events, with its last revision, is rarely larger."""
 
 RETRY_S: Final = 0.5
+
+SLOT_S: Final = 0.25
+"""How often a relay checks whether it waits for its client. It then gives its slot to the next."""
 
 
 def is_oversized(size_bytes: int) -> bool:
@@ -94,8 +97,8 @@ class Relay(PieceReceiver):
         self._fields = b""
         """Those before the first event."""
         self._missing_bytes = 0
-        self._has_progress = True
-        self._unread_bytes = 0
+        self._charge: Charge | None = None
+        """For its window, once it has no slot. The pool resets its client if that stalls while memory is short."""
         self._timer: Timer | None = None
 
     @property
@@ -112,26 +115,27 @@ class Relay(PieceReceiver):
             if self._timer is not None:
                 self._timer.cancel()
             self._cancel_upstream()
-            self._hub.pools.relays.release(self._open)
+            if self._charge is None:
+                self._hub.pools.relays.release(self._open)
+            self._charge = None
 
     def _open(self) -> None:
-        self._timer = self._hub.call_later(STALL_S, self._check_progress)
+        self._timer = self._hub.call_later(SLOT_S, self._yield_slot)
         self._upstream = self._hub.upstream.open(WATCH, self, self._stream.metadata)
-        self._upstream.send_framed(codec.frame(create_message(self._spec, 1, self._next)))
+        self._upstream.send_framed(codec.frame(create_message(self._spec, 1, self._next, is_resumed=True)))
 
     def _cancel_upstream(self) -> None:
         upstream, self._upstream = self._upstream, None
         if upstream is not None:
             upstream.cancel()
 
-    def _check_progress(self) -> None:
-        previous_bytes, self._unread_bytes = self._unread_bytes, self._stream.wire.buffered_bytes
-        is_stalled = self.has_begun and not self._has_progress and 0 < previous_bytes == self._unread_bytes
-        if is_stalled and self._hub.pools.relays.waiting:
-            self._stream.end(*reject(Reason.STALLED_RESPONSE))
+    def _yield_slot(self) -> None:
+        wire = self._stream.wire
+        if self.has_begun and wire.buffered_bytes and wire.account.fits(WAIT):
+            self._charge = Charge(wire.account, INPUT, 2 * WINDOW_BYTES)
+            self._hub.pools.relays.release(self._open)
         else:
-            self._has_progress = False
-            self._timer = self._hub.call_later(STALL_S, self._check_progress)
+            self._timer = self._hub.call_later(SLOT_S, self._yield_slot)
 
     def _finish(self) -> None:
         on_done = self._on_done
@@ -185,7 +189,6 @@ class Relay(PieceReceiver):
             return
         if self._spec.namespace is not None and not is_fragmented:
             events = padded(events, len(fields))
-        self._has_progress = True
         self._missing_bytes -= len(events)
         framed = self._reply.frame(events, is_last)
         if is_last and not is_fragmented:

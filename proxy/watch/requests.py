@@ -252,6 +252,6 @@ class RequestQueue:
             self._hub.retain(group)
         group.users += 1
         if 0 < start < revision and not 0 < not_compacted <= start:
-            group.catch_up(stream, request.id_field, start)  # the member decides whether it is compacted
+            group.catch_up(stream, request.id_field, start, is_resumed=False)  # the member decides if it is compacted
         elif not group.await_catch_up(stream, request.id_field, start):
             group.join(stream, request.id_field, start or revision + 1)

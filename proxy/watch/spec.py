@@ -8,11 +8,7 @@ from kvorum.base.protocol.watch_replies import watch_id_field
 from kvorum.errors import CODE_NAMES
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
 from kvorum.proxy.namespaces.namespace import Namespace
-
-PREV: Final = 1
-NOPUT: Final = 2
-NODELETE: Final = 4
-FRAGMENT: Final = 8
+from kvorum.server.watch.options import FILTERS, PREV, RESUMED
 
 _SHARED_FIELDS: Final = 4096
 
@@ -26,19 +22,10 @@ class Spec(NamedTuple):
     namespace: Namespace | None
 
 
-def flags_of(request: WatchCreateRequest) -> int:
-    """The options of a create; unknown filters are ignored (W23)."""
-    flags = (PREV if request.prev_kv else 0) | (FRAGMENT if request.fragment else 0)
-    if request.filters:
-        flags |= NOPUT if WatchCreateRequest.NOPUT in request.filters else 0
-        flags |= NODELETE if WatchCreateRequest.NODELETE in request.filters else 0
-    return flags
-
-
-def create_message(spec: Spec, watch_id: int, start: int) -> bytes:
+def create_message(spec: Spec, watch_id: int, start: int, *, is_resumed: bool) -> bytes:
     """The upstream create request. The proxy fragments responses itself, to keep the fragments together, and always
     requests progress notifications, to advance idle watches."""
-    flags = spec.flags
+    flags = spec.flags | (RESUMED if is_resumed else 0)
     create = WatchCreateRequest(
         key=spec.key,
         range_end=spec.range_end,
@@ -46,11 +33,8 @@ def create_message(spec: Spec, watch_id: int, start: int) -> bytes:
         progress_notify=True,
         prev_kv=flags & PREV != 0,
         watch_id=watch_id,
+        filters=[value for flag, value in FILTERS.items() if flags & flag],  # type: ignore[misc]  # one is an extension
     )
-    if flags & NOPUT:
-        create.filters.append(WatchCreateRequest.NOPUT)
-    if flags & NODELETE:
-        create.filters.append(WatchCreateRequest.NODELETE)
     return WatchRequest(create_request=create).SerializeToString()
 
 

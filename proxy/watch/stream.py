@@ -39,8 +39,9 @@ from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.oversized import Relay
 from kvorum.proxy.watch.requests import QueuedRequest, RequestKind
 from kvorum.proxy.watch.session import WatchSession
-from kvorum.proxy.watch.spec import Spec, flags_of, id_field_of, rejection_text
+from kvorum.proxy.watch.spec import Spec, id_field_of, rejection_text
 from kvorum.proxy.watch.upstream_stream import LOGIN_ERRORS, LOGIN_NEEDED
+from kvorum.server.watch.options import RESUMED, flags_of
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.hub import WatchHub
@@ -354,7 +355,7 @@ class WatchStream:
             namespace = self.namespace
             if namespace is not None:
                 key, range_end = namespace.watch_interval(key, range_end)
-            group = self._hub.acquire_group(Spec(key, range_end, flags_of(request), namespace), self._tenant)
+            group = self._hub.acquire_group(Spec(key, range_end, flags_of(request) & ~RESUMED, namespace), self._tenant)
             queued = QueuedRequest(RequestKind.CREATE, self, group.spec[:2], size_bytes)
             queued.id_field = id_field
             queued.group = group

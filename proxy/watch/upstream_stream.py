@@ -67,6 +67,10 @@ class UpstreamWatch:
         return self.credentials, self.group.spec.namespace
 
     @property
+    def is_resumed(self) -> bool:
+        return self.cohort is None or self.cohort.is_resumed
+
+    @property
     def start(self) -> int:
         """The start revision.
 
@@ -184,7 +188,9 @@ class UpstreamWatchStream(PieceReceiver):
                     self._next_watch_id += 1
                     self._by_id[watch_id] = item
                     self._pending_creates.append(item)
-                    item = codec.frame(create_message(item.group.spec, watch_id, item.start))
+                    item = codec.frame(
+                        create_message(item.group.spec, watch_id, item.start, is_resumed=item.is_resumed)
+                    )
                 parts.append(item)
                 size_bytes += len(item)
             if parts:

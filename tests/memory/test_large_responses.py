@@ -116,6 +116,41 @@ def test_watcher_of_a_quiet_range_gets_a_large_revision_that_follows_a_compactio
     assert len(stream.replies[1].events) == len(DATA)
 
 
+@pytest.mark.parametrize("writes", [0, 1, 3])
+def test_current_watchers_get_a_large_revision_that_a_compaction_follows(api, writes):
+    creates = [{**ALL, "prev_kv": True}, {"key": b"k0", "range_end": b"l", "prev_kv": True}]
+    with (
+        api.watch_unread([WatchRequest(create_request=create) for create in creates]) as replies,
+        api.watch() as quiet,
+    ):
+        assert next(replies).created and next(replies).created
+        quiet.send(WatchRequest(create_request={"key": b"quiet"}))
+        quiet.wait(len)
+        api(PutRequest(key=b"k0000", value=DATA[b"k0000"]))
+        assert next(replies).events and next(replies).events
+        revision = api(DeleteRangeRequest(**ALL)).header.revision
+        for _ in range(writes):
+            revision = api(PutRequest(key=b"other")).header.revision
+        api(CompactionRequest(revision=revision))
+        api(PutRequest(key=b"k0000"))
+        api(PutRequest(key=b"quiet"))
+        received = [next(replies) for _ in range(4)]
+        assert quiet.wait(lambda replies: replies[1:])[0].events
+    for watch_id in (0, 1):
+        *deletions, put = events_of(received, watch_id)
+        assert pairs(event.prev_kv for event in deletions) == list(DATA.items()) and put.kv.mod_revision == revision + 1
+
+
+def test_stalled_watchers_of_a_large_revision_do_not_keep_it_from_a_reader(api):
+    create = WatchRequest(create_request={**ALL, "prev_kv": True})
+    with contextlib.ExitStack() as stack:
+        streams = [stack.enter_context(stack.enter_context(Api(api.address)).watch_unread([create])) for _ in range(5)]
+        assert all(next(replies).created for replies in streams)
+        api(CompactionRequest(revision=api(DeleteRangeRequest(**ALL)).header.revision))
+        for replies in reversed(streams):
+            assert pairs(event.prev_kv for event in next(replies).events) == list(DATA.items())
+
+
 def test_sorted_list_fails_with_the_limit_and_the_remedy(api):
     listing = {"request_range": {**ALL, "sort_target": "VALUE", "sort_order": "DESCEND"}}
     code, text = api.status(TxnRequest(success=[listing] * 3))

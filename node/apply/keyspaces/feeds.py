@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -13,22 +13,28 @@ from kvorum.node.apply.machine.named import Keyspaces
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.state import MvccState, Pin
+from kvorum.node.apply.reads.pieces import MAX_STALL_S
 from kvorum.node.links.frames import PAUSE, RESUME, SECTION, Kind, Process, split_sections
 from kvorum.node.links.link import Streams
-
-PIN_S: Final = 5.0
-"""How long compaction retains an oversized revision for its synced watchers. Each of their reads has its own pin."""
 
 FRAME_BYTES: Final = 4 << 20
 SEND_BUDGET_S: Final = 0.004
 """Further keyspaces wait for the next loop iteration."""
 
 
-def _pin(pins: deque[tuple[float, Pin]], now: Callable[[], float], mvcc: MvccState, revision: int) -> None:
+@dataclass(slots=True)
+class _Retention:
+    mvcc: MvccState
+    idle_s: float
+    created_at: float
+    read_at: float
+
+
+def _pin(pins: dict[Pin, _Retention], now: Callable[[], float], mvcc: MvccState, revision: int, idle_s: float) -> None:
     """Compaction deletes nothing between a revision's execution and this call, although it may be scheduled."""
     pin = Pin(revision - 1)
     mvcc.pins.add(pin)
-    pins.append((now() + PIN_S, pin))
+    pins[pin] = _Retention(mvcc, idle_s, now(), now())
 
 
 class KeyspaceFeeds(BackgroundJob):
@@ -41,7 +47,7 @@ class KeyspaceFeeds(BackgroundJob):
         self._now = now
         self._feeds: dict[int, EventFeed] = {}
         self._paused: set[int] = set()
-        self._pins: deque[tuple[float, Pin]] = deque()
+        self._pins: dict[Pin, _Retention] = {}
         self.pending: dict[int, None] = {}
         """The keyspaces that have something to send, in round-robin order."""
         self.on_keyspace_changed(keyspaces.default, now())
@@ -60,11 +66,13 @@ class KeyspaceFeeds(BackgroundJob):
 
     def _feed_of(self, keyspace: KeyspaceMachine) -> EventFeed:
         if keyspace.id not in self._feeds:
+            pins, mvcc = self._pins, keyspace.store.mvcc
             self._feeds[keyspace.id] = EventFeed(
                 keyspace.store.history_steps,
                 lambda: keyspace.users.enabled,
                 lambda: HistoryView(keyspace.store.database),
-                partial(_pin, self._pins, self._now, keyspace.store.mvcc),
+                partial(_pin, pins, self._now, mvcc),
+                lambda: [pin.revision for pin, retention in pins.items() if retention.mvcc is mvcc],
             )
         return self._feeds[keyspace.id]
 
@@ -77,8 +85,11 @@ class KeyspaceFeeds(BackgroundJob):
             self.pending[keyspace.id] = None
 
     def tick(self, now: float) -> None:
-        while self._pins and self._pins[0][0] <= now:
-            self._pins.popleft()
+        for pin, retention in list(self._pins.items()):
+            if sum(other.revision == pin.revision for other in retention.mvcc.pins) > 1:  # each read has its own pin
+                retention.read_at = now
+            if now >= min(retention.read_at + retention.idle_s, retention.created_at + MAX_STALL_S):
+                del self._pins[pin]
 
     def on_keyspace_changed(self, keyspace: KeyspaceMachine, now: float) -> None:
         keyspace.store.is_watched = partial(self._feeds.__contains__, keyspace.id)

@@ -410,13 +410,14 @@ class Store:
         max_bytes: int,
         ranges: KeyRanges | None = None,
         want_prev: bool = False,
+        oldest: int | None = None,
     ) -> HistorySteps:
-        """Past events starting at `from_revision`; see `read_history`. Raises Compacted."""
+        """See `read_history`. Raises Compacted below `oldest`, a pinned revision or by default the compacted one."""
         return read_history(
             self.database,
             from_revision,
             self.mvcc.revision,
-            self.mvcc.compacted_revision,
+            self.mvcc.compacted_revision if oldest is None else oldest,
             self.mvcc.predecessors,
             max_rows=max_rows,
             max_bytes=max_bytes,

@@ -24,8 +24,8 @@ from kvorum.node.apply.mvcc.spans import CHUNK_ROWS, PIECE_BYTES, Pieces, Span
 from kvorum.node.apply.mvcc.state import MvccState, key_interval
 from kvorum.node.links.events import DELETE_TYPE, EVENTS_TAG, KV_TAG, PREV_TAG
 from kvorum.node.links.requests import REVISION_EVENTS
-from kvorum.node.links.watches import NODELETE, NOPUT, PREV
 from kvorum.pb.varint import varint
+from kvorum.server.watch.options import NODELETE, NOPUT, PREV
 
 MAX_VERSIONS: Final = 2000
 """A range with at most this many stored versions is searched instead of the revision, which may have millions."""

@@ -21,7 +21,6 @@ from kvorum.node.front.member import Member
 from kvorum.node.front.watch import pacing
 from kvorum.node.front.watch.groups import Registration, SharedWatch
 from kvorum.node.links.watches import (
-    FRAGMENT,
     ITEM,
     ITEM_BYTES,
     MARKER_REQUEST,
@@ -31,6 +30,7 @@ from kvorum.node.links.watches import (
     encode_cancel,
     encode_create,
 )
+from kvorum.server.watch.options import FRAGMENT, RESUMED
 
 if TYPE_CHECKING:
     from kvorum.node.front.watch.service import WatchStream
@@ -128,6 +128,7 @@ class Deliveries:
         self._registrations[handle] = registration
         self._pending_markers.append((on_marker, subject))
         key, range_end, flags = registration.spec
+        flags |= RESUMED if registration.is_resumed else 0
         self._queue_request(encode_create(Create(handle, key, range_end, registration.next_revision, flags)))
 
     def unregister(self, registration: Registration) -> None:
@@ -367,7 +368,7 @@ class Deliveries:
         self.delivered_revision, *handles = numbers
         registrations = [self._registrations[handle] for handle in handles if handle in self._registrations]
         for registration in registrations:
-            registration.next_revision = revision
+            registration.next_revision, registration.is_resumed = revision, True
             registration.stream.add_oversized(registration)
         for stream in {registration.stream: None for registration in registrations}:
             stream.pause()

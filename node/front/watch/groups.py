@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, Final
 from kvorum.base.protocol.watch_replies import Reply
 from kvorum.base.wire.grpc.fan_out import write_each
 from kvorum.base.wire.routes import ReplyStream
-from kvorum.node.links.watches import FRAGMENT
+from kvorum.server.watch.options import FRAGMENT
 
 if TYPE_CHECKING:
     from kvorum.node.front.watch.service import WatchStream
 
 WatchSpec = tuple[bytes, bytes, int]
-"""A registration's key, range_end and flags (`kvorum.node.links.watches`)."""
+"""A registration's key, range_end and flags (`kvorum/server/watch/options.py`)."""
 
 NO_MARK: Final = -1
 
@@ -61,6 +61,7 @@ class Registration:
         "group",
         "handle",
         "ids_by_length",
+        "is_resumed",
         "last_event",
         "next_revision",
         "pending_reply",
@@ -72,7 +73,11 @@ class Registration:
         "wire",
     )
 
-    def __init__(self, stream: WatchStream, wire: ReplyStream, spec: WatchSpec, next_revision: int) -> None:
+    def __init__(
+        self, stream: WatchStream, wire: ReplyStream, spec: WatchSpec, next_revision: int, *, is_resumed: bool = True
+    ) -> None:
+        self.is_resumed = is_resumed
+        """False while its start revision may turn out to be compacted (W14)."""
         self.stream = stream
         self.wire = wire
         self.spec = spec

@@ -16,7 +16,7 @@ from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.fairness import MAX_SLICE_BYTES, CatchUpOrder
 from kvorum.node.front.watch.groups import NO_MARK, ClientWatch, Registration, WatchSpec, WatchState
 from kvorum.node.front.watch.oversized import RevisionTransfer
-from kvorum.node.links.watches import FRAGMENT
+from kvorum.server.watch.options import FRAGMENT
 
 
 class StreamRegistrations:
@@ -162,6 +162,7 @@ class StreamRegistrations:
 
     def on_history(self, registration: Registration, reply: Reply, revision: int) -> None:
         """Sends past events up to `revision`, or pauses if the stream is full."""
+        registration.is_resumed = True
         overflow_revision, size_bytes = self._overflow or (revision, 0)
         if overflow_revision != revision:
             self.pause()
@@ -187,7 +188,7 @@ class StreamRegistrations:
             self.pause()
 
     def on_live(self, registration: Registration, next_revision: int) -> None:
-        registration.next_revision = next_revision
+        registration.next_revision, registration.is_resumed = next_revision, True
         self._stop_waiting_for(registration)
         for watch in registration.watches.values():
             if watch.start > self._progress_from:
@@ -256,9 +257,9 @@ class StreamRegistrations:
                 return
         self.paused = False
         parked, self.parked = self.parked, {}
-        merged: dict[tuple[WatchSpec, int], Registration] = {}
+        merged: dict[tuple[WatchSpec, int, bool], Registration] = {}
         for registration in parked:
-            key = (registration.spec, registration.next_revision)
+            key = (registration.spec, registration.next_revision, registration.is_resumed)
             existing = merged.get(key)
             if existing is None:
                 merged[key] = registration

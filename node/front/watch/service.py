@@ -33,8 +33,8 @@ from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.groups import ClientWatch, Registration, WatchState
 from kvorum.node.front.watch.registrations import StreamRegistrations
 from kvorum.node.links.requests import Op
-from kvorum.node.links.watches import FRAGMENT, NODELETE, NOPUT, PREV
 from kvorum.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
+from kvorum.server.watch.options import RESUMED, flags_of
 
 MAX_PENDING: Final = 128
 MAX_PENDING_BYTES: Final = 1 << 20
@@ -219,17 +219,15 @@ class WatchStream(StreamRegistrations):
                 watch_id = self._allocate_id()
             if self.on_watch is not None:
                 self.on_watch(key, range_end, 0, "")
-            flags = (PREV if request.prev_kv else 0) | (FRAGMENT if request.fragment else 0)
-            if request.filters:
-                flags |= NOPUT if WatchCreateRequest.NOPUT in request.filters else 0
-                flags |= NODELETE if WatchCreateRequest.NODELETE in request.filters else 0
+            flags = flags_of(request)
             watch = ClientWatch(watch_id, watch_id_field(watch_id), start, memory_bytes)
             self.watches[watch_id] = watch
             self._deliveries.watches += 1
             if request.progress_notify:
                 self._progress_notify_watches[watch] = None
                 self._schedule_tick()
-            registration = Registration(self, self._wire, (key, range_end, flags), start)
+            spec = (key, range_end, flags & ~RESUMED)
+            registration = Registration(self, self._wire, spec, start, is_resumed=flags & RESUMED != 0)
             registration.add(watch)
             self._add_pending(size_bytes)
             self._register(registration, self._on_created, (watch, registration, size_bytes, is_allowed))
@@ -301,6 +299,7 @@ class WatchStream(StreamRegistrations):
             return
         if registration.next_revision == 0:
             registration.next_revision = revision + 1
+        registration.is_resumed |= registration.next_revision > revision
         self._wire.send(self._deliveries.header(revision) + watch.id_field + CREATED)
         self._on_registered(registration, revision)
         self._complete_pending(size_bytes)

@@ -4,10 +4,11 @@ from contextlib import closing
 
 import pytest
 
+from kvorum.node.apply import event_feed
 from kvorum.node.apply.keyspaces import feeds
-from kvorum.node.links.events import Gap, MarkerRequest, decode_items, encode_request
+from kvorum.node.links.events import Gap, HistoryRequest, MarkerRequest, decode_items, encode_request
 from kvorum.node.links.frames import PAUSE, RESUME, SECTION, Kind, Process, split_sections
-from kvorum.pb.rpc_pb2 import PutRequest
+from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from tests.node.apply.keyspace_member import Member
 from tests.node.apply.parking.member import keyspace_at
 
@@ -35,6 +36,34 @@ def test_events_of_a_paused_keyspace_become_a_gap_and_the_others_continue(tmp_pa
         assert [(number, item.revision) for number, item in sent(member)] == [(other.id, 2)]
         request(member, paused, RESUME)
         assert sent(member) == [(paused.id, Gap(1, 3))]
+
+
+@pytest.mark.parametrize(("is_read", "pinned_s"), [(False, event_feed.PIN_S), (True, feeds.MAX_STALL_S)])
+def test_history_from_a_large_revision_outlasts_a_compaction_while_it_is_read(tmp_path, monkeypatch, is_read, pinned_s):
+    monkeypatch.setattr(event_feed, "PART_EVENTS", 1)
+    monkeypatch.setattr(event_feed, "PINNED_BYTES", 1)
+    member = Member(tmp_path)
+    with closing(member.shell):
+        keyspace = keyspace_at(member, b"")
+        for key in (b"a", b"b"):
+            member.write(b"", PutRequest(key=key))
+        request(member, keyspace, encode_request(MarkerRequest(1, True, True)))
+        member.write(b"", DeleteRangeRequest(key=b"a", range_end=b"c"))
+        member.write(b"", PutRequest(key=b"c"))
+        member.write(b"", CompactionRequest(revision=5))
+        _read_pin = keyspace.store.mvcc.pin(3) if is_read else None
+
+        def history_after(seconds):
+            member.time += seconds
+            member.write(b"", PutRequest(key=b"c"))
+            member.shell.links.take(Process.WATCH, Kind.EVENTS)
+            request(member, keyspace, encode_request(HistoryRequest(2, 4, 1, 1, True, None)))
+            for _ in range(3):  # one part per iteration
+                member.shell.run_once()
+            return [item for _, *items in sent(member) for item in items]
+
+        assert all(change[3] for change in history_after(pinned_s - 1)[0].changes)
+        assert history_after(2)[0].is_compacted
 
 
 def test_default_keyspace_neither_queues_behind_tenants_nor_displaces_them(tmp_path, monkeypatch):

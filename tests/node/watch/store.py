@@ -55,9 +55,10 @@ class Store:
         max_bytes: int,
         ranges: KeyRanges | None,
         want_prev: bool,
+        oldest: int,
     ) -> HistorySteps:
         """As `kvorum.node.apply.mvcc.history.read_history`."""
-        if from_revision < self.compacted:
+        if from_revision < oldest:
             raise ApiError(errors.COMPACTED)
         self.reads += 1
         found: list[RevisionChanges] = []
@@ -66,7 +67,7 @@ class Store:
             rows += len(changes)
             if is_large(changes, RangeIndex()):
                 yield
-            visible = revision - 1 >= self.compacted
+            visible = revision - 1 >= oldest
             matching = [
                 (is_delete, key, kv, prev if want_prev and visible else None)
                 for is_delete, key, kv, prev in changes

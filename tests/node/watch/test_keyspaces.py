@@ -6,10 +6,11 @@ from kvorum.base.runtime.memory import shares
 from kvorum.node.links.events import decode_request, encode_marker, encode_revision
 from kvorum.node.links.frames import PAUSE, RESUME, SECTION, Kind, Process, pack_frame, split_sections, unpack_frame
 from kvorum.node.links.link_zmq import Arrivals
-from kvorum.node.links.watches import PREV, Create, encode_create
+from kvorum.node.links.watches import Create, encode_create
 from kvorum.node.watch import keyspaces
 from kvorum.node.watch.large import SLICE_EVENTS
 from kvorum.node.watch.process import Watch
+from kvorum.server.watch.options import PREV
 from tests.node.apply.fakes import FRONT, FakeLinks
 
 

@@ -116,6 +116,7 @@ def test_WE10_compaction_cancels_paused_watch_without_buffered_events(
     world: ProxyWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(buffer, "MAX_BUFFER_BYTES", 0)
+    world.registry.resize(0)
     client = open_slow_watch(world)
     put_revisions = [world.put(value=b"v" * 100) for _ in range(10)]
     world.run()

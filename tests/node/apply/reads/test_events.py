@@ -12,8 +12,8 @@ from kvorum.node.apply.reads import events
 from kvorum.node.apply.reads.events import EventsRead, SharedEvents
 from kvorum.node.links.events import encode_event_field
 from kvorum.node.links.requests import REVISION_EVENTS
-from kvorum.node.links.watches import NODELETE, NOPUT, PREV
 from kvorum.pb.rpc_pb2 import RequestOp
+from kvorum.server.watch.options import NODELETE, NOPUT, PREV
 from tests.node.apply.mvcc.store import StoreUnderTest
 
 

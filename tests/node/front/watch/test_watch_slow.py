@@ -155,7 +155,7 @@ def test_paused_watch_may_be_canceled_and_its_id_used_again() -> None:
 
 
 def test_paused_watch_is_cancelled_if_its_revision_is_compacted() -> None:
-    world = World()
+    world = World(ring_bytes=0)
     client = world.fronts[0].open(mark_bytes=100)
     client.create(watch_id=3)
     world.run()
@@ -167,6 +167,41 @@ def test_paused_watch_is_cancelled_if_its_revision_is_compacted() -> None:
     replies = read_all(world, client)
     assert [event.kv.mod_revision for reply in replies for event in reply.events] == [at]
     assert (replies[-1].watch_id, replies[-1].canceled, replies[-1].compact_revision) == (3, True, at + 2)
+
+
+@pytest.mark.parametrize("keys", [1, 3000], ids=["ring", "large"])
+def test_C9_paused_watch_survives_compaction_while_its_events_are_in_memory(keys: int) -> None:
+    world = World(ring_bytes=10_000)
+    names = [b"k%d" % number for number in range(keys)]
+    world.txn(*[(name, b"old") for name in names])
+    client = world.fronts[0].open(mark_bytes=100)
+    client.create(b"k", b"m", prev_kv=True)
+    world.run()
+    world.put(b"l", b"v" * 200)
+    world.run()
+    deleted = world.txn(*[(name, None) for name in names])
+    world.put(b"other")
+    world.compact(last := world.put(b"l"))
+    world.run()
+    late = world.fronts[0].open()
+    late.create(b"k", b"m", prev_kv=True, start_revision=deleted)
+    events = [event for reply in read_all(world, client) for event in reply.events][1:]
+    assert [(event.kv.mod_revision, event.prev_kv.value) for event in events] == [
+        *[(deleted, b"old")] * keys,
+        (last, b"v" * 200),
+    ]
+    assert late.take()[-1].compact_revision == last
+
+
+def test_W14_compacted_start_revision_is_cancelled_also_on_a_paused_stream() -> None:
+    world = World()
+    client = world.fronts[0].open(mark_bytes=100)
+    client.create()
+    world.run()
+    start = world.put(value=b"v" * 200)
+    world.compact(world.put())
+    client.create(start_revision=start, watch_id=7)
+    assert [reply.compact_revision for reply in read_all(world, client) if reply.watch_id == 7] == [0, start + 1]
 
 
 def test_C9_watch_on_idle_key_survives_compaction_on_paused_stream() -> None:
