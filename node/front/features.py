@@ -31,6 +31,7 @@ from kvorum.node.processes.child import Listener, ListenerKind
 from kvorum.server.json_api.gateway import JsonGateway
 
 if TYPE_CHECKING:
+    from kvorum.server.audit.calls import Auditor
     from kvorum.server.audit.log import AuditLog
 
 HttpHandler = Callable[[Request], None]
@@ -43,6 +44,7 @@ class Features:
         self._front, self._config, self._runtime = front, front.child.config, front.runtime
         self.before_drain: list[Callable[[], None]] = []
         self.after_drain: list[Callable[[], Awaitable[None] | None]] = []
+        self.auditor: Auditor | None = None
         self.view = LocalMemberView(front.child, front.member, front.shared.states)
         self._routes = self._add_health_and_metrics()
         self.clients = self._add_client_list()
@@ -87,7 +89,7 @@ class Features:
 
         front = self._front
         log = open_audit_log(self._config.audit, "member", self._config.name, self._runtime.logger)
-        auditor = MemberAuditor(log, front.member, front.operators)
+        auditor = self.auditor = MemberAuditor(log, front.member, front.operators)
         auditor.name_of = front.scopes.name_of
         front.handlers = front.handlers.wrapped(auditor.wrap_unary, auditor.wrap_streams)
         front.scopes.wrappers.append(auditor.wrap_scoped)

@@ -41,6 +41,7 @@ from kvorum.node.links.link_zmq import Links
 from kvorum.node.processes import event_loop
 from kvorum.node.processes.child import ChildContext
 from kvorum.pb.rpc_pb2 import AlarmType
+from kvorum.server.clients.denials import DenialLog
 
 DRAIN_S: Final = 5.0
 
@@ -75,7 +76,8 @@ class FrontProcess:
         self._servers = self._listeners.servers
         self._features.clients.set_servers(self._listeners.client_servers)
         config = child.config
-        self._revocations = None if config.client_tls is None else Revocations(self._front, self._servers)
+        denials = DenialLog(runtime.logger, runtime.now, self._features.auditor)
+        self._revocations = None if config.client_tls is None else Revocations(self._front, self._servers, denials)
         if child.index == 0 and (config.corrupt_check_time_s > 0 or COMPACT_HASH_CHECK in config.feature_gates):
             _start_corruption_checks(self._front, self._features.view, loop)
         # Metrics listeners are served before the member is ready, to show what it is waiting for (HT23).

@@ -15,6 +15,7 @@ from kvorum.node.front.core import Front
 from kvorum.node.front.dispatch.notices import Access
 from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.pb.operator_pb2 import Catalog, ListRequest
+from kvorum.server.clients.denials import DenialLog
 
 RETRY_S: Final = 0.2
 _AFTER_ALL_KEYSPACES: Final = (1 << 64) - 1
@@ -23,13 +24,13 @@ _AFTER_ALL_KEYSPACES: Final = (1 << 64) - 1
 class Revocations:
     """Makes the servers deny revoked certificates, and those of tenants, which a shared CA would admit."""
 
-    def __init__(self, front: Front, servers: Sequence[Server]) -> None:
+    def __init__(self, front: Front, servers: Sequence[Server], denials: DenialLog) -> None:
         self._calls, self._call_later, self._servers = front.member.calls, front.runtime.call_later, servers
         self._revoked: frozenset[bytes] = frozenset()
         self._digest = 0
         self._has_started = False
         for server in servers:
-            server.denial_of = self._denial_of
+            server.denial_of, server.on_denied = self._denial_of, denials.report
         self._notify_scopes = front.calls.notices.on_access
         front.calls.notices.on_access = self._on_access
 

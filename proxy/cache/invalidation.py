@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.protocol import methods as paths
+from kvorum.base.upstream.replies import header_revision
 from kvorum.client.leasing.guards import parse_single_key_range, was_rejected
 from kvorum.pb.election_pb2 import CampaignResponse, ProclaimRequest, ResignRequest
 from kvorum.pb.lock_pb2 import LockResponse, UnlockRequest
@@ -20,7 +20,6 @@ from kvorum.pb.rpc_pb2 import (
     RangeRequest,
     RangeResponse,
     RangeStreamResponse,
-    ResponseHeader,
     TxnRequest,
     TxnResponse,
     WatchResponse,
@@ -37,21 +36,6 @@ MAX_PARSED_BYTES: Final = 4096
 
 MAX_VISITED_BYTES: Final = 256 << 10
 """A larger watch response invalidates all keys: visiting each of its events would delay other tenants."""
-
-
-def header_revision(reply: bytes) -> int:
-    """The revision in a response's header, or 0 if it is malformed. The header is always the first field."""
-    if len(reply) < 2 or reply[0] != 0x0A or reply[1] > 0x7F:
-        return 0
-    return _revision_of(reply[2 : 2 + reply[1]])
-
-
-@lru_cache(16)  # all reads between two writes have the same header
-def _revision_of(header: bytes) -> int:
-    try:
-        return ResponseHeader.FromString(header).revision
-    except DecodeError:
-        return 0
 
 
 def is_serializable(request: bytes) -> bool:

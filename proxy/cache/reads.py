@@ -11,6 +11,7 @@ from typing import Any, Final
 from kvorum.base.protocol.methods import CAMPAIGN, LOCK, RANGE, RANGE_STREAM, WATCH
 from kvorum.base.runtime.memory import shares
 from kvorum.base.upstream.interfaces import SentCall, Transport
+from kvorum.base.upstream.replies import header_revision
 from kvorum.base.wire.admission.accounts import SMALL_BYTES
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc import codec
@@ -29,10 +30,10 @@ from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.reply_budget import MEDIUM_REPLY_BYTES
 from kvorum.base.wire.routes import UnaryHandler
 from kvorum.errors import Code
-from kvorum.proxy.cache.invalidation import ON_SUCCESS, Invalidator, header_revision, is_serializable, to_linearizable
+from kvorum.proxy.cache.invalidation import ON_SUCCESS, Invalidator, is_serializable, to_linearizable
 from kvorum.proxy.cache.lists import SharedList, SharedLists, is_shareable, max_response_bytes
 from kvorum.proxy.cache.range_cache import MAX_SHARE
-from kvorum.proxy.callers.resolver import Caller, Callers
+from kvorum.proxy.callers.resolver import ANONYMOUS, Caller, Callers
 from kvorum.proxy.forward import calls
 from kvorum.proxy.forward.large_reads import BudgetedCall, LargeReads
 from kvorum.proxy.namespaces.response_filter import ResponseFilter
@@ -143,7 +144,7 @@ def can_share_cache(caller: Caller) -> bool:
 
     Only a member can check a token's current permissions, or that there is a leader if the caller requires one (WP10).
     """
-    return not (caller.token or caller.hasleader)
+    return caller.kind is ANONYMOUS and not caller.hasleader
 
 
 class CachedReads:

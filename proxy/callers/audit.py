@@ -10,7 +10,7 @@ from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.peer import Peer
 from kvorum.errors import ApiError
 from kvorum.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse
-from kvorum.proxy.callers.resolver import Callers
+from kvorum.proxy.callers.resolver import CERTIFICATE, Callers
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.tenants.tokens import MAX_TOKENS, Tokens
 from kvorum.server.audit.calls import Auditor
@@ -22,7 +22,7 @@ class ProxyAuditor(Auditor):
     """A user is known if its certificate names it, if it logged in through this worker, or if `tokens` has checked it
     to find its tenant."""
 
-    def __init__(self, log: AuditLog, callers: Callers, tokens: Tokens | None, proxy_name: str = "") -> None:
+    def __init__(self, log: AuditLog, callers: Callers, tokens: Tokens, proxy_name: str = "") -> None:
         super().__init__(log)
         self._proxy_name = proxy_name
         self._callers = callers
@@ -35,22 +35,22 @@ class ProxyAuditor(Auditor):
             record.unresolved = peer, head
 
     def _resolve(self, record: Record, peer: Peer, head: Head) -> bool:
-        """False while the token is being checked."""
+        """False if the call is denied, or waits for the check of its token or for a catalog."""
         try:
             caller = self._callers.resolve_or_wait(peer, head)
-        except ApiError:
-            return True  # the call is denied
-        except AdmissionPending:
+        except (ApiError, AdmissionPending):
+            record.keyspace = peer.session.keyspace
             return False
+        record.keyspace = caller.keyspace
         if caller.tenant is not None:
-            record.tenant, record.keyspace = caller.tenant.name, caller.keyspace
+            record.tenant = caller.tenant.name
         if caller.namespace is not None and record.path != WATCH:  # a watch reports the keys of the cluster
             record.interval = caller.namespace.interval
-        if caller.certificate_user:
-            record.user = caller.certificate_user
-        elif token := strip_bearer(caller.token):
+        if caller.kind is CERTIFICATE:
+            record.user = caller.credential
+        elif token := strip_bearer(caller.credential):
             user = self._users.get((caller.keyspace, token))
-            if user is None and self._tokens is not None and not caller.keyspace:
+            if user is None and not caller.keyspace:
                 user = self._tokens.user_of(token)
             record.user = user or ""
         return True

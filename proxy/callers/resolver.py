@@ -1,15 +1,21 @@
-"""Resolves a proxy request's credentials, tenant and namespace, with a cache per connection."""
+"""The one place that decides whether a connection is served, in which keyspace, and who makes each of its calls.
+
+A connection's keyspace never changes. It is *assigned* when the certificate selects one, or else by the first call with
+each `:authority`. If a certificate is revoked or an assignment no longer holds, the connection is denied and closed.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Callable, Collection, Hashable
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import Enum
 from functools import partial
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
-from kvorum.base.protocol.identities import FORWARDED_TOKEN, FORWARDED_USER, strip_bearer
+from kvorum.base.protocol.identities import FORWARDED_USER, strip_bearer
 from kvorum.base.protocol.methods import AUTHENTICATE
+from kvorum.base.upstream.interfaces import client_fields
 from kvorum.base.upstream.upstream import encode_metadata
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc import codec
@@ -17,12 +23,12 @@ from kvorum.base.wire.grpc.calls import Fields
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.grpc.server_connection import ServerConnection
-from kvorum.base.wire.peer import NO_PEER, Peer
-from kvorum.errors import ApiError
+from kvorum.base.wire.peer import NO_PEER, Peer, Session
+from kvorum.errors import CERTIFICATE_REVOKED, ApiError, Code, Status
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, rewrite_request
 from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, Credentials, Tenant
-from kvorum.proxy.tenants.tenants import NO_TENANT, REASSIGNED, Tenants
+from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, OTHER_KEYSPACE, OTHER_LINEAGE, REASSIGNED, Tenants
 from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens
 
 FORWARDED_METADATA: Final = ("token", "authorization", "hasleader", "client-api-version")
@@ -31,44 +37,51 @@ FORWARDED_METADATA: Final = ("token", "authorization", "hasleader", "client-api-
 _BLANKS: Final = " \t\v\f"
 """Whitespace around a value is insignificant (gRPC over HTTP/2, "ASCII-Value") and must not be forwarded."""
 
-MAX_CALLERS: Final = 4096
+MAX_ASSIGNMENTS: Final = 64
+MAX_AUTHORITY_CHARS: Final = 512
+"""They bound a connection's record. Calls with further or longer authorities are decided one by one."""
+
+
+class CredentialKind(Enum):
+    ANONYMOUS = "nothing"
+    TOKEN = "a token, which only a member can check"
+    CERTIFICATE = "the name in its certificate, which the proxy forwards"
+
+
+ANONYMOUS, TOKEN, CERTIFICATE = CredentialKind
 
 
 class Caller:
     """A client identity. Calls with equal identities may share upstream calls."""
 
     __slots__ = (
-        "certificate_user",
+        "credential",
         "credentials",
         "hasleader",
         "is_unscoped",
         "keyspace",
+        "kind",
         "metadata",
         "namespace",
         "tenant",
-        "token",
     )
 
     def __init__(
         self,
-        token: str,
+        credential: str,
         hasleader: bool,
         metadata: Fields,
         namespace: Namespace | None,
         tenant: Tenant | None,
         credentials: Credentials | None = None,
-        certificate_user: str | None = None,
+        kind: CredentialKind = TOKEN,
     ) -> None:
-        if certificate_user:
-            token = FORWARDED_TOKEN + certificate_user
-            metadata += encode_metadata({FORWARDED_USER: certificate_user.encode()})
-        self.certificate_user = certificate_user
-        """The name that is forwarded for a client without a token."""
-        self.token = token
-        """A forwarded name counts as one, with the prefix FORWARDED_TOKEN."""
+        self.kind = kind if credential else ANONYMOUS
+        self.credential = credential
+        """The token or the name."""
         self.hasleader = hasleader
         self.metadata = metadata
-        """For the upstream: token, hasleader, version."""
+        """For the upstream: the credential, hasleader, version."""
         self.namespace = namespace
         self.tenant = tenant
         self.credentials = credentials
@@ -95,6 +108,13 @@ class Caller:
         return (message, None) if self.namespace is None else rewrite_request(self.namespace, path, message)
 
 
+class Assignment(NamedTuple):
+    keyspace: str
+    scope: int | str | None
+    """A named keyspace's lineage, once it is known. In the default keyspace, the name of the prefix tenant, "" for the
+    whole keyspace, or None while tokens select the tenant."""
+
+
 @dataclass(slots=True)
 class _CachedCaller:
     """A connection's most recent caller, and the data that identified it."""
@@ -118,13 +138,16 @@ class Callers:
         tenant's namespace, and `tokens` maps tokens to users. With `has_credentials`, certificates name users, and
         callers without a tenant get the default keyspace."""
         self._has_credentials = has_credentials
-        assert (tenants is None) == (tokens is None)
         self._namespace = Namespace(prefix) if prefix else None
         self._tenants = tenants
         self._tokens = tokens
-        self._callers: dict[tuple[Fields, str, str | None], Caller] = {}
-        self.generation = 0
+        self._generation = 0
         """Changes when cached resolutions become invalid."""
+        self._changed: Collection[str] | None = None
+        self.revoked: frozenset[bytes] = frozenset()
+        """The digests of the certificates that any of the clusters has revoked. Call `invalidate` after a change."""
+        self.check_clients: Callable[[Session | None], None] = lambda _session: None
+        """Makes the servers call `denial_of`: soon for one connection, or now for all."""
 
     def resolve(self, peer: Peer, head: Head) -> Caller:
         """The caller. Raises ApiError if it is denied or not yet identified."""
@@ -142,111 +165,208 @@ class Callers:
             cached is not None
             and cached.metadata is head.metadata
             and cached.authority is head.authority
-            and cached.generation == self.generation
+            and cached.generation == self._generation
         ):
             caller: Caller = cached.caller
             return caller
-        caller = self._find(peer, head)
-        if caller.tenant is not None or self._tenants is None or head.path not in PUBLIC_METHODS:
-            peer.caller = _CachedCaller(head.metadata, head.authority, self.generation, caller)
-            session = peer.session
+        session = peer.session
+        assignment = (session.assignments or {}).get(head.authority)
+        if denial := session.denial or (isinstance(assignment, Status) and assignment):
+            raise ApiError(denial)
+        try:
+            caller = self._find(peer, head, is_assigned=assignment is not None)
+        except ApiError as error:
+            if error.status == CERTIFICATE_REVOKED:  # in the keyspace that the authority selects
+                self._record(session, head.authority, error.status)
+                self.check_clients(session)
+            raise
+        if peer is not NO_PEER and (caller.tenant is not None or head.path not in PUBLIC_METHODS):
+            peer.caller = _CachedCaller(head.metadata, head.authority, self._generation, caller)
             session.keyspace = caller.keyspace
-            if caller.tenant is not None and peer is not NO_PEER:
+            if self._tenants is not None and (assignment is None or assignment.scope is None):
+                self._assign(peer, head.authority, caller.tenant)
+            if caller.tenant is not None:
                 session.account.move_to(caller.tenant)
-            if session.user is None and caller.token and not caller.certificate_user:
+            if session.user is None and caller.kind is TOKEN:
                 session.user = ""  # only a member knows it, unless the client has logged in on this connection
         return caller
+
+    def tenant_at(self, peer: Peer, head: Head) -> Tenant | Status | None:
+        """The tenant or the error that a call would get. It assigns nothing."""
+        try:
+            return self._find(peer, head, is_assigned=self.is_assigned(peer, head)).tenant
+        except ApiError as error:
+            return error.status
+        except AdmissionPending:
+            return NOT_CHECKED
+
+    def is_assigned(self, peer: Peer, head: Head) -> bool:
+        return head.authority in (peer.session.assignments or ())
 
     def tenant_of(self, connection: ServerConnection) -> Hashable:
         """The tenant of a connection's last call, or else of its certificate; otherwise its common name."""
         peer = connection.peer
-        tenants, name = self._tenants, peer.common_name
         if peer.caller is not None and (tenant := peer.caller.caller.tenant) is not None:
             return cast(Tenant, tenant)
         if self._has_credentials and peer.caller is not None:
             return ""  # the agents of a fleet are one tenant, as they are at a member
-        if tenants is not None and name is not None:
-            with suppress(ApiError):  # its calls will fail with that
-                # A revoked certificate must not use the tenant's connections.
-                credentials = Credentials(name, peer.certificate, "", peer.tenant)
-                owner = tenants.find_keyspace_tenant(credentials) or tenants.find(None, name, "")
-                if owner is not None and owner is not tenants.find(None, None, ""):
-                    return owner
-        return "" if self._has_credentials else name or ""
+        with suppress(ApiError):  # a revoked certificate must not use the tenant's connections
+            if (owner := self._select(peer, None)) is not None:
+                return owner
+        return "" if self._has_credentials else peer.common_name or ""
 
     def for_keyspace(self, keyspace: str) -> Callers:
         """A view that admits only the callers of this keyspace; "" is the default one."""
-        return _KeyspaceCallers(self, keyspace)
+        return self if self._tenants is None else _KeyspaceCallers(self, keyspace)
 
-    def invalidate(self) -> None:
-        self.generation += 1
-        self._callers.clear()
+    # Assignments.
 
-    def _find(self, peer: Peer, head: Head) -> Caller:
+    def invalidate(self, keyspaces: Collection[str] | None = None) -> None:
+        """Checks the connections after a change that concerns only the clients of these keyspaces, or any."""
+        self._generation += 1
+        self._changed = keyspaces
+        self.check_clients(None)
+        self._changed = None
+
+    def denial_of(self, peer: Peer) -> Status | None:
+        """Why a new or open connection is not served. One with several authorities loses only those concerned."""
+        if peer.certificate in self.revoked:
+            return CERTIFICATE_REVOKED
+        session, changed = peer.session, self._changed
+        if session.assignments is None:
+            return self._assign_by_certificate(peer) if changed is None else None
+        denials = []
+        for authority, assignment in list(session.assignments.items()):
+            if isinstance(assignment, Assignment) and (changed is None or assignment.keyspace in changed):
+                assignment = session.assignments[authority] = self._confirm(peer, authority, assignment)
+            if isinstance(assignment, Status):
+                denials.append(assignment)
+        session.must_reconnect = bool(denials)
+        return denials[0] if len(denials) == len(session.assignments) else None
+
+    def _assign_by_certificate(self, peer: Peer) -> Status | None:
+        """Only a new certificate helps against the errors that it returns. Calls get the others."""
+        try:
+            tenant = self._select(peer, None)
+        except ApiError as error:
+            return error.status if error.status in (CERTIFICATE_REVOKED, OTHER_LINEAGE) else None
+        if tenant is not None and tenant.keyspace:
+            peer.session.keyspace = tenant.keyspace
+            self._assign(peer, None, tenant)
+        return None
+
+    def _assign(self, peer: Peer, authority: str | None, tenant: Tenant | None) -> None:
+        assignment = self._assignment_to(tenant)
+        if not assignment.keyspace and tenant is not self._select(peer, authority):
+            assignment = Assignment("", None)
+        self._record(peer.session, authority, assignment)
+
+    def _record(self, session: Session, authority: str | None, decision: Assignment | Status) -> None:
+        assignments = session.assignments or {}
+        if authority in assignments or (
+            len(assignments) < MAX_ASSIGNMENTS and len(authority or "") <= MAX_AUTHORITY_CHARS
+        ):
+            session.assignments = assignments | {authority: decision}
+
+    def _assignment_to(self, tenant: Tenant | None) -> Assignment:
+        if tenant is None or not tenant.keyspace:
+            return Assignment("", "" if tenant is None else tenant.name)
+        assert self._tenants is not None
+        listing = self._tenants.directory.listings.get(tenant.keyspace)
+        if listing is None or listing.is_ambiguous or not listing.is_serving:  # it has no route meanwhile
+            return Assignment(tenant.keyspace, None)
+        return Assignment(tenant.keyspace, listing.route.lineage)
+
+    def _confirm(self, peer: Peer, authority: str | None, old: Assignment) -> Assignment | Status:
+        """The assignment, if it would be made again, and otherwise the denial."""
+        assert self._tenants is not None
+        try:
+            tenant = self._select(peer, authority)
+        except ApiError as error:
+            return old if error.status.code == Code.UNAVAILABLE else error.status
+        new = self._assignment_to(tenant)
+        if old.scope is None and old.keyspace == new.keyspace == "":
+            return old
+        if tenant is None and not self._serves_unknown_clients:
+            return NO_TENANT
+        if new.keyspace != old.keyspace or (None not in (old.scope, new.scope) and new.scope != old.scope):
+            return OTHER_KEYSPACE
+        if old.keyspace and old.scope is not None and old.keyspace not in self._tenants.directory.listings:
+            return Status(Code.PERMISSION_DENIED, f'kvorum: keyspace "{old.keyspace}" does not exist')
+        return new if old.scope is None else old
+
+    def _select(self, peer: Peer, authority: str | None) -> Tenant | None:
+        """The tenant of an assigned connection's calls without a token. Raises ApiError."""
+        tenants, name = self._tenants, peer.common_name
+        if tenants is None:
+            return None
+        credentials = Credentials(name, peer.certificate, authority, peer.tenant)
+        owner = tenants.find_keyspace_tenant(credentials, is_assigned=True)
+        return owner or tenants.find(name if self._has_credentials else None, name, authority, is_assigned=True)
+
+    # Calls.
+
+    @property
+    def _serves_unknown_clients(self) -> bool:
+        """They get the whole default keyspace, which holds the keys of all prefix tenants."""
+        return self._has_credentials and not (self._tenants is not None and self._tenants.has_prefix_tenants)
+
+    def _find(self, peer: Peer, head: Head, *, is_assigned: bool) -> Caller:
         metadata = head.metadata
         forwarded = {
             name: [str(value).strip(_BLANKS) for value in metadata[name]]
             for name in FORWARDED_METADATA
             if name in metadata
         }
-        fields, tenants = encode_metadata(forwarded), self._tenants
+        fields, tenants, tenant = encode_metadata(forwarded), self._tenants, None
         token = next((forwarded[name][0] for name in FORWARDED_METADATA[:2] if name in forwarded), None)
-        hasleader = "true" in forwarded.get("hasleader", ())
-        user = peer.auth_name if self._has_credentials and token is None else None
-        token = token or ""
+        name = peer.auth_name if self._has_credentials and token is None else None
+        namespace, credentials = self._namespace, None
         if tenants is not None:
             credentials = Credentials(peer.common_name, peer.certificate, head.authority, peer.tenant)
-            owner = tenants.find_keyspace_tenant(credentials)
-            if owner is not None:  # its users and tokens mean nothing in the default keyspace
-                # A name that selects the keyspace, or comes with its authority, is not one of that keyspace's users.
-                return Caller(token, hasleader, fields, None, owner, credentials, None if peer.tenant is None else user)
             may_log_in = tenants.serves_default_keyspace or self._has_credentials
-            if head.path in PUBLIC_METHODS and (head.path != AUTHENTICATE or may_log_in):
-                return Caller(token, hasleader, fields, None, None)
+            if tenant := tenants.find_keyspace_tenant(credentials, is_assigned=is_assigned):
+                # A name that selects the keyspace, or comes with its authority, is not one of that keyspace's users.
+                namespace, name = None, None if peer.tenant is None else name
+            elif head.path in PUBLIC_METHODS and (head.path != AUTHENTICATE or may_log_in):
+                namespace = name = None
+            else:
+                user = self._user_of(token, fields) if token and tenants.has_user_tenants else name
+                if tenant := tenants.find(user, peer.common_name, head.authority, is_assigned=is_assigned):
+                    namespace = tenant.namespace
+                elif not (tenants.is_loaded or is_assigned):
+                    raise ApiError(NOT_LOADED)
+                elif not self._serves_unknown_clients:
+                    raise ApiError(NO_TENANT)
         elif peer.tenant is not None:
             raise ApiError(NO_TENANT)
-        key = (fields, head.authority, peer.common_name)
-        caller = None if user else self._callers.get(key)  # a fleet has too many names to share callers
-        if caller is None:
-            namespace, tenant, shared_credentials = self._namespace, None, None
-            if tenants is not None and (tenant := self._find_tenant(peer, head, token, fields, user)):
-                namespace, shared_credentials = tenant.namespace, Credentials(peer.common_name, None, head.authority)
-            caller = Caller(token, hasleader, fields, namespace, tenant, shared_credentials, user)
-            if not user:
-                if len(self._callers) >= MAX_CALLERS:
-                    self._callers.clear()
-                self._callers[key] = caller
-        return caller
+        if name:
+            fields += encode_metadata({FORWARDED_USER: name.encode()})
+        if tenants is not None:
+            fields = client_fields(fields, peer.session)
+        hasleader, kind = "true" in forwarded.get("hasleader", ()), CERTIFICATE if name else TOKEN
+        return Caller(name or token or "", hasleader, fields, namespace, tenant, credentials, kind)
 
-    def _find_tenant(self, peer: Peer, head: Head, token: str, fields: Fields, user: str | None) -> Tenant | None:
-        """`user` is the forwarded name, if any. None means the default keyspace, without a namespace."""
-        tenants, tokens = self._tenants, self._tokens
-        assert tenants is not None
-        assert tokens is not None
-        if token and tenants.has_user_tenants:
-            bare_token = strip_bearer(token)
-            user = tokens.user_of(bare_token)
-            if user is None:
-                raise AdmissionPending(partial(tokens.identify, bare_token, tenants.users, fields))
-        tenant = tenants.find(user, peer.common_name, head.authority)
-        # The default keyspace holds the keys of all prefix tenants.
-        if tenant is None and not (self._has_credentials and tenants.is_loaded and not tenants.has_prefix_tenants):
-            raise ApiError(tenants.unknown_caller_error)
-        return tenant
+    def _user_of(self, token: str, fields: Fields) -> str:
+        """Raises AdmissionPending."""
+        assert self._tenants is not None
+        assert self._tokens is not None
+        token = strip_bearer(token)
+        if (user := self._tokens.user_of(token)) is None:
+            raise AdmissionPending(partial(self._tokens.identify, token, self._tenants.users, fields))
+        return user
 
 
 class _KeyspaceCallers(Callers):
-    """Streams and queued calls resolve their caller after dispatch, and a reload may have come in between."""
+    """Streams and queued calls resolve their caller after dispatch, and it may have had no assignment until then."""
 
     def __init__(self, callers: Callers, keyspace: str) -> None:
         self._all = callers
         self._keyspace = keyspace
+        self.tenant_at = callers.tenant_at  # type: ignore[method-assign]  # for any keyspace
 
     def resolve_or_wait(self, peer: Peer, head: Head) -> Caller:
         caller = self._all.resolve_or_wait(peer, head)
         if caller.keyspace != self._keyspace:
             raise ApiError(REASSIGNED)
         return caller
-
-    def invalidate(self) -> None:
-        self._all.invalidate()

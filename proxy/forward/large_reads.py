@@ -31,9 +31,10 @@ from kvorum.errors import Code, Status
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RequestOp, TxnRequest
 from kvorum.proxy.callers.resolver import Caller, Callers
 from kvorum.proxy.forward import calls
-from kvorum.proxy.forward.pieces import WINDOW_BYTES, FilteredPieces, Forwarder
+from kvorum.proxy.forward.pieces import FilteredPieces, Forwarder
 from kvorum.proxy.namespaces.kv import is_deeply_nested
 from kvorum.proxy.namespaces.response_filter import ResponseFilter
+from kvorum.proxy.settings.dialing import WINDOW_BYTES
 
 MAX_REMEMBERED: Final = 1024
 
@@ -251,7 +252,7 @@ class BudgetedCall(PieceReceiver):
             self._respond(*reject(Reason.CALL_LIMIT), b"")
 
     def _start(self, send: Callable[[], None], has_slot: bool) -> bool:
-        if self._call.is_closed:
+        if self._call.is_closed or self._call.peer.session.denial:
             self._respond(Code.CANCELLED, CANCELLED_TEXT, b"")
             return False
         if self._caller.tenant is not None and (error := self._caller.tenant.read_rate_error(self.path)):

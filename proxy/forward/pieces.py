@@ -6,15 +6,12 @@ from collections.abc import Callable
 from typing import Final
 
 from kvorum.base.protocol.fields import FieldSplitter, padded, padding
-from kvorum.base.runtime.memory import MIB
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT, ClientCall
 from kvorum.errors import ApiError, Code
 from kvorum.proxy.namespaces.response_filter import ResponseFilter
-
-WINDOW_BYTES: Final = 1 * MIB
-"""The part of a large message that a member may send ahead of the client, unless a long link needs more."""
+from kvorum.proxy.settings.dialing import WINDOW_BYTES as WINDOW_BYTES
 
 _SPARE_BYTES: Final = 16
 """Announced beyond the member's size when keys are shortened, so that the padding always has its minimum size."""

@@ -8,7 +8,7 @@ from weakref import WeakValueDictionary
 from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.wire.admission.pool import MemoryPool, usage_metrics
-from kvorum.proxy.forward.pieces import WINDOW_BYTES
+from kvorum.proxy.settings.dialing import WINDOW_BYTES
 from kvorum.server.clients.renewals import Renewals
 
 

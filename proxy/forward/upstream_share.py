@@ -18,6 +18,7 @@ from kvorum.base.protocol.keyspaces import ROUTES, route_of
 from kvorum.base.protocol.methods import AUTHENTICATE, HEALTH_CHECK, IDEMPOTENT, TXN
 from kvorum.base.protocol.releases import is_read_only, is_release
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
+from kvorum.base.upstream.interfaces import CLIENT_DENIED, is_denied
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S, PendingCall, Upstream
 from kvorum.base.wire.admission.call_window import CallWindow
 from kvorum.base.wire.admission.rejections import Reason, reject
@@ -79,6 +80,8 @@ class UpstreamShare:
             remaining_s = None if timeout_s is None else timeout_s - (time.monotonic() - queued_at)
             if call.is_abandoned:
                 call.finish(Code.CANCELLED, CANCELLED_TEXT, b"")
+            elif is_denied(metadata):
+                call.finish(*CLIENT_DENIED, b"")
             elif error is None and (remaining_s is None or remaining_s > 0):
                 call.send(path, message, metadata, remaining_s)
             else:

@@ -38,7 +38,7 @@ class HttpRoutes:
     def __init__(
         self,
         upstream: Upstream,
-        keyspaces: KeyspaceService | None,
+        keyspaces: KeyspaceService,
         spawn: Callable[[Awaitable[None]], object],
         own_metrics: Callable[[], Awaitable[bytes]],
         tls: Callable[[Endpoint], ssl.SSLContext | None],
@@ -64,7 +64,7 @@ class HttpRoutes:
             return
         request = Request(exchange)
         path = request.raw_path
-        keyspaces = self._keyspaces if self._keyspaces is not None and self._keyspaces.is_used else None
+        keyspaces = self._keyspaces if self._keyspaces.is_used else None
         if self._profiles is not None and f"{path}/".startswith("/debug/pprof/"):
             self._profiles.serve(request, self._authorize_profile)
         elif path not in ("/metrics", "/health", "/proxy/metrics", "/proxy/health", "/version"):
@@ -103,7 +103,7 @@ class HttpRoutes:
         """The proxy has no users of its own, so the listener distinguishes the operator from clients."""
         if self._is_client_port:
             on_done((403, "profiles are served only at --metrics-addr"))
-        elif self._keyspaces is not None and self._keyspaces.catalog.is_tenant(request.exchange):
+        elif self._keyspaces.catalog.is_tenant(request.exchange):
             on_done((403, "profiles are not served to a tenant's certificate"))
         else:
             on_done(None)

@@ -1,1 +1,1 @@
-"""Serves tenants that have a keyspace of their own, at whichever cluster has its active copy."""
+"""Serves the default keyspace at --endpoints, and each named one at whichever cluster has its active copy."""

@@ -20,7 +20,10 @@ RECHECK_S: Final = 0.25
 
 
 class CatalogTenants:
-    """`on_change` is called when a client may have another tenant. `on_removed` gets a deleted keyspace's name."""
+    """`on_change` gets the keyspaces whose clients may have another tenant, or None for all.
+
+    `on_removed` gets a deleted keyspace's name.
+    """
 
     def __init__(
         self,
@@ -29,7 +32,7 @@ class CatalogTenants:
         logger: Logger,
         *,
         is_first_worker: bool,
-        on_change: Callable[[], None],
+        on_change: Callable[[Collection[str] | None], None],
         on_removed: Callable[[str], None],
     ) -> None:
         self._tenants = tenants
@@ -42,6 +45,7 @@ class CatalogTenants:
         self._loop = asyncio.get_running_loop()
         self._missing_since: dict[str, float] = {}
         self._has_timer = False
+        self._claims = 0
         self._warnings: dict[str, tuple[str, str]] = {}
         self._polled = asyncio.Event()
 
@@ -70,7 +74,7 @@ class CatalogTenants:
         is_loaded = knows_all_clusters and all(cluster.has_been_read or cluster.has_no_catalog for cluster in clusters)
         if self._tenants.serves_catalog and is_loaded != self._tenants.is_loaded:
             self._tenants.is_loaded = is_loaded
-            self._on_change()
+            self._on_change(())
         if knows_all_clusters and all(cluster.error is not None for cluster in clusters):
             self._polled.set()
 
@@ -109,7 +113,8 @@ class CatalogTenants:
 
     def _apply(self, names: Collection[str]) -> None:
         if names:
-            self._on_change()
+            claims, self._claims = self._claims, self._directory.claims
+            self._on_change(names if claims == self._claims else None)
             self._tenants.on_listings_changed(names)
         if self._reports:
             for name in names:

@@ -1,4 +1,4 @@
-"""The proxy's connection to one cluster with keyspaces: logs in as an operator, polls the catalog, shares rates."""
+"""The proxy's connection to one cluster: logs in as an operator, polls revocations and the catalog, shares rates."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ POLL_S: Final = 1.0
 URGENT_POLL_S: Final = 0.02
 """The interval for keyspaces whose calls are being rejected."""
 POLL_BACKOFF: Final = Backoff(URGENT_POLL_S, POLL_S)
-"""The least pause between polls, which grows while they fail."""
+"""The least interval between polls, which grows while they fail."""
 TIMEOUT_S: Final = 5.0
 
 _LIST: Final = Method(methods.OPERATOR_LIST, ListRequest, Catalog)
@@ -97,7 +97,10 @@ class _ClusterUpstream(Upstream):
 
 
 class Cluster:
-    """`on_change` gets the names whose copies have changed, or None if any route may be affected."""
+    """`on_change` gets the names whose copies have changed, or None if any route may be affected.
+
+    With `upstream`, it is the cluster of the default keyspace. Only its revocations are read, on that connection.
+    """
 
     def __init__(
         self,
@@ -106,14 +109,17 @@ class Cluster:
         logger: Logger,
         output: Output,
         on_change: Callable[[Collection[str] | None], None],
-        on_revoked: Callable[[], None] = lambda: None,
+        on_revoked: Callable[[], None],
+        upstream: Upstream | None = None,
     ) -> None:
         loop = self._loop = asyncio.get_running_loop()
         self.entry = entry
         self._logger = logger
         self._on_change = on_change
-        endpoints = Endpoints(entry.endpoints, random.choice)
-        self.upstream = _ClusterUpstream(endpoints, dial_options(config, logger, entry.tls, is_shared=True), logger)
+        self._reads_catalog = upstream is None
+        self.upstream = upstream or _ClusterUpstream(
+            Endpoints(entry.endpoints, random.choice), dial_options(config, logger, entry.tls, is_shared=True), logger
+        )
         self.budget = ReplyBudget(loop.call_later, output)
         """Per cluster, because a read from a hung cluster keeps its slot."""
         self.time_slices = TimeSlices(loop.call_soon, time.monotonic)
@@ -121,7 +127,13 @@ class Cluster:
         """By name. They stay while the cluster is unreachable."""
         self.error: str | None = None
         """Of the last poll; empty after a success, and None before the first."""
+        self.id = 0
         self.has_been_read = False
+        self.holds_calls = self._reads_catalog
+        """Whether its calls wait for its revocations."""
+        self._read_after: int | None = None
+        """The number of interruptions before the revocations were last read."""
+        self._has_credentials = config.has_credentials
         self.operator = ClusterOperator(self.upstream, TIMEOUT_S, entry.name, logger, config.has_credentials)
         self._no_login_text = _NO_SUPPORT if config.has_credentials else _NO_OPERATOR
         self.revoked: frozenset[bytes] = frozenset()
@@ -145,6 +157,12 @@ class Cluster:
         self._urgent.add(name)
         self._wake.set()
 
+    def may_send(self, *, is_write: bool) -> bool:
+        """Whether the revocations are known. After an interruption only writes wait: reads may need no quorum."""
+        if self._read_after == self.upstream.interruptions or not self.holds_calls:
+            return True
+        return not is_write and self._read_after is not None
+
     def is_outdated(self, name: str, since: float) -> bool:
         """Whether the cluster responds, but no poll of this keyspace that began after `since` has finished."""
         return self.error == "" and self._polled_at.get(name, self._all_polled_at) < since
@@ -158,7 +176,7 @@ class Cluster:
         """Polls until cancelled, and then disconnects."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._poll_forever())
+                tasks.create_task(self.poll_forever())
                 tasks.create_task(self._share_forever())
                 if self._sync_interval_s > 0:
                     tasks.create_task(sync_endpoints(self.operator, self._sync_interval_s, self._logger))
@@ -166,12 +184,13 @@ class Cluster:
             self.prober.close()
             await self.upstream.close()
 
-    async def _poll_forever(self) -> None:
+    async def poll_forever(self) -> None:
         due_at, backoff_s = 0.0, POLL_BACKOFF.first_s
         while True:
             names, self._urgent = self._urgent, set()
             self._wake.clear()
-            if not names or self._loop.time() >= due_at:
+            was_current = self._read_after == self.upstream.interruptions
+            if not (names and was_current) or self._loop.time() >= due_at:
                 names, due_at = set(), self._loop.time() + POLL_S
             started_at = self._loop.time()
             error = await self._poll(names)
@@ -179,9 +198,14 @@ class Cluster:
                 self._polled_at |= dict.fromkeys(names, started_at)
             else:
                 self._all_polled_at, self._polled_at = started_at, {}
-            self._set_error(error)
+                # Without credentials, the login is optional for the default keyspace, and no wait would supply it.
+                lacks_login = bool(self.operator.login_error) and not self._has_credentials
+                if error in ("", keyspaces.UNSUPPORTED) or lacks_login:
+                    self._read_after = self.upstream.interruptions
+            if self._set_error(error) or not (was_current or error):
+                self._on_change(None)
             backoff_s = POLL_BACKOFF.after(backoff_s) if self.error else POLL_BACKOFF.first_s
-            await asyncio.sleep(backoff_s)
+            await asyncio.sleep(max(URGENT_POLL_S, started_at + backoff_s - self._loop.time()))
             await wait_at_most(self._wake, due_at - self._loop.time())
 
     async def _share_forever(self) -> None:
@@ -232,20 +256,22 @@ class Cluster:
             return f"malformed response: {error}"
         return ""
 
-    def _set_error(self, error: str) -> None:
-        if error != self.error:
-            self.error = error
-            if error:
-                self._logger.warn("cannot read the catalog of a cluster", cluster=self.entry.name, error=error)
-            else:
-                self._logger.info("read the catalog of a cluster", cluster=self.entry.name, keyspaces=len(self.copies))
-            self._on_change(None)
+    def _set_error(self, error: str) -> bool:
+        """Returns whether it has changed."""
+        previous, self.error = self.error, error
+        if error != previous and error:
+            self._logger.warn("cannot read the catalog of a cluster", cluster=self.entry.name, error=error)
+        elif error != previous and (previous or self._reads_catalog):
+            self._logger.info("read the catalog of a cluster", cluster=self.entry.name, keyspaces=len(self.copies))
+        return error != previous
 
     async def _read_catalog(self, names: set[str]) -> None:
         """Reads the entries with these names, or all."""
+        names = names if self._reads_catalog else {""}
         request = ListRequest(names=names) if names else ListRequest(known_digest=self._digest, changes_only=True)
         request.known_identities = self._identities_digest
         page = first = await self.operator.call(_LIST, request)
+        self.id = first.header.cluster_id
         if first.HasField("identities"):
             self.revoked = frozenset(entry.digest for entry in first.identities.revoked_certificates)
             self._identities_digest = first.identities_digest

@@ -1,4 +1,7 @@
-"""Dispatches each keyspace tenant's calls to a backend of its own, which lasts as long as the route."""
+"""Dispatches each call to the backend of its keyspace, or holds it while that or its cluster's revocations are unknown.
+
+A named keyspace's backend lasts as long as its route. The default keyspace's route is always --endpoints.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +11,16 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.base.protocol.methods import AUTHENTICATE, MEMBER_LIST
+from kvorum.base.protocol.methods import AT_MOST_ONCE, AUTHENTICATE, CAMPAIGN, LOCK, MEMBER_LIST
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.upstream.endpoints import Endpoint
+from kvorum.base.upstream.interfaces import Transport
 from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.admission.wait_queue import Resume
@@ -26,10 +30,11 @@ from kvorum.base.wire.grpc.held_stream import HeldStream
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import StreamHandler, StreamOpen, UnaryHandler
+from kvorum.client.leasing.transport import LeasingTransport
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.rpc_pb2 import AuthenticateRequest
 from kvorum.proxy.cache.range_cache import CachePool, RangeCache
-from kvorum.proxy.cache.shared import KEYSPACE_SLOTS, open_shared, remove_unmapped
+from kvorum.proxy.cache.shared import KEYSPACE_SLOTS, SLOTS, open_shared, remove_unmapped
 from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.forward.calls import resume_call
 from kvorum.proxy.forward.pools import Pools
@@ -40,12 +45,11 @@ from kvorum.proxy.keyspaces.held_calls import HeldCalls
 from kvorum.proxy.keyspaces.survey import EndpointSurvey
 from kvorum.proxy.keyspaces.transport import KeyspaceTransport, NonHoldingTransport, hold_timeout_s
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
-from kvorum.proxy.operator.login import default_operator
+from kvorum.proxy.operator.login import default_operator, endpoints_operator
 from kvorum.proxy.operator.own_calls import Spawn
 from kvorum.proxy.operator.registration import MemberList
 from kvorum.proxy.operator.reports import Reporter
-from kvorum.proxy.server.worker_context import WorkerContext
-from kvorum.proxy.settings.config import UpstreamTls
+from kvorum.proxy.settings.config import ProxyConfig, UpstreamTls
 from kvorum.proxy.settings.dialing import dial_options
 from kvorum.proxy.settings.namespaces_file import ClusterEntry, NamespacesFile
 from kvorum.proxy.tenants.routing import Route, choose_route
@@ -63,6 +67,8 @@ SWEEP_BACKENDS: Final = 256
 
 ROUTE_CHANGED: Final = Status(Code.UNAVAILABLE, "kvorum: the route to the keyspace has changed")
 
+REVOCATIONS_UNKNOWN: Final = Status(Code.UNAVAILABLE, "kvorum: the proxy cannot read the cluster's revocations")
+
 _COUNTERS: Final = tuple(
     f"etcd_grpc_proxy_{name}_total" for name in ("cache_hits", "cache_misses", "events_coalescing")
 )
@@ -76,6 +82,8 @@ class _Keyspace:
     held: HeldCalls
     route: Route | None = None
     """The last one chosen."""
+    cluster: Cluster | None = None
+    """Set while it has a backend."""
     transport: KeyspaceTransport | None = None
     cache: RangeCache | None = None
     backend: Backend | None = None
@@ -84,23 +92,27 @@ class _Keyspace:
 
 
 class KeyspaceService:
-    """One worker's clusters and keyspaces. It connects to nothing unless a tenant may have a keyspace."""
+    """One worker's clusters and keyspaces. It has only those of `upstream` unless a tenant may have a keyspace."""
 
     def __init__(
         self,
-        worker: WorkerContext,
+        config: ProxyConfig,
+        worker_index: int,
+        run_dir: str | None,
+        upstream: Upstream,
+        leasing: LeasingTransport | None,
         callers: Callers,
-        pool: CachePool,
+        tenants: Tenants,
         pools: Pools,
         spawn: Spawn,
         logger: Logger,
         member_list: MemberList | None,
-        tenants: Tenants,
     ) -> None:
         self._member_list = member_list
-        self._worker = worker
+        self._config, self._worker_index, self._run_dir = config, worker_index, run_dir
         self._callers = callers
-        self._pool = pool
+        has_tenants = bool(config.namespaces_file) or config.serve_keyspaces
+        self._pool = CachePool() if has_tenants else None
         self._pools = pools
         self._spawn = spawn
         self._logger = logger
@@ -112,60 +124,82 @@ class KeyspaceService:
         self._missing_check: asyncio.TimerHandle | None = None
         self._clusters: dict[str, Cluster] = {}
         self._pollers: dict[str, asyncio.Task[None]] = {}
+        self._home_poller: asyncio.Task[None] | None = None
         self._owners: dict[str, str] = {}
         self._keyspaces: dict[str, _Keyspace] = {}
         self._tenants = tenants
-        self._unidentified = _Keyspace(
-            "", HeldCalls(lambda: None, self._loop.time, self._loop.call_later), error=NOT_LOADED
-        )
+        self._unidentified = self._new_keyspace("", lambda: None, NOT_LOADED)
         """Holds the calls of unknown clients until all catalogs have been read."""
-        self.has_started = False
+        self._logged_unread: list[str] = []
+        self.has_started = not has_tenants
         """Whether the first polls have given the tenants a cluster that serves them."""
         self._first_poll_until = 0.0
         self._dropped_backends = 0
         self._counts = Counter[str]()
         """Includes the counters of dropped backends and caches."""
         self.is_used = False
-        self.on_revoked: Callable[[], None] = lambda: None
         self.new_reporter: Callable[[Upstream], Reporter] | None = None
         """Set before the first `apply` if the worker reports to the clusters."""
-        self._reporters: dict[str, Reporter] = {}
+        self._reporters: dict[Cluster, Reporter] = {}
         self.catalog = CatalogTenants(
             tenants,
             self._clusters,
             logger,
-            is_first_worker=worker.index == 0,
+            is_first_worker=worker_index == 0,
             on_change=callers.invalidate,
             on_removed=self._on_deleted,
+        )
+        home = self._home = self._new_cluster(ClusterEntry("--endpoints", tuple(config.endpoints)), upstream)
+        default = self._keyspaces[""] = self._new_keyspace("", partial(home.refresh, ""), ROUTE_CHANGED)
+        default.cache = self._new_cache("seen", SLOTS)
+        # It needs no path prefix, operator or window, and its upstream finds the active cluster itself.
+        read_owned = None if leasing is None else leasing.read
+        self.default = self._open_backend(
+            default, home, leasing or upstream, open_elsewhere=upstream.open_elsewhere, read_owned=read_owned
         )
 
     @property
     def is_serving(self) -> bool:
-        return any(cluster.error == "" and cluster.prober.is_ready for cluster in self._clusters.values())
+        return any(cluster.error == "" and cluster.prober.is_ready for cluster in self._all_clusters)
 
     @property
     def probers(self) -> list[HealthProber]:
-        return [cluster.prober for cluster in self._clusters.values()]
+        """The first is that of the default keyspace."""
+        return [cluster.prober for cluster in self._all_clusters]
+
+    @property
+    def unread_clusters(self) -> list[str]:
+        """Those whose catalog may claim a new connection, which therefore waits."""
+        unread = (name for name, item in self._clusters.items() if not (item.has_been_read or item.has_no_catalog))
+        return [] if self._tenants.is_loaded else sorted(unread)
+
+    @property
+    def _all_clusters(self) -> list[Cluster]:
+        return [self._home, *self._clusters.values()]
 
     @property
     def hubs(self) -> list[tuple[str, WatchHub]]:
         return [(name, item.backend.watches.hub) for name, item in self._keyspaces.items() if item.backend is not None]
 
-    def denial_of(self, peer: Peer) -> Status | None:
-        is_revoked = any(peer.certificate in cluster.revoked for cluster in self._clusters.values())
-        return errors.CERTIFICATE_REVOKED if is_revoked else None
-
     def _on_revoked(self) -> None:
-        self.on_revoked()
+        revoked = frozenset[bytes]().union(*(cluster.revoked for cluster in self._all_clusters))
+        if revoked != self._callers.revoked:
+            self._callers.revoked = revoked
+            self._callers.invalidate()
 
     def apply(self, file: NamespacesFile) -> None:
         """Applies a new configuration. A cluster with unchanged endpoints and TLS settings keeps its connection."""
-        config = self._worker.config
+        config, home = self._config, self._home
         previous_owners = self._owners
         self._owners = {item.keyspace: item.name for item in file.tenants if item.keyspace}
         for name in [name for name in self._keyspaces if self._owners.get(name) != previous_owners.get(name)]:
             self._drop(name)
         self.is_used = bool(self._owners) or config.serve_keyspaces
+        home.entry = replace(home.entry, operator=endpoints_operator(config, file))
+        serves_default = config.has_credentials or self._tenants.has_prefix_tenants
+        home.holds_calls = self.is_used and serves_default and config.requires_client_cert
+        if home.holds_calls and self._home_poller is None:
+            self._home_poller = self._spawn(home.poll_forever())
         operator = default_operator(config, file)
         entries = file.clusters or (ClusterEntry("default", tuple(config.endpoints)),)
         self._entries = {
@@ -180,7 +214,7 @@ class KeyspaceService:
         self._connect()
         if self._missing_check is not None:
             self._missing_check.cancel()
-        if self._owners and self._worker.index == 0:
+        if self._owners and self._worker_index == 0:
             self._warn_missing_keyspaces(self._loop.time())
 
     def _drop(self, name: str) -> None:
@@ -204,6 +238,7 @@ class KeyspaceService:
             for cluster_id, endpoints in groups.items():
                 name = f"{entry.name}/{cluster_id:x}"
                 desired[name], ids[name] = replace(entry, name=name, endpoints=endpoints), cluster_id
+        previous = dict(self._clusters)
         polled = [(name, copies) for item in self._clusters.values() for name, copies in item.copies.items()]
         for name, cluster in list(self._clusters.items()):
             new, old = desired.get(name), cluster.entry
@@ -213,44 +248,54 @@ class KeyspaceService:
                 cluster.entry = new
             else:
                 del self._clusters[name]
-                if name in self._reporters:
-                    self._reporters.pop(name).close()
                 # Calls in flight may finish.
                 self._loop.call_later(hold_timeout_s(None), self._pollers.pop(name).cancel)
         if desired and not self._clusters:
             self._first_poll_until = self._loop.time() + FIRST_POLL_S
             self._loop.call_later(FIRST_POLL_S, self._end_first_poll)
         for name in desired.keys() - self._clusters.keys():
-            cluster = self._clusters[name] = Cluster(
-                desired[name],
-                self._worker.config,
-                self._logger,
-                self._pools.memory.output,
-                self._on_polled,
-                self._on_revoked,
-            )
+            cluster = self._clusters[name] = self._new_cluster(desired[name])
+            cluster.revoked = previous[name].revoked if name in previous else frozenset()
             for keyspace, copies in polled:  # or an older or unrelated copy would win until the first poll
                 route = copies[0].route
                 if route.cluster == name or route.cluster_id == ids.get(name):
                     cluster.copies[keyspace] = [
                         item._replace(route=item.route._replace(cluster=name)) for item in copies
                     ]
-            cluster.upstream.add_change_listener(partial(self._move_watches, name))
             self._pollers[name] = self._spawn(cluster.run())
-            if self.new_reporter is not None:
-                self._reporters[name] = self.new_reporter(cluster.upstream)
+        self._on_revoked()
         self.catalog.on_clusters_changed()
         self._on_polled(None)
+
+    def _new_cluster(self, entry: ClusterEntry, upstream: Upstream | None = None) -> Cluster:
+        output = self._pools.memory.output
+        cluster = Cluster(entry, self._config, self._logger, output, self._on_polled, self._on_revoked, upstream)
+        cluster.upstream.add_change_listener(partial(self._move_watches, entry.name))
+        return cluster
+
+    def _update_reporters(self) -> None:
+        """Reports once to each cluster. That of the default keyspace is usually among the others."""
+        clusters, home = list(self._clusters.values()), self._home
+        if home.id and all(item.id != home.id and item.entry.endpoints != home.entry.endpoints for item in clusters):
+            clusters.append(home)
+        for cluster in [cluster for cluster in self._reporters if cluster not in clusters]:
+            self._reporters.pop(cluster).close()
+        for cluster in clusters:
+            if cluster not in self._reporters and self.new_reporter is not None:
+                self._reporters[cluster] = self.new_reporter(cluster.upstream)
 
     def _on_polled(self, names: Collection[str] | None) -> None:
         """Tenants change before routes, so that no client reaches a copy whose entry does not admit it."""
         self.catalog.update(names or ())
         is_settled = all(survey.is_settled for survey, _ in self._surveys.values())
         self.catalog.set_progress(knows_all_clusters=is_settled)
+        self._logged_unread = [] if self._tenants.is_loaded else self._logged_unread
         if not self.has_started and is_settled and all(item.error is not None for item in self._clusters.values()):
             self.has_started = self._can_serve()
         self._route_all(names)
         self._unidentified.held.release()
+        if names is None:
+            self._update_reporters()
 
     def _can_serve(self) -> bool:
         """One cluster that is down must not keep the proxy from the others' tenants, but a standby serves none."""
@@ -279,6 +324,7 @@ class KeyspaceService:
 
     def stop(self) -> None:
         """Closes long-lived streams at shutdown."""
+        self.new_reporter = None
         for reporter in self._reporters.values():
             reporter.close()
         for keyspace in (*self._keyspaces.values(), self._unidentified):
@@ -287,8 +333,10 @@ class KeyspaceService:
                 keyspace.backend.stop(errors.STOPPED)
 
     def metrics(self) -> MetricValues:
+        caches = [item.cache.metrics() for item in self._keyspaces.values() if item.cache is not None]
+        watches = [item.backend.watches.metrics() for item in self._keyspaces.values() if item.backend is not None]
         if not self.is_used:
-            return dict(self._counts)
+            return sum_metrics([dict(self._counts), *caches, *watches])
         base: MetricValues = {
             "kvorum_grpc_proxy_keyspace_held_bytes": sum(
                 item.held.size_bytes for item in (self._unidentified, *self._keyspaces.values())
@@ -304,83 +352,88 @@ class KeyspaceService:
                 [[name], int(bool(item.operator.login_error))] for name, item in self._clusters.items()
             ],
         }
-        caches = [item.cache.metrics() for item in self._keyspaces.values() if item.cache is not None]
-        watches = [item.backend.watches.metrics() for item in self._keyspaces.values() if item.backend is not None]
         return sum_metrics([base, dict(self._counts), self.catalog.metrics(), *caches, *watches])
 
     # Dispatch.
 
-    def unary(self, path: str, default: UnaryHandler) -> UnaryHandler:
-        """The handler of a method. `default` serves the callers without a keyspace."""
+    def unary(self, path: str) -> UnaryHandler:
+        is_write = path in AT_MOST_ONCE and path != AUTHENTICATE
 
         def handle(call: ServerCall, head: Head, message: bytes, held_since: float = 0) -> None:
-            keyspace = self._find(call.peer, head, message) if self.is_used else None
-            if keyspace is None:
-                default(call, head, message)
-            elif keyspace.backend is not None:
-                keyspace.backend.unary[path](call, head, message)
+            found = self._find(call.peer, head, is_write, message) if self.is_used else self.default
+            if isinstance(found, Backend):
+                found.unary[path](call, head, message)
+            elif isinstance(found, Status):
+                call.fail(*found)
             else:
                 held_since = held_since or self._loop.time()
                 resume = partial(resume_call, partial(handle, held_since=held_since), call, head, message)
-                self._hold(keyspace, resume, len(message), head, held_since)
+                self._hold(found, resume, len(message), head, held_since)
 
         return handle
 
-    def stream(self, path: str, default: StreamOpen) -> StreamOpen:
+    def stream(self, path: str) -> StreamOpen:
+        is_write = path in (LOCK, CAMPAIGN)
 
         def open_stream(stream: ServerStream, head: Head) -> StreamHandler | None:
-            keyspace = self._find(stream.peer, head) if self.is_used else None
-            if keyspace is None:
-                return default(stream, head)
-            if keyspace.backend is not None:
-                return keyspace.backend.streams[path](stream, head)
+            found = self._find(stream.peer, head, is_write) if self.is_used else self.default
+            if isinstance(found, Backend):
+                return found.streams[path](stream, head)
+            if isinstance(found, Status):
+                stream.end(*found)
+                return None
             held = HeldStream(stream, head)
             retry(stream.peer, held, head, self._loop.time(), None)
             return held
 
         def retry(peer: Peer, held: HeldStream, head: Head, held_since: float, error: Status | None) -> None:
-            if error is not None:
-                held.release(error)
-            elif (keyspace := self._find(peer, head)) is None:
-                held.release(default)
-            elif keyspace.backend is not None:
-                held.release(keyspace.backend.streams[path])
+            found = error or self._find(peer, head, is_write)
+            if isinstance(found, _Keyspace):
+                self._hold(found, partial(retry, peer, held, head, held_since), 0, head, held_since)
             else:
-                self._hold(keyspace, partial(retry, peer, held, head, held_since), 0, head, held_since)
+                held.release(found if isinstance(found, Status) else found.streams[path])
 
         return open_stream
 
-    def _find(self, peer: Peer, head: Head, message: bytes = b"") -> _Keyspace | None:
-        if not self._tenants.is_loaded and self._may_be_in_unread_catalog(peer, head, message):
-            return self._unidentified
+    def _find(self, peer: Peer, head: Head, is_write: bool, message: bytes = b"") -> Backend | Status | _Keyspace:
+        """The backend that serves the call, its error, or the keyspace at which it waits."""
+        is_loaded = self._tenants.is_loaded
         try:
             name = self._callers.resolve_or_wait(peer, head).keyspace
-        except (ApiError, AdmissionPending):
-            return None  # the default handler resolves the caller again, and fails or queues the call
-        keyspace = self._keyspaces.get(name)
-        if keyspace is None and name:
-            held = HeldCalls(partial(self._refresh, name), self._loop.time, self._loop.call_later)
-            keyspace = self._keyspaces[name] = _Keyspace(name, held)
-            self._route(name, keyspace)
-        return keyspace
-
-    def _may_be_in_unread_catalog(self, peer: Peer, head: Head, message: bytes) -> bool:
-        try:
-            self._callers.resolve_or_wait(peer, head)
-            if head.path != AUTHENTICATE:
-                return False
-            # Any client may log in to the default keyspace, but a failure there is final.
-            user = AuthenticateRequest.FromString(message).name
-            return peer.tenant is None and self._tenants.find(user, peer.common_name, head.authority) is None
         except ApiError as error:
-            return error.status in (NOT_LOADED, REASSIGNED)
+            return self._unidentified if not is_loaded and error.status in (NOT_LOADED, REASSIGNED) else error.status
         except AdmissionPending:
-            return not self.has_started  # the default keyspace would reject a token of another one
+            if not (is_loaded or self.has_started):  # the default keyspace would reject a token of another one
+                return self._unidentified
+            name = ""  # its handler waits for the check
+        if not (is_loaded or name) and head.path == AUTHENTICATE and self._is_unknown_login(peer, head, message):
+            return self._unidentified
+        keyspace = self._keyspaces.get(name)
+        if keyspace is None:
+            keyspace = self._keyspaces[name] = self._new_keyspace(name, partial(self._refresh, name), ROUTE_CHANGED)
+            self._route(name, keyspace)
+        cluster = keyspace.cluster
+        if cluster is None or not (peer.certificate is None or cluster.may_send(is_write=is_write)):
+            return keyspace
+        return keyspace.backend or keyspace
+
+    def _is_unknown_login(self, peer: Peer, head: Head, message: bytes) -> bool:
+        """Any client may log in to the default keyspace, but a failure there is final."""
+        try:
+            user = AuthenticateRequest.FromString(message).name
         except DecodeError:
             return False
+        is_assigned = self._callers.is_assigned(peer, head)
+        return not is_assigned and self._tenants.find(user, peer.common_name, head.authority) is None
+
+    def _new_keyspace(self, name: str, refresh: Callable[[], None], error: Status) -> _Keyspace:
+        return _Keyspace(name, HeldCalls(refresh, self._loop.time, self._loop.call_later), error=error)
 
     def _hold(self, keyspace: _Keyspace, retry: Resume, size_bytes: int, head: Head, held_since: float) -> None:
-        wait_s, error = hold_timeout_s(head.timeout_s), keyspace.error
+        wait_s, error = hold_timeout_s(head.timeout_s), REVOCATIONS_UNKNOWN if keyspace.backend else keyspace.error
+        if keyspace is self._unidentified and (unread := self.unread_clusters) and unread != self._logged_unread:
+            self._logged_unread = unread
+            self._logger.warn("holding new connections until the catalogs have been read", clusters=unread)
         if error.code != Code.UNAVAILABLE:
             if any(cluster.is_outdated(keyspace.name, held_since) for cluster in self._clusters.values()):
                 error = Status(Code.UNAVAILABLE, error.message)
@@ -400,7 +453,8 @@ class KeyspaceService:
 
     def _route_all(self, names: Collection[str] | None = None) -> None:
         for name in list(self._keyspaces if names is None else self._keyspaces.keys() & names):
-            self._route(name, self._keyspaces[name])
+            if name:
+                self._route(name, self._keyspaces[name])
             self._keyspaces[name].held.release()
 
     def _route(self, name: str, keyspace: _Keyspace) -> None:
@@ -418,7 +472,7 @@ class KeyspaceService:
             self._disconnect(keyspace, route)
             return
         cluster = self._clusters[route.cluster]
-        if route == keyspace.route and keyspace.transport is not None and keyspace.transport.cluster is cluster:
+        if route == keyspace.route and keyspace.cluster is cluster:
             return
         self._disconnect(keyspace, ROUTE_CHANGED)
         if keyspace.route is not None:
@@ -430,32 +484,35 @@ class KeyspaceService:
                 self._drop_cache(keyspace)
         if keyspace.transport is None or keyspace.cache is None:
             try:
-                keyspace.transport, keyspace.cache = KeyspaceTransport(keyspace.held), self._new_cache(route)
+                keyspace.cache = self._new_cache(f"seen-{route.lineage:x}", KEYSPACE_SLOTS)
+                keyspace.transport = KeyspaceTransport(keyspace.held)
             except OSError as error:
                 self._logger.warn("cannot route a keyspace", keyspace=name, error=str(error))
                 self._loop.call_later(FIRST_POLL_S, self._route_all, [name])
                 return
         keyspace.route = route
         keyspace.cache.clear()
-        keyspace.transport.connect(cluster, route)
-        ordered = self._worker.config.serializable_ordering
-        callers = self._callers.for_keyspace(name)
-        non_holding = NonHoldingTransport(keyspace.transport)
-        keyspace.backend = Backend(
-            keyspace.transport,
-            callers,
-            keyspace.cache,
-            cluster.budget,
-            self._pools,
-            ordered=ordered,
-            non_holding=non_holding,
-            open_elsewhere=keyspace.transport.open_elsewhere,
+        transport = keyspace.transport
+        transport.connect(cluster, route)
+        self._open_backend(
+            keyspace,
+            cluster,
+            transport,
+            open_elsewhere=transport.open_elsewhere,
+            non_holding=NonHoldingTransport(transport),
         )
+
+    def _open_backend(self, keyspace: _Keyspace, cluster: Cluster, transport: Transport, **options: Any) -> Backend:
+        assert keyspace.cache is not None
+        callers, ordered = self._callers.for_keyspace(keyspace.name), self._config.serializable_ordering
+        backend = Backend(transport, callers, keyspace.cache, cluster.budget, self._pools, ordered=ordered, **options)
         if self._member_list is not None:
-            keyspace.backend.unary[MEMBER_LIST] = self._member_list.handler(keyspace.transport, callers)
+            backend.unary[MEMBER_LIST] = self._member_list.handler(transport, callers)
+        keyspace.cluster, keyspace.backend = cluster, backend
+        return backend
 
     def _disconnect(self, keyspace: _Keyspace, error: Status) -> None:
-        backend, keyspace.backend, keyspace.error = keyspace.backend, None, error
+        backend, keyspace.backend, keyspace.cluster, keyspace.error = keyspace.backend, None, None, error
         if backend is not None and keyspace.transport is not None:
             backend.lists.stop()
             backend.watches.stop(ROUTE_CHANGED)
@@ -468,17 +525,16 @@ class KeyspaceService:
 
     def _remove_cache_files(self) -> None:
         self._dropped_backends = 0
-        if self._worker.run_dir is not None:
+        if self._run_dir is not None:
             try:
-                remove_unmapped(Path(self._worker.run_dir).glob("seen-*"))
+                remove_unmapped(Path(self._run_dir).glob("seen-*"))
             except OSError as error:
                 self._logger.warn("cannot remove an unused cache file", error=str(error))
 
-    def _new_cache(self, route: Route) -> RangeCache:
-        worker, shared = self._worker, None
-        if worker.run_dir is not None and worker.config.workers > 1:
-            path = Path(worker.run_dir) / f"seen-{route.lineage:x}"
-            shared = open_shared(path, worker.index, worker.config.workers, KEYSPACE_SLOTS)
+    def _new_cache(self, file_name: str, slots: int) -> RangeCache:
+        shared = None
+        if self._run_dir is not None and self._config.workers > 1:
+            shared = open_shared(Path(self._run_dir) / file_name, self._worker_index, self._config.workers, slots)
         return RangeCache(shared=shared, pool=self._pool)
 
     def _drop_cache(self, keyspace: _Keyspace) -> None:
@@ -492,5 +548,5 @@ class KeyspaceService:
 
     def _move_watches(self, cluster: str) -> None:
         for keyspace in list(self._keyspaces.values()):
-            if keyspace.backend is not None and keyspace.route is not None and keyspace.route.cluster == cluster:
+            if keyspace.backend is not None and keyspace.cluster is not None and keyspace.cluster.entry.name == cluster:
                 keyspace.backend.watches.reconnect()

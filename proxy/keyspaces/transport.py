@@ -13,6 +13,7 @@ from typing import Final
 
 from kvorum import errors
 from kvorum.base.protocol import keyspaces, methods
+from kvorum.base.upstream.interfaces import CLIENT_DENIED, is_denied
 from kvorum.base.upstream.standby import DEADLINE_MARGIN_S
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
 from kvorum.base.wire.admission.rejections import Reason, reject
@@ -92,7 +93,7 @@ class KeyspaceTransport:
     def call(
         self, path: str, message: bytes, done: UnaryDone, metadata: Fields | None = None, timeout_s: float | None = None
     ) -> _Call:
-        call = _Call(self, path, message, done, metadata or (), timeout_s)
+        call = _Call(self, path, message, done, () if metadata is None else metadata, timeout_s)
         call.send(timeout_s)
         return call
 
@@ -147,7 +148,7 @@ class NonHoldingTransport:
         if cluster is None:
             transport.loop.call_soon(done, *errors.NO_KEYSPACE, b"")
             return None
-        metadata = (metadata or ()) + cluster.operator.metadata
+        metadata = (() if metadata is None else metadata) + cluster.operator.metadata
         return transport.share.call(transport.paths[path], message, done, metadata, timeout_s)
 
     def hold(self, retry: Resume, size_bytes: int, held_since: float, timeout_s: float | None, text: str) -> bool:
@@ -228,8 +229,8 @@ class _Call(PieceReceiver):
         self._transport.held.hold(self._retry, len(self._message), deadline, Status(Code.UNAVAILABLE, text))
 
     def _retry(self, error: Status | None) -> None:
-        if error is not None:
-            self._finish(*error, b"")
+        if error is not None or is_denied(self._metadata):
+            self._finish(*(error or CLIENT_DENIED), b"")
         else:
             elapsed_s = time.monotonic() - self._started_at
             self.send(None if self._timeout_s is None else self._timeout_s - elapsed_s)

@@ -21,13 +21,11 @@ from kvorum.base.telemetry.log import Logger
 from kvorum.base.upstream.interfaces import UnaryTransport
 from kvorum.base.upstream.replies import parsing_callback
 from kvorum.base.wire.call import ServerCall
-from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import UnaryHandler
 from kvorum.client import api
 from kvorum.client.core import Core
 from kvorum.client.exceptions import EtcdError
 from kvorum.client.leases import AsyncLease, LeaseRenewer
-from kvorum.errors import ApiError
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.rpc_pb2 import Member, MemberListResponse
@@ -79,7 +77,7 @@ class MemberList:
             def respond(code: int, text: str, listed: MemberListResponse) -> None:
                 members = (self._registry.members if self._registry is not None else []) or [self._self]
                 if not code and isinstance(head, JsonHead):
-                    members = self._for_http(members, head.authority, partial(_tenant_at, callers, call.peer, head))
+                    members = self._for_http(members, head, partial(callers.tenant_at, call.peer))
                 call.respond(code, text, MemberListResponse(header=listed.header, members=members).SerializeToString())
 
             upstream.call(
@@ -88,23 +86,15 @@ class MemberList:
 
         return with_admission(callers, MEMBER_LIST, serve)
 
-    def _for_http(self, members: list[Member], authority: str, tenant_at: Callable[[str], object]) -> list[Member]:
+    def _for_http(self, members: list[Member], head: JsonHead, tenant_at: Callable[[Any], object]) -> list[Member]:
         """HTTP clients such as Patroni replace their endpoints with these, by default. So each must be a URL that
         was configured and leads to the same tenant. Without one, the client stays at the address that it has used."""
-        tenant, usable = tenant_at(authority), []
+        authority, tenant, usable = head.authority, tenant_at(head), []
         for member in members:
             scheme, _, address = member.clientURLs[0].rpartition("://")
-            if address != DEFAULT_ADDRESS and tenant_at(address.rstrip("/")) is tenant:
+            if address != DEFAULT_ADDRESS and tenant_at(head._replace(authority=address.rstrip("/"))) is tenant:
                 usable.append(Member(name=member.name, clientURLs=[f"{scheme or self._scheme}://{address}"]))
         return usable or [Member(name=self._self.name, clientURLs=[f"{self._scheme}://{authority or DEFAULT_ADDRESS}"])]
-
-
-def _tenant_at(callers: Callers, peer: Peer, head: Any, authority: str) -> object:
-    """The tenant that this client would have at another address, or the error that it would get."""
-    try:
-        return callers.resolve(peer, head._replace(authority=authority)).tenant
-    except ApiError as error:
-        return error.status
 
 
 class Registry:

@@ -16,6 +16,7 @@ import uvloop
 
 from kvorum import __version__
 from kvorum.base.protocol.methods import RANGE
+from kvorum.base.quoting import quoted
 from kvorum.base.runtime import malloc
 from kvorum.base.runtime.collector import YOUNG_INTERVAL_S, Collector, collector_metrics
 from kvorum.base.runtime.memory import shares
@@ -25,11 +26,11 @@ from kvorum.base.telemetry.log_output import dropped_lines
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.upstream.endpoints import Endpoint, Endpoints
-from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
+from kvorum.base.wire.peer import Session
 from kvorum.base.wire.server import CLOSED_FOR_VIOLATION, Server
 from kvorum.base.wire.tls import HTTP1_ALPN, Reloadable
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls, descriptor_limit
@@ -75,7 +76,6 @@ class Proxy:
         self._listeners: dict[Server, Acceptor] = {}
 
         self.upstream = Upstream(Endpoints(config.endpoints, random.choice), dial_options(config, logger), logger)
-        self._prober = HealthProber(self.upstream)
         cert_file = config.upstream_tls.cert_file
         self._credential = Reloadable([cert_file], partial(read_credential, cert_file), MUTED)  # TLS logs each reload
         if config.has_credentials:
@@ -90,7 +90,8 @@ class Proxy:
 
             workers = [f"proxy{index}" for index in range(config.workers)]
             self._profiles = ProfileRoutes(worker.profile_dir, workers, SideThread(self._loop), logger)
-        keyspaces = self.services.keyspaces
+        keyspaces = self._keyspaces = self.services.keyspaces
+        self._prober = keyspaces.probers[0]
         routes = partial(
             HttpRoutes,
             self.upstream,
@@ -125,9 +126,10 @@ class Proxy:
             self.server.tenant_input = TenantInput(slices, self.services.callers.tenant_of, max_connections)
         self._metrics_server = Server(unary={}, streams={}, limits=limits, http1=operator_pages, http2=operator_pages)
         self.services.scanner.servers = [self.server]
-        if keyspaces is not None:
-            self.server.denial_of = self._metrics_server.denial_of = keyspaces.denial_of
-            keyspaces.on_revoked = self._check_clients
+        if worker.namespaces is not None:
+            for server in (self.server, self._metrics_server):
+                server.denial_of, server.on_denied = self.services.callers.denial_of, self.services.denials.report
+            self.services.callers.check_clients = self._check_clients
 
     # Lifecycle.
 
@@ -137,11 +139,11 @@ class Proxy:
         await self._worker_metrics.open()
         async with asyncio.TaskGroup() as tasks:  # early clients wait in the accept queue
             tasks.create_task(self.upstream.search.choose_first_endpoint())
-            if self.services.keyspaces is not None:
-                tasks.create_task(self.services.keyspaces.catalog.wait_for_first_polls())
+            tasks.create_task(self._keyspaces.catalog.wait_for_first_polls())
         self._serve_socket(self.server, worker.clients, self._listen_tls)
         if self._config.shed_after_s:
-            self.spawn(shed_while_unreachable(self.server, self._probers, self._config.shed_after_s, self._logger))
+            after_s = self._config.shed_after_s
+            self.spawn(shed_while_unreachable(self.server, lambda: self._keyspaces.probers, after_s, self._logger))
         if worker.metrics is not None:
             url = worker.config.metrics_addr
             assert url is not None
@@ -199,12 +201,15 @@ class Proxy:
     # Internals.
 
     def _has_tenants(self) -> bool:
-        keyspaces, tenants = self.services.keyspaces, self.server.tenant_input
-        return keyspaces is not None and keyspaces.is_used and (tenants is None or tenants.has_tenants)
+        tenants = self.server.tenant_input
+        return self._keyspaces.is_used and (tenants is None or tenants.has_tenants)
 
-    def _check_clients(self) -> None:
-        self.server.check_clients()
-        self._metrics_server.check_clients()
+    def _check_clients(self, session: Session | None) -> None:
+        if session is not None:  # not within its handler
+            self._loop.call_soon(self.server.check_clients, (session,))
+        else:
+            self.server.check_clients()
+            self._metrics_server.check_clients()
 
     def _status(self) -> ServerProcess:
         credential, config = self._credential.current(), self._config
@@ -224,20 +229,16 @@ class Proxy:
         host = urlsplit(f"//{config.advertise_client_url.rpartition('://')[2]}").hostname or ""
         if self._pages[0].is_draining:
             return "draining"
+        if unread := self._keyspaces.unread_clusters:
+            return f"holding new connections until it reads the catalog of {', '.join(map(quoted, unread))}"
         if not self._can_serve():
             return "not ready"
         is_presented = config.listen_tls is not None and config.listen_tls.cert_file == config.upstream_tls.cert_file
         return f"without a certificate for {host}" if is_presented and not credential.names(host) else ""
 
-    def _probers(self) -> list[HealthProber]:
-        keyspaces = self.services.keyspaces
-        return [self._prober, *(() if keyspaces is None else keyspaces.probers)]
-
     def _can_serve(self) -> bool:
         """The response to a gateway's ping."""
-        keyspaces = self.services.keyspaces
-        has_started = keyspaces is None or keyspaces.has_started
-        return has_started and any(prober.is_ready for prober in self._probers())
+        return self._keyspaces.has_started and any(prober.is_ready for prober in self._keyspaces.probers)
 
     def _build_console(self, pages: HttpRoutes, limits: ServerLimits) -> ConsoleHttp:
         services, now = self.services, self._loop.time
@@ -269,9 +270,8 @@ class Proxy:
         self._listeners[server] = acceptor
 
     def _connection_metrics(self) -> MetricValues:
-        keyspaces = self.services.keyspaces
         return {
-            READY_WORKERS: int(self.server in self._listeners and (keyspaces is None or keyspaces.has_started)),
+            READY_WORKERS: int(self.server in self._listeners and self._keyspaces.has_started),
             "kvorum_grpc_proxy_endpoint_changes_total": self.upstream.endpoint_changes,
             "kvorum_grpc_proxy_endpoint_serving": int(self.upstream.serving and self._prober.is_ready),
             "kvorum_log_dropped_lines_total": dropped_lines(),

@@ -1,7 +1,6 @@
 """Assembles the proxy's gRPC services.
 
-A call passes through its caller's namespace and limits, then the cache and key leasing, to the upstream. A tenant
-with a keyspace has a backend of its own.
+A call passes through its caller's namespace and limits, then its keyspace's cache and key leasing, to the upstream.
 """
 
 from __future__ import annotations
@@ -12,43 +11,37 @@ import socket
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
-from kvorum import errors
-from kvorum.base.protocol.methods import AUTHENTICATE, LEASE_GRANT, LEASE_REVOKE, MEMBER_LIST
+from kvorum.base.protocol.methods import AUTHENTICATE, LEASE_GRANT, LEASE_REVOKE
 from kvorum.base.telemetry.log import MUTED, Logger
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.base.wire.routes import UnaryHandler
 from kvorum.client.leasing.guards import LeasingKeys
 from kvorum.client.leasing.transport import LeasingTransport
 from kvorum.pb.clients_pb2 import ServerProcess
 from kvorum.pb.rpc_pb2 import AuthenticateRequest
-from kvorum.proxy.cache.range_cache import CachePool, RangeCache
-from kvorum.proxy.cache.shared import open_shared
 from kvorum.proxy.callers.call_log import CallLog
 from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.forward.pools import Pools
-from kvorum.proxy.keyspaces.backend import Backend
 from kvorum.proxy.keyspaces.service import KeyspaceService
 from kvorum.proxy.metrics.definitions import Measure
 from kvorum.proxy.operator.login import EndpointsOperator, LeasingLog, endpoints_operator
 from kvorum.proxy.operator.own_calls import OwnCore, Spawn, sync_endpoints
 from kvorum.proxy.operator.registration import MemberList, Registration, Registry, encode_registration
 from kvorum.proxy.operator.reports import ProxyWatches, Reporter
+from kvorum.proxy.operator.usage_tracking import UsageTracker
+from kvorum.proxy.server.tenancy import TenantService
 from kvorum.proxy.server.worker_context import WorkerContext, load_namespaces_file
 from kvorum.proxy.settings.credentials import read_credential
 from kvorum.proxy.settings.namespaces_file import NamespacesFile
-from kvorum.proxy.tenants.prefix.tracking import UsageTracker
-from kvorum.proxy.tenants.service import TenantService
 from kvorum.proxy.tenants.shared_usage import SharedUsage
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
-from kvorum.proxy.watch.hub import WatchHub
+from kvorum.server.clients.denials import DenialLog
 from kvorum.server.clients.renewals import note_grant
 from kvorum.server.clients.scan import ClientScanner
 
@@ -77,23 +70,19 @@ class Services:
             spawn(sync_endpoints(core, config.endpoints_auto_sync_interval_s, logger))
 
         # Caller identification.
-        tenants = tokens = None
         self._shared_usage: SharedUsage | None = None
-        if worker.namespaces is not None:
-            if worker.run_dir is not None:
-                self._shared_usage = SharedUsage(f"{worker.run_dir}/tenants", worker.index, config.workers)
-            tenants, tokens = (
-                Tenants(loop.time, self._shared_usage, serves_catalog=config.serve_keyspaces),
-                Tokens(upstream),
-            )
-        self.callers = Callers(os.fsencode(config.namespace), tenants, tokens, has_credentials=config.has_credentials)
+        if worker.namespaces is not None and worker.run_dir is not None:
+            self._shared_usage = SharedUsage(f"{worker.run_dir}/tenants", worker.index, config.workers)
+        tenants = Tenants(loop.time, self._shared_usage, serves_catalog=config.serve_keyspaces)
+        tokens = Tokens(upstream)
+        self.callers = Callers(
+            os.fsencode(config.namespace),
+            None if worker.namespaces is None else tenants,
+            tokens,
+            has_credentials=config.has_credentials,
+        )
 
-        # Layers in front of the upstream.
-        shared = None
-        if worker.run_dir is not None and config.workers > 1:
-            shared = open_shared(Path(worker.run_dir) / "seen", worker.index, config.workers)
-        pool = None if tenants is None else CachePool()
-        cache = RangeCache(shared=shared, pool=pool)
+        # Keyspaces.
         self.leasing: LeasingTransport | None = None
         if config.leasing_prefix:
             self.leasing = LeasingTransport(
@@ -103,40 +92,32 @@ class Services:
                 call_later=loop.call_later,
                 logger=LeasingLog(logger),
             )
-        callers = self.callers if tenants is None else self.callers.for_keyspace("")
         self.pool = MemoryPool(loop.call_later, loop.time)
         pools = Pools(self.pool)
-        backend = Backend(
-            self.leasing or upstream,
-            callers,
-            cache,
-            ReplyBudget(loop.call_later, self.pool.output),
+        self._registration: Registration | None = None
+        keyspaces = self.keyspaces = KeyspaceService(
+            config,
+            worker.index,
+            worker.run_dir,
+            upstream,
+            self.leasing,
+            self.callers,
+            tenants,
             pools,
-            ordered=config.serializable_ordering,
-            open_elsewhere=upstream.open_elsewhere,
-            read_owned=self.leasing.read if self.leasing is not None else None,
+            spawn,
+            logger,
+            self._member_list() if config.advertise_client_url else None,
         )
-        upstream.add_change_listener(backend.watches.reconnect)
+        backend = keyspaces.default
         self.unary, self.streams = backend.unary, backend.streams
-        self._stop_callbacks: list[Callable[[], None]] = [partial(backend.stop, errors.STOPPED)]
+        self.scanner = ClientScanner(pools.renewals, lambda: ProxyWatches(keyspaces.hubs))
+        self._stop_callbacks: list[Callable[[], None]] = [keyspaces.stop, self.scanner.close]
         """Close long-lived streams at shutdown, so that their clients reconnect elsewhere."""
         self.reload: Callable[[], None] = lambda: None
-        self._metric_sources: list[Measure] = [cache.metrics, backend.watches.metrics, pools.metrics]
+        self._metric_sources: list[Measure] = [keyspaces.metrics, pools.metrics]
         """Metric sources besides the transport. Every name must be in `metrics.SERIES`."""
 
-        self._registration: Registration | None = None
-        member_list = self._member_list() if config.advertise_client_url else None
-        if member_list is not None:
-            backend.unary[MEMBER_LIST] = member_list.handler(upstream, callers)
-
-        self.keyspaces: KeyspaceService | None = None
-        self.scanner = ClientScanner(pools.renewals, partial(self._watch_source, backend.watches.hub))
-        self._stop_callbacks.append(self.scanner.close)
-        if tenants is not None and tokens is not None and pool is not None:
-            assert worker.namespaces is not None
-            keyspaces = self.keyspaces = KeyspaceService(
-                worker, self.callers, pool, pools, spawn, logger, member_list, tenants
-            )
+        if worker.namespaces is not None:
             if status is not None:
                 keyspaces.new_reporter = lambda cluster: Reporter(cluster, self.scanner, status, logger)
             tracker = UsageTracker(upstream, spawn, logger)
@@ -145,6 +126,7 @@ class Services:
                 operator = endpoints_operator(config, file)
                 self._operator.set_account(operator)
                 spawn(self._operator.switch())
+                self.callers.invalidate()
                 keyspaces.apply(file)
                 tracker.track(tenants.with_prefix, file.reader or operator)
 
@@ -152,7 +134,7 @@ class Services:
                 worker.namespaces,
                 tenants,
                 tokens,
-                callers,
+                self.callers.for_keyspace(""),
                 upstream,
                 tracker,
                 logger,
@@ -161,19 +143,19 @@ class Services:
             )
             backend.unary[AUTHENTICATE] = tenancy.authenticate
             backend.unary[LEASE_REVOKE] = tenancy.guard_revoke(backend.unary[LEASE_REVOKE])
-            self.unary = {path: keyspaces.unary(path, handler) for path, handler in backend.unary.items()}
-            self.streams = {path: keyspaces.stream(path, handler) for path, handler in backend.streams.items()}
-            self._stop_callbacks += [tenancy.stop, keyspaces.stop]
+            self.unary = {path: keyspaces.unary(path) for path in backend.unary}
+            self.streams = {path: keyspaces.stream(path) for path in backend.streams}
+            self._stop_callbacks.append(tenancy.stop)
             if config.namespaces_file:
                 self.reload = partial(tenancy.reload, config.namespaces_file, partial(load_namespaces_file, config))
-            self._metric_sources += [tenancy.metrics, keyspaces.metrics]
+            self._metric_sources.append(tenancy.metrics)
 
         if config.has_credentials:
             self.unary[AUTHENTICATE] = partial(_note_login, self.unary[AUTHENTICATE])
             self.unary[LEASE_GRANT] = partial(_note_grant, self.unary[LEASE_GRANT])
         if self.leasing is not None:
             self._metric_sources.append(self.leasing.metrics)
-        self._audit_log = None
+        self._audit_log = auditor = None
         if config.audit is not None:
             from kvorum.proxy.callers.audit import ProxyAuditor
             from kvorum.server.audit.log import open_audit_log  # these are loaded only with the flag
@@ -187,6 +169,7 @@ class Services:
             )
             self.unary, self.streams = auditor.wrap_unary(self.unary), auditor.wrap_streams(self.streams)
             self._metric_sources.append(self._audit_log.metrics)
+        self.denials = DenialLog(logger, loop.time, auditor)
         if config.log_calls:
             log = CallLog(logger, loop.time)
             self.unary, self.streams = log.unary(self.unary), log.streams(self.streams)
@@ -221,9 +204,6 @@ class Services:
 
     def metrics(self) -> MetricValues:
         return sum_metrics([measure() for measure in self._metric_sources])
-
-    def _watch_source(self, default_hub: WatchHub) -> ProxyWatches:
-        return ProxyWatches([("", default_hub), *(() if self.keyspaces is None else self.keyspaces.hubs)])
 
     def _member_list(self) -> MemberList:
         """Builds the MemberList handler. The first worker registers on behalf of all workers."""

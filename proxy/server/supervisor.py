@@ -35,7 +35,7 @@ from kvorum.base.wire.tls import UnusableFile
 from kvorum.proxy.server import listeners
 from kvorum.proxy.server.listeners import BoundSocket
 from kvorum.proxy.server.process import DRAIN_S, run
-from kvorum.proxy.server.worker_context import WorkerContext, load_namespaces_file, requires_client_cert
+from kvorum.proxy.server.worker_context import WorkerContext, load_namespaces_file
 from kvorum.proxy.settings.config import ProxyConfig
 from kvorum.proxy.settings.namespaces_file import NamespacesFile
 from kvorum.proxy.settings.tls import listen_context, upstream_context
@@ -85,7 +85,7 @@ def _serve(config: ProxyConfig, namespaces: NamespacesFile | None, logger: Logge
             _check_tls_files(lambda: listen_context(listen_tls))
         if listen_tls.crl_file and not listen_tls.trusted_ca_file:
             logger.warn("the CRL has no effect: client certificates are not required", crl_file=listen_tls.crl_file)
-    if config.serve_keyspaces and not requires_client_cert(config):
+    if config.serve_keyspaces and not config.requires_client_cert:
         logger.warn("common names and revoked certificates have no effect: client certificates are not required")
     raise_fd_limit()
     config = replace(config, memory_limit_bytes=config.memory_plan.activate(config.memory_limit_bytes, logger))

@@ -7,8 +7,7 @@ from dataclasses import dataclass
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.proxy.server.listeners import BoundSocket
 from kvorum.proxy.settings.config import ProxyConfig
-from kvorum.proxy.settings.namespaces_file import NamespacesFile, NamespacesFileError
-from kvorum.proxy.tenants.service import read_namespaces_file
+from kvorum.proxy.settings.namespaces_file import NamespacesFile, NamespacesFileError, read_namespaces_file
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,10 +24,6 @@ class WorkerContext:
     """With --enable-pprof, the directory of the profiling sockets."""
 
 
-def requires_client_cert(config: ProxyConfig) -> bool:
-    return config.listen_tls is not None and bool(config.listen_tls.trusted_ca_file)
-
-
 def load_namespaces_file(config: ProxyConfig) -> NamespacesFile | None:
     """Loads `--namespaces-file`. None for a proxy without tenants. Raises StartFailed."""
     if not config.namespaces_file:
@@ -36,7 +31,7 @@ def load_namespaces_file(config: ProxyConfig) -> NamespacesFile | None:
     try:
         return read_namespaces_file(
             config.namespaces_file,
-            requires_client_cert=requires_client_cert(config),
+            requires_client_cert=config.requires_client_cert,
             needs_tenants=not config.serve_keyspaces,
         )
     except NamespacesFileError as error:

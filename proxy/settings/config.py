@@ -105,6 +105,10 @@ class ProxyConfig:
         return self.upstream_tls.is_credential
 
     @property
+    def requires_client_cert(self) -> bool:
+        return self.listen_tls is not None and bool(self.listen_tls.trusted_ca_file)
+
+    @property
     def address(self) -> str:
         """Where it listens, with this machine's name for a wildcard. Several proxies may advertise one URL."""
         host, port = split_host_port(self.listen_addr) or ("", self.listen_addr)

@@ -2,17 +2,19 @@
 
 from typing import Final
 
-from kvorum.base.runtime.memory import UNLIMITED, shares
+from kvorum.base.runtime.memory import MIB, UNLIMITED, shares
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.upstream.upstream import DialOptions
 from kvorum.base.wire.limits import ClientLimits
-from kvorum.proxy.forward.pieces import WINDOW_BYTES
 from kvorum.proxy.settings.config import ProxyConfig, UpstreamTls
 from kvorum.proxy.settings.tls import reloading_upstream_context
 
 CONNECT_TIMEOUT_S: Final = 5.0
 BACKOFF_MAX_S: Final = 1.0
 """The proxy is close to the members and serves many clients, so it reconnects sooner than a client would."""
+
+WINDOW_BYTES: Final = 1 * MIB
+"""The part of a large message that a member may send ahead of the client, unless a long link needs more."""
 
 SHARED_WINDOW_BYTES: Final = 512 << 10
 """A keyspace's response arrives this much per round trip. Those of others wait behind it, for a few milliseconds."""

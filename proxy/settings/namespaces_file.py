@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from fractions import Fraction
+from pathlib import Path
 from typing import Any, Final
 
 import yaml
@@ -19,8 +20,11 @@ from kvorum.base.net.urls import is_authority
 from kvorum.base.protocol import keyspaces
 from kvorum.base.telemetry.log_interface import Log
 from kvorum.base.upstream.endpoints import Endpoint, parse_endpoint
+from kvorum.base.wire.tls import UnusableFile
 from kvorum.proxy.settings.config import UpstreamTls
+from kvorum.proxy.settings.tls import upstream_context
 
+MAX_FILE_BYTES: Final = 16 << 20
 MAX_TENANTS: Final = 10_000
 MAX_CLUSTERS: Final = 256
 MAX_NAMESPACE_BYTES: Final = 1024
@@ -109,6 +113,28 @@ class NamespacesFile:
             for name in (*tenant.users, *tenant.common_names):
                 if name != name.strip() or "," in name or name.startswith(("CN=", "/CN=")):
                     log.warn("a tenant's user or common name is matched literally", tenant=tenant.name, name=name)
+
+
+def read_namespaces_file(path: str, *, requires_client_cert: bool, needs_tenants: bool = True) -> NamespacesFile:
+    """Raises NamespacesFileError. `requires_client_cert` means that clients must present a certificate."""
+    try:
+        with Path(path).open("rb") as opened:
+            text = opened.read(MAX_FILE_BYTES + 1)
+    except OSError as error:
+        raise NamespacesFileError(f"{path}: {error.strerror}") from None
+    if len(text) > MAX_FILE_BYTES:
+        raise NamespacesFileError(f"{path}: larger than {MAX_FILE_BYTES} bytes")
+    file = parse_namespaces_file(text, path, needs_tenants=needs_tenants)
+    for index, tenant in enumerate(file.tenants):
+        if tenant.common_names and not requires_client_cert:
+            raise NamespacesFileError(f"{path}: tenants[{index}].common_names: needs --trusted-ca-file")
+    for index, cluster in enumerate(file.clusters):
+        if cluster.tls is not None:
+            try:
+                upstream_context(cluster.tls)
+            except UnusableFile as error:
+                raise NamespacesFileError(f"{path}: clusters[{index}].tls: {error}") from None
+    return file
 
 
 def parse_namespaces_file(text: str | bytes, path: str, *, needs_tenants: bool = True) -> NamespacesFile:

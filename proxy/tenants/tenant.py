@@ -77,7 +77,8 @@ class Credentials(NamedTuple):
 
     common_name: str | None
     certificate: bytes | None
-    authority: str
+    authority: str | None
+    """None considers only the certificate."""
     mark: TenantMark | None = None
     """With one, the common name and the authority do not matter."""
 

@@ -22,7 +22,6 @@ NO_TENANT: Final = Status(Code.PERMISSION_DENIED, "no namespace is served to thi
 REASSIGNED: Final = Status(Code.UNAVAILABLE, "the tenant of this caller has changed")
 OTHER_KEYSPACE: Final = Status(Code.PERMISSION_DENIED, "kvorum: the caller now belongs to another keyspace")
 """Final, or the client would resume its watches there, at revisions of the previous keyspace."""
-REVOKED: Final = CERTIFICATE_REVOKED
 OTHER_LINEAGE: Final = Status(
     Code.PERMISSION_DENIED, "kvorum: the client certificate was issued for another keyspace of this name"
 )
@@ -149,10 +148,6 @@ class Tenants:
         return not self.serves_catalog or len(self._by_name) > len(self._by_keyspace)
 
     @property
-    def unknown_caller_error(self) -> Status:
-        return NO_TENANT if self.is_loaded else NOT_LOADED
-
-    @property
     def users(self) -> Iterable[str]:
         return self._by_user.keys()
 
@@ -163,15 +158,15 @@ class Tenants:
     def is_tenant_certificate(self, common_name: str) -> bool:
         return common_name in self._by_common_name or bool(self.directory.owners(Identity(COMMON_NAME, common_name)))
 
-    def find_keyspace_tenant(self, credentials: Credentials) -> Tenant | None:
+    def find_keyspace_tenant(self, credentials: Credentials, *, is_assigned: bool = False) -> Tenant | None:
         """The client's tenant, if that has a keyspace. Raises ApiError if the client must not be served at all."""
-        mark = credentials.mark
-        tenant = self._find_marked(mark) if mark else self.find(None, credentials.common_name, credentials.authority)
+        name, _, authority, mark = credentials
+        tenant = self._find_marked(mark) if mark else self.find(None, name, authority, is_assigned=is_assigned)
         if tenant is None or not tenant.keyspace:
             return None
         listing = self.directory.listings.get(tenant.keyspace)
         if listing is not None and credentials.certificate in listing.revoked:
-            raise ApiError(REVOKED)
+            raise ApiError(CERTIFICATE_REVOKED)
         return tenant
 
     def _find_marked(self, mark: TenantMark) -> Tenant:
@@ -194,21 +189,27 @@ class Tenants:
             self._unlisted[name] = KeyspaceTenant(TenantEntry(name=name, keyspace=name), self._now)
         return self._unlisted[name]
 
-    def find(self, user: str | None, common_name: str | None, authority: str) -> Tenant | None:
+    def find(
+        self, user: str | None, common_name: str | None, authority: str | None, *, is_assigned: bool = False
+    ) -> Tenant | None:
         """Matches by user, then certificate common name, then authority, then falls back to the default tenant.
 
+        An unread catalog may have a better match, which only a client that `is_assigned` does not wait for.
         Raises ApiError for an identity in the catalogs that cannot be served.
         """
+        is_loaded = self.is_loaded or is_assigned
         tenant = None
         if user is not None:
             tenant = self._by_user.get(user)
         if tenant is None and common_name is not None:
             tenant = self._by_common_name.get(common_name) or self._find_in_catalog(COMMON_NAME, common_name)
-        if tenant is None:
+        if authority is None:
+            return tenant
+        if tenant is None and (is_loaded or common_name is None):
             lowered = authority.lower()
             tenant = self._by_authority.get(lowered) or self._by_authority.get(host_of(lowered) or "")
             tenant = tenant or self._find_in_catalog(AUTHORITY, lowered)
-        return tenant or (self._default if self.is_loaded else None)
+        return tenant or (self._default if is_loaded else None)
 
     def _find_in_catalog(self, kind: str, value: str) -> Tenant | None:
         identity = Identity(kind, value)
@@ -247,11 +248,11 @@ class Tenants:
 
     def _stream_error(self, tenant: Tenant, credentials: Credentials, unknown: Status | None) -> Status | None:
         try:
-            owner = self.find_keyspace_tenant(credentials)
+            owner = self.find_keyspace_tenant(credentials, is_assigned=True)
         except ApiError as error:
             return error.status
         if owner is None:
-            return (unknown or self.unknown_caller_error) if tenant.keyspace else None
+            return (unknown or NO_TENANT) if tenant.keyspace else None
         if owner.keyspace != tenant.keyspace:
             return unknown or OTHER_KEYSPACE
         return None if owner is tenant else REASSIGNED

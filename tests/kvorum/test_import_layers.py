@@ -42,7 +42,19 @@ LAYERS = (
     ("kvorum.node.watch",),
     ("kvorum.node.front",),
     ("kvorum.node.v2proxy",),
-    ("kvorum.node.__main__", "kvorum.proxy", "kvorum.gateway", "kvorum.utl", "kvorum.__main__"),
+    # The proxy's folders, against the direction of a call.
+    ("kvorum.proxy",),
+    ("kvorum.proxy.settings", "kvorum.proxy.metrics", "kvorum.proxy.namespaces"),
+    ("kvorum.proxy.tenants",),
+    ("kvorum.proxy.callers",),
+    ("kvorum.proxy.forward",),
+    ("kvorum.proxy.watch", "kvorum.proxy.lease"),
+    ("kvorum.proxy.cache",),
+    ("kvorum.proxy.operator",),
+    ("kvorum.proxy.keyspaces",),
+    ("kvorum.proxy.http",),
+    ("kvorum.proxy.server",),
+    ("kvorum.node.__main__", "kvorum.proxy.__main__", "kvorum.gateway", "kvorum.utl", "kvorum.__main__"),
 )
 """A module belongs to the layer of its longest matching prefix, and may import from that layer and earlier ones."""
 
@@ -143,9 +155,8 @@ def test_member_proxy_and_gateway_do_not_import_each_other():
         ("kvorum.tools.backup", "kvorum.tools.replication"),
         ("kvorum.tools.replication", "kvorum.tools.backup"),
         ("kvorum.node.front", "kvorum.node.raft"),
-        ("kvorum.proxy.tenants", "kvorum.proxy.keyspaces"),
     ],
-    ids=["servers", "tools", "backup", "replication", "front", "tenants"],
+    ids=["servers", "tools", "backup", "replication", "front"],
 )
 def test_package_does_not_import_what_it_must_work_without(importers, forbidden):
     for module, path in modules():

@@ -17,10 +17,6 @@ OWN_CALL: Final = "kvorum-proxy"
 """The metadata field by which a proxy's own call differs from that of an anonymous client. No release of the proxy
 forwards either field from a client."""
 
-FORWARDED_TOKEN: Final = "\0"
-"""With this prefix, a forwarded name takes the place of a token inside a proxy and in relayed renewals. No header can
-carry that character, so no client can send such a token through a proxy."""
-
 USER_VARIABLE: Final = b"{user}"
 
 MAX_REVOKED: Final = 10_000

@@ -19,6 +19,10 @@ from kvorum.pb.relay_pb2 import RelayedRenewalResponse
 
 PER_RENEWAL_TOKEN: Final = "per-renewal"
 
+FORWARDED_NAME: Final = "\0"
+"""With this prefix, a request has a forwarded name in place of a token. No header can carry that character, so no
+client can send such a token through a proxy."""
+
 MAX_TOKEN_BYTES: Final = 4096
 """A member rejects a longer token in a renewal, so a proxy sends it as the metadata of a stream of its own."""
 

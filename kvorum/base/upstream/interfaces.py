@@ -3,9 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol
+from typing import Final, Protocol
 
 from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields, UnaryDone
+from kvorum.base.wire.peer import Session
+from kvorum.errors import Code, Status
+
+CLIENT_DENIED: Final = Status(Code.UNAVAILABLE, "kvorum: the call was not sent, because its connection is denied")
+"""Not final, since other clients may share that call."""
+
+
+class ClientFields(Fields):
+    """The metadata of a call that a proxy makes for a client. Such a call may wait at several places on its way."""
+
+    session: Session
+
+    def __add__(self, fields: Fields) -> ClientFields:  # type: ignore[override]  # it takes only fields
+        return client_fields((*self, *fields), self.session) if fields else self
+
+
+def client_fields(fields: Fields, session: Session) -> ClientFields:
+    marked = ClientFields(fields)
+    marked.session = session
+    return marked
+
+
+def is_denied(fields: Fields) -> bool:
+    """Whether a call that has waited must not be sent, because its client has been denied meanwhile."""
+    return isinstance(fields, ClientFields) and fields.session.denial is not None
 
 
 class SentCall(Protocol):

@@ -178,7 +178,8 @@ class HealthProber:
         else:
             others = [endpoint for endpoint in endpoints.all if endpoint != endpoints.current]
             candidates = [(endpoint, upstream.channel(endpoint)) for endpoint in others]
-            if all(endpoints.health(endpoint) is not Health.UP for endpoint in others):
+            # A new connection would bypass the backoff after a rejection.
+            if not self._channel.rejections and all(endpoints.health(other) is not Health.UP for other in others):
                 candidates.append((endpoints.current, self._new_spare(same_peer=False)))
         if self._channel.is_saturated:
             candidates.append((endpoints.current, self._new_spare(same_peer=True)))

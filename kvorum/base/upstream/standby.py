@@ -16,6 +16,7 @@ from kvorum.base.backoff import Backoff
 from kvorum.base.protocol.methods import RANGE
 from kvorum.base.upstream.endpoints import Endpoint, Endpoints
 from kvorum.base.upstream.health import PROBE_REQUEST, is_healthy_status
+from kvorum.base.upstream.interfaces import CLIENT_DENIED, is_denied
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import UnaryClientCall
@@ -199,6 +200,9 @@ class ActiveClusterSearch:
         upstream = self._upstream
         upstream.on_probe(endpoint, True)
         for call in list(self._held):
+            if is_denied(call.fields):
+                self._fail(call, *CLIENT_DENIED)
+                continue
             self._held.pop(call).cancel()
             if not call.finished:  # its caller may have cancelled it
                 call.channel = upstream.channel(upstream.endpoints.current)

@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 from kvorum.base.protocol.methods import IDEMPOTENT as IDEMPOTENT
 from kvorum.base.telemetry.log_interface import Log
 from kvorum.base.upstream.endpoints import Endpoint, Endpoints, Health, ServiceLevel
+from kvorum.base.upstream.interfaces import is_denied
 from kvorum.base.upstream.replies import unmarshal_error_status
 from kvorum.base.upstream.standby import ActiveClusterSearch, HoldableCall
 from kvorum.base.wire.client import Channel
@@ -213,6 +214,8 @@ class Upstream:
         self.alternative: Channel | None = None
         """A connection that serves while the one in use stalls."""
         self.endpoint_changes = 0
+        self.interruptions = 0
+        """Rises whenever the connection in use is lost or replaced."""
         self.resets_paid_at = 0.0
         self._channel = self.channel(endpoints.current)
         self.search = ActiveClusterSearch(self)
@@ -240,7 +243,8 @@ class Upstream:
         """A unary call; `done` gets (code, text, message), never within this call. With an endpoint it goes only
         there."""
         now = self.now()
-        pending_call = PendingCall(path, metadata or (), None if timeout_s is None else now + timeout_s, message, done)
+        fields = () if metadata is None else metadata
+        pending_call = PendingCall(path, fields, None if timeout_s is None else now + timeout_s, message, done)
         self._launch(pending_call, endpoint, now)
         return pending_call
 
@@ -413,7 +417,7 @@ class Upstream:
 
     def retry_if_safe(self, pending_call: PendingCall, text: str = "") -> bool:
         """Retries a call that failed with UNAVAILABLE, if that is safe. Returns whether it will be retried."""
-        if self._closed or pending_call.pinned:
+        if self._closed or pending_call.pinned or is_denied(pending_call.fields):
             return False
         if text in NOT_ACTIVE_MESSAGES:
             self.search.on_rejection(self._endpoint_of.get(pending_call.channel))
@@ -473,6 +477,7 @@ class Upstream:
         endpoint = self._endpoint_of.get(channel)
         if endpoint is None or self._closed:
             return
+        self.interruptions += channel is self._channel
         if self._dial_options.observer is not None:
             self._dial_options.observer.on_disconnected(reason)
         if endpoint in self._channels:
@@ -491,6 +496,7 @@ class Upstream:
         endpoint = self.endpoints.current
         self._channel = self.channel(endpoint)
         self.endpoint_changes += 1
+        self.interruptions += 1
         self.logger.info("endpoint in use changed", endpoint=endpoint.address)
         for listener in self._listeners:
             self.loop.call_soon(listener)

@@ -45,6 +45,7 @@ from kvorum.errors import Code
 
 _TICK_S = 1.0
 _EXPIRE_S = 0.01
+_REJECTED_BACKOFF = Backoff(0.25, 4.0)
 _UNPROCESSED_BACKOFF_S = (0, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64)
 _CLOSE_TIMEOUT_S = 1.0  # for the server to read the final frames
 _READ_AHEAD_BYTES = 256 * 1024
@@ -100,6 +101,8 @@ class Channel:
         self._retiring: set[ClientProtocol] = set()
         self._connecting: asyncio.Task[None] | None = None
         self._failures = 0
+        self.rejections = 0
+        """The connections in a row that the server has closed before their first call, as it does a revoked proxy's."""
         self._reconnect_at = 0.0
         self._deadline_timer: asyncio.TimerHandle | None = None
         self._expires_at = math.inf
@@ -450,6 +453,9 @@ class Channel:
     def on_connection_lost(self, protocol: ClientProtocol) -> None:
         if protocol.connection.too_many_pings:
             self._keepalive_factor *= 2
+        self.rejections = self.rejections + 1 if protocol.connection.was_rejected else 0
+        if self.rejections:
+            self._reconnect_at = self._loop.time() + _REJECTED_BACKOFF.after_failures(self.rejections)
         self._retiring.discard(protocol)
         if self._protocol is protocol:
             self._protocol = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, Protocol
 from urllib.parse import parse_qs, unquote, urlsplit
@@ -162,7 +163,9 @@ class Request:
 
 def respond_denied(exchange: Exchange, status: Status) -> None:
     """Rejects any request of a client whose certificate is not accepted, in the format of the JSON API."""
-    exchange.respond(403, (JSON,), b'{"code":%d,"message":"%b"}' % (status.code, status.message.encode()))
+    exchange.respond(
+        403, (JSON,), json.dumps({"code": status.code, "message": status.message}, separators=(",", ":")).encode()
+    )
 
 
 def field_value(fields: Fields, name: bytes) -> str | None:

@@ -13,12 +13,25 @@ MAX_USER_AGENT_CHARS: Final = 128
 class Session:
     """What a server learns about a client while it is connected. It also identifies the connection."""
 
-    __slots__ = ("account", "denial", "granted_leases", "keyspace", "user", "user_agent")
+    __slots__ = (
+        "account",
+        "assignments",
+        "denial",
+        "granted_leases",
+        "keyspace",
+        "must_reconnect",
+        "user",
+        "user_agent",
+    )
 
     def __init__(self, account: Account = UNCHARGED) -> None:
         self.account = account
         self.denial: Status | None = None
         """The error for all further calls."""
+        self.must_reconnect = False
+        """Whether only some of its calls are denied, until it has a new connection."""
+        self.assignments: Any = None
+        """A proxy's record of the keyspaces that it has chosen for the connection."""
         self.user: str | None = None
         """The user of its last token; empty if that is unknown, and None if it has sent no token."""
         self.keyspace = self.user_agent = ""

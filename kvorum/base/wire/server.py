@@ -12,7 +12,7 @@ import os
 import random
 import ssl
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from math import ceil
 from typing import Any, cast
@@ -51,6 +51,9 @@ MAX_PAUSE_S = 4.0
 """How long a connection is not read while its calls wait for memory. A gRPC client with keepalive gives up after
 6 s or more of a closed TCP window."""
 
+DENIED_S = 5.0
+"""How long a denied connection stays open, so that a client that retries needs no handshake for each attempt."""
+
 _TICK_S = 1.0
 _FIRST_REQUEST_S = 0.2  # an HTTP client sends its request right behind the preface
 _DISMISS_AFTER_S = 1.5  # it paces a client that reconnects without a backoff
@@ -79,7 +82,7 @@ class Server:
         http1: Http1Handler | None = None,
         http2: Http2Handler | None = None,
         request_context: RequestContext | None = None,
-        on_violation: Callable[[str, str], None] = lambda _peer, _text: None,
+        on_violation: Callable[[str, str], object] = lambda _peer, _text: None,
         is_ready: Callable[[], bool] = lambda: True,
         pool: MemoryPool | None = None,
     ) -> None:
@@ -95,7 +98,8 @@ class Server:
         self.ping_connections: set[ServedProtocol] = set()
         self.on_violation = on_violation
         self.denial_of: Callable[[Peer], Status | None] = lambda _peer: None
-        """Why a client's certificate is not accepted. Call `check_clients` when its result may have changed."""
+        """Why a connection is no longer served. Call `check_clients` when its result may have changed."""
+        self.on_denied: Callable[[Peer, Status], None] = lambda _peer, _status: None
         self.http1 = http1
         self.tenant_input: TenantInput | None = None
         """Set it to share the time for HTTP/2 input among tenants."""
@@ -106,6 +110,7 @@ class Server:
         self._dirty: list[GrpcProtocol] = []
         self._flush_scheduled = False
         self._protocols: set[ServedProtocol] = set()
+        self._clients: dict[Session, ClientProtocol] = {}
         self._ticking: set[ServedProtocol] = set()
         self._parked: dict[int, set[GrpcProtocol]] = {}
         """Quiet connections by the second of their next tick. The others are ticked each second."""
@@ -134,15 +139,22 @@ class Server:
 
     @property
     def clients(self) -> list["ClientProtocol"]:
-        return [protocol for protocol in self._protocols if not isinstance(protocol, AcceptedProtocol)]
+        return list(self._clients.values())
 
-    def check_clients(self) -> None:
-        for protocol in self.clients:
-            self.check_client(protocol)
+    def check_clients(self, sessions: Iterable[Session] | None = None) -> None:
+        """Checks these connections, or all. A denied one is closed after a grace period, since only a new connection
+        can bring a renewed certificate."""
+        for session in list(self._clients if sessions is None else sessions):
+            if session.denial is None and (protocol := self._clients.get(session)) is not None:
+                if (status := self.denial_of(protocol.peer)) is not None:
+                    self.on_denied(protocol.peer, status)
+                    protocol.deny(status)
+                if status is not None or session.must_reconnect:
+                    self._loop.call_later(DENIED_S, self._retire, session)
 
-    def check_client(self, protocol: "ClientProtocol") -> None:
-        if protocol.peer.session.denial is None and (status := self.denial_of(protocol.peer)) is not None:
-            protocol.deny(status)
+    def _retire(self, session: Session) -> None:
+        if session in self._clients:
+            self._clients[session].retire()
 
     # Output.
 
@@ -173,9 +185,8 @@ class Server:
         """Closes the clients' connections, and rejects new gRPC connections until `is_shedding` is cleared. HTTP
         requests are still served, so that health checks and metrics show the reason."""
         self.is_shedding = True
-        for protocol in list(self._protocols):
-            if not isinstance(protocol, AcceptedProtocol):
-                protocol.abort()
+        for protocol in self.clients:
+            protocol.abort()
 
     async def retire_all(self, period_s: float) -> None:
         """Retires the connections one by one, evenly over the period. Returns at its end, or when all have closed.
@@ -243,7 +254,8 @@ class Server:
             self._tick_timer = self._loop.call_later(_TICK_S, self._tick)
         return True
 
-    def replace(self, old: "AcceptedProtocol", new: "ServedProtocol") -> None:
+    def replace(self, old: "AcceptedProtocol", new: "ClientProtocol") -> None:
+        self._clients[new.peer.session] = new
         self._protocols.discard(old)
         self._protocols.add(new)
         self._ticking.discard(old)
@@ -252,6 +264,8 @@ class Server:
     def remove(self, protocol: "ServedProtocol") -> None:
         if isinstance(protocol, GrpcProtocol):
             self.unpark(protocol)
+        if not isinstance(protocol, AcceptedProtocol):
+            self._clients.pop(protocol.peer.session, None)
         self._protocols.discard(protocol)
         self._ticking.discard(protocol)
         self.ping_connections.discard(protocol)
@@ -366,7 +380,7 @@ class AcceptedProtocol(asyncio.Protocol):
             return
         server.replace(self, protocol)
         transport.set_protocol(protocol)
-        server.check_client(protocol)
+        server.check_clients((protocol.peer.session,))
         protocol.data_received(first_bytes)
 
     def _respond_to_ping(self, transport: asyncio.Transport) -> None:
@@ -606,7 +620,7 @@ class GrpcProtocol(asyncio.Protocol):
             self.peer.session.denial = status
             self.connection.reject(status.message)
         else:
-            self.connection.deny(status, self._time())
+            self.connection.deny(status)
         self.write()
 
     # For the list of clients.

@@ -24,7 +24,7 @@ from kvorum.base.wire.grpc.interceptors import ObservedHandler, ObservedStream, 
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import ReplyStream
-from kvorum.errors import Code
+from kvorum.errors import Code, Status
 from kvorum.pb.rpc_pb2 import RangeRequest
 from kvorum.server.audit.log import AuditLog
 from kvorum.server.audit.outcome import TXN, Outcome
@@ -55,6 +55,12 @@ class Auditor:
 
     def on_failure(self, record: Record) -> None:
         """Completes the fields of a call that may have failed before it was routed."""
+
+    def on_denied(self, peer: Peer, status: Status) -> None:
+        """Logs that all calls of a connection are denied."""
+        record = Record("Connect", b"", peer.address, peer.common_name or peer.proxy_name, logs_reads=False)
+        record.keyspace = peer.session.keyspace
+        self.finish(record, Code.PERMISSION_DENIED, status.message)
 
     def wrap_unary(self, handlers: Mapping[str, Handler]) -> dict[str, Handler]:
         """Returns the handlers by method path, with each audited one wrapped."""

@@ -158,7 +158,7 @@ class Record:
     reply_bytes = 0
     outcome: Outcome | None = None
     unresolved: tuple[Any, Any] | None = None
-    """A proxy's connection and headers while it checks the token. They are cleared before the call is queued."""
+    """A proxy's connection and headers while the caller is unknown. They are cleared before the call is queued."""
 
     def __init__(self, path: str, request: bytes, client: str, certificate: str | None, logs_reads: bool) -> None:
         self.path = path

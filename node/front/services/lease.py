@@ -11,8 +11,14 @@ from google.protobuf.message import DecodeError, Message
 
 from kvorum import errors
 from kvorum.base.protocol import methods
-from kvorum.base.protocol.identities import FORWARDED_TOKEN, strip_bearer
-from kvorum.base.protocol.relayed_renewals import MAX_TOKEN_BYTES, PER_RENEWAL_TOKEN, encode_error, with_number
+from kvorum.base.protocol.identities import strip_bearer
+from kvorum.base.protocol.relayed_renewals import (
+    FORWARDED_NAME,
+    MAX_TOKEN_BYTES,
+    PER_RENEWAL_TOKEN,
+    encode_error,
+    with_number,
+)
 from kvorum.base.timers import CallLater
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.routes import CancelReason, ReplyStream
@@ -199,8 +205,8 @@ class KeepAliveStream(OpenStream):
             self.on_failed(token, *errors.INVALID_AUTH_TOKEN)
             return
         text = auth_token.decode("latin-1")
-        if text.startswith(FORWARDED_TOKEN) and is_proxy(self._member, self._stream.peer):
-            caller = Caller(self.caller.needs_leader, forwarded_name=auth_token[len(FORWARDED_TOKEN) :])
+        if text.startswith(FORWARDED_NAME) and is_proxy(self._member, self._stream.peer):
+            caller = Caller(self.caller.needs_leader, forwarded_name=auth_token[len(FORWARDED_NAME) :])
         else:
             caller = Caller(self.caller.needs_leader, token=strip_bearer(text))
         self._renew(caller, token, LeaseKeepAliveRequest(ID=lease_id).SerializeToString())

@@ -1,8 +1,8 @@
 """Admits the calls of a tenant that has a key prefix: adds the prefix, and enforces limits on keys, bytes and leases.
 
 The members know nothing of such a tenant, so the proxy counts its keys and bytes itself (`usage.py`). A write that
-seems to exceed a limit is not rejected at once. It waits for a *refresh* of the counts (`tracking.py`), and is then
-admitted or rejected.
+seems to exceed a limit is not rejected at once. It waits for a *refresh* of the counts, which
+`operator/usage_tracking.py` makes, and is then admitted or rejected.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 from kvorum.base.protocol import methods as paths
+from kvorum.base.upstream.replies import header_revision
 from kvorum.base.wire.admission.wait_queue import Resume
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.election_pb2 import CampaignRequest, CampaignResponse, ProclaimRequest
@@ -21,7 +22,6 @@ from kvorum.pb.rpc_pb2 import (
     LeaseGrantRequest,
     LeaseRevokeRequest,
 )
-from kvorum.proxy.cache.invalidation import header_revision
 from kvorum.proxy.namespaces.calls import StripReply, parse_request
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import REWRITES, AdmissionPending, ResponseFilter

@@ -8,9 +8,11 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from kvorum.base.protocol.identities import TenantMark
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.tls.guard import certificate_digest
+from kvorum.errors import CERTIFICATE_REVOKED as REVOKED
 from kvorum.errors import ApiError
 from kvorum.pb.operator_pb2 import CatalogEntry, Settings
 from kvorum.proxy.callers.resolver import Callers
@@ -19,7 +21,7 @@ from kvorum.proxy.settings.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.routing import Copy, Route
 from kvorum.proxy.tenants.shares import SharePool
 from kvorum.proxy.tenants.tenant import Credentials
-from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, OTHER_KEYSPACE, REASSIGNED, REVOKED, Tenants
+from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, OTHER_KEYSPACE, OTHER_LINEAGE, REASSIGNED, Tenants
 from kvorum.proxy.tenants.tokens import Tokens
 from tests.node.raft.peers.certificates import Authority
 
@@ -66,7 +68,7 @@ class Proxy:
         """Needs a running loop."""
         logger = Logger((), Level.FATAL, LogFormat.JSON)
         return CatalogTenants(
-            self.tenants, clusters, logger, is_first_worker=True, on_change=lambda: None, on_removed=lambda _: None
+            self.tenants, clusters, logger, is_first_worker=True, on_change=lambda _: None, on_removed=lambda _: None
         )
 
 
@@ -212,7 +214,8 @@ def test_default_tenant_waits_for_an_unread_cluster_unless_it_has_no_catalog(pro
 def test_default_tenant_gets_no_client_before_all_catalogs_are_read(proxy):
     proxy.load(DEFAULT)
     proxy.tenants.is_loaded = False
-    assert (proxy.find("cn"), proxy.tenants.unknown_caller_error) == (None, NOT_LOADED)
+    with pytest.raises(ApiError, match="has not read the catalog"):
+        proxy.open("cn")
     proxy.tenants.is_loaded = True
     assert proxy.find("cn") == "rest"
 
@@ -224,6 +227,103 @@ def test_without_the_flag_only_revocations_in_the_catalog_apply():
     proxy.poll("a", copy(common_names=["cn"]))
     proxy.poll("b", copy(revoked_certificates=[OLD]))
     assert proxy.find("cn") is None and stream == [REVOKED]
+
+
+class Client:
+    """A connection to `proxy`, which is checked after each change as a server would."""
+
+    def __init__(self, proxy, common_name="cn", certificate=b"new", mark=None):
+        self.peer = Peer("", common_name, certificate, is_grpc=True, tenant=mark)
+        self.callers = Callers(b"", proxy.tenants, Tokens(None), has_credentials=True)
+        self.callers.check_clients = self._check
+        self._check(None)
+
+    def _check(self, _session):
+        self.peer.session.denial = self.peer.session.denial or self.callers.denial_of(self.peer)
+
+    def call(self, authority="proxy:1"):
+        """The keyspace with the prefix, or the error."""
+        self.callers.invalidate()
+        try:
+            caller = self.callers.resolve(self.peer, SimpleNamespace(path="", metadata={}, authority=authority))
+        except ApiError as error:
+            return error.status
+        return caller.keyspace + caller.prefix.decode()
+
+
+NAMED, HOSTED = {"common_names": ["cn"]}, {"authorities": ["proxy"]}
+
+
+@pytest.mark.parametrize(
+    "before, after",
+    [
+        ([copy(**NAMED)], []),
+        ([copy(**NAMED)], [copy()]),
+        ([copy(**NAMED)], [copy(lineage=2, **NAMED)]),
+        ([copy(**HOSTED)], []),
+        ([copy(**HOSTED)], [copy(revoked_certificates=[{"digest": b"new"}], **HOSTED)]),
+        ([], [copy(**NAMED)]),
+        ([], [copy(**HOSTED)]),
+    ],
+    ids=["deleted", "name removed", "re-created", "host deleted", "revoked", "name claimed", "host claimed"],
+)
+def test_connection_is_denied_for_good_once_its_keyspace_changes(proxy, before, after):
+    proxy.poll("a", *before)
+    client = Client(proxy)
+    assert client.call() == ("a" if before else "")
+    proxy.poll("a", *after)
+    denial = client.call()
+    proxy.poll("a", *before)
+    assert denial.code == NO_TENANT.code and client.call() == client.peer.session.denial == denial
+    assert client.peer.session.keyspace == ("a" if before else "")
+
+
+@pytest.mark.parametrize("selector", ["common_names: [cn]", "users: [cn]", "authorities: [proxy]", "default: true"])
+def test_connection_of_a_removed_prefix_tenant_does_not_reach_the_whole_keyspace(proxy, selector):
+    proxy.load(f"{{name: p, namespace: p/, {selector}}}")
+    client = Client(proxy)
+    assert client.call() == "p/"
+    proxy.load()
+    assert (client.call(), Client(proxy).call()) == (OTHER_KEYSPACE, "")
+
+
+def test_move_keeps_a_connection(proxy):
+    proxy.poll("a", copy(**NAMED))
+    client = Client(proxy)
+    assert client.peer.session.keyspace == "a"
+    for source, target, epoch in [("FROZEN", "REPLICA", 1), ("RETIRED", "REPLICA", 1), ("RETIRED", "ACTIVE", 2)]:
+        proxy.poll("a", copy(state=source, **NAMED), copy("west", target, epoch, **NAMED))
+        assert client.call() == "a"
+
+
+def test_connection_with_several_authorities_loses_only_the_deleted_keyspace(proxy):
+    for name in "ab":
+        proxy.poll(name, copy(authorities=[name]))
+    client = Client(proxy)
+    assert [client.call(name) for name in "abc"] == ["a", "b", ""]
+    proxy.poll("a")
+    assert [client.call(name) for name in "abc"] == [OTHER_KEYSPACE, "b", ""]
+    assert client.peer.session.must_reconnect and client.peer.session.denial is None
+
+
+def test_certificate_that_only_a_renewal_helps_is_denied_with_its_connection(proxy):
+    proxy.poll("a", copy(revoked_certificates=[OLD], **HOSTED))
+    hosted = Client(proxy, certificate=b"old")
+    assert hosted.call() == hosted.peer.session.denial == REVOKED
+    assert Client(proxy, certificate=b"old", mark=TenantMark("a", 1)).peer.session.denial == REVOKED
+    assert Client(proxy, mark=TenantMark("a", 2)).peer.session.denial == OTHER_LINEAGE
+
+
+@pytest.mark.parametrize("default, keyspace", [((), ""), ((DEFAULT,), "rest")])
+def test_unread_catalog_holds_only_new_connections_that_it_may_claim(proxy, default, keyspace):
+    proxy.load(*default)
+    proxy.poll("a", copy(common_names=["known"], authorities=["a"]))
+    assigned, hosted = Client(proxy), Client(proxy)
+    assert (assigned.call(), hosted.call("a")) == (keyspace, "a")
+    proxy.tenants.is_loaded = False
+    assert (assigned.call(), hosted.call("a")) == (keyspace, "a")
+    assert Client(proxy, "known").call() == Client(proxy, None).call("a") == "a"
+    assert Client(proxy).call() == Client(proxy).call("a") == NOT_LOADED
 
 
 def test_certificate_digest_covers_only_the_signed_part(tmp_path):

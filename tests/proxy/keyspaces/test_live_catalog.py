@@ -158,7 +158,9 @@ def test_revoked_certificate_and_removed_identity_lose_streams_and_connections(d
             deployment.run(0, "update", "alpha", "--remove-common-name=new", f"--unrevoke-certificate={serial_number}")
             assert {stream.wait_closed().code for stream in others} == {Code.PERMISSION_DENIED}
             login = call(kept, methods.AUTHENTICATE, rpc.AuthenticateRequest(name="root", password=PASSWORD))
-            assert get(kept) == login.message == "no namespace is served to this caller" and get(revoked) == "OK"
+            assert get(kept) == login.message == "no namespace is served to this caller"
+    with channel(proxy.address, old) as admitted:
+        assert get(admitted) == "OK"
     lines = deployment.clusters[0].members[0].log_records("operator request for a keyspace")
     logged = [(line["request"], line["operator"], line["settings"]) for line in lines if line["keyspace"] == "alpha"]
     assert [line[:2] for line in logged] == [("create", "root"), ("update", "root"), ("update", "root")]

@@ -105,14 +105,15 @@ def test_writes_watch_and_queued_lock_survive_two_keyspace_moves(deployment, pro
 
 
 def test_a_keyspace_is_served_from_its_creation_to_its_deletion(deployment, proxy):
-    with deployment.client(proxy, "late") as db:
-        for cluster in (0, 1):
+    for cluster in (0, 1):
+        with deployment.client(proxy, "late") as db:
             wait_until(lambda: fails_with(lambda: db.get("k", serializable=True), '"late" does not exist'), "the error")
             deployment.run(cluster, "create", "late")
             assert db.get("k", serializable=True) is None
             db.put("k", "v")
             assert db.get("k", serializable=True).mod_revision == 2
             deployment.run(cluster, "delete", "late", "--yes")
+            wait_until(lambda: fails_with(lambda: db.get("k"), '"late" does not exist'), "the error")
 
 
 def test_slow_catalog_poll_does_not_hide_a_new_keyspace(deployment, proxy):
@@ -137,7 +138,8 @@ def test_unrelated_keyspaces_with_same_name_are_rejected(deployment, proxy):
         deployment.run(cluster, "create", "twice")
     with deployment.client(proxy, "twice") as db:
         wait_until(lambda: fails_with(lambda: db.get("k"), "unrelated keyspaces"), "the error")
-        deployment.run(0, "delete", "twice", "--yes")
+    deployment.run(0, "delete", "twice", "--yes")
+    with deployment.client(proxy, "twice") as db:
         db.put("k", "v")
 
 
@@ -220,7 +222,9 @@ def test_a_reload_adds_a_cluster_and_reassigns_a_tenant(deployment):
             west.put("owner", "west")
             deployment.write_file([tenant("east", keyspace="west")], clusters=[second])
             reload(proxy)
-            assert east.get("owner").value == b"west"
+            assert fails_with(lambda: east.get("owner"), "now belongs to another keyspace")
+            with deployment.client(proxy, "east") as reconnected:
+                assert reconnected.get("owner").value == b"west"
             assert fails_with(lambda: west.get("k"), "no namespace")
     finally:
         deployment.write_file(TENANTS)

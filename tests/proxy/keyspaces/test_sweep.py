@@ -6,7 +6,6 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 from kvorum.pb.operator_pb2 import CatalogEntry
-from kvorum.proxy.cache.range_cache import CachePool
 from kvorum.proxy.cache.shared import open_shared, remove_unmapped
 from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.keyspaces import service
@@ -28,14 +27,14 @@ def test_shared_cache_file_is_removed_only_when_no_worker_maps_it(tmp_path):
 
 def test_recreating_a_keyspace_many_times_leaks_bounded_objects_and_files(tmp_path):
     async def recreate():
-        config = SimpleNamespace(workers=2, serializable_ordering=False)
-        worker = SimpleNamespace(config=config, index=0, run_dir=str(tmp_path))
+        config = Mock(workers=2, serializable_ordering=False, endpoints=())
         callers = Mock(resolve_or_wait=lambda *_: SimpleNamespace(keyspace="a"))
+        upstream, pools = Mock(), Pools(pool_on())
         keyspaces = service.KeyspaceService(
-            worker, callers, CachePool(1 << 20), Pools(pool_on()), Mock(), Mock(), None, Mock()
+            config, 0, str(tmp_path), upstream, None, callers, Mock(), pools, Mock(), Mock(), None
         )
         cluster = keyspaces._clusters["c"] = Mock(error="", copies={}, budget=None)
-        keyspaces._find(None, None)
+        keyspaces._find(None, None, False)
         for lineage in range(1, service.SWEEP_BACKENDS + 11):
             cluster.copies["a"] = [Copy(Route("c", 1, lineage, lineage, 1), CatalogEntry.ACTIVE, 1)]
             keyspaces._route_all()
@@ -46,7 +45,7 @@ def test_recreating_a_keyspace_many_times_leaks_bounded_objects_and_files(tmp_pa
     before = sum(isinstance(obj, WatchService) for obj in gc.get_objects())
     gc.disable()
     try:
-        assert asyncio.run(recreate()) == 1
+        assert asyncio.run(recreate()) == 2  # with that of the default keyspace
     finally:
         gc.enable()
-    assert 1 <= len(list(tmp_path.iterdir())) <= 10
+    assert 1 <= len(list(tmp_path.glob("seen-*"))) <= 10

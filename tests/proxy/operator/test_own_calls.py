@@ -15,8 +15,8 @@ from kvorum.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse, MemberL
 from kvorum.proxy.keyspaces.cluster import ClusterOperator
 from kvorum.proxy.operator.login import REJECTED_LOGIN, RETRY_REJECTED_S, EndpointsOperator
 from kvorum.proxy.operator.own_calls import OWN_CALL_FIELDS, OwnCore
+from kvorum.proxy.operator.usage_tracking import ReaderCore
 from kvorum.proxy.settings.namespaces_file import Account
-from kvorum.proxy.tenants.prefix.tracking import ReaderCore
 
 FIRST, SECOND = Account("first", "secret"), Account("second", "secret")
 

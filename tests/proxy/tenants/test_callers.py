@@ -89,7 +89,7 @@ def test_whitespace_around_metadata_values_is_stripped() -> None:
         path=RANGE,
     )
     caller = Callers().resolve(connection, head)
-    assert (caller.token, caller.hasleader) == ("a b", True)
+    assert (caller.credential, caller.hasleader) == ("a b", True)
     assert caller.metadata == (
         (b"token", b"a b"),
         (b"token", b"\xc3\xa9"),
@@ -174,7 +174,6 @@ def test_reload_invalidates_cached_caller_of_connection() -> None:
     head: Any = SimpleNamespace(metadata=metadata, authority="h:1", path=RANGE)
     first = harness.callers.resolve(connection, head)  # type: ignore[arg-type]
     assert harness.callers.resolve(connection, head) is first  # type: ignore[arg-type]
-    assert harness.caller() is first  # on a connection without a cached caller
     harness.apply(FILE + DEFAULT.replace("rest/", "elsewhere/"))
     second = harness.callers.resolve(connection, head)  # type: ignore[arg-type]
     assert second.tenant is first.tenant

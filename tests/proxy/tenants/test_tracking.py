@@ -20,8 +20,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
-from kvorum.proxy.settings.namespaces_file import Account, Limits, NamespacesFile, TenantEntry
-from kvorum.proxy.tenants.prefix.tracking import (
+from kvorum.proxy.operator.usage_tracking import (
     FIRST_PAGE_KEYS,
     PROGRESS_S,
     REFRESH_PAUSE_S,
@@ -30,6 +29,7 @@ from kvorum.proxy.tenants.prefix.tracking import (
     TICK_S,
     UsageTracker,
 )
+from kvorum.proxy.settings.namespaces_file import Account, Limits, NamespacesFile, TenantEntry
 from kvorum.proxy.tenants.tenants import Tenants
 from tests.proxy.fakes import CoreUpstream, FakeStream
 

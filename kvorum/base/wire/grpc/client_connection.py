@@ -32,6 +32,7 @@ class ClientConnection(Connection):
         "is_retired",
         "on_ready",
         "too_many_pings",
+        "was_rejected",
     )
 
     is_client = True
@@ -58,7 +59,7 @@ class ClientConnection(Connection):
         self.is_retired = False
         """Whether the server has stopped accepting calls on this connection."""
         self.goaway_text = ""
-        self.too_many_pings = False
+        self.too_many_pings = self.was_rejected = False
         self.on_ready: Callable[[], None] | None = on_ready
         self._on_unprocessed: Callable[[ClientCall], bool] | None = on_unprocessed
         self.finished_calls: list[Any] | None = None
@@ -359,8 +360,8 @@ class ClientConnection(Connection):
     def _on_goaway(self, last_id: int, code: int, text: bytes) -> None:
         self.retire()
         self.goaway_text = f"the server is going away: {text.decode('utf-8', 'backslashreplace') or code}"
-        if code == ErrorCode.ENHANCE_YOUR_CALM and text == b"too_many_pings":
-            self.too_many_pings = True
+        if code == ErrorCode.ENHANCE_YOUR_CALM:
+            self.too_many_pings, self.was_rejected = text == b"too_many_pings", not last_id
         for call in [call for call in self.streams.values() if call.id > last_id]:
             self._remove_stream(call)
             self._retry_or_fail_unprocessed(call, self.goaway_text)

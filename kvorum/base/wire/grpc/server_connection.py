@@ -67,8 +67,6 @@ limit would delay other tenants by over a slice."""
 RETIRE_GRACE_S: Final = 5.0
 """How long the endless streams of a retired connection wait for its other calls."""
 
-DENIED_S: Final = 5.0
-
 OpenStream = UnaryCall | ServerStream | Http2Exchange | DiscardedRequest
 """The kinds of stream that a server's connection has."""
 
@@ -145,13 +143,9 @@ class ServerConnection(Connection):
         """Closes the connection for exceeding a limit."""
         self._fail(ProtocolViolation(ErrorCode.ENHANCE_YOUR_CALM, text))
 
-    def deny(self, status: Status, now: float) -> None:
-        """Fails the open calls and all further ones. A write that may have been applied still gets its response.
-
-        The connection stays open for a while, so that a client that retries needs no handshake for each attempt.
-        """
+    def deny(self, status: Status) -> None:
+        """Fails the open calls and all further ones. A write that may have been applied still gets its response."""
         self.peer.session.denial = status
-        self.keepalive.retire_at = min(self.keepalive.retire_at, now + DENIED_S)
         for stream in list(self.streams.values()):
             if isinstance(stream, Http2Exchange):
                 stream.abort()

@@ -75,22 +75,23 @@ class RejectionLog:
         self._log = log
         self._text = text
         self._now = now
-        self._suppressed_until: dict[tuple[str, str], float] = {}
+        self._suppressed_until: dict[tuple[str, ...], float] = {}
         self._suppressed_count = 0
 
-    def report(self, remote: str, error: str) -> None:
-        """Logs a rejected connection; `remote` is formatted by `format_socket_address`."""
+    def report(self, remote: str, error: str, **fields: str) -> bool:
+        """Returns whether it has logged the connection. `remote` is formatted by `format_socket_address`."""
         now = self._now()
-        host = remote.rpartition(":")[0]
+        subject = remote.rpartition(":")[0], error, *fields.values()
         if len(self._suppressed_until) >= MAX_LOG_ENTRIES:
             self._suppressed_until = {key: until for key, until in self._suppressed_until.items() if until > now}
-        if len(self._suppressed_until) >= MAX_LOG_ENTRIES or self._suppressed_until.get((host, error), now) > now:
+        if len(self._suppressed_until) >= MAX_LOG_ENTRIES or self._suppressed_until.get(subject, now) > now:
             self._suppressed_count += 1
-            return
-        self._suppressed_until[host, error] = now + LOG_INTERVAL_S
+            return False
+        self._suppressed_until[subject] = now + LOG_INTERVAL_S
         extra = {"not_logged": self._suppressed_count} if self._suppressed_count else {}
         self._suppressed_count = 0
-        self._log.warn(self._text, remote_addr=remote, error=error, **extra)
+        self._log.warn(self._text, remote_addr=remote, error=error, **fields, **extra)
+        return True
 
 
 class Tls(NamedTuple):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -118,6 +118,7 @@ async def update(context: OperatorContext) -> None:
     _require_unfrozen(entry)
     keyspace, settings = context.keyspaces.open(entry), settings_from_flags(context, entry.settings)
     await keyspace.change(entry, ChangeRequest.UPDATE, lambda current: current.settings == settings, settings=settings)
+    _warn_released(context, [name for name in entry.settings.common_names if name not in settings.common_names])
     context.show(f"Keyspace {entry.name} updated\n", _fields(context, await keyspace.peek()))
 
 
@@ -136,7 +137,17 @@ async def delete(context: OperatorContext) -> None:
         "Keyspace {name} ({state}, {keys} keys, {size}) will be deleted with its leases and users.".format(**readable)
     )
     await context.keyspaces.delete(chosen[0].entry)
+    if chosen[0].entry.state in SERVING:  # otherwise the names belong to another copy
+        _warn_released(context, chosen[0].entry.settings.common_names)
     context.session.write(f"Keyspace {name} deleted\n")
+
+
+def _warn_released(context: OperatorContext, common_names: Iterable[str]) -> None:
+    for name in common_names:
+        context.host.log(
+            f"Warning: the common name {quoted(name)} now reaches the default keyspace, unless its certificates are "
+            "revoked with `kvorumctl certificate revoke`."
+        )
 
 
 @contextmanager

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from kvorum import errors
 from kvorum.base.protocol.methods import AUTHENTICATE, LEASE_REVOKE, TIME_TO_LIVE
@@ -16,7 +15,6 @@ from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.routes import UnaryHandler
-from kvorum.base.wire.tls import UnusableFile
 from kvorum.errors import ApiError
 from kvorum.pb.rpc_pb2 import (
     AuthenticateRequest,
@@ -29,36 +27,11 @@ from kvorum.proxy.callers.resolver import Caller, Callers
 from kvorum.proxy.forward.calls import with_admission
 from kvorum.proxy.namespaces.calls import parse_request
 from kvorum.proxy.namespaces.lease import has_foreign_keys
-from kvorum.proxy.settings.namespaces_file import NamespacesFile, NamespacesFileError, parse_namespaces_file
-from kvorum.proxy.settings.tls import upstream_context
+from kvorum.proxy.operator.usage_tracking import UsageTracker
+from kvorum.proxy.settings.namespaces_file import NamespacesFile
 from kvorum.proxy.tenants.prefix.leases import check_leases_forever
-from kvorum.proxy.tenants.prefix.tracking import UsageTracker
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
-
-MAX_FILE_BYTES: Final = 16 << 20
-
-
-def read_namespaces_file(path: str, *, requires_client_cert: bool, needs_tenants: bool = True) -> NamespacesFile:
-    """Raises NamespacesFileError. `requires_client_cert` means that clients must present a certificate."""
-    try:
-        with Path(path).open("rb") as opened:
-            text = opened.read(MAX_FILE_BYTES + 1)
-    except OSError as error:
-        raise NamespacesFileError(f"{path}: {error.strerror}") from None
-    if len(text) > MAX_FILE_BYTES:
-        raise NamespacesFileError(f"{path}: larger than {MAX_FILE_BYTES} bytes")
-    file = parse_namespaces_file(text, path, needs_tenants=needs_tenants)
-    for index, tenant in enumerate(file.tenants):
-        if tenant.common_names and not requires_client_cert:
-            raise NamespacesFileError(f"{path}: tenants[{index}].common_names: needs --trusted-ca-file")
-    for index, cluster in enumerate(file.clusters):
-        if cluster.tls is not None:
-            try:
-                upstream_context(cluster.tls)
-            except UnusableFile as error:
-                raise NamespacesFileError(f"{path}: clusters[{index}].tls: {error}") from None
-    return file
 
 
 class TenantService:
@@ -178,7 +151,6 @@ class TenantService:
     def _apply(self, file: NamespacesFile) -> None:
         self._tenants.apply(file)
         self._tokens.evict_unlisted()
-        self._callers.invalidate()
         self._on_file(file)
 
 
