@@ -36,7 +36,7 @@ from kvorum.proxy.watch.cohort import (
     without,
 )
 from kvorum.proxy.watch.spec import Spec
-from kvorum.proxy.watch.upstream_stream import UpstreamWatch
+from kvorum.proxy.watch.upstream_stream import Purpose, UpstreamWatch
 from kvorum.server.watch.options import FRAGMENT
 
 if TYPE_CHECKING:
@@ -124,7 +124,8 @@ class Group:
         if cohort is None:
             cohort = self.behind[next_revision] = Cohort(self, CohortPhase.BEHIND, next_revision)
             cohort.is_resumed = is_resumed
-            cohort.upstream = self.hub.open_upstream(UpstreamWatch(self, cohort, stream.credentials, exact=True))
+            key = self.hub.session_key(stream.credentials, self.spec, Purpose.CATCH_UP, stream)
+            cohort.upstream = self.hub.open_upstream(UpstreamWatch(self, cohort, key, exact=True))
             cohort.history = EventBuffer(self._pool, next_revision - 1)
             if self._oldest_catch_up is None or cohort.history.floor < self._oldest_catch_up.floor:
                 self._oldest_catch_up = cohort.history
@@ -151,9 +152,10 @@ class Group:
         for stream in waiting:
             stream.resume()
 
-    def _ensure_upstream(self, credentials: Fields, *, exact: bool = False) -> None:
+    def _ensure_upstream(self, credentials: Fields) -> None:
         if self.upstream is None:
-            self.upstream = self.hub.open_upstream(UpstreamWatch(self, None, credentials, exact=exact))
+            key = self.hub.session_key(credentials, self.spec, Purpose.SHARED)
+            self.upstream = self.hub.open_upstream(UpstreamWatch(self, None, key, exact=False))
 
     def _assign_cohort(self, stream: CohortMember, ids: Ids, next_revision: int) -> None:
         if next_revision <= self.position + 1:
@@ -457,7 +459,7 @@ class Group:
         for cohort in cohorts:
             next_revision = self.position + 1 if cohort is self.live else cohort.next
             for stream, ids in list(cohort.members.items()):
-                if stream.credentials != upstream.credentials:
+                if stream.credentials != upstream.key.credentials:
                     cohort.remove_stream(stream)
                     stream.park(self, ids, next_revision)
                     self._waiting[stream] = None
@@ -482,14 +484,20 @@ class Group:
         for cohort in canceled:
             self._cancel_cohort(cohort, reply)
         # After any other cancellation a retry would fail again, so that is left to the next watch that joins.
-        if compacted and self.users:
+        if compacted and self.users and self.upstream is None:
             self._promote()
-            self._ensure_upstream(upstream.credentials, exact=True)
+            self.upstream = self.hub.open_upstream(UpstreamWatch(self, None, upstream.key, exact=True))
+
+    def on_moved(self, upstream: UpstreamWatch, revision: int) -> None:
+        """The busy upstream watch has left the shared stream, when the member was at `revision`."""
+        self.hub.close_upstream(upstream)
+        key = self.hub.session_key(upstream.key.credentials, self.spec, Purpose.BUSY, self)
+        self.upstream = self.hub.open_upstream(UpstreamWatch(self, None, key, exact=revision > self.position))
 
     def on_behind_canceled(self, upstream: UpstreamWatch, cohort: Cohort, reply: WatchResponse) -> None:
         self._close_upstream(cohort)
         if 0 < reply.compact_revision <= cohort.next:
-            cohort.upstream = self.hub.open_upstream(UpstreamWatch(self, cohort, upstream.credentials, exact=True))
+            cohort.upstream = self.hub.open_upstream(UpstreamWatch(self, cohort, upstream.key, exact=True))
         else:
             self._cancel_cohort(cohort, reply)
 

@@ -10,15 +10,14 @@ from kvorum.base.timers import CallLater, CallSoon, Timer
 from kvorum.base.upstream.interfaces import UnaryTransport
 from kvorum.base.wire.grpc.calls import CallHandler, Fields
 from kvorum.errors import Code, Status
-from kvorum.proxy.callers.checks import REQUIRE_LEADER
 from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.forward.terms import TermTracker
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.requests import QueuedRequest, RequestQueue
-from kvorum.proxy.watch.session import WatchSession
+from kvorum.proxy.watch.session import LEADER_SESSION, WatchSession
 from kvorum.proxy.watch.spec import Spec
-from kvorum.proxy.watch.upstream_stream import UpstreamStream, UpstreamWatch
+from kvorum.proxy.watch.upstream_stream import Purpose, SessionKey, UpstreamStream, UpstreamWatch
 from kvorum.proxy.watch.versions import MemberVersion
 
 if TYPE_CHECKING:
@@ -33,7 +32,8 @@ RELEASE_GROUPS: Final = 128
 
 RESTORED: Final = Status(Code.UNAVAILABLE, "the cluster was restored to an earlier revision; open a new stream")
 
-_LEADER_SESSION: Final = (REQUIRE_LEADER, None)
+MAX_SESSIONS: Final = 256
+"""With so many upstream streams, as in a reconnect storm, further catch-ups share one, and so do busy watches."""
 
 
 class WatchUpstream(UnaryTransport, Protocol):
@@ -62,7 +62,7 @@ class WatchHub:
         """The highest revision that an upstream stream has reported since there was no upstream watch."""
         self.endpoint_changes = 0
         self.groups: dict[Spec, Group] = {}
-        self.sessions: dict[tuple[Fields, object], WatchSession] = {}
+        self.sessions: dict[SessionKey, WatchSession] = {}
         self.queues: dict[Fields, RequestQueue] = {}
         self.subscribers: dict[CohortMember, None] = {}
         """Client streams, and the observers of shared lists."""
@@ -77,7 +77,7 @@ class WatchHub:
 
     @property
     def upstream_watches(self) -> int:
-        return sum(session.upstream_watches for session in self.sessions.values())
+        return sum(len(session.stream.watches) for session in self.sessions.values())
 
     def namespace(self, prefix: bytes) -> Namespace | None:
         """Interns namespaces, so that watches in the same one can be coalesced."""
@@ -92,14 +92,14 @@ class WatchHub:
 
     def require_leader(self, stream: WatchStream) -> None:
         self._leader_streams[stream] = None
-        self._session(_LEADER_SESSION)
+        self._session(LEADER_SESSION)
 
     def remove_stream(self, stream: WatchStream) -> None:
         del self.subscribers[stream]
         if stream in self._leader_streams:
             del self._leader_streams[stream]
             if not self._leader_streams:
-                self.sessions.pop(_LEADER_SESSION).close()
+                self.sessions.pop(LEADER_SESSION).close()
 
     def enqueue(self, request: QueuedRequest) -> None:
         metadata = request.stream.metadata
@@ -185,26 +185,29 @@ class WatchHub:
 
     # Upstream watches.
 
+    def session_key(self, credentials: Fields, spec: Spec, purpose: Purpose, owner: object = None) -> SessionKey:
+        return SessionKey(credentials, spec.namespace, purpose, owner if len(self.sessions) < MAX_SESSIONS else None)
+
     def open_upstream(self, watch: UpstreamWatch) -> UpstreamWatch:
         if not self.sessions:
             self.version.reset()  # no stream would have shown a restart of the member
-        self._session(watch.session_key).create(watch)
+        self._session(watch.key).create(watch)
         return watch
 
     def close_upstream(self, watch: UpstreamWatch) -> None:
-        session = self.sessions[watch.session_key]
-        session.cancel(watch)
-        if not session.upstream_watches:
+        session = self.sessions[watch.key]
+        session.stream.cancel(watch)
+        if not session.stream.watches:
             self.call_soon(partial(self.close_if_unused, session))  # its stream may be dispatching a response
 
     def close_if_unused(self, session: WatchSession) -> None:
-        if self.sessions.get(session.key) is session and not session.upstream_watches:
+        if self.sessions.get(session.key) is session and not session.stream.watches:
             del self.sessions[session.key]
-            if self.sessions.keys() <= {_LEADER_SESSION}:
+            if self.sessions.keys() <= {LEADER_SESSION}:
                 self.progress_revision = 0
             session.close()
 
-    def _session(self, key: tuple[Fields, object]) -> WatchSession:
+    def _session(self, key: SessionKey) -> WatchSession:
         session = self.sessions.get(key)
         if session is None:
             session = self.sessions[key] = WatchSession(self, key)

@@ -22,7 +22,7 @@ class RangeObserver:
     has ended or a wait for `reach` is over. The owner must call `close`.
     """
 
-    is_catching_up = False
+    expects_progress = False
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class RangeObserver:
             self._end()
         elif self._session is None:
             self._wanted_revision = revision
-            self._session = self._hub.sessions[upstream.session_key]
+            self._session = self._hub.sessions[upstream.key]
             self._session.await_progress(self)
 
     def close(self) -> None:

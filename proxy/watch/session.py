@@ -1,11 +1,13 @@
-"""Holds the proxy's upstream watches that were created with the same credentials and namespace.
+"""Runs one of the proxy's upstream Watch streams: reopens it, and requests progress for those who wait.
 
-Groups share the *live* upstream stream. Lagging watches use a second one, so they never delay progress responses. A
-session exists only while it has upstream watches, whose subscribers may have any credentials.
+A member reports progress only while all watches of a stream are synced, so no client may keep a shared stream from
+that. A catch-up uses a stream of its client, a busy watch moves to one of its own, and creates pause when a response is
+late. A session exists only while it has upstream watches, whose subscribers may have any credentials.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -16,7 +18,7 @@ from kvorum.base.timers import Timer
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.errors import Code, Status
 from kvorum.proxy.callers.checks import REQUIRE_LEADER
-from kvorum.proxy.watch.upstream_stream import UpstreamStream, UpstreamWatch, UpstreamWatchStream
+from kvorum.proxy.watch.upstream_stream import Purpose, SessionKey, UpstreamWatch, UpstreamWatchStream
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.hub import WatchHub
@@ -27,9 +29,18 @@ RETRY_BACKOFF: Final = Backoff(0.05, 2.0)
 PROGRESS_BACKOFF: Final = Backoff(0.02, 1.0)
 """Bounds of the exponential backoff between progress requests while a client waits."""
 PROGRESS_TIMEOUT_S: Final = 1.0
-"""A client's progress request is dropped after this time (WP6), unless its stream is behind."""
+"""A client's progress request is dropped after this time (WP6), if the cause is one of its own watches."""
 REFRESH_S: Final = 10.0
 """Interval of background progress requests, which keep the groups' positions ahead of compaction."""
+
+MAX_HOLD_S: Final = 0.3
+"""How long creates pause for a late progress response."""
+
+BUSY_BYTES: Final = 2 << 20
+"""After so many events, a shared stream requests progress. If as many precede the response, it is not keeping up."""
+
+LEADER_SESSION: Final = SessionKey(REQUIRE_LEADER, None, Purpose.SHARED, None)
+"""It has no watches. The end of its stream reports the loss of the leader (PX17)."""
 
 PERMANENT_CODES: Final = frozenset(
     {
@@ -56,7 +67,7 @@ class ProgressWaiter(Protocol):
     credentials: Fields
 
     @property
-    def is_catching_up(self) -> bool: ...
+    def expects_progress(self) -> bool: ...
 
     def on_progress(self, session: WatchSession, revision: int, header: bytes) -> None:
         """The response to a request that was sent after it began to wait. It waits on until it removes itself."""
@@ -65,27 +76,29 @@ class ProgressWaiter(Protocol):
 
 
 class WatchSession:
-    """With REQUIRE_LEADER as its credentials, a session has no watches but keeps its live stream open: the end of that
-    stream reports the loss of the leader (PX17)."""
-
-    def __init__(self, hub: WatchHub, key: tuple[Fields, object]) -> None:
+    def __init__(self, hub: WatchHub, key: SessionKey) -> None:
         self._hub = hub
-        self.key, self.credentials = key, key[0]
+        self.key = key
         self._closed = False
         self._timers: dict[str, Timer] = {}
-        self._live = UpstreamWatchStream(self, self._open_stream)
-        self._behind = UpstreamWatchStream(self, self._open_stream)
-        self._backoffs_s = {self._live: RETRY_BACKOFF.first_s, self._behind: RETRY_BACKOFF.first_s}
+        self.stream = UpstreamWatchStream(self, lambda handler: hub.upstream.open(WATCH, handler, key.credentials))
+        self._backoff_s = RETRY_BACKOFF.first_s
         self._waiting: dict[ProgressWaiter, tuple[float, int]] = {}
-        """Waiters for progress: (deadline, progress requests already sent on the live stream)."""
+        """Waiters for progress: (deadline, progress requests already sent)."""
         self._progress_revision = 0
         self._progress_backoff_s = PROGRESS_BACKOFF.first_s
-        self._reopen(self._live)
+        self._is_unanswered = False
+        """Whether no progress response has arrived since the last request."""
+        self._held_after = 0
+        """The progress requests that were sent before creates paused."""
+        self._received: Counter[int] = Counter()
+        """Recent bytes of events, by watch ID."""
+        self._received_bytes = 0
+        self._reopen()
 
     def close(self) -> None:
         self._closed = True
-        self._live.dispose()
-        self._behind.dispose()
+        self.stream.dispose()
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
@@ -93,32 +106,43 @@ class WatchSession:
         for waiter in waiting:
             waiter.on_progress_timeout()
 
-    @property
-    def upstream_watches(self) -> int:
-        return len(self._live.watches) + len(self._behind.watches)
-
     # Upstream watches.
 
     def create(self, watch: UpstreamWatch) -> None:
-        upstream_stream = self._live if watch.cohort is None else self._behind
-        upstream_stream.create(watch)
-        if not upstream_stream.is_open and f"line {id(upstream_stream)}" not in self._timers:
-            upstream_stream.open()
-        if "refresh" not in self._timers:
-            self._set_timer("refresh", REFRESH_S, self._refresh)
-        is_backing_off = self._progress_backoff_s > PROGRESS_BACKOFF.first_s
-        if watch.cohort is not None and ("progress" not in self._timers or is_backing_off):
+        self.stream.create(watch)
+        if not self.stream.is_open and "reopen" not in self._timers:
+            self.stream.open()
+        if watch.cohort is None:
+            if "refresh" not in self._timers:
+                self._set_timer("refresh", REFRESH_S, self._refresh)
+        elif "progress" not in self._timers or self._progress_backoff_s > PROGRESS_BACKOFF.first_s:
             self._progress_backoff_s = PROGRESS_BACKOFF.first_s
             self._set_timer("progress", PROGRESS_BACKOFF.first_s, self._request_progress)
 
-    def cancel(self, watch: UpstreamWatch) -> None:
-        (self._live if watch.cohort is None else self._behind).cancel(watch)
+    def on_upstream_events(self, watch_id: int, size_bytes: int) -> None:
+        if self.key.purpose is not Purpose.SHARED or len(self.stream.watches) < 2:
+            return
+        self._received[watch_id] += size_bytes
+        self._received_bytes += size_bytes
+        if self._received_bytes < BUSY_BYTES:
+            return
+        if self._is_unanswered:
+            min_bytes = max(self._received.values()) // 4
+            for busy_id in [item for item, received_bytes in self._received.items() if received_bytes >= min_bytes]:
+                self.stream.move(busy_id)
+        self._refresh()
+        self._forget_received()
+
+    def _forget_received(self) -> None:
+        self._received.clear()
+        self._received_bytes = 0
 
     # Progress.
 
     def await_progress(self, waiter: ProgressWaiter) -> None:
-        self._waiting[waiter] = (self._hub.now() + PROGRESS_TIMEOUT_S, self._live.progress_requests)
-        if not self._live.is_progress_pending or "progress" not in self._timers:
+        self._waiting[waiter] = (self._hub.now() + PROGRESS_TIMEOUT_S, self.stream.progress_requests)
+        is_retry_soon = "progress" in self._timers and self._progress_backoff_s <= 4 * PROGRESS_BACKOFF.first_s
+        if not (self._is_unanswered and is_retry_soon):
             self._restart_progress_requests()
 
     def remove_waiter(self, waiter: ProgressWaiter) -> None:
@@ -128,36 +152,45 @@ class WatchSession:
         self._progress_backoff_s = PROGRESS_BACKOFF.first_s
         self._request_progress()
 
+    def _retry_progress_request(self) -> None:
+        """The member drops a request while a create is in flight, which may be always."""
+        if self._waiting and self._is_unanswered and "hold" not in self._timers:
+            self._held_after = self.stream.progress_requests
+            self.stream.hold_creates()
+            self._set_timer("hold", MAX_HOLD_S, self.stream.release_creates)
+        self._request_progress()
+
     def _request_progress(self) -> None:
-        """Requests progress on the upstream streams that need it, until no client is waiting."""
+        """Requests progress until no client is waiting and no watch is catching up."""
         self._cancel_timer("progress")
         now = self._hub.now()
         for waiter, (deadline, sent_before) in list(self._waiting.items()):
             if deadline >= now or waiter not in self._waiting:
                 continue
-            if waiter.is_catching_up:
+            if waiter.expects_progress:
                 self._waiting[waiter] = (now + PROGRESS_TIMEOUT_S + PROGRESS_BACKOFF.max_s, sent_before)
             else:
                 del self._waiting[waiter]
                 waiter.on_progress_timeout()
-        if not self._waiting and not self._behind.watches:
+        if not self._waiting and not (self.key.purpose is Purpose.CATCH_UP and self.stream.watches):
             return
-        if self._has_ordered_progress():
-            if self._waiting:
-                self._live.request_progress()
-            if any(watch.created_after >= 0 for watch in self._behind.watches):
-                self._behind.request_progress()
-        self._set_timer("progress", self._progress_backoff_s, self._request_progress)
+        if self._waiting or any(watch.created_after >= 0 for watch in self.stream.watches):
+            self._send_progress_request()
+        self._set_timer("progress", self._progress_backoff_s, self._retry_progress_request)
         self._progress_backoff_s = PROGRESS_BACKOFF.after(self._progress_backoff_s)
 
-    def _has_ordered_progress(self) -> bool:
-        """Queries the version if it is not known."""
+    def _send_progress_request(self) -> None:
+        """Only to a member whose responses can be trusted. It queries the version if that is not known."""
         version = self._hub.version
         if version.has_ordered_progress is None:
-            version.fetch(self.credentials, self._on_version)
+            version.fetch(self.key.credentials, self._on_version)
             if self._waiting:  # the session's own token may have expired
                 version.fetch(next(reversed(self._waiting)).credentials, self._on_version)
-        return bool(version.has_ordered_progress)
+        elif version.has_ordered_progress:
+            if not self._is_unanswered:
+                self._is_unanswered = True
+                self._forget_received()
+            self.stream.request_progress()
 
     def _on_version(self) -> None:
         if not self._closed and self._hub.version.has_ordered_progress:
@@ -165,16 +198,15 @@ class WatchSession:
 
     def _refresh(self) -> None:
         """Advances the groups' positions while there are no events."""
-        if self._has_ordered_progress():
-            self._live.request_progress()
+        self._send_progress_request()
         self._set_timer("refresh", REFRESH_S, self._refresh)
 
-    def on_upstream_progress(
-        self, upstream_stream: UpstreamWatchStream, covered: int, revision: int, header: bytes
-    ) -> None:
+    def on_upstream_progress(self, covered: int, revision: int, header: bytes) -> None:
         """All watches created before progress request `covered` are complete up to the revision."""
-        if upstream_stream is not self._live:
-            return
+        self._is_unanswered = False
+        if covered > self._held_after:
+            self._cancel_timer("hold")
+            self.stream.release_creates()
         if revision < self._progress_revision:
             return  # this member lags behind the previous one; another response will follow
         self._progress_revision = revision
@@ -188,55 +220,48 @@ class WatchSession:
         if has_newer_waiter:
             self._restart_progress_requests()  # the others wait for the timer: they are behind
 
-    # Upstream streams.
+    # The upstream stream.
 
-    def _open_stream(self, upstream_stream: UpstreamWatchStream) -> UpstreamStream:
-        return self._hub.upstream.open(WATCH, upstream_stream, self.credentials)
-
-    def on_upstream_message(self, upstream_stream: UpstreamWatchStream) -> None:
+    def on_upstream_message(self) -> None:
         """A message arrived, so the stream is healthy."""
-        self._backoffs_s[upstream_stream] = RETRY_BACKOFF.first_s
+        self._backoff_s = RETRY_BACKOFF.first_s
 
-    def on_upstream_lost(self, upstream_stream: UpstreamWatchStream, code: int, text: str) -> None:
+    def on_upstream_lost(self, code: int, text: str) -> None:
         if self._closed:
             return
-        backoff_s = self._backoffs_s[upstream_stream]
-        self._set_timer(f"line {id(upstream_stream)}", backoff_s, lambda: self._reopen(upstream_stream))
-        self._backoffs_s[upstream_stream] = RETRY_BACKOFF.after(backoff_s)
+        self._set_timer("reopen", self._backoff_s, self._reopen)
+        self._backoff_s = RETRY_BACKOFF.after(self._backoff_s)
         if not is_permanent_error(code, text) and text != errors.NO_LEADER.message:
-            self._interrupt(upstream_stream)
-        elif self.credentials == REQUIRE_LEADER:
+            self._interrupt()
+        elif self.key == LEADER_SESSION:
             self._hub.on_leader_lost(Status(code, text))
         else:
-            for watch in list(upstream_stream.watches):
+            for watch in list(self.stream.watches):
                 if not watch.closed:
                     watch.group.on_rejected(watch, Status(code, text))
 
-    def _interrupt(self, upstream_stream: UpstreamWatchStream) -> None:
+    def _interrupt(self) -> None:
         self._hub.version.reset()
-        if upstream_stream is self._live:
-            self._waiting = {waiter: (deadline, 0) for waiter, (deadline, _) in self._waiting.items()}
-        for watch in list(upstream_stream.watches):
+        self._waiting = {waiter: (deadline, 0) for waiter, (deadline, _) in self._waiting.items()}
+        self._is_unanswered = False
+        for watch in list(self.stream.watches):
             if not watch.closed:
                 watch.group.on_interrupted(watch)
 
-    def _reopen(self, upstream_stream: UpstreamWatchStream) -> None:
-        is_needed = upstream_stream.watches or (self.credentials == REQUIRE_LEADER and upstream_stream is self._live)
-        if is_needed and not upstream_stream.is_open:
-            for watch in upstream_stream.watches:
+    def _reopen(self) -> None:
+        if (self.stream.watches or self.key == LEADER_SESSION) and not self.stream.is_open:
+            for watch in self.stream.watches:
                 watch.group.auth_round += 1
-            upstream_stream.open()
-            if upstream_stream is self._behind or self._waiting:
-                self._restart_progress_requests()
+            self.stream.open()
+            self._restart_progress_requests()
 
     def reconnect(self) -> None:
-        """Moves the upstream streams to the new active endpoint."""
-        for upstream_stream in (self._live, self._behind):
-            was_open = upstream_stream.is_open
-            upstream_stream.close()
-            self._interrupt(upstream_stream)  # also between retries: the previous endpoint authorized those who joined
-            if was_open:
-                self._reopen(upstream_stream)
+        """Moves the stream to the new active endpoint."""
+        was_open = self.stream.is_open
+        self.stream.close()
+        self._interrupt()  # also between retries: the previous endpoint authorized those who joined
+        if was_open:
+            self._reopen()
 
     def _set_timer(self, name: str, delay_s: float, callback: Callable[[], None]) -> None:
         self._cancel_timer(name)

@@ -20,7 +20,6 @@ from kvorum.base.protocol.watch_replies import (
     encode_canceled,
     encode_compacted,
     encode_rejected,
-    watch_id_field,
 )
 from kvorum.base.wire.admission.accounts import CONNECTIONS
 from kvorum.base.wire.admission.watches import WaitingWatches, watch_bytes
@@ -97,8 +96,8 @@ class WatchStream:
         self._tenant = tenant
         if tenant is not None:
             tenant.streams[self] = self._end_for_tenant, credentials
-        self._sessions: dict[WatchSession, tuple[int, bytes] | None] = {}
-        """Where it waits for progress, with the revision and header of each one's latest response."""
+        self._sessions: dict[WatchSession, int] = {}
+        """Where it waits for progress, with the revision of each one's first response, or 0."""
         self._min_progress = 0
         """The highest revision of a `created` or progress response that it has sent."""
         self.wire = wire
@@ -494,13 +493,15 @@ class WatchStream:
     def await_progress(self) -> None:
         """Waits on every upstream stream that serves a watch. There is no response without one (WP7)."""
         self._stop_waiting()
-        groups = {cohort.group: None for cohort in self.watches.values() if cohort is not None}
-        sessions = {self._hub.sessions[item.upstream.session_key]: None for item in groups if item.upstream is not None}
-        self._sessions = dict(sessions)
-        for session in sessions:
+        self._sessions = self._serving_sessions()
+        for session in list(self._sessions):
             session.await_progress(self)
-        if not sessions:
+        if not self._sessions:
             self.on_progress_timeout()
+
+    def _serving_sessions(self) -> dict[WatchSession, int]:
+        groups = {cohort.group: None for cohort in self.watches.values() if cohort is not None}
+        return {self._hub.sessions[group.upstream.key]: 0 for group in groups if group.upstream is not None}
 
     def _stop_waiting(self) -> None:
         sessions, self._sessions = self._sessions, {}
@@ -509,37 +510,43 @@ class WatchStream:
 
     def on_progress(self, session: WatchSession, revision: int, header: bytes) -> None:
         """Reports a revision up to which all watches are complete (WP6). While keys are written, each upstream stream
-        responds with another revision, and only the lowest holds for all."""
-        self._sessions[session] = (revision, header)
-        revision, header = min(filter(None, self._sessions.values()))
-        if self._is_complete(revision):
+        responds with another revision. Any of them is recent enough."""
+        self._sessions[session] = self._sessions[session] or revision
+        complete = self._complete_revision()
+        if complete >= min(filter(None, self._sessions.values())):
             self._stop_waiting()
-            self._min_progress = max(self._min_progress, revision)
+            self._min_progress = max(self._min_progress, complete)
+            reply = WatchResponse.FromString(header)
+            reply.header.revision, reply.watch_id = complete, NO_WATCH
             # Sent even if the stream is full: its requests are then not read, which bounds these responses (WP9).
-            self.wire.send(header + watch_id_field(NO_WATCH))
+            self.wire.send(reply.SerializeToString())
+        elif self._serving_sessions().keys() - self._sessions.keys():  # a watch has moved
+            self.await_progress()
 
     @property
-    def is_catching_up(self) -> bool:
+    def expects_progress(self) -> bool:
+        """Whether a member would still respond: it is only late, or the watches are catching up."""
+        if not all(self._sessions.values()) and self._hub.version.has_ordered_progress is not False:
+            return True
         return any(cohort is not None and cohort.phase is CohortPhase.BEHIND for cohort in self.watches.values())
 
     def on_progress_timeout(self) -> None:
         """A progress request is still unanswered. If flow control is the cause, it is repeated later (WP9)."""
-        self._stop_waiting()
-        self._progress_pending = bool(self._parked)
+        if self._serving_sessions().keys() - self._sessions.keys():
+            self.await_progress()
+        else:
+            self._stop_waiting()
+            self._progress_pending = bool(self._parked)
 
-    def _is_complete(self, revision: int) -> bool:
-        """Whether all watches are live and have reached this revision, and none starts just after it (WP4). A watch may
-        be further ahead only if the client cannot know that: it would resume from this revision."""
-        if not self.watches or revision + 1 == self._last_start:
-            return False
+    def _complete_revision(self) -> int:
+        """The revision that all watches have reached; 0 unless they are live and none starts just after it (WP4). A
+        watch may be further ahead only if the client cannot know that: it would resume from this revision."""
+        cohorts = set(self.watches.values())
+        groups = [cohort.group for cohort in cohorts if cohort is not None and cohort.phase is CohortPhase.LIVE]
+        revision = min((group.position for group in groups), default=0)
         known = max(self._min_progress, self._last_start)
-        for cohort in set(self.watches.values()):
-            if cohort is None or cohort.phase is not CohortPhase.LIVE:
-                return False
-            group = cohort.group
-            if group.position != revision and not max(known, group.last_sent) <= revision < group.position:
-                return False
-        return True
+        is_ahead = any(group.position > revision and max(known, group.last_sent) > revision for group in groups)
+        return 0 if is_ahead or len(groups) < len(cohorts) or revision + 1 == self._last_start else revision
 
     def end_watch(self, id_field: bytes, reply: WatchResponse) -> None:
         header = header_field(reply.header) if reply.HasField("header") else b""

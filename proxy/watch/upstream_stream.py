@@ -8,11 +8,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, Protocol
+from enum import Enum, auto
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
+from kvorum.base.protocol.watch_replies import NO_WATCH
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientCall, Fields, PieceConsumer, PieceReceiver
 from kvorum.errors import Code, Status
@@ -27,7 +30,6 @@ if TYPE_CHECKING:
     from kvorum.proxy.watch.group import Group
     from kvorum.proxy.watch.session import WatchSession
 
-NO_WATCH: Final = -1
 SEND_BYTES: Final = 32 << 10
 """Requests are batched up to about this size."""
 
@@ -43,14 +45,31 @@ LOGIN_NEEDED: Final = Status(Code.UNAVAILABLE, "the credentials of this watch st
 """Clients resume a watch after UNAVAILABLE, with a new token. They give up one that is cancelled (G19)."""
 
 
+class Purpose(Enum):
+    SHARED = auto()
+    CATCH_UP = auto()
+    BUSY = auto()
+
+
+class SessionKey(NamedTuple):
+    """Upstream watches with an equal key use one stream."""
+
+    credentials: Fields
+    """Those of the subscriber that needed the watch first, which may have left."""
+    namespace: object
+    """Each has its own streams, because a member that is short of memory delays the largest stream."""
+    purpose: Purpose
+    owner: object
+    """The client's stream that catches up, or the group that is busy. None if the stream is shared."""
+
+
 class UpstreamWatch:
     """A watch on a member, serving a group or a lagging cohort."""
 
-    __slots__ = ("closed", "cohort", "created_after", "credentials", "exact", "group", "watch_id")
+    __slots__ = ("closed", "cohort", "created_after", "exact", "group", "is_moving", "key", "watch_id")
 
-    def __init__(self, group: Group, cohort: Cohort | None, credentials: Fields, *, exact: bool) -> None:
-        self.credentials = credentials
-        """Those of the subscriber that needed it first, which may have left."""
+    def __init__(self, group: Group, cohort: Cohort | None, key: SessionKey, *, exact: bool) -> None:
+        self.key = key
         self.group = group
         self.cohort = cohort
         self.exact = exact
@@ -59,16 +78,7 @@ class UpstreamWatch:
         """Its ID on the stream; 0 until the create is sent."""
         self.created_after = -1
         """The number of progress requests sent before it was created; -1 until then."""
-        self.closed = False
-
-    @property
-    def session_key(self) -> tuple[Fields, object]:
-        """Each namespace has its own streams, because a member that is short of memory delays the largest stream."""
-        return self.credentials, self.group.spec.namespace
-
-    @property
-    def is_resumed(self) -> bool:
-        return self.cohort is None or self.cohort.is_resumed
+        self.closed = self.is_moving = False
 
     @property
     def start(self) -> int:
@@ -103,6 +113,8 @@ class UpstreamWatchStream(PieceReceiver):
         self._by_id: dict[int, UpstreamWatch] = {}
         self.watches: dict[UpstreamWatch, None] = {}
         """All wanted watches, including those not created yet."""
+        self._held: list[UpstreamWatch] | None = None
+        """Between `hold_creates` and `release_creates`."""
         self.progress_requests = 0
         self._first_open_request = 0
         """The oldest pending progress request; 0 if there is none."""
@@ -111,19 +123,16 @@ class UpstreamWatchStream(PieceReceiver):
     def is_open(self) -> bool:
         return self._stream is not None
 
-    @property
-    def is_progress_pending(self) -> bool:
-        return self._first_open_request > 0
-
     def open(self) -> None:
         assert self._stream is None
         self._next_watch_id = 1
         self._queue.clear()
         self._pending_creates.clear()
         self._by_id.clear()
+        self._held = None
         self.progress_requests = self._first_open_request = 0
         for watch in self.watches:
-            watch.watch_id = 0
+            watch.watch_id, watch.is_moving = 0, False
             watch.exact = watch.exact and watch.created_after < 0
             watch.created_after = -1
             self._queue.append(watch)
@@ -144,13 +153,30 @@ class UpstreamWatchStream(PieceReceiver):
     def create(self, watch: UpstreamWatch) -> None:
         self.watches[watch] = None
         if self._stream is not None:
-            self._queue.append(watch)
+            (self._queue if self._held is None else self._held).append(watch)
             self._flush_queue()
 
+    def hold_creates(self) -> None:
+        self._held = self._held or []
+
+    def release_creates(self) -> None:
+        held, self._held = self._held, None
+        self._queue += held or ()
+        self._flush_queue()
+
     def cancel(self, watch: UpstreamWatch) -> None:
-        if watch.closed:
-            return
-        self._remove(watch)
+        if not watch.closed:
+            self._remove(watch)
+            self._send_cancel(watch)
+
+    def move(self, watch_id: int) -> None:
+        """Cancels a watch, but delivers its events until the member confirms that, so that none is sent twice. Its
+        group then creates it on another stream."""
+        if (watch := self._by_id.get(watch_id)) is not None and not watch.is_moving:
+            watch.is_moving = True
+            self._send_cancel(watch)
+
+    def _send_cancel(self, watch: UpstreamWatch) -> None:
         if watch.watch_id and self._stream is not None:
             request = WatchRequest(cancel_request=WatchCancelRequest(watch_id=watch.watch_id))
             self._queue.append(codec.frame(request.SerializeToString()))
@@ -188,9 +214,8 @@ class UpstreamWatchStream(PieceReceiver):
                     self._next_watch_id += 1
                     self._by_id[watch_id] = item
                     self._pending_creates.append(item)
-                    item = codec.frame(
-                        create_message(item.group.spec, watch_id, item.start, is_resumed=item.is_resumed)
-                    )
+                    is_resumed = item.cohort is None or item.cohort.is_resumed
+                    item = codec.frame(create_message(item.group.spec, watch_id, item.start, is_resumed=is_resumed))
                 parts.append(item)
                 size_bytes += len(item)
             if parts:
@@ -204,13 +229,14 @@ class UpstreamWatchStream(PieceReceiver):
     def on_end(self, code: int, text: str, trailers: codec.Metadata) -> None:
         if self._stream is not None:
             self._stream = None
-            self._owner.on_upstream_lost(self, code, text)
+            self._owner.on_upstream_lost(code, text)
 
     def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
-        return Skimmer(self._on_oversized) if is_oversized(size_bytes) else None
+        return Skimmer(partial(self._on_oversized, size_bytes)) if is_oversized(size_bytes) else None
 
-    def _on_oversized(self, watch_id: int, first: int, last: int) -> None:
+    def _on_oversized(self, size_bytes: int, watch_id: int, first: int, last: int) -> None:
         if self._stream is not None and (watch := self._by_id.get(watch_id)) is not None:
+            self._owner.on_upstream_events(watch_id, size_bytes)
             watch.group.on_oversized(watch.cohort, first, last)
 
     def on_message(self, message: bytes) -> None:
@@ -222,13 +248,14 @@ class UpstreamWatchStream(PieceReceiver):
                 reply = WatchResponse.FromString(message)
         except DecodeError as error:
             self.close()
-            self._owner.on_upstream_lost(self, Code.INTERNAL, f"malformed response: {error}")
+            self._owner.on_upstream_lost(Code.INTERNAL, f"malformed response: {error}")
             return
-        self._owner.on_upstream_message(self)
+        self._owner.on_upstream_message()
         if isinstance(reply, EncodedEvents) or (kind := kind_of(reply)) is ReplyKind.EVENTS:
             watch = self._by_id.get(reply.watch_id)
             if watch is not None:
                 if watch.cohort is None:
+                    self._owner.on_upstream_events(watch.watch_id, len(message))
                     watch.group.on_events(reply)
                 else:
                     watch.group.on_behind_events(watch.cohort, reply)
@@ -243,7 +270,7 @@ class UpstreamWatchStream(PieceReceiver):
                 # etcd's proxy does this (PX9); responses cannot be attributed on such a stream
                 self.close()
                 text = f"etcdserver: watch {reply.watch_id} was created without a request: is this endpoint a member?"
-                self._owner.on_upstream_lost(self, Code.UNIMPLEMENTED, text)
+                self._owner.on_upstream_lost(Code.UNIMPLEMENTED, text)
         elif kind is ReplyKind.REJECTED:
             rejected = self._by_id.get(reply.watch_id)
             if rejected is not None:
@@ -283,12 +310,12 @@ class UpstreamWatchStream(PieceReceiver):
         # Only watches created before the request are certainly covered: the response may be reordered with a later
         # watch's `created`.
         for watch in list(self.watches):
-            if 0 <= watch.created_after < covered and not watch.closed:
+            if 0 <= watch.created_after < covered and not (watch.closed or watch.is_moving):
                 if watch.cohort is None:
                     watch.group.on_progress(revision)
                 else:
                     watch.group.advance(watch.cohort, revision + 1)
-        self._owner.on_upstream_progress(self, covered, revision, header)
+        self._owner.on_upstream_progress(covered, revision, header)
 
     def _on_canceled(self, watch: UpstreamWatch, reply: WatchResponse) -> None:
         if watch.closed:
@@ -303,6 +330,8 @@ class UpstreamWatchStream(PieceReceiver):
             watch.group.on_rejected(watch, errors.NO_MEMORY_FOR_STREAM)
         elif reply.created or reply.cancel_reason.endswith(errors.PERMISSION_DENIED.message):
             watch.group.on_rejected(watch, reply)
+        elif watch.is_moving and not (reply.compact_revision or reply.cancel_reason):
+            watch.group.on_moved(watch, reply.header.revision)
         elif watch.cohort is None:
             watch.group.on_canceled(watch, reply)
         else:

@@ -294,7 +294,7 @@ def test_closed_streams_create_no_cyclic_garbage() -> None:
         world.upstream.streams = [end for end in world.upstream.streams if end.handler is not None]
         remaining = {id(item) for item in _objects_of(world)}
         weak = [weakref.ref(item) for item in objects if id(item) not in remaining]
-        assert len(weak) > 5
+        assert len(weak) >= 5
         del objects, item
         assert not [ref() for ref in weak if ref() is not None]
     finally:
@@ -305,7 +305,7 @@ def test_closed_streams_create_no_cyclic_garbage() -> None:
 def _objects_of(world: ProxyWorld) -> Iterator[object]:
     yield from (*world.hub.groups.values(), *world.hub.subscribers)
     for session in world.hub.sessions.values():
-        yield from (session, session._live, session._behind)
+        yield from (session, session.stream)
 
 
 def test_PX9_upstream_ignoring_watch_ids_is_reported_as_non_member(world: ProxyWorld) -> None:

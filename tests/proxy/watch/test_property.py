@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from kvorum.base.protocol import watch_replies
-from kvorum.proxy.watch import batch, buffer, requests, upstream_stream
+from kvorum.proxy.watch import batch, buffer, requests, session, upstream_stream
 from tests.node.watch.assembly import World
 from tests.node.watch.client_steps import create_identical, finish, play
 from tests.node.watch.oracle import StreamOracle
@@ -40,6 +40,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_replies, "CHUNK_BYTES", 100)
     monkeypatch.setattr(batch, "FRAGMENT_BYTES", 300)
     monkeypatch.setattr(upstream_stream, "SEND_BYTES", 50)
+    monkeypatch.setattr(session, "BUSY_BYTES", 300)
     monkeypatch.setattr(requests, "MAX_BATCH_REQUESTS", 3)
     monkeypatch.setattr(requests, "RANGES_PER_TXN", 2)
 

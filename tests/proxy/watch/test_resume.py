@@ -15,7 +15,14 @@ from kvorum.proxy.watch.cohort import Cohort, CohortPhase
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.session import REFRESH_S
 from kvorum.proxy.watch.spec import Spec
-from kvorum.proxy.watch.upstream_stream import MAX_OPEN_REQUESTS, UpstreamStream, UpstreamWatch, UpstreamWatchStream
+from kvorum.proxy.watch.upstream_stream import (
+    MAX_OPEN_REQUESTS,
+    Purpose,
+    SessionKey,
+    UpstreamStream,
+    UpstreamWatch,
+    UpstreamWatchStream,
+)
 from tests.node.watch.assembly import revisions
 from tests.proxy.watch.assembly import ProxyWorld, open_watch
 
@@ -217,12 +224,12 @@ class RecordingOwner:
     def __init__(self) -> None:
         self.covered: list[int] = []
 
-    def on_upstream_message(self, line: UpstreamWatchStream) -> None: ...
+    def on_upstream_message(self) -> None: ...
 
-    def on_upstream_progress(self, line: UpstreamWatchStream, covered: int, revision: int, header: bytes) -> None:
+    def on_upstream_progress(self, covered: int, revision: int, header: bytes) -> None:
         self.covered.append(covered)
 
-    def on_upstream_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None: ...
+    def on_upstream_lost(self, code: int, text: str) -> None: ...
 
 
 class RecordingGroup(Group):
@@ -245,7 +252,7 @@ def test_WP5_progress_response_does_not_advance_watch_created_after_request() ->
     created = WatchResponse(header=ResponseHeader(revision=9), created=True, watch_id=1).SerializeToString()
     progress = WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString()
     upstream_stream.request_progress()
-    upstream_stream.create(UpstreamWatch(group, cohort, (), exact=True))
+    upstream_stream.create(UpstreamWatch(group, cohort, SessionKey((), None, Purpose.CATCH_UP, None), exact=True))
     upstream_stream.on_message(created)
     upstream_stream.on_message(progress)
     assert (owner.covered, group.advanced) == ([1], 0)
@@ -292,7 +299,7 @@ def test_upstream_stream_loss_is_reported_once() -> None:
     lost: list[int] = []
 
     class LossCountingOwner(RecordingOwner):
-        def on_upstream_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None:
+        def on_upstream_lost(self, code: int, text: str) -> None:
             lost.append(code)
 
     line = UpstreamWatchStream(LossCountingOwner(), lambda _: cast(UpstreamStream, NullStream()))
