@@ -24,10 +24,11 @@ from kvorum.node.front.handlers import ByPath, Handlers
 from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.front.http.health_checks import HealthChecks
 from kvorum.node.front.http.member_probes import LocalMemberView
-from kvorum.node.front.http.metrics import grpc_metrics, traffic_metrics
+from kvorum.node.front.http.metrics import traffic_metrics
 from kvorum.node.front.http.routes import ClientHttp, HttpRoutes, MetricsHttp
 from kvorum.node.front.keyspaces.operators import may_list_keyspaces
 from kvorum.node.processes.child import Listener, ListenerKind
+from kvorum.server.grpc_metrics import grpc_metrics
 from kvorum.server.json_api.gateway import JsonGateway
 
 if TYPE_CHECKING:

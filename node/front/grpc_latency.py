@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.peer import Peer
 from kvorum.node.front.dispatch.slow_log import SlowCallLog
-from kvorum.node.front.http.metrics import method_labels
 from kvorum.node.front.member import CallHeaders, UnaryHandler
 from kvorum.node.links.stats import Histograms, MetricValues
+from kvorum.server.grpc_metrics import method_labels
 
 
 class GrpcLatency:

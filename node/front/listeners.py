@@ -14,10 +14,11 @@ from kvorum.base.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.base.wire.server import CLOSED_FOR_VIOLATION, Server
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls
 from kvorum.node.front.core import Front
-from kvorum.node.front.http.metrics import grpc_metrics, traffic_metrics
+from kvorum.node.front.http.metrics import traffic_metrics
 from kvorum.node.front.http.routes import ClientHttp, MetricsHttp
 from kvorum.node.processes.child import ChildContext, Listener, ListenerKind
 from kvorum.node.tls import reloading_server_context
+from kvorum.server.grpc_metrics import grpc_metrics
 
 
 class Listeners:

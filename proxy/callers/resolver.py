@@ -6,6 +6,7 @@ each `:authority`. If a certificate is revoked or an assignment no longer holds,
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection, Hashable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -27,8 +28,8 @@ from kvorum.base.wire.peer import NO_PEER, Peer, Session
 from kvorum.errors import CERTIFICATE_REVOKED, ApiError, Code, Status
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, rewrite_request
-from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, Credentials, Tenant
-from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, OTHER_KEYSPACE, OTHER_LINEAGE, REASSIGNED, Tenants
+from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, Tenant
+from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, OTHER_LINEAGE, REASSIGNED, Tenants
 from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens
 
 FORWARDED_METADATA: Final = ("token", "authorization", "hasleader", "client-api-version")
@@ -37,9 +38,13 @@ FORWARDED_METADATA: Final = ("token", "authorization", "hasleader", "client-api-
 _BLANKS: Final = " \t\v\f"
 """Whitespace around a value is insignificant (gRPC over HTTP/2, "ASCII-Value") and must not be forwarded."""
 
-MAX_ASSIGNMENTS: Final = 64
+SPARE_ASSIGNMENTS: Final = 64
 MAX_AUTHORITY_CHARS: Final = 512
-"""They bound a connection's record. Calls with further or longer authorities are decided one by one."""
+"""They bound a connection's record. A load balancer's connection may have another authority for each tenant."""
+
+TOO_MANY_AUTHORITIES: Final = Status(Code.UNAVAILABLE, "kvorum: too many or too long authorities on this connection")
+OTHER_KEYSPACE: Final = Status(Code.PERMISSION_DENIED, "kvorum: the caller now belongs to another keyspace")
+"""Final, or the client would resume its watches there, at revisions of the previous keyspace."""
 
 
 class CredentialKind(Enum):
@@ -54,17 +59,7 @@ ANONYMOUS, TOKEN, CERTIFICATE = CredentialKind
 class Caller:
     """A client identity. Calls with equal identities may share upstream calls."""
 
-    __slots__ = (
-        "credential",
-        "credentials",
-        "hasleader",
-        "is_unscoped",
-        "keyspace",
-        "kind",
-        "metadata",
-        "namespace",
-        "tenant",
-    )
+    __slots__ = ("credential", "hasleader", "is_unscoped", "keyspace", "kind", "metadata", "namespace", "tenant")
 
     def __init__(
         self,
@@ -73,7 +68,6 @@ class Caller:
         metadata: Fields,
         namespace: Namespace | None,
         tenant: Tenant | None,
-        credentials: Credentials | None = None,
         kind: CredentialKind = TOKEN,
     ) -> None:
         self.kind = kind if credential else ANONYMOUS
@@ -84,8 +78,6 @@ class Caller:
         """For the upstream: the credential, hasleader, version."""
         self.namespace = namespace
         self.tenant = tenant
-        self.credentials = credentials
-        """Only with a tenant."""
         self.keyspace = "" if tenant is None else tenant.keyspace
         self.is_unscoped = namespace is None and tenant is None
         """Whether calls can skip `admit`, because it would change nothing."""
@@ -139,7 +131,9 @@ class Callers:
         callers without a tenant get the default keyspace."""
         self._has_credentials = has_credentials
         self._namespace = Namespace(prefix) if prefix else None
-        self._tenants = tenants
+        self._has_tenants = tenants is not None
+        self._tenants = tenants or Tenants(time.monotonic)
+        self._tenants.on_change = self.invalidate
         self._tokens = tokens
         self._generation = 0
         """Changes when cached resolutions become invalid."""
@@ -170,31 +164,31 @@ class Callers:
             caller: Caller = cached.caller
             return caller
         session = peer.session
-        assignment = (session.assignments or {}).get(head.authority)
-        if denial := session.denial or (isinstance(assignment, Status) and assignment):
+        if denial := session.denial or session.denied_authorities.get(head.authority):
             raise ApiError(denial)
         try:
-            caller = self._find(peer, head, is_assigned=assignment is not None)
+            caller = self._find(peer, head)
+            if peer is NO_PEER or (caller.tenant is None and head.path in PUBLIC_METHODS):
+                return caller
+            if self._has_tenants:
+                self._assign(peer, head.authority, caller.tenant)
         except ApiError as error:
-            if error.status == CERTIFICATE_REVOKED:  # in the keyspace that the authority selects
-                self._record(session, head.authority, error.status)
+            # Only a new connection helps against these. The first is from the keyspace that the authority selects.
+            if error.status in (CERTIFICATE_REVOKED, TOO_MANY_AUTHORITIES) and not session.denied_authorities:
+                session.denied_authorities = {**session.denied_authorities, head.authority: error.status}
                 self.check_clients(session)
             raise
-        if peer is not NO_PEER and (caller.tenant is not None or head.path not in PUBLIC_METHODS):
-            peer.caller = _CachedCaller(head.metadata, head.authority, self._generation, caller)
-            session.keyspace = caller.keyspace
-            if self._tenants is not None and (assignment is None or assignment.scope is None):
-                self._assign(peer, head.authority, caller.tenant)
-            if caller.tenant is not None:
-                session.account.move_to(caller.tenant)
-            if session.user is None and caller.kind is TOKEN:
-                session.user = ""  # only a member knows it, unless the client has logged in on this connection
+        peer.caller = _CachedCaller(head.metadata, head.authority, self._generation, caller)
+        if caller.tenant is not None:
+            session.account.move_to(caller.tenant)
+        if session.user is None and caller.kind is TOKEN:
+            session.user = ""  # only a member knows it, unless the client has logged in on this connection
         return caller
 
     def tenant_at(self, peer: Peer, head: Head) -> Tenant | Status | None:
         """The tenant or the error that a call would get. It assigns nothing."""
         try:
-            return self._find(peer, head, is_assigned=self.is_assigned(peer, head)).tenant
+            return self._find(peer, head).tenant
         except ApiError as error:
             return error.status
         except AdmissionPending:
@@ -217,7 +211,7 @@ class Callers:
 
     def for_keyspace(self, keyspace: str) -> Callers:
         """A view that admits only the callers of this keyspace; "" is the default one."""
-        return self if self._tenants is None else _KeyspaceCallers(self, keyspace)
+        return _KeyspaceCallers(self, keyspace) if self._has_tenants else self
 
     # Assignments.
 
@@ -233,45 +227,38 @@ class Callers:
         if peer.certificate in self.revoked:
             return CERTIFICATE_REVOKED
         session, changed = peer.session, self._changed
-        if session.assignments is None:
-            return self._assign_by_certificate(peer) if changed is None else None
-        denials = []
-        for authority, assignment in list(session.assignments.items()):
-            if isinstance(assignment, Assignment) and (changed is None or assignment.keyspace in changed):
-                assignment = session.assignments[authority] = self._confirm(peer, authority, assignment)
-            if isinstance(assignment, Status):
-                denials.append(assignment)
-        session.must_reconnect = bool(denials)
-        return denials[0] if len(denials) == len(session.assignments) else None
-
-    def _assign_by_certificate(self, peer: Peer) -> Status | None:
-        """Only a new certificate helps against the errors that it returns. Calls get the others."""
-        try:
-            tenant = self._select(peer, None)
-        except ApiError as error:
-            return error.status if error.status in (CERTIFICATE_REVOKED, OTHER_LINEAGE) else None
-        if tenant is not None and tenant.keyspace:
-            peer.session.keyspace = tenant.keyspace
-            self._assign(peer, None, tenant)
-        return None
+        if session.assignments is None and changed is None:
+            try:
+                if (tenant := self._select(peer, None)) is not None and tenant.keyspace:
+                    self._assign(peer, None, tenant)
+            except ApiError as error:
+                if error.status in (CERTIFICATE_REVOKED, OTHER_LINEAGE):  # other errors may end without a renewal
+                    return error.status
+        elif session.assignments:
+            for authority, old in list(session.assignments.items()):
+                if changed is None or old.keyspace in changed:
+                    new = session.assignments[authority] = self._confirm(peer, authority, old)
+                    if isinstance(new, Status):
+                        del session.assignments[authority]
+                        session.denied_authorities = {**session.denied_authorities, authority: new}
+        return None if session.assignments else next(iter(session.denied_authorities.values()), None)
 
     def _assign(self, peer: Peer, authority: str | None, tenant: Tenant | None) -> None:
-        assignment = self._assignment_to(tenant)
-        if not assignment.keyspace and tenant is not self._select(peer, authority):
-            assignment = Assignment("", None)
-        self._record(peer.session, authority, assignment)
-
-    def _record(self, session: Session, authority: str | None, decision: Assignment | Status) -> None:
-        assignments = session.assignments or {}
-        if authority in assignments or (
-            len(assignments) < MAX_ASSIGNMENTS and len(authority or "") <= MAX_AUTHORITY_CHARS
+        """Raises ApiError."""
+        assignments = peer.session.assignments = peer.session.assignments or {}
+        if (old := assignments.get(authority)) is None and (
+            len(assignments) >= SPARE_ASSIGNMENTS + self._tenants.count or len(authority or "") > MAX_AUTHORITY_CHARS
         ):
-            session.assignments = assignments | {authority: decision}
+            raise ApiError(TOO_MANY_AUTHORITIES)
+        new = self._assignment_to(tenant)
+        if old is None or old.scope is None:
+            is_by_token = not new.keyspace and tenant is not self._select(peer, authority)
+            assignments[authority] = Assignment("", None) if is_by_token else new
+        peer.session.keyspace = new.keyspace
 
     def _assignment_to(self, tenant: Tenant | None) -> Assignment:
         if tenant is None or not tenant.keyspace:
             return Assignment("", "" if tenant is None else tenant.name)
-        assert self._tenants is not None
         listing = self._tenants.directory.listings.get(tenant.keyspace)
         if listing is None or listing.is_ambiguous or not listing.is_serving:  # it has no route meanwhile
             return Assignment(tenant.keyspace, None)
@@ -279,7 +266,6 @@ class Callers:
 
     def _confirm(self, peer: Peer, authority: str | None, old: Assignment) -> Assignment | Status:
         """The assignment, if it would be made again, and otherwise the denial."""
-        assert self._tenants is not None
         try:
             tenant = self._select(peer, authority)
         except ApiError as error:
@@ -298,10 +284,7 @@ class Callers:
     def _select(self, peer: Peer, authority: str | None) -> Tenant | None:
         """The tenant of an assigned connection's calls without a token. Raises ApiError."""
         tenants, name = self._tenants, peer.common_name
-        if tenants is None:
-            return None
-        credentials = Credentials(name, peer.certificate, authority, peer.tenant)
-        owner = tenants.find_keyspace_tenant(credentials, is_assigned=True)
+        owner = tenants.find_keyspace_tenant(peer, authority, is_assigned=True)
         return owner or tenants.find(name if self._has_credentials else None, name, authority, is_assigned=True)
 
     # Calls.
@@ -309,47 +292,41 @@ class Callers:
     @property
     def _serves_unknown_clients(self) -> bool:
         """They get the whole default keyspace, which holds the keys of all prefix tenants."""
-        return self._has_credentials and not (self._tenants is not None and self._tenants.has_prefix_tenants)
+        return not self._has_tenants or (self._has_credentials and not self._tenants.has_prefix_tenants)
 
-    def _find(self, peer: Peer, head: Head, *, is_assigned: bool) -> Caller:
+    def _find(self, peer: Peer, head: Head) -> Caller:
         metadata = head.metadata
         forwarded = {
             name: [str(value).strip(_BLANKS) for value in metadata[name]]
             for name in FORWARDED_METADATA
             if name in metadata
         }
-        fields, tenants, tenant = encode_metadata(forwarded), self._tenants, None
+        fields, tenants, is_assigned = encode_metadata(forwarded), self._tenants, self.is_assigned(peer, head)
         token = next((forwarded[name][0] for name in FORWARDED_METADATA[:2] if name in forwarded), None)
         name = peer.auth_name if self._has_credentials and token is None else None
-        namespace, credentials = self._namespace, None
-        if tenants is not None:
-            credentials = Credentials(peer.common_name, peer.certificate, head.authority, peer.tenant)
-            may_log_in = tenants.serves_default_keyspace or self._has_credentials
-            if tenant := tenants.find_keyspace_tenant(credentials, is_assigned=is_assigned):
-                # A name that selects the keyspace, or comes with its authority, is not one of that keyspace's users.
-                namespace, name = None, None if peer.tenant is None else name
-            elif head.path in PUBLIC_METHODS and (head.path != AUTHENTICATE or may_log_in):
-                namespace = name = None
-            else:
-                user = self._user_of(token, fields) if token and tenants.has_user_tenants else name
-                if tenant := tenants.find(user, peer.common_name, head.authority, is_assigned=is_assigned):
-                    namespace = tenant.namespace
-                elif not (tenants.is_loaded or is_assigned):
-                    raise ApiError(NOT_LOADED)
-                elif not self._serves_unknown_clients:
-                    raise ApiError(NO_TENANT)
-        elif peer.tenant is not None:
-            raise ApiError(NO_TENANT)
+        may_log_in = tenants.serves_default_keyspace or self._has_credentials
+        if tenant := tenants.find_keyspace_tenant(peer, head.authority, is_assigned=is_assigned):
+            # A name that selects the keyspace, or comes with its authority, is not one of that keyspace's users.
+            name = None if peer.tenant is None else name
+        elif head.path in PUBLIC_METHODS and (head.path != AUTHENTICATE or may_log_in):
+            name = None
+        else:
+            user = self._user_of(token, fields) if token and tenants.has_user_tenants else name
+            tenant = tenants.find(user, peer.common_name, head.authority, is_assigned=is_assigned)
+            if tenant is None and not (tenants.is_loaded or is_assigned):
+                raise ApiError(NOT_LOADED)
+            if tenant is None and not self._serves_unknown_clients:
+                raise ApiError(NO_TENANT)
+        namespace = self._namespace if tenant is None else tenant.namespace
         if name:
             fields += encode_metadata({FORWARDED_USER: name.encode()})
-        if tenants is not None:
+        if self._has_tenants:
             fields = client_fields(fields, peer.session)
         hasleader, kind = "true" in forwarded.get("hasleader", ()), CERTIFICATE if name else TOKEN
-        return Caller(name or token or "", hasleader, fields, namespace, tenant, credentials, kind)
+        return Caller(name or token or "", hasleader, fields, namespace, tenant, kind)
 
     def _user_of(self, token: str, fields: Fields) -> str:
         """Raises AdmissionPending."""
-        assert self._tenants is not None
         assert self._tokens is not None
         token = strip_bearer(token)
         if (user := self._tokens.user_of(token)) is None:

@@ -180,7 +180,7 @@ class Relay:
             pending.enqueue(partial(self._retry_admission, message), None)
         else:
             if self._caller.tenant is not None:
-                self._caller.tenant.streams[self] = self.end, self._caller.credentials
+                self._caller.tenant.streams[self] = self.end
             if self._budget is None:
                 self._open_upstream()
             elif not self._budget.add_waiter(self._caller.budget_client(self.stream), self.stream, self._start):

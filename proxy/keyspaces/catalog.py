@@ -20,10 +20,7 @@ RECHECK_S: Final = 0.25
 
 
 class CatalogTenants:
-    """`on_change` gets the keyspaces whose clients may have another tenant, or None for all.
-
-    `on_removed` gets a deleted keyspace's name.
-    """
+    """`on_removed` gets a deleted keyspace's name."""
 
     def __init__(
         self,
@@ -32,7 +29,6 @@ class CatalogTenants:
         logger: Logger,
         *,
         is_first_worker: bool,
-        on_change: Callable[[Collection[str] | None], None],
         on_removed: Callable[[str], None],
     ) -> None:
         self._tenants = tenants
@@ -40,12 +36,10 @@ class CatalogTenants:
         self._clusters = clusters
         self._logger = logger
         self._reports = is_first_worker and tenants.serves_catalog
-        self._on_change = on_change
         self._on_removed = on_removed
         self._loop = asyncio.get_running_loop()
         self._missing_since: dict[str, float] = {}
         self._has_timer = False
-        self._claims = 0
         self._warnings: dict[str, tuple[str, str]] = {}
         self._polled = asyncio.Event()
 
@@ -74,7 +68,7 @@ class CatalogTenants:
         is_loaded = knows_all_clusters and all(cluster.has_been_read or cluster.has_no_catalog for cluster in clusters)
         if self._tenants.serves_catalog and is_loaded != self._tenants.is_loaded:
             self._tenants.is_loaded = is_loaded
-            self._on_change(())
+            self._tenants.on_change(())
         if knows_all_clusters and all(cluster.error is not None for cluster in clusters):
             self._polled.set()
 
@@ -113,8 +107,6 @@ class CatalogTenants:
 
     def _apply(self, names: Collection[str]) -> None:
         if names:
-            claims, self._claims = self._claims, self._directory.claims
-            self._on_change(names if claims == self._claims else None)
             self._tenants.on_listings_changed(names)
         if self._reports:
             for name in names:

@@ -142,12 +142,7 @@ class KeyspaceService:
         """Set before the first `apply` if the worker reports to the clusters."""
         self._reporters: dict[Cluster, Reporter] = {}
         self.catalog = CatalogTenants(
-            tenants,
-            self._clusters,
-            logger,
-            is_first_worker=worker_index == 0,
-            on_change=callers.invalidate,
-            on_removed=self._on_deleted,
+            tenants, self._clusters, logger, is_first_worker=worker_index == 0, on_removed=self._on_deleted
         )
         home = self._home = self._new_cluster(ClusterEntry("--endpoints", tuple(config.endpoints)), upstream)
         default = self._keyspaces[""] = self._new_keyspace("", partial(home.refresh, ""), ROUTE_CHANGED)

@@ -119,7 +119,7 @@ class KeepAliveStream:
         """From the member's response to the last request; 0 if there is none."""
         shared.add_client(self, stream_number)
         if caller.tenant is not None:
-            caller.tenant.streams[self] = self._end_for_tenant, caller.credentials
+            caller.tenant.streams[self] = self._end_for_tenant
 
     def on_message(self, message: bytes) -> None:
         if self._is_closed:

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Final
 
-from kvorum.base.protocol.methods import HEALTH_WATCH, KEEP_ALIVE, OBSERVE, RANGE_STREAM, SNAPSHOT, WATCH
 from kvorum.base.runtime.collector import COLLECTED
 from kvorum.base.telemetry.series import MetricValues, counter, gauge
 from kvorum.base.wire.admission.pool import MEMORY_SERIES
-from kvorum.base.wire.routes import Route
-from kvorum.errors import CODE_NAMES
 
 Measure = Callable[[], MetricValues]
 
 
-_METHOD_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
+_METHOD_LABELS: Final = ("grpc_method", "grpc_service", "grpc_type")
 
 _TABLE: Final = (
     gauge("etcd_grpc_proxy_cache_hits_total", "Total number of cache hits"),
@@ -87,8 +84,8 @@ _TABLE: Final = (
     counter(
         "grpc_server_handled_total",
         "Total number of RPCs completed on the server, regardless of success or failure.",
-        *_METHOD_LABELS,
         "grpc_code",
+        *_METHOD_LABELS,
     ),
     counter(
         "grpc_server_msg_received_total", "Total number of RPC stream messages received on the server.", *_METHOD_LABELS
@@ -98,31 +95,3 @@ _TABLE: Final = (
 
 SERIES: Final = {series.name: series for series in _TABLE}
 """All exported metrics. The first five keep etcd's types, which dashboards rely on."""
-
-BIDIRECTIONAL: Final = frozenset({WATCH, KEEP_ALIVE})
-SERVER_STREAMS: Final = frozenset({RANGE_STREAM, SNAPSHOT, OBSERVE, HEALTH_WATCH})
-
-
-def grpc_metrics(routes: Mapping[str, Route]) -> MetricValues:
-    """The transport's per-method counters."""
-    started, handled, received, sent = [], [], [], []
-    for path, route in routes.items():
-        labels = [_grpc_type(path), route.service, route.method]
-        started.append([labels, route.started])
-        received.append([labels, route.received])
-        sent.append([labels, route.sent_messages])
-        for code, count in {0: route.ok, **route.failed}.items():
-            if count:
-                handled.append([[*labels, CODE_NAMES.get(code, f"Code({code})")], count])
-    return {
-        "grpc_server_started_total": started,
-        "grpc_server_handled_total": handled,
-        "grpc_server_msg_received_total": received,
-        "grpc_server_msg_sent_total": sent,
-    }
-
-
-def _grpc_type(path: str) -> str:
-    if path in SERVER_STREAMS:
-        return "server_stream"
-    return "bidi_stream" if path in BIDIRECTIONAL else "unary"

@@ -38,7 +38,6 @@ from kvorum.pb.clients_pb2 import ServerProcess
 from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
 from kvorum.proxy.http.readiness import READY_WORKERS, Readiness
 from kvorum.proxy.http.routes import HttpRoutes
-from kvorum.proxy.metrics import definitions as metrics
 from kvorum.proxy.metrics.workers import WorkerMetrics
 from kvorum.proxy.server.listeners import BoundSocket
 from kvorum.proxy.server.services import Services
@@ -49,6 +48,7 @@ from kvorum.proxy.settings.credentials import Credential, read_credential
 from kvorum.proxy.settings.dialing import dial_options
 from kvorum.proxy.settings.tls import certificate_files, reloading_listen_context, reloading_upstream_context
 from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
+from kvorum.server.grpc_metrics import grpc_metrics
 from kvorum.server.json_api.gateway import JsonGateway
 
 DRAIN_S: Final = 5.0
@@ -193,10 +193,9 @@ class Proxy:
             self._profiles.close()
 
     def metrics(self) -> MetricValues:
-        parts = [self._connection_metrics(), self.services.metrics(), metrics.grpc_metrics(self.server.routes)]
-        if self._gateway is not None:
-            parts.append(metrics.grpc_metrics(self._gateway.routes))
-        return sum_metrics(parts)
+        servers = (self.server,) if self._gateway is None else (self.server, self._gateway)
+        calls = [grpc_metrics(server.routes, "Code({})") for server in servers]
+        return sum_metrics([self._connection_metrics(), self.services.metrics(), *calls])
 
     # Internals.
 

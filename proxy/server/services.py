@@ -35,9 +35,8 @@ from kvorum.proxy.operator.registration import MemberList, Registration, Registr
 from kvorum.proxy.operator.reports import ProxyWatches, Reporter
 from kvorum.proxy.operator.usage_tracking import UsageTracker
 from kvorum.proxy.server.tenancy import TenantService
-from kvorum.proxy.server.worker_context import WorkerContext, load_namespaces_file
+from kvorum.proxy.server.worker_context import WorkerContext
 from kvorum.proxy.settings.credentials import read_credential
-from kvorum.proxy.settings.namespaces_file import NamespacesFile
 from kvorum.proxy.tenants.shared_usage import SharedUsage
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
@@ -120,34 +119,15 @@ class Services:
         if worker.namespaces is not None:
             if status is not None:
                 keyspaces.new_reporter = lambda cluster: Reporter(cluster, self.scanner, status, logger)
-            tracker = UsageTracker(upstream, spawn, logger)
-
-            def on_file(file: NamespacesFile) -> None:
-                operator = endpoints_operator(config, file)
-                self._operator.set_account(operator)
-                spawn(self._operator.switch())
-                self.callers.invalidate()
-                keyspaces.apply(file)
-                tracker.track(tenants.with_prefix, file.reader or operator)
-
-            tenancy = TenantService(
-                worker.namespaces,
-                tenants,
-                tokens,
-                self.callers.for_keyspace(""),
-                upstream,
-                tracker,
-                logger,
-                is_first_worker=worker.index == 0,
-                on_file=on_file,
-            )
+            callers, tracker = self.callers.for_keyspace(""), UsageTracker(upstream, spawn, logger)
+            tenancy = TenantService(worker, tenants, tokens, callers, keyspaces, self._operator, tracker)
             backend.unary[AUTHENTICATE] = tenancy.authenticate
             backend.unary[LEASE_REVOKE] = tenancy.guard_revoke(backend.unary[LEASE_REVOKE])
             self.unary = {path: keyspaces.unary(path) for path in backend.unary}
             self.streams = {path: keyspaces.stream(path) for path in backend.streams}
             self._stop_callbacks.append(tenancy.stop)
             if config.namespaces_file:
-                self.reload = partial(tenancy.reload, config.namespaces_file, partial(load_namespaces_file, config))
+                self.reload = tenancy.reload
             self._metric_sources.append(tenancy.metrics)
 
         if config.has_credentials:

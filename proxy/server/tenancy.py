@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from kvorum import errors
 from kvorum.base.protocol.methods import AUTHENTICATE, LEASE_REVOKE, TIME_TO_LIVE
 from kvorum.base.runtime.exit import StartFailed
-from kvorum.base.telemetry.log import Logger
 from kvorum.base.upstream.replies import parsing_callback
-from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.routes import UnaryHandler
@@ -25,9 +22,12 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.proxy.callers.resolver import Caller, Callers
 from kvorum.proxy.forward.calls import with_admission
+from kvorum.proxy.keyspaces.service import KeyspaceService
 from kvorum.proxy.namespaces.calls import parse_request
 from kvorum.proxy.namespaces.lease import has_foreign_keys
+from kvorum.proxy.operator.login import EndpointsOperator, endpoints_operator
 from kvorum.proxy.operator.usage_tracking import UsageTracker
+from kvorum.proxy.server.worker_context import WorkerContext, load_namespaces_file
 from kvorum.proxy.settings.namespaces_file import NamespacesFile
 from kvorum.proxy.tenants.prefix.leases import check_leases_forever
 from kvorum.proxy.tenants.tenants import Tenants
@@ -39,34 +39,28 @@ class TenantService:
 
     def __init__(
         self,
-        file: NamespacesFile,
+        worker: WorkerContext,
         tenants: Tenants,
         tokens: Tokens,
         callers: Callers,
-        upstream: Upstream,
+        keyspaces: KeyspaceService,
+        operator: EndpointsOperator,
         tracker: UsageTracker,
-        logger: Logger,
-        *,
-        is_first_worker: bool,
-        on_file: Callable[[NamespacesFile], None],
     ) -> None:
-        self._on_file = on_file
-        self._tenants = tenants
-        self._tokens = tokens
-        self._callers = callers
-        self._upstream = upstream
-        self._tracker = tracker
-        self._logger = logger
-        self._is_first_worker = is_first_worker
+        assert worker.namespaces is not None
+        self._config, self._is_first_worker = worker.config, worker.index == 0
+        self._tenants, self._tokens, self._callers = tenants, tokens, callers
+        self._keyspaces, self._operator, self._upstream = keyspaces, operator, operator.upstream
+        self._tracker, self._logger = tracker, tracker.logger
         self._lease_checks = tracker.spawn(
-            check_leases_forever(lambda: (tenant.leases for tenant in tenants.with_prefix), tracker.reader, logger)
+            check_leases_forever(lambda: (item.leases for item in tenants.with_prefix), tracker.reader, self._logger)
         )
-        self._apply(file)
+        self._apply(worker.namespaces)
 
-    def reload(self, path: str, load: Callable[[], NamespacesFile | None]) -> None:
+    def reload(self) -> None:
         """Reload the file. An invalid file leaves the configuration unchanged."""
         try:
-            file = load()
+            file = load_namespaces_file(self._config)
         except StartFailed as error:
             self._logger.error(
                 "cannot reload the namespaces file; keeping the previous configuration", error=str(error)
@@ -76,7 +70,7 @@ class TenantService:
         self._apply(file)
         if self._is_first_worker:
             file.log_warnings(self._logger)
-        self._logger.info("reloaded the namespaces file", path=path, tenants=len(file.tenants))
+        self._logger.info("reloaded the namespaces file", path=self._config.namespaces_file, tenants=len(file.tenants))
 
     def stop(self) -> None:
         self._lease_checks.cancel()
@@ -149,9 +143,13 @@ class TenantService:
         call.respond(code, text, reply.SerializeToString())
 
     def _apply(self, file: NamespacesFile) -> None:
-        self._tenants.apply(file)
         self._tokens.evict_unlisted()
-        self._on_file(file)
+        self._tenants.apply(file)
+        operator = endpoints_operator(self._config, file)
+        self._operator.set_account(operator)
+        self._tracker.spawn(self._operator.switch())
+        self._keyspaces.apply(file)
+        self._tracker.track(self._tenants.with_prefix, file.reader or operator)
 
 
 def _admit_lookup(caller: Caller, _path: str, message: bytes) -> tuple[bytes, None]:

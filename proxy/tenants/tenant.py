@@ -9,10 +9,9 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final
 
 from kvorum.base.protocol import methods as paths
-from kvorum.base.protocol.identities import TenantMark
 from kvorum.base.protocol.releases import is_release
 from kvorum.base.tenancy.limit_errors import over_limit_text
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
@@ -72,17 +71,6 @@ def written_bytes(request: Any, stored_bytes: Callable[[bytes], int] | None) -> 
     return size_bytes
 
 
-class Credentials(NamedTuple):
-    """The credentials that map a client to a keyspace tenant."""
-
-    common_name: str | None
-    certificate: bytes | None
-    authority: str | None
-    """None considers only the certificate."""
-    mark: TenantMark | None = None
-    """With one, the common name and the authority do not matter."""
-
-
 class Tenant(ABC):
     """One worker's state for a tenant. `now` returns monotonic seconds.
 
@@ -117,8 +105,8 @@ class Tenant(ABC):
         self._is_prepaid = False
         self.watches = 0
         """Open now, in this worker."""
-        self.streams: dict[object, tuple[Callable[[Status], None], Credentials | None]] = {}
-        """Open streams, with callbacks that close them if the tenant is removed or changed, and their clients."""
+        self.streams: dict[object, Callable[[Status], None]] = {}
+        """Open streams, with callbacks that close them if the tenant is removed or changed."""
         self.requests = 0
         self.rejections = dict.fromkeys(LIMIT_NAMES, 0)
         """Rejected calls, by limit name."""
@@ -208,7 +196,7 @@ class Tenant(ABC):
         self.usage_row.add_watches(-count)
 
     def end_streams(self, status: Status) -> None:
-        for end, _ in list(self.streams.values()):
+        for end in list(self.streams.values()):
             end(status)
 
     def end_streams_after_move(self) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import chain
 from typing import Final
 
 from kvorum.base.protocol.identities import MALFORMED_MARK, TenantMark
 from kvorum.base.tenancy.tenant_settings import AUTHORITY, COMMON_NAME, Identity, host_of, rate_limit
+from kvorum.base.wire.peer import Peer
 from kvorum.errors import CERTIFICATE_REVOKED, ApiError, Code, Status
 from kvorum.pb.operator_pb2 import RateReport
 from kvorum.proxy.settings.namespaces_file import Limits, NamespacesFile, TenantEntry
@@ -16,12 +17,10 @@ from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.tenants.shared_usage import SharedUsage, UsageRow
 from kvorum.proxy.tenants.shares import SharedRate, SharePool
-from kvorum.proxy.tenants.tenant import RATE_KINDS, Credentials, Tenant
+from kvorum.proxy.tenants.tenant import RATE_KINDS, Tenant
 
 NO_TENANT: Final = Status(Code.PERMISSION_DENIED, "no namespace is served to this caller")
 REASSIGNED: Final = Status(Code.UNAVAILABLE, "the tenant of this caller has changed")
-OTHER_KEYSPACE: Final = Status(Code.PERMISSION_DENIED, "kvorum: the caller now belongs to another keyspace")
-"""Final, or the client would resume its watches there, at revisions of the previous keyspace."""
 OTHER_LINEAGE: Final = Status(
     Code.PERMISSION_DENIED, "kvorum: the client certificate was issued for another keyspace of this name"
 )
@@ -65,6 +64,8 @@ class Tenants:
         self._unlisted: dict[str, KeyspaceTenant] = {}  # the same, for marks whose keyspace no catalog has
         self._checked_claims = 0
         self.has_prefix_tenants = False
+        self.on_change: Callable[[Collection[str] | None], None] = lambda _keyspaces: None
+        """Gets the keyspaces whose clients may have another tenant, or None for all."""
 
     def apply(self, file: NamespacesFile) -> None:
         """Applies a new configuration. Tenants that keep their name keep their usage."""
@@ -80,14 +81,13 @@ class Tenants:
             if entry.default:
                 self._default = tenant
         self._by_keyspace = {tenant.keyspace: tenant for tenant in self._by_name.values() if tenant.keyspace}
-        for name, tenant in previous.items():
-            if name not in self._by_name:
-                status = Status(Code.PERMISSION_DENIED, f'tenant "{name}" is no longer served')
-                if isinstance(tenant, PrefixTenant):
-                    tenant.fail_waiting(status)
-                self._check_streams(tenant, status)
+        removed = [tenant for name, tenant in previous.items() if name not in self._by_name]
+        for tenant in removed:
+            if isinstance(tenant, PrefixTenant):
+                status = Status(Code.PERMISSION_DENIED, f'tenant "{tenant.name}" is no longer served')
+                tenant.fail_waiting(status)
                 tenant.end_streams(status)
-        self.on_listings_changed([*self._by_keyspace, *self._from_catalog])
+        self._replace(removed + self._update_catalog_tenants(list(self._from_catalog)), None)
 
     def _tenant_for(self, entry: TenantEntry, previous: Tenant | None) -> Tenant:
         """The tenant for an entry of the file. `previous` is the one that has had this name so far."""
@@ -103,32 +103,42 @@ class Tenants:
         tenant.requests, tenant.rejections = previous.requests, previous.rejections
         return tenant
 
-    def on_listings_changed(self, names: Iterable[str]) -> None:
-        """Applies the directory's entries of these keyspaces, and closes the streams that they no longer admit."""
+    def on_listings_changed(self, names: Collection[str]) -> None:
+        claims, self._checked_claims = self._checked_claims, self.directory.claims
+        # A new identity may outrank any authority, user or default.
+        self._replace(self._update_catalog_tenants(names), names if claims == self._checked_claims else None)
+
+    def _update_catalog_tenants(self, names: Iterable[str]) -> list[Tenant]:
+        """Applies the directory's entries of these keyspaces. Returns the tenants that it has removed."""
+        removed: list[Tenant] = []
         for name in names:
             listing = self.directory.listings.get(name)
             if (tenant := self._from_catalog.get(name)) is not None:
                 if listing is None or self.is_overridden(name):
-                    del self._from_catalog[name]
+                    removed.append(self._from_catalog.pop(name))
                     for rate in tenant.shared_rates:
                         rate.set_limit(None)  # so that its pool forgets it
                 elif (pool := self.share_pools.get(listing.route.cluster)) is not None:
                     tenant.update(_entry_of(name, listing))
                     for rate in tenant.shared_rates:
                         rate.pool, rate.keyspace_id = pool, listing.route.id
-                self._check_streams(tenant)
-            if listing is not None and (unlisted := self._unlisted.pop(name, None)) is not None:
-                self._check_streams(unlisted)
-            if name in self._by_keyspace:
-                self._check_streams(self._by_keyspace[name])
-        if self.serves_catalog and self._checked_claims != self.directory.claims:
-            self._checked_claims = self.directory.claims
-            for other in list(self.all):  # a new identity may outrank an authority, a user or the default
-                self._check_streams(other)
+            if listing is not None and name in self._unlisted:
+                removed.append(self._unlisted.pop(name))
+        return removed
+
+    def _replace(self, removed: list[Tenant], keyspaces: Collection[str] | None) -> None:
+        """Connections that lose their keyspace are denied first. The others reopen their streams at its new tenant."""
+        self.on_change(keyspaces)
+        for tenant in removed:
+            tenant.end_streams(REASSIGNED)
 
     def is_overridden(self, keyspace: str) -> bool:
         """Whether the file has a tenant with this keyspace or name."""
         return keyspace in self._by_keyspace or keyspace in self._by_name
+
+    @property
+    def count(self) -> int:
+        return len(self._by_name) + len(self.directory.listings)
 
     @property
     def all(self) -> Iterable[Tenant]:
@@ -158,14 +168,14 @@ class Tenants:
     def is_tenant_certificate(self, common_name: str) -> bool:
         return common_name in self._by_common_name or bool(self.directory.owners(Identity(COMMON_NAME, common_name)))
 
-    def find_keyspace_tenant(self, credentials: Credentials, *, is_assigned: bool = False) -> Tenant | None:
+    def find_keyspace_tenant(self, peer: Peer, authority: str | None, *, is_assigned: bool = False) -> Tenant | None:
         """The client's tenant, if that has a keyspace. Raises ApiError if the client must not be served at all."""
-        name, _, authority, mark = credentials
+        name, mark = peer.common_name, peer.tenant
         tenant = self._find_marked(mark) if mark else self.find(None, name, authority, is_assigned=is_assigned)
         if tenant is None or not tenant.keyspace:
             return None
         listing = self.directory.listings.get(tenant.keyspace)
-        if listing is not None and credentials.certificate in listing.revoked:
+        if listing is not None and peer.certificate in listing.revoked:
             raise ApiError(CERTIFICATE_REVOKED)
         return tenant
 
@@ -194,8 +204,8 @@ class Tenants:
     ) -> Tenant | None:
         """Matches by user, then certificate common name, then authority, then falls back to the default tenant.
 
-        An unread catalog may have a better match, which only a client that `is_assigned` does not wait for.
-        Raises ApiError for an identity in the catalogs that cannot be served.
+        Without an authority, only the first two count. A client that an unread catalog may claim gets None, unless it
+        `is_assigned`. Raises ApiError for an identity in the catalogs that cannot be served.
         """
         is_loaded = self.is_loaded or is_assigned
         tenant = None
@@ -234,25 +244,3 @@ class Tenants:
 
     def _usage_row(self, name: str) -> UsageRow | None:
         return None if self._shared_usage is None else self._shared_usage.row(name)
-
-    def _check_streams(self, tenant: Tenant, unknown: Status | None = None) -> None:
-        """`unknown` is the error for a client that no longer has the tenant's keyspace."""
-        errors: dict[Credentials, Status | None] = {}
-        for end, credentials in list(tenant.streams.values()):
-            if credentials is None:
-                continue
-            if credentials not in errors:
-                errors[credentials] = self._stream_error(tenant, credentials, unknown)
-            if (status := errors[credentials]) is not None:
-                end(status)
-
-    def _stream_error(self, tenant: Tenant, credentials: Credentials, unknown: Status | None) -> Status | None:
-        try:
-            owner = self.find_keyspace_tenant(credentials, is_assigned=True)
-        except ApiError as error:
-            return error.status
-        if owner is None:
-            return (unknown or NO_TENANT) if tenant.keyspace else None
-        if owner.keyspace != tenant.keyspace:
-            return unknown or OTHER_KEYSPACE
-        return None if owner is tenant else REASSIGNED

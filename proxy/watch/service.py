@@ -25,10 +25,8 @@ class WatchService:
         except ApiError as error:
             wire.end(*error.status)
             return None
-        tenant = caller.tenant
-        credentials = None if tenant is None else caller.credentials
         wire, on_watch = split_watch_stream(wire)
-        stream = WatchStream(self.hub, wire, caller.metadata, self.hub.namespace(caller.prefix), tenant, credentials)
+        stream = WatchStream(self.hub, wire, caller.metadata, self.hub.namespace(caller.prefix), caller.tenant)
         stream.on_watch = on_watch
         if next(iter(head.metadata.get("hasleader", ())), "") == "true":  # only the first value counts (WP13)
             self.hub.require_leader(stream)

@@ -30,7 +30,7 @@ from kvorum.errors import ApiError, Status
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from kvorum.proxy.callers.checks import credentials_of
 from kvorum.proxy.namespaces.namespace import Namespace
-from kvorum.proxy.tenants.tenant import Credentials, Tenant
+from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.watch.batch import Batch, header_field
 from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Ids, Wire, fields_of
 from kvorum.proxy.watch.fairness import IDLE_S, SHARE_BYTES, YIELD_BYTES, ResumeQueue
@@ -87,7 +87,6 @@ class WatchStream:
         metadata: Fields,
         namespace: Namespace | None,
         tenant: Tenant | None,
-        credentials: Credentials | None = None,
     ) -> None:
         self._hub = hub
         hub.subscribers[self] = None
@@ -95,7 +94,7 @@ class WatchStream:
         self.credentials = credentials_of(metadata)
         self._tenant = tenant
         if tenant is not None:
-            tenant.streams[self] = self._end_for_tenant, credentials
+            tenant.streams[self] = self._end_for_tenant
         self._sessions: dict[WatchSession, int] = {}
         """Where it waits for progress, with the revision of each one's first response, or 0."""
         self._min_progress = 0

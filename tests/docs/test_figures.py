@@ -25,7 +25,6 @@ from kvorum.proxy.cache import lists
 from kvorum.proxy.forward import upstream_share
 from kvorum.proxy.server import process
 from kvorum.proxy.settings import namespaces_file
-from kvorum.proxy.tenants import service
 from kvorum.server import bodies
 from kvorum.server.audit import records
 from tests.docs.citations import ROOT
@@ -81,7 +80,7 @@ LIMITS = {
     "keyspace: waiting locks and campaigns, observers, snapshots and range streams, per proxy worker": (
         upstream_share.MAX_BLOCKING_STREAMS
     ),
-    "proxy: size of the namespaces file": service.MAX_FILE_BYTES,
+    "proxy: size of the namespaces file": namespaces_file.MAX_FILE_BYTES,
     "proxy: tenants": namespaces_file.MAX_TENANTS,
     "proxy: clusters": namespaces_file.MAX_CLUSTERS,
     "proxy: namespace of a tenant": namespaces_file.MAX_NAMESPACE_BYTES,

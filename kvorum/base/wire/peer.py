@@ -1,6 +1,6 @@
 """The record of a call's client, which every call, stream and HTTP exchange has as `peer`."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from kvorum.base.protocol.identities import TenantMark
@@ -8,6 +8,7 @@ from kvorum.base.wire.admission.accounts import UNCHARGED, Account
 from kvorum.errors import Status
 
 MAX_USER_AGENT_CHARS: Final = 128
+_NONE_DENIED: Final[Mapping[str | None, Status]] = {}
 
 
 class Session:
@@ -17,9 +18,9 @@ class Session:
         "account",
         "assignments",
         "denial",
+        "denied_authorities",
         "granted_leases",
         "keyspace",
-        "must_reconnect",
         "user",
         "user_agent",
     )
@@ -28,8 +29,8 @@ class Session:
         self.account = account
         self.denial: Status | None = None
         """The error for all further calls."""
-        self.must_reconnect = False
-        """Whether only some of its calls are denied, until it has a new connection."""
+        self.denied_authorities: Mapping[str | None, Status] = _NONE_DENIED
+        """The errors for the calls with these authorities, while others are still served."""
         self.assignments: Any = None
         """A proxy's record of the keyspaces that it has chosen for the connection."""
         self.user: str | None = None

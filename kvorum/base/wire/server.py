@@ -149,7 +149,9 @@ class Server:
                 if (status := self.denial_of(protocol.peer)) is not None:
                     self.on_denied(protocol.peer, status)
                     protocol.deny(status)
-                if status is not None or session.must_reconnect:
+                elif session.denied_authorities and isinstance(protocol, GrpcProtocol):
+                    protocol.connection.cancel_denied_streams()
+                if status is not None or session.denied_authorities:
                     self._loop.call_later(DENIED_S, self._retire, session)
 
     def _retire(self, session: Session) -> None:

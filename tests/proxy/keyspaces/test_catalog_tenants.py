@@ -15,13 +15,12 @@ from kvorum.base.wire.tls.guard import certificate_digest
 from kvorum.errors import CERTIFICATE_REVOKED as REVOKED
 from kvorum.errors import ApiError
 from kvorum.pb.operator_pb2 import CatalogEntry, Settings
-from kvorum.proxy.callers.resolver import Callers
+from kvorum.proxy.callers.resolver import OTHER_KEYSPACE, SPARE_ASSIGNMENTS, TOO_MANY_AUTHORITIES, Callers
 from kvorum.proxy.keyspaces.catalog import CatalogTenants
 from kvorum.proxy.settings.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.routing import Copy, Route
 from kvorum.proxy.tenants.shares import SharePool
-from kvorum.proxy.tenants.tenant import Credentials
-from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, OTHER_KEYSPACE, OTHER_LINEAGE, REASSIGNED, Tenants
+from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, OTHER_LINEAGE, REASSIGNED, Tenants
 from kvorum.proxy.tenants.tokens import Tokens
 from tests.node.raft.peers.certificates import Authority
 
@@ -35,10 +34,13 @@ def copy(cluster="east", state="ACTIVE", epoch=1, lineage=1, **settings):
 
 
 class Proxy:
-    def __init__(self, serves_catalog=True):
+    def __init__(self, serves_catalog=True, has_credentials=False):
         self.tenants = Tenants(lambda: 0.0, serves_catalog=serves_catalog)
         self.tenants.share_pools = {name: SharePool(1, lambda: 0.0, lambda: None) for name in ("east", "west")}
         self.tenants.is_loaded = True
+        self.callers = Callers(b"", self.tenants, Tokens(None), has_credentials=has_credentials)
+        self.callers.check_clients = lambda _session: [client.check() for client in self.clients]
+        self.clients = []
 
     def load(self, *entries):
         self.tenants.apply(parse_namespaces_file(f"tenants: [{', '.join(entries)}]", "file", needs_tenants=False))
@@ -48,28 +50,53 @@ class Proxy:
 
     def find(self, common_name=None, authority="proxy:1", certificate=b"new"):
         try:
-            tenant = self.tenants.find_keyspace_tenant(Credentials(common_name, certificate, authority))
+            tenant = self.tenants.find_keyspace_tenant(connection(common_name, certificate), authority)
         except ApiError as error:
             return error.status.message
         return tenant and tenant.keyspace
 
     def open(self, common_name=None, authority="proxy:1", certificate=b"new"):
         """Returns a list that gets the status with which the stream is closed."""
-        head = SimpleNamespace(path="", metadata={}, authority=authority)
-        caller, closed = self.callers().resolve(connection(common_name, certificate), head), []
-        streams, key = caller.tenant.streams, object()
-        streams[key] = lambda status: (closed.append(status), streams.pop(key)), caller.credentials
-        return closed
-
-    def callers(self):
-        return Callers(b"", self.tenants, Tokens(None))
+        client = Client(self, common_name, certificate)
+        client.streams = client.resolve(authority).tenant.streams
+        client.streams[client] = client.close_stream
+        return client.closed
 
     def catalog(self, **clusters):
         """Needs a running loop."""
         logger = Logger((), Level.FATAL, LogFormat.JSON)
-        return CatalogTenants(
-            self.tenants, clusters, logger, is_first_worker=True, on_change=lambda _: None, on_removed=lambda _: None
-        )
+        return CatalogTenants(self.tenants, clusters, logger, is_first_worker=True, on_removed=lambda _: None)
+
+
+class Client:
+    """A connection with at most one stream, which the proxy checks as a server would."""
+
+    def __init__(self, proxy, common_name="cn", certificate=b"new", mark=None):
+        self.peer = Peer("", common_name, certificate, is_grpc=True, tenant=mark)
+        self.callers, self.streams, self.closed = proxy.callers, {}, []
+        proxy.clients.append(self)
+        self.check()
+
+    def check(self):
+        session = self.peer.session
+        session.denial = session.denial or self.callers.denial_of(self.peer)
+        if session.denial and self in self.streams:
+            self.close_stream(session.denial)
+
+    def close_stream(self, status):
+        self.closed.append(status)
+        del self.streams[self]
+
+    def resolve(self, authority):
+        return self.callers.resolve(self.peer, SimpleNamespace(path="", metadata={}, authority=authority))
+
+    def call(self, authority="proxy:1"):
+        """The keyspace with the prefix, or the error."""
+        try:
+            caller = self.resolve(authority)
+        except ApiError as error:
+            return error.status
+        return caller.keyspace + caller.prefix.decode()
 
 
 def connection(common_name, certificate):
@@ -173,7 +200,7 @@ def test_new_identity_closes_the_streams_of_its_clients_at_other_tenants(proxy, 
 def test_connection_with_a_revoked_certificate_does_not_count_for_the_tenant(proxy):
     proxy.poll("a", copy(common_names=["cn"], revoked_certificates=[OLD]))
     valid, revoked = (
-        proxy.callers().tenant_of(SimpleNamespace(peer=connection("cn", digest))) for digest in (b"new", b"old")
+        proxy.callers.tenant_of(SimpleNamespace(peer=connection("cn", digest))) for digest in (b"new", b"old")
     )
     assert (valid.keyspace, revoked) == ("a", "cn")
 
@@ -229,26 +256,10 @@ def test_without_the_flag_only_revocations_in_the_catalog_apply():
     assert proxy.find("cn") is None and stream == [REVOKED]
 
 
-class Client:
-    """A connection to `proxy`, which is checked after each change as a server would."""
-
-    def __init__(self, proxy, common_name="cn", certificate=b"new", mark=None):
-        self.peer = Peer("", common_name, certificate, is_grpc=True, tenant=mark)
-        self.callers = Callers(b"", proxy.tenants, Tokens(None), has_credentials=True)
-        self.callers.check_clients = self._check
-        self._check(None)
-
-    def _check(self, _session):
-        self.peer.session.denial = self.peer.session.denial or self.callers.denial_of(self.peer)
-
-    def call(self, authority="proxy:1"):
-        """The keyspace with the prefix, or the error."""
-        self.callers.invalidate()
-        try:
-            caller = self.callers.resolve(self.peer, SimpleNamespace(path="", metadata={}, authority=authority))
-        except ApiError as error:
-            return error.status
-        return caller.keyspace + caller.prefix.decode()
+@pytest.fixture
+def site():
+    """A proxy that also serves the default keyspace."""
+    return Proxy(has_credentials=True)
 
 
 NAMED, HOSTED = {"common_names": ["cn"]}, {"authorities": ["proxy"]}
@@ -267,63 +278,70 @@ NAMED, HOSTED = {"common_names": ["cn"]}, {"authorities": ["proxy"]}
     ],
     ids=["deleted", "name removed", "re-created", "host deleted", "revoked", "name claimed", "host claimed"],
 )
-def test_connection_is_denied_for_good_once_its_keyspace_changes(proxy, before, after):
-    proxy.poll("a", *before)
-    client = Client(proxy)
+def test_connection_is_denied_for_good_once_its_keyspace_changes(site, before, after):
+    site.poll("a", *before)
+    client = Client(site)
     assert client.call() == ("a" if before else "")
-    proxy.poll("a", *after)
+    site.poll("a", *after)
     denial = client.call()
-    proxy.poll("a", *before)
+    site.poll("a", *before)
     assert denial.code == NO_TENANT.code and client.call() == client.peer.session.denial == denial
     assert client.peer.session.keyspace == ("a" if before else "")
 
 
 @pytest.mark.parametrize("selector", ["common_names: [cn]", "users: [cn]", "authorities: [proxy]", "default: true"])
-def test_connection_of_a_removed_prefix_tenant_does_not_reach_the_whole_keyspace(proxy, selector):
-    proxy.load(f"{{name: p, namespace: p/, {selector}}}")
-    client = Client(proxy)
+def test_connection_of_a_removed_prefix_tenant_does_not_reach_the_whole_keyspace(site, selector):
+    site.load(f"{{name: p, namespace: p/, {selector}}}")
+    client = Client(site)
     assert client.call() == "p/"
-    proxy.load()
-    assert (client.call(), Client(proxy).call()) == (OTHER_KEYSPACE, "")
+    site.load()
+    assert (client.call(), Client(site).call()) == (OTHER_KEYSPACE, "")
 
 
-def test_move_keeps_a_connection(proxy):
-    proxy.poll("a", copy(**NAMED))
-    client = Client(proxy)
+def test_move_keeps_a_connection(site):
+    site.poll("a", copy(**NAMED))
+    client = Client(site)
     assert client.peer.session.keyspace == "a"
     for source, target, epoch in [("FROZEN", "REPLICA", 1), ("RETIRED", "REPLICA", 1), ("RETIRED", "ACTIVE", 2)]:
-        proxy.poll("a", copy(state=source, **NAMED), copy("west", target, epoch, **NAMED))
+        site.poll("a", copy(state=source, **NAMED), copy("west", target, epoch, **NAMED))
         assert client.call() == "a"
 
 
-def test_connection_with_several_authorities_loses_only_the_deleted_keyspace(proxy):
+def test_connection_with_several_authorities_loses_only_the_deleted_keyspace(site):
     for name in "ab":
-        proxy.poll(name, copy(authorities=[name]))
-    client = Client(proxy)
+        site.poll(name, copy(authorities=[name]))
+    client = Client(site)
     assert [client.call(name) for name in "abc"] == ["a", "b", ""]
-    proxy.poll("a")
+    site.poll("a")
     assert [client.call(name) for name in "abc"] == [OTHER_KEYSPACE, "b", ""]
-    assert client.peer.session.must_reconnect and client.peer.session.denial is None
+    assert list(client.peer.session.denied_authorities) == ["a"] and client.peer.session.denial is None
 
 
-def test_certificate_that_only_a_renewal_helps_is_denied_with_its_connection(proxy):
-    proxy.poll("a", copy(revoked_certificates=[OLD], **HOSTED))
-    hosted = Client(proxy, certificate=b"old")
+def test_authorities_of_a_connection_are_bounded(site):
+    client = Client(site)
+    results = [client.call(str(number)) for number in range(SPARE_ASSIGNMENTS + 2)]
+    assert results == [""] * SPARE_ASSIGNMENTS + [TOO_MANY_AUTHORITIES] * 2
+    assert client.call("0") == "" and len(client.peer.session.denied_authorities) == 1
+
+
+def test_certificate_that_only_a_renewal_helps_is_denied_with_its_connection(site):
+    site.poll("a", copy(revoked_certificates=[OLD], **HOSTED))
+    hosted = Client(site, certificate=b"old")
     assert hosted.call() == hosted.peer.session.denial == REVOKED
-    assert Client(proxy, certificate=b"old", mark=TenantMark("a", 1)).peer.session.denial == REVOKED
-    assert Client(proxy, mark=TenantMark("a", 2)).peer.session.denial == OTHER_LINEAGE
+    assert Client(site, certificate=b"old", mark=TenantMark("a", 1)).peer.session.denial == REVOKED
+    assert Client(site, mark=TenantMark("a", 2)).peer.session.denial == OTHER_LINEAGE
 
 
 @pytest.mark.parametrize("default, keyspace", [((), ""), ((DEFAULT,), "rest")])
-def test_unread_catalog_holds_only_new_connections_that_it_may_claim(proxy, default, keyspace):
-    proxy.load(*default)
-    proxy.poll("a", copy(common_names=["known"], authorities=["a"]))
-    assigned, hosted = Client(proxy), Client(proxy)
+def test_unread_catalog_holds_only_new_connections_that_it_may_claim(site, default, keyspace):
+    site.load(*default)
+    site.poll("a", copy(common_names=["known"], authorities=["a"]))
+    assigned, hosted = Client(site), Client(site)
     assert (assigned.call(), hosted.call("a")) == (keyspace, "a")
-    proxy.tenants.is_loaded = False
+    site.tenants.is_loaded = False
     assert (assigned.call(), hosted.call("a")) == (keyspace, "a")
-    assert Client(proxy, "known").call() == Client(proxy, None).call("a") == "a"
-    assert Client(proxy).call() == Client(proxy).call("a") == NOT_LOADED
+    assert Client(site, "known").call() == Client(site, None).call("a") == "a"
+    assert Client(site).call() == Client(site).call("a") == NOT_LOADED
 
 
 def test_certificate_digest_covers_only_the_signed_part(tmp_path):

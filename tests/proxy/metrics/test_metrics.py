@@ -10,7 +10,8 @@ from kvorum.base.telemetry.series import MetricValues, add_metric_values, sum_me
 from kvorum.base.wire.routes import StreamRoute, UnaryRoute
 from kvorum.errors import Code
 from kvorum.proxy.http.exporter import render
-from kvorum.proxy.metrics.definitions import SERIES, grpc_metrics
+from kvorum.proxy.metrics.definitions import SERIES
+from kvorum.server.grpc_metrics import grpc_metrics
 
 
 def test_worker_metrics_are_summed_by_label() -> None:
@@ -27,14 +28,14 @@ def test_grpc_route_counters_become_grpc_server_metrics() -> None:
     put.failed = {Code.CANCELLED: 1, 99: 1}
     watch = StreamRoute("/etcdserverpb.Watch/Watch", None)  # type: ignore[arg-type]  # never opened here
     watch.started, watch.sent = 1, 7
-    values = grpc_metrics({"/etcdserverpb.KV/Put": put, "/etcdserverpb.Watch/Watch": watch})
-    labels = ["unary", "etcdserverpb.KV", "Put"]
-    stream_labels = ["bidi_stream", "etcdserverpb.Watch", "Watch"]
+    values = grpc_metrics({"/etcdserverpb.KV/Put": put, "/etcdserverpb.Watch/Watch": watch}, "Code({})")
+    labels = ["Put", "etcdserverpb.KV", "unary"]
+    stream_labels = ["Watch", "etcdserverpb.Watch", "bidi_stream"]
     assert values["grpc_server_started_total"] == [[labels, 5], [stream_labels, 1]]
     assert values["grpc_server_handled_total"] == [
-        [[*labels, "OK"], 3],
-        [[*labels, "Canceled"], 1],
-        [[*labels, "Code(99)"], 1],
+        [["OK", *labels], 3],
+        [["Canceled", *labels], 1],
+        [["Code(99)", *labels], 1],
     ]
     assert values["grpc_server_msg_sent_total"] == [[labels, 3], [stream_labels, 7]]
 

@@ -40,7 +40,6 @@ class CallersHarness:
 
     def apply(self, text: str) -> None:
         self.tenants.apply(parse_namespaces_file(text, "f"))
-        self.callers.invalidate()
 
     def caller(
         self,

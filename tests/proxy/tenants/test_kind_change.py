@@ -19,7 +19,7 @@ def test_tenant_that_changes_kind_loses_streams_and_keeps_rate_and_counters(befo
     tenants, closed = Tenants(lambda: 0.0), []
     tenants.apply(NamespacesFile((before,), None))
     (tenant,) = tenants.all
-    tenant.streams["watch"] = closed.append, None
+    tenant.streams["watch"] = closed.append
     for _ in range(2):
         tenant.admit(RANGE, READ)
 

@@ -159,6 +159,12 @@ class ServerConnection(Connection):
                 stream.end(*status)
                 stream.notify_cancelled()
 
+    def cancel_denied_streams(self) -> None:
+        denied = self.peer.session.denied_authorities
+        for stream in list(self.streams.values()):
+            if isinstance(stream, ServerStream) and stream.head.authority in denied:
+                stream.cancel(*denied[stream.head.authority], CancelReason.DENIED)
+
     def abort_response(self, stream: UnaryCall | ServerStream, code: int, text: str) -> None:
         """Discards the rest of a response that has begun. The trailers keep it from looking complete."""
         if self.streams.get(stream.id) is not stream:

@@ -18,10 +18,11 @@ from kvorum.base.telemetry.series import MetricValues, SeriesType
 from kvorum.base.wire.grpc.server_connection import Route
 from kvorum.errors import CODE_NAMES, Code
 from kvorum.node.front.http.exporter import render
-from kvorum.node.front.http.metrics import grpc_metrics, grpc_type, labelled, member_metrics
+from kvorum.node.front.http.metrics import labelled, member_metrics
 from kvorum.node.front.http.process_metrics import process_metrics_of
 from kvorum.node.links.frames import Process
 from kvorum.node.links.stats import SERIES, histogram
+from kvorum.server.grpc_metrics import grpc_metrics, grpc_type
 from kvorum.server.json_api.routes import METHODS
 from tests.node.front.metrics_table import ABSENT, ETCD_SERIES, KVORUM_SERIES, PUBLISHED, families, labels_of
 from tests.waiting import DEADLINE_S
