@@ -241,7 +241,8 @@ class Callers:
                     if isinstance(new, Status):
                         del session.assignments[authority]
                         session.denied_authorities = {**session.denied_authorities, authority: new}
-        return None if session.assignments else next(iter(session.denied_authorities.values()), None)
+        denials = list(session.denied_authorities.values())
+        return denials[-1] if denials and not session.assignments else None
 
     def _assign(self, peer: Peer, authority: str | None, tenant: Tenant | None) -> None:
         """Raises ApiError."""
