@@ -7,6 +7,7 @@ import random
 import secrets
 import time
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import Final
 
 from kvorum.base.backoff import Backoff
@@ -145,6 +146,9 @@ class Cluster:
         self._polled_at: dict[str, float] = {}  # the names polled since then
         self._urgent: set[str] = set()
         self._wake = asyncio.Event()
+        if upstream is not None:
+            upstream.search.may_resend = partial(self.may_send, is_write=True)
+            upstream.add_change_listener(self._wake.set)
         self._serves_catalog = config.serve_keyspaces
         self._has_rate_limits = asyncio.Event()
         self._share_wake = asyncio.Event()

@@ -70,6 +70,8 @@ class ActiveClusterSearch:
         self._loop = upstream.loop
         self.inactive: set[Endpoint] = set()
         """Endpoints that have reported an inactive keyspace, and have not passed a probe since."""
+        self.may_resend: Callable[[], bool] = lambda: True
+        """A proxy first reads the revocations of the cluster that has become active."""
         self._standby: set[Endpoint] = set()
         """Endpoints that have ever reported one."""
         self._held: dict[HoldableCall, asyncio.TimerHandle] = {}
@@ -199,7 +201,7 @@ class ActiveClusterSearch:
             return
         upstream = self._upstream
         upstream.on_probe(endpoint, True)
-        for call in list(self._held):
+        for call in list(self._held) if self.may_resend() else ():
             if is_denied(call.fields):
                 self._fail(call, *CLIENT_DENIED)
                 continue

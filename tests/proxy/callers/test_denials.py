@@ -47,7 +47,9 @@ async def test_write_that_waits_for_an_active_cluster_is_not_sent_after_a_denial
     member.on_call = lambda call, *_: call.fail(*errors.IS_REPLICA)
     (session, denied), (_, served) = put(upstream), put(upstream)
     await poll_until(lambda: len(member.calls) > 2)
-    session.denial, member.on_call = errors.CERTIFICATE_REVOKED, member.reply
+    upstream.search.may_resend, member.on_call = lambda: session.denial is not None, member.reply
+    await skip(1)
+    session.denial = errors.CERTIFICATE_REVOKED
     assert ((await denied)[:2], (await served)[0], member.calls.count(PUT)) == (CLIENT_DENIED, 0, 3)
 
 
