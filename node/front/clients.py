@@ -105,7 +105,7 @@ class _FrontWatches:
     def prepare(self) -> Iterator[None]:
         for scope in self._scopes:
             for stream in list(scope.deliveries.streams):
-                if not stream.closed and (stream.parked or stream.live_registrations < len(stream.registrations)):
+                if not stream.is_closed and (stream.parked or stream.live_registrations < len(stream.registrations)):
                     scope.deliveries.request_marker(self._revisions.__setitem__, scope)
                     break
                 yield

@@ -116,14 +116,8 @@ class Lane:
         return position
 
     def take_below(self, position: int) -> list[Watcher]:
-        taken: list[Watcher] = []
-        buckets = self._buckets
-        while buckets and buckets.keys()[0] < position:
-            members = list(buckets.values()[0].members)
-            for watcher in members:
-                self.remove(watcher)
-            taken += members
-        return taken
+        positions = list(self._buckets.irange(maximum=position - 1))
+        return [watcher for lower in positions for watcher in self.take_at(lower)]
 
     def deliver(
         self, start: int, end: int, revisions: list[RevisionChanges], current: int, compacted: int

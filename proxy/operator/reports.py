@@ -109,5 +109,5 @@ class ProxyWatches:
                     if cohort is not None and (ids := cohort.members.get(stream)) is not None:
                         group = cohort.group
                         revision = max(group.position, hub.progress_revision)
-                        lag = 0 if cohort.phase is CohortPhase.LIVE else max(0, revision + 1 - cohort.next)
+                        lag = 0 if cohort.phase is CohortPhase.LIVE else max(0, revision + 1 - cohort.next_revision)
                         yield Watches(stream.wire.peer.session, keyspace, *group.spec[:2], count_of(ids), lag)

@@ -5,10 +5,9 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from enum import Enum, auto
 from typing import Final
 
-from kvorum.base.protocol.watch_replies import FRAGMENT, MAX_ID_FIELD_BYTES, Reply, split_events
+from kvorum.base.protocol.watch_replies import FRAGMENT, Reply
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.relay_pb2 import EncodedEvents
 from kvorum.pb.rpc_pb2 import ResponseHeader, WatchResponse
@@ -26,24 +25,6 @@ MAX_PARSED_BYTES: Final = 64 << 10
 EventsResponse = WatchResponse | EncodedEvents
 
 _BATCH_BYTES: Final = 400  # object overhead of a batch, excluding events
-
-
-class ReplyKind(Enum):
-    CREATED = auto()
-    REJECTED = auto()
-    """Both created and canceled: the create was rejected."""
-    CANCELED = auto()
-    PROGRESS = auto()
-    """A progress notification for one watch, or for all (ID -1)."""
-    EVENTS = auto()
-
-
-def kind_of(reply: WatchResponse) -> ReplyKind:
-    if reply.created:
-        return ReplyKind.REJECTED if reply.canceled else ReplyKind.CREATED
-    if reply.canceled:
-        return ReplyKind.CANCELED
-    return ReplyKind.EVENTS if reply.events else ReplyKind.PROGRESS
 
 
 def header_field(header: ResponseHeader) -> bytes:
@@ -90,9 +71,8 @@ class Batch:
         revisions = self._revisions
         start, end = bisect_left(revisions, first), bisect_right(revisions, last)
         tail = events[self._offsets[start] : self._offsets[end]]
-        return Batch(
-            revisions[start], revisions[end - 1], _build_reply(reply.header, tail, end - start, reply.pieces > 1)
-        )
+        part = Reply.of(reply.header, tail, end - start, FRAGMENT_BYTES if reply.pieces > 1 else 0)
+        return Batch(revisions[start], revisions[end - 1], part)
 
 
 def batch_of(reply: EventsResponse, namespace: Namespace | None, *, fragment: bool) -> Batch:
@@ -111,11 +91,4 @@ def batch_of(reply: EventsResponse, namespace: Namespace | None, *, fragment: bo
     reply.watch_id = 0
     reply.fragment = False
     reply.DiscardUnknownFields()
-    return Batch(first, last, _build_reply(header, reply.SerializeToString(), count, fragment))
-
-
-def _build_reply(header: bytes, tail: bytes, events: int, fragment: bool) -> Reply:
-    overhead_bytes = len(header) + MAX_ID_FIELD_BYTES
-    if fragment and events > 1 and overhead_bytes + len(tail) >= FRAGMENT_BYTES:
-        return Reply(header, split_events(tail, overhead_bytes, FRAGMENT_BYTES), events)
-    return Reply(header, (tail,), events)
+    return Batch(first, last, Reply.of(header, reply.SerializeToString(), count, fragment * FRAGMENT_BYTES))

@@ -6,7 +6,7 @@ hundred keys take about 100 MiB.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Protocol
 
@@ -16,6 +16,8 @@ from kvorum.base.wire.routes import ReplyStream
 from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.proxy.watch.batch import Batch
 from kvorum.proxy.watch.buffer import EventBuffer
+from kvorum.proxy.watch.spec import Spec
+from kvorum.server.watch.ids import WatchIds
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.group import Group
@@ -54,73 +56,28 @@ class CohortMember(Protocol):
         """Cancels a watch because a member canceled its upstream watch with this response."""
 
 
-class StreamWatches:
-    """Several watches of one stream in one cohort."""
-
-    __slots__ = ("by_length_cache", "fields")
-
-    def __init__(self, fields: Iterable[bytes]) -> None:
-        self.fields: dict[bytes, None] = dict.fromkeys(fields)
-        self.by_length_cache: list[list[bytes]] | None = None
-        """The ID fields grouped by length; None if they must be regrouped."""
-
-    def add(self, ids: Ids) -> None:
-        self.by_length_cache = None
-        if isinstance(ids, bytes):
-            self.fields[ids] = None
-        else:
-            self.fields.update(ids.fields)
-
-    def discard(self, fields: Iterable[bytes]) -> None:
-        self.by_length_cache = None
-        for field in fields:
-            del self.fields[field]
-
-    def grouped_by_length(self) -> list[list[bytes]]:
-        groups = self.by_length_cache
-        if groups is None:
-            by_length: dict[int, list[bytes]] = {}
-            for field in self.fields:
-                by_length.setdefault(len(field), []).append(field)
-            groups = self.by_length_cache = [by_length[length] for length in sorted(by_length)]
-        return groups
-
-
-Ids = bytes | StreamWatches
-"""The watches of one stream in one cohort, by their id fields."""
+Ids = bytes | WatchIds[None]
+"""The watches of one stream in one cohort, by their ID fields."""
 
 
 def count_of(ids: Ids) -> int:
-    return 1 if isinstance(ids, bytes) else len(ids.fields)
+    return 1 if isinstance(ids, bytes) else len(ids)
 
 
 def fields_of(ids: Ids) -> list[bytes]:
-    return [ids] if isinstance(ids, bytes) else list(ids.fields)
+    return [ids] if isinstance(ids, bytes) else list(ids)
 
 
-def send_to_watches(wire: Wire, ids: Ids, reply: Reply) -> Ids | None:
-    """Sends a response to watches of one stream. Returns those skipped because the stream is full."""
+def send_to_watches(wire: Wire, ids: Ids, reply: Reply) -> int:
+    """Sends a response to watches of one stream. Returns how many were served before the stream was full."""
     if isinstance(ids, bytes):
-        return None if wire.try_send_framed(reply.framed(ids), reply.pieces) else ids
-    groups = ids.grouped_by_length()
-    for number, same_length in enumerate(groups):
-        offset = 0
-        for framed, count in reply.chunks(same_length):
-            if not wire.try_send_framed(framed, count * reply.pieces):
-                return StreamWatches(
-                    [field for fields in (same_length[offset:], *groups[number + 1 :]) for field in fields]
-                )
-            offset += count
-    return None
+        return wire.try_send_framed(reply.framed(ids), reply.pieces)
+    return ids.send(reply, wire, wire.try_send_framed)
 
 
-def without(ids: Ids, skipped: Ids) -> Ids | None:
-    """The watches that are not among `skipped`; None for none."""
-    if isinstance(ids, bytes) or isinstance(skipped, bytes):
-        assert ids == skipped
-        return None
-    ids.discard(skipped.fields)
-    return ids if ids.fields else None
+def take_served(ids: Ids, count: int) -> Ids | None:
+    """Removes the watches that were served before the stream was full, and returns them if there are any."""
+    return None if isinstance(ids, bytes) or not count else ids.take_served(count)
 
 
 class CohortPhase(Enum):
@@ -134,99 +91,72 @@ class CohortPhase(Enum):
     """Belongs to one stream that is not writable, or waits for a permission check or for buffered events."""
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Cohort:
-    """Watches with the same spec and next revision. That is `next`, or for a live cohort the group's position + 1."""
+    """Watches with the same spec and next revision. For a live cohort, that is the group's position + 1."""
 
-    __slots__ = (
-        "auth_round",
-        "group",
-        "history",
-        "is_oversized",
-        "is_resumed",
-        "members",
-        "next",
-        "phase",
-        "shares",
-        "size",
-        "upstream",
-    )
+    group: Group
+    phase: CohortPhase
+    next_revision: int
+    auth_round: int | None = None
+    """Of a parked cohort: the group's round for which it is authorized; None while a check is pending."""
+    members: dict[CohortMember, Ids] = field(default_factory=dict)
+    size: int = 0
+    is_oversized: bool = False
+    is_resumed: bool = True
+    """False if its start revision may turn out to be compacted (W14)."""
+    upstream: UpstreamWatch | None = None
+    history: EventBuffer | None = None
+    """The events that a lagging cohort has received, which extend the group's buffer once it has caught up."""
+    contended: dict[WatchStream, bool] | None = None
+    """The streams of a lagging cohort on which other watches wait, and whether each is reserved for the next batch,
+    which it then takes even if it is full."""
 
-    def __init__(self, group: Group, phase: CohortPhase, next_revision: int) -> None:
-        self.group = group
-        self.phase = phase
-        self.next = next_revision
-        self.members: dict[CohortMember, Ids] = {}
-        self.size = 0
-        self.is_oversized = False
-        self.is_resumed = True
-        """False if its start revision may turn out to be compacted (W14)."""
-        self.upstream: UpstreamWatch | None = None
-        self.history: EventBuffer | None = None
-        """The events that a lagging cohort has received, which extend the group's buffer once it has caught up."""
-        self.shares: dict[WatchStream, int] | None = None
-        """The bytes that a lagging cohort has sent to each stream on which other watches wait. Such a stream takes the
-        first batch even if it is full by then."""
-        self.auth_round: int | None = group.auth_round
-        """Of a parked cohort: the group's round for which it is authorized; None while a check is pending."""
+    @property
+    def spec(self) -> Spec:
+        return self.group.spec
 
-    def set_share(self, stream: WatchStream, size_bytes: int) -> None:
-        self.shares = self.shares or {}
-        self.shares[stream] = size_bytes
+    def set_contended(self, stream: WatchStream, *, is_reserved: bool) -> None:
+        self.contended = self.contended or {}
+        self.contended[stream] = is_reserved
 
     def add(self, stream: CohortMember, ids: Ids) -> None:
-        members = self.members
-        existing = members.get(stream)
+        added = {ids: None} if isinstance(ids, bytes) else ids
+        existing = self.members.get(stream)
         if existing is None:
-            members[stream] = ids
+            self.members[stream] = ids
         elif isinstance(existing, bytes):
-            merged = members[stream] = StreamWatches((existing,))
-            merged.add(ids)
+            self.members[stream] = WatchIds({existing: None, **added})
         else:
-            existing.add(ids)
-        if isinstance(ids, bytes):
-            stream.watches[ids] = self
-            self.size += 1
-        else:
-            stream.watches.update(dict.fromkeys(ids.fields, self))
-            self.size += len(ids.fields)
+            existing.add(added)
+        stream.watches.update(dict.fromkeys(added, self))
+        self.size += len(added)
 
     def discard(self, stream: CohortMember, id_field: bytes) -> None:
         """Removes a canceled watch. The caller updates the stream's entry."""
         existing = self.members[stream]
-        if isinstance(existing, bytes):
+        if isinstance(existing, bytes) or len(existing) == 1:
             del self.members[stream]
         else:
-            existing.discard((id_field,))
-            if not existing.fields:
-                del self.members[stream]
+            existing.discard(id_field)
         self.size -= 1
 
     def remove_stream(self, stream: CohortMember) -> int:
-        ids = self.members.pop(stream, None)
-        if ids is None:
-            return 0
-        count = count_of(ids)
+        count = count_of(self.members.pop(stream)) if stream in self.members else 0
         self.size -= count
         return count
 
-    def remove_watches(self, stream: CohortMember, skipped: Ids) -> None:
-        existing = self.members[stream]
-        self.size -= count_of(skipped)
-        if isinstance(existing, bytes) or len(existing.fields) == count_of(skipped):
-            del self.members[stream]
-        else:
-            assert isinstance(skipped, StreamWatches)
-            existing.discard(skipped.fields)
+    def take_members(self) -> dict[CohortMember, Ids]:
+        members, self.members, self.size = self.members, {}, 0
+        return members
 
     def merge(self, other: Cohort) -> None:
-        members, other.members = other.members, {}
-        other.size = 0
-        for stream, ids in members.items():
+        for stream, ids in other.take_members().items():
             self.add(stream, ids)
 
     def deliver(self, batch: Batch) -> list[tuple[CohortMember, Ids]]:
-        """Sends a batch to all watches. Returns those whose streams are not writable."""
-        missed: list[tuple[CohortMember, Ids]] = []
+        """Sends a batch to all watches. Removes and returns those whose streams are not writable."""
+        full: list[tuple[CohortMember, Ids, int]] = []
         reply = batch.reply
         pieces = reply.pieces
         id_field: bytes | None = None
@@ -241,10 +171,13 @@ class Cohort:
                     id_field = ids
                     framed = reply.framed(ids)
                 if not wire.try_send_framed(framed, pieces):
-                    missed.append((stream, ids))
-            else:
-                skipped = send_to_watches(wire, ids, reply)
-                if skipped is not None:
-                    missed.append((stream, skipped))
-        # skip streams that have closed
-        return [(stream, ids) for stream, ids in missed if stream in members]
+                    full.append((stream, ids, 0))
+            elif (count := send_to_watches(wire, ids, reply)) < len(ids):
+                full.append((stream, ids, count))
+        missed: list[tuple[CohortMember, Ids]] = []
+        for stream, ids, count in full:
+            if self.remove_stream(stream):  # unless it has closed
+                if (served := take_served(ids, count)) is not None:
+                    self.add(stream, served)
+                missed.append((stream, ids))
+        return missed

@@ -29,14 +29,14 @@ from kvorum.proxy.watch.cohort import (
     CohortMember,
     CohortPhase,
     Ids,
-    StreamWatches,
     count_of,
     fields_of,
     send_to_watches,
-    without,
+    take_served,
 )
 from kvorum.proxy.watch.spec import Spec
 from kvorum.proxy.watch.upstream_stream import Purpose, UpstreamWatch
+from kvorum.server.watch.ids import WatchIds
 from kvorum.server.watch.options import FRAGMENT
 
 if TYPE_CHECKING:
@@ -190,14 +190,14 @@ class Group:
                 reply.header = header
                 reply.clear_framed()
             self.hub.events_coalesced += reply.events * count_of(ids)
-            skipped = send_to_watches(stream.wire, ids, reply)
+            count = send_to_watches(stream.wire, ids, reply)
             if ids:  # only the frames for ID 0 stay cached, which bounds the buffer's memory
                 reply.clear_framed()
-            if skipped is not None:
-                stream.park(self, skipped, max(next_revision, batch.first))
-                delivered = without(ids, skipped)
-                if delivered is not None:
-                    stream.park(self, delivered, batch.last + 1)
+            if count < count_of(ids):
+                served = take_served(ids, count)
+                stream.park(self, ids, max(next_revision, batch.first))
+                if served is not None:
+                    stream.park(self, served, batch.last + 1)
                 return
             next_revision = batch.last + 1
         if self.buffer.has_events_from(next_revision):
@@ -222,11 +222,11 @@ class Group:
         if cohort.size:
             return
         if cohort.phase is CohortPhase.FUTURE:
-            if self.future.get(cohort.next) is cohort:
-                del self.future[cohort.next]
+            if self.future.get(cohort.next_revision) is cohort:
+                del self.future[cohort.next_revision]
         elif cohort.phase is CohortPhase.BEHIND:
-            if self.behind.get(cohort.next) is cohort:
-                del self.behind[cohort.next]
+            if self.behind.get(cohort.next_revision) is cohort:
+                del self.behind[cohort.next_revision]
             self._close_upstream(cohort)
 
     def release_users(self, count: int) -> None:
@@ -305,13 +305,12 @@ class Group:
         elif not is_buffering:
             self.buffer.clear(batch.last)
         for stream, skipped in missed:
-            live.remove_watches(stream, skipped)
             stream.park(self, skipped, batch.first)
         self._promote()
 
     def on_oversized(self, behind: Cohort | None, first: int, last: int) -> None:
         """The next response of a lagging cohort, or of the live watches, has these revisions and was discarded."""
-        if last < (self.position + 1 if behind is None else behind.next):
+        if last < (self.position + 1 if behind is None else behind.next_revision):
             return
         self.last_sent = max(self.last_sent, last)
         if behind is None:
@@ -319,12 +318,11 @@ class Group:
             self.position = last
             self.buffer.clear(last)
         else:
-            cohorts = [(behind.next, behind)]
+            cohorts = [(behind.next_revision, behind)]
         streams: dict[CohortMember, None] = {}
         self.users += 1  # delays the drop
         for next_revision, cohort in cohorts:
-            for stream, ids in list(cohort.members.items()):
-                cohort.remove_stream(stream)
+            for stream, ids in cohort.take_members().items():
                 stream.park(self, ids, max(next_revision, first), is_oversized=True)
                 streams[stream] = None
             self.drop_if_empty(cohort)
@@ -350,20 +348,19 @@ class Group:
     def _deliver_or_park(self, cohort: Cohort, batch: Batch) -> None:
         """Delivers a batch to a cohort that is not live, and parks watches on full streams."""
         self.hub.count_events(batch.reply.events, cohort.size)
-        shares, cohort.shares = cohort.shares or {}, None
-        reserved = {stream for stream, size_bytes in shares.items() if not size_bytes}
+        contended, cohort.contended = cohort.contended or {}, None
+        reserved = {stream for stream, is_reserved in contended.items() if is_reserved}
         for stream, skipped in cohort.deliver(batch):
-            cohort.remove_watches(stream, skipped)
             if stream not in reserved:
-                stream.park(self, skipped, max(cohort.next, batch.first))
+                stream.park(self, skipped, max(cohort.next_revision, batch.first))
                 continue
             first, *others = fields_of(skipped)  # only one copy may exceed the stream's limit
             stream.park(self, first, batch.last + 1)
             if others:
-                stream.park(self, StreamWatches(others), max(cohort.next, batch.first))
+                stream.park(self, WatchIds(dict.fromkeys(others)), max(cohort.next_revision, batch.first))
             stream.wire.send_framed(batch.reply.framed(first), batch.reply.pieces)
-        for waiting, size_bytes in shares.items():
-            waiting.on_catch_up_batch(cohort, batch, size_bytes)
+        for waiting, was_reserved in contended.items():
+            waiting.on_catch_up_batch(cohort, batch, was_reserved=was_reserved)
 
     def _promote(self) -> None:
         if self.future:
@@ -389,7 +386,7 @@ class Group:
     # Cohorts that catch up.
 
     def on_behind_events(self, cohort: Cohort, message: EventsResponse) -> None:
-        batch = self._batch_of(message).since(cohort.next)
+        batch = self._batch_of(message).since(cohort.next_revision)
         if batch is not None:
             if cohort.history is not None:
                 cohort.history.append(batch)
@@ -399,11 +396,11 @@ class Group:
 
     def advance(self, cohort: Cohort, next_revision: int) -> None:
         """Records that a lagging cohort has received all events before `next_revision`."""
-        if next_revision <= cohort.next:
+        if next_revision <= cohort.next_revision:
             return
-        if self.behind.get(cohort.next) is cohort:
-            del self.behind[cohort.next]
-        cohort.next = next_revision
+        if self.behind.get(cohort.next_revision) is cohort:
+            del self.behind[cohort.next_revision]
+        cohort.next_revision = next_revision
         if next_revision > self.buffer.floor and cohort.history is not None and self.holds:
             self.buffer.extend_back(cohort.history)
         if not cohort.size:
@@ -411,9 +408,7 @@ class Group:
             return
         if next_revision > self.buffer.floor:
             self._close_upstream(cohort)
-            members, cohort.members = cohort.members, {}
-            cohort.size = 0
-            for stream, ids in members.items():
+            for stream, ids in cohort.take_members().items():
                 self.join(stream, ids, next_revision)
             return
         existing = self.behind.get(next_revision)
@@ -457,7 +452,7 @@ class Group:
         """Starts a new round, and parks subscribers with other credentials. Returns the upstream watch's cohorts."""
         cohorts = [self.live, *self.future.values()] if upstream.cohort is None else [upstream.cohort]
         for cohort in cohorts:
-            next_revision = self.position + 1 if cohort is self.live else cohort.next
+            next_revision = self.position + 1 if cohort is self.live else cohort.next_revision
             for stream, ids in list(cohort.members.items()):
                 if stream.credentials != upstream.key.credentials:
                     cohort.remove_stream(stream)
@@ -496,14 +491,13 @@ class Group:
 
     def on_behind_canceled(self, upstream: UpstreamWatch, cohort: Cohort, reply: WatchResponse) -> None:
         self._close_upstream(cohort)
-        if 0 < reply.compact_revision <= cohort.next:
+        if 0 < reply.compact_revision <= cohort.next_revision:
             cohort.upstream = self.hub.open_upstream(UpstreamWatch(self, cohort, upstream.key, exact=True))
         else:
             self._cancel_cohort(cohort, reply)
 
     def _cancel_cohort(self, cohort: Cohort, reply: WatchResponse) -> None:
-        members, cohort.members = cohort.members, {}
-        cohort.size = 0
+        members = cohort.take_members()
         self.drop_if_empty(cohort)
         for stream, ids in members.items():
             fields = fields_of(ids)

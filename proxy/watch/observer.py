@@ -62,7 +62,11 @@ class RangeObserver:
             return 0
         cohort = self.watches[b""]
         assert cohort is not None
-        return cohort.next - 1 if cohort.phase is CohortPhase.BEHIND else max(self._revision, self._group.position)
+        return (
+            cohort.next_revision - 1
+            if cohort.phase is CohortPhase.BEHIND
+            else max(self._revision, self._group.position)
+        )
 
     def reach(self, revision: int) -> None:
         """Waits for the watch to reach the revision, unless it is already waiting. It ends if that takes too long."""

@@ -9,12 +9,14 @@ same header. A queue exists only while it has requests.
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvorum import errors
 from kvorum.base.protocol.methods import RANGE, STATUS, TXN
+from kvorum.base.protocol.watch_replies import CANCELED, encode_rejected
 from kvorum.base.upstream.replies import parsing_callback
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
 from kvorum.base.wire.grpc.calls import Fields
@@ -23,7 +25,7 @@ from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse, StatusResponse, TxnRe
 from kvorum.proxy.callers.checks import Range, permission_check_txn
 from kvorum.proxy.watch.batch import header_field
 from kvorum.proxy.watch.session import RETRY_BACKOFF, is_permanent_error
-from kvorum.proxy.watch.spec import rejection_text
+from kvorum.server.watch.stream import rejection_text
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.cohort import Cohort
@@ -47,37 +49,23 @@ class RequestKind(Enum):
     """Authorizes parked watches again, after their upstream watch was interrupted."""
 
 
+@dataclass(slots=True, eq=False)
 class QueuedRequest:
-    __slots__ = (
-        "auth_round",
-        "cohort",
-        "group",
-        "id_field",
-        "is_canceled",
-        "key_range",
-        "kind",
-        "reason",
-        "size_bytes",
-        "start",
-        "stream",
-    )
-
-    def __init__(self, kind: RequestKind, stream: WatchStream, key_range: Range | None, size_bytes: int) -> None:
-        self.kind = kind
-        self.stream = stream
-        self.key_range = key_range
-        """The range to check read permission for; None if only a header is needed."""
-        self.size_bytes = size_bytes
-        self.id_field = b""
-        self.group: Group | None = None
-        """Of a create or recheck, which counts as one of its users and holds its buffer."""
-        self.auth_round = 0
-        """The group's round when the check was sent."""
-        self.cohort: Cohort | None = None
-        self.start = 0
-        self.reason = ""
-        self.is_canceled = False
-        """Whether the create was canceled before its response."""
+    kind: RequestKind
+    stream: WatchStream
+    key_range: Range | None
+    """The range to check read permission for; None if only a header is needed."""
+    size_bytes: int
+    id_field: bytes = b""
+    group: Group | None = None
+    """Of a create or recheck, which counts as one of its users and holds its buffer."""
+    auth_round: int = 0
+    """The group's round when the check was sent."""
+    cohort: Cohort | None = None
+    start: int = 0
+    reason: str = ""
+    is_canceled: bool = False
+    """Whether the create was canceled before its response."""
 
 
 CheckResult = tuple[bytes, int, int] | Status
@@ -221,7 +209,7 @@ class RequestQueue:
     def _respond(self, request: QueuedRequest, header: bytes) -> None:
         stream = request.stream
         if request.kind is RequestKind.CANCEL:
-            stream.send_canceled(header, request.id_field)
+            stream.wire.send(header + request.id_field + CANCELED)
             return
         if request.kind is RequestKind.PROGRESS:
             stream.await_progress()
@@ -234,7 +222,8 @@ class RequestQueue:
             assert request.cohort is not None
             stream.on_rechecked(request.cohort, header, checked if isinstance(checked, Status) else None)
         elif request.kind is RequestKind.REJECT:  # a permission error takes precedence (W25)
-            stream.send_rejected(header, rejection_text(*checked) if isinstance(checked, Status) else request.reason)
+            reason = rejection_text(*checked) if isinstance(checked, Status) else request.reason
+            stream.wire.send(encode_rejected(header, reason))
         elif isinstance(checked, Status):
             stream.send_denied(request, header, checked)
         else:

@@ -2,29 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from math import inf
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
-from google.protobuf.message import DecodeError
-
-from kvorum import errors
-from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.base.protocol.watch_replies import (
-    CANCELED,
     CREATED,
-    DUPLICATE_ID,
-    EMPTY_RANGE,
     NO_WATCH,
     encode_canceled,
     encode_compacted,
     encode_rejected,
 )
-from kvorum.base.wire.admission.accounts import CONNECTIONS
-from kvorum.base.wire.admission.watches import WaitingWatches, watch_bytes
 from kvorum.base.wire.grpc.calls import Fields
-from kvorum.base.wire.grpc.interceptors import OnWatch
 from kvorum.base.wire.routes import CancelReason
 from kvorum.errors import ApiError, Status
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
@@ -33,52 +24,36 @@ from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.watch.batch import Batch, header_field
 from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Ids, Wire, fields_of
-from kvorum.proxy.watch.fairness import IDLE_S, SHARE_BYTES, YIELD_BYTES, ResumeQueue
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.oversized import Relay
 from kvorum.proxy.watch.requests import QueuedRequest, RequestKind
 from kvorum.proxy.watch.session import WatchSession
-from kvorum.proxy.watch.spec import Spec, id_field_of, rejection_text
+from kvorum.proxy.watch.spec import Spec
 from kvorum.proxy.watch.upstream_stream import LOGIN_ERRORS, LOGIN_NEEDED
 from kvorum.server.watch.options import RESUMED, flags_of
+from kvorum.server.watch.resume_order import ResumeOrder
+from kvorum.server.watch.stream import BaseWatchStream, rejection_text
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.hub import WatchHub
 
-MAX_PENDING: Final = 128
-MAX_PENDING_BYTES: Final = 1 << 20
-"""Limits on a stream's pending requests and their size. At either limit the proxy stops reading the stream."""
+SHARE_BYTES: Final = 8 << 10
+"""The buffered events that a parked watch gets before the next is chosen."""
+
+IDLE_S: Final = 0.5
+"""How long a writable stream waits for a watch that gets its events from the member, before all others resume."""
 
 
-class WatchStream:
-    __slots__ = (
-        "__weakref__",
-        "_delayed",
-        "_hub",
-        "_last_start",
-        "_min_progress",
-        "_next_id",
-        "_parked",
-        "_pending",
-        "_pending_bytes",
-        "_progress_pending",
-        "_reading",
-        "_relay",
-        "_resume_queue",
-        "_sessions",
-        "_tenant",
-        "_waiting",
-        "_watch_bytes",
-        "_watch_count",
-        "credentials",
-        "is_closed",
-        "metadata",
-        "namespace",
-        "on_watch",
-        "pending_creates",
-        "watches",
-        "wire",
-    )
+class WatchStream(BaseWatchStream[Cohort | None]):
+    """A watch has no cohort while its create is pending, or after a compaction has canceled it."""
+
+    wire: Wire
+    _relay: Relay | None = None
+    _order: ResumeOrder | None = None
+    _catch_up: Cohort | None = None
+    """The last cohort that has reserved the stream for a response from the member."""
+    _was_full: bool | None = None
+    """Whether the stream has been full since the timer for `IDLE_S` started; None without that timer."""
 
     def __init__(
         self,
@@ -88,6 +63,7 @@ class WatchStream:
         namespace: Namespace | None,
         tenant: Tenant | None,
     ) -> None:
+        super().__init__(wire, hub.pools.memory.waiters)
         self._hub = hub
         hub.subscribers[self] = None
         self.metadata = metadata
@@ -99,173 +75,105 @@ class WatchStream:
         """Where it waits for progress, with the revision of each one's first response, or 0."""
         self._min_progress = 0
         """The highest revision of a `created` or progress response that it has sent."""
-        self.wire = wire
-        self.on_watch: OnWatch | None = None
         self.namespace = namespace
-        self.is_closed = False
-        self.watches: dict[bytes, Cohort | None] = {}
-        """Cohorts by ID field. None reserves the ID of a pending or compacted watch (W15)."""
         self.pending_creates: dict[bytes, QueuedRequest] = {}
         self._parked: dict[tuple[Spec, int], Cohort] = {}
-        self._resume_queue: ResumeQueue | None = None
-        self._relay: Relay | None = None
-        self._watch_count = self._watch_bytes = 0
         self._last_start = 0
         """The highest start revision of any watch."""
-        self._next_id = 0
-        self._pending = 0
-        self._pending_bytes = 0
-        self._delayed: list[bytes] = []
+        self._delayed: list[tuple[WatchRequest, int]] = []
         """A create that waits for the tenant's rate, and any requests that arrived before reading was paused."""
-        self._waiting: WaitingWatches | None = None
-        self._reading = True
         self._progress_pending = False
 
-    # Transport callbacks.
-
-    def on_message(self, message: bytes) -> None:
-        """Handles a WatchRequest. An empty one is ignored (W19)."""
-        if self._waiting is None and not self.wire.account.fits_watch():
-            self._waiting = WaitingWatches(self._hub.pools.memory.waiters, self.wire.account, self._on_memory_for)
-        if self._waiting is None or not self._must_wait(self._waiting, message):
-            self._pace(message)
-        elif self._reading and self._is_full():
-            self._reading = False
-            self.wire.pause_reading()
-
-    def _must_wait(self, waiting: WaitingWatches, message: bytes) -> bool:
-        try:
-            return not self.is_closed and waiting.hold(WatchRequest.FromString(message), message)
-        except DecodeError:
-            return False  # `_handle` closes the stream
-
-    def _on_memory_for(self, message: bytes) -> None:
-        self._pace(message)
-        self._maybe_resume_reading()
-
-    def _pace(self, message: bytes) -> None:
-        if self._delayed:
-            self._delayed.append(message)
-        else:
-            self._handle(message, is_paced=False)
-
-    def _resume_delayed(self) -> None:
-        delayed, self._delayed = self._delayed, []
-        self._handle(delayed[0], is_paced=True)
-        for message in delayed[1:]:
-            self._pace(message)
-        self._maybe_resume_reading()
-
-    def _handle(self, message: bytes, *, is_paced: bool) -> None:
-        if self.is_closed:
-            return
-        try:
-            request = WatchRequest.FromString(message)
-        except DecodeError as error:
-            self.end(*errors.unmarshal_error(error))
-            return
-        kind = request.WhichOneof("request_union")
-        if kind == "create_request":
-            tenant, call_later = self._tenant, self._hub.call_later
-            if is_paced or tenant is None or tenant.create_pacer.take(self, self._resume_delayed, call_later):
-                self._create(request.create_request, len(message))
-            else:  # clients treat a rejected create as final
-                self._delayed.append(message)
-        elif kind == "cancel_request":
-            self._cancel(request.cancel_request.watch_id, len(message))
-        elif kind == "progress_request":
-            self._enqueue(QueuedRequest(RequestKind.PROGRESS, self, None, len(message)))
-        if self._reading and self._is_full():
-            self._reading = False
-            self.wire.pause_reading()
-
-    def on_half_close(self) -> None:
-        """The client sends no more requests, but its watches continue (W20)."""
-
     def on_cancel(self, reason: CancelReason | None) -> None:
-        self._close()
+        if not self.is_closed:
+            self._close()
+
+    # Parked watches.
 
     def on_writable(self) -> None:
-        if (queue := self._resume_queue) is not None:
-            queue.was_full = True
-            queue.pace.on_writable(self._hub.now(), min((start for _, start in self._parked), default=0))
-            if queue.pace.is_fast:
-                self.resume()
-                self._note_if_full()
-                return
-        self.resume_in_order()
+        if self._was_full is not None:
+            self._was_full = True
+        if self._parked and len(self.watches) > 1:
+            self._order = self._order or ResumeOrder()
+            self._order.on_writable(self._parked.values(), self._hub.now())
+        else:
+            self._order = self._catch_up = None
+        self._resume_in_order()
 
-    def resume_in_order(self) -> None:
-        """Resumes parked watches by their `ResumeQueue`, until the stream is full."""
-        if not self._parked or len(self.watches) == 1:
-            self._resume_queue = None
+    def _resume_in_order(self) -> None:
+        """Resumes parked watches until the stream is full, or reserved for a response from the member."""
+        order = self._order
+        if order is None or order.pace.is_fast:
             self.resume()
-            return
-        queue = self._resume_queue = self._resume_queue or ResumeQueue()
-        queue.refill(self._parked.values())
-        while (cohort := queue.pop()) is not None:
-            group = cohort.group
-            if self._parked.get((group.spec, cohort.next)) is not cohort:
-                continue
-            if cohort.auth_round != group.auth_round or cohort.next > group.position:
-                self._resume_cohort(cohort)  # this sends nothing
-            elif self.wire.writable:
-                self._serve_share(queue, cohort)
+        else:
+            self._resume_each([cohort for cohort in self._parked.values() if not self._has_events(cohort)])
+            while self._may_serve() and (ready := list(filter(self._has_events, self._parked.values()))):
+                for cohort in order.next_round(ready):
+                    if self._may_serve() and self._is_parked(cohort):
+                        self._serve_share(order, cohort)
+            self._resume_each(())
         self._note_if_full()
-        self._repeat_progress_request()
-        self._maybe_resume_reading()
+
+    @staticmethod
+    def _has_events(cohort: Cohort) -> bool:
+        group = cohort.group
+        return (
+            cohort.auth_round == group.auth_round and cohort.next_revision <= group.position and not cohort.is_oversized
+        )
+
+    def _is_parked(self, cohort: Cohort) -> bool:
+        return self._parked.get((cohort.spec, cohort.next_revision)) is cohort
+
+    def _may_serve(self) -> bool:
+        last = self._catch_up
+        if last is None or self not in last.members or not (last.contended and last.contended.get(self)):
+            return self.wire.writable
+        if self._was_full is None:
+            self._was_full = False
+            self._hub.call_later(IDLE_S, self._resume_if_idle)
+        return False
 
     def _note_if_full(self) -> None:
-        if self._resume_queue is not None and not self.wire.writable:
-            self._resume_queue.pace.on_full(self._hub.now())
+        if self._order is not None and not self.wire.writable:
+            self._order.pace.on_full(self._hub.now())
 
-    def _serve_share(self, queue: ResumeQueue, cohort: Cohort) -> None:
-        last = queue.catch_up
-        if last is not None and self in last.members and last.shares and last.shares.get(self) == 0:
-            if not queue.has_timer:
-                queue.has_timer, queue.was_full = True, False
-                self._hub.call_later(IDLE_S, partial(self._resume_if_idle, queue))
-            return
-        group = cohort.group
-        if cohort.next > group.buffer.floor:
-            queue.count_share(group.spec, sum(item.size_bytes for item in group.buffer.since(cohort.next, SHARE_BYTES)))
+    def _serve_share(self, order: ResumeOrder, cohort: Cohort) -> None:
+        buffer, start = cohort.group.buffer, cohort.next_revision
+        if start > buffer.floor:
+            order.on_served(cohort.spec, sum(item.size_bytes for item in buffer.since(start, SHARE_BYTES)), start)
         id_field = fields_of(cohort.members[self])[0]
         self._resume_cohort(cohort, SHARE_BYTES)
         joined = self.watches.get(id_field)
-        if joined is not None and joined.phase is CohortPhase.PARKED and not joined.is_oversized:
-            queue.push(joined)
-        elif joined is not None and joined.phase is CohortPhase.BEHIND:
-            queue.catch_up = joined
-            joined.set_share(self, 0)
+        if joined is not None and joined.phase is CohortPhase.BEHIND:
+            self._catch_up = joined
+            joined.set_contended(self, is_reserved=True)
 
-    def on_catch_up_batch(self, cohort: Cohort, batch: Batch, previous_bytes: int) -> None:
-        if self._resume_queue is None:
+    def on_catch_up_batch(self, cohort: Cohort, batch: Batch, *, was_reserved: bool) -> None:
+        if self._order is None:
             return
         self._note_if_full()
-        self._resume_queue.count_share(cohort.group.spec, batch.size_bytes)
+        must_yield = self._order.on_served(cohort.spec, batch.size_bytes, batch.last + 1)
         if (ids := cohort.members.get(self)) is not None:
-            size_bytes = previous_bytes + batch.size_bytes
-            if size_bytes >= YIELD_BYTES and any(start < batch.last for _, start in self._parked):
+            if must_yield and self._parked:
                 cohort.remove_stream(self)
                 self.park(cohort.group, ids, batch.last + 1)
             else:
-                cohort.set_share(self, size_bytes)
-        if self.wire.writable and not (previous_bytes and self in cohort.members):
-            self._hub.call_soon(self.resume_in_order)
+                cohort.set_contended(self, is_reserved=False)
+        if self.wire.writable and (was_reserved or self not in cohort.members):
+            self._hub.call_soon(self._resume_in_order)
 
-    def _resume_if_idle(self, queue: ResumeQueue) -> None:
-        queue.has_timer = False
-        if not (self._parked and self.wire.writable):
-            return
-        if queue.was_full:
-            self.resume_in_order()
-        else:
-            self.resume()
+    def _resume_if_idle(self) -> None:
+        was_full, self._was_full = self._was_full, None
+        if self._parked and self.wire.writable:
+            (self._resume_in_order if was_full else self.resume)()
 
     def resume(self) -> None:
         """Resumes each parked watch from its revision."""
-        for cohort in sorted(self._parked.values(), key=attrgetter("next")):
-            if self._parked.get((cohort.group.spec, cohort.next)) is cohort:
+        self._resume_each(sorted(self._parked.values(), key=attrgetter("next_revision")))
+
+    def _resume_each(self, cohorts: Iterable[Cohort]) -> None:
+        for cohort in cohorts:
+            if self._is_parked(cohort):
                 self._resume_cohort(cohort)
         self._repeat_progress_request()
         self._maybe_resume_reading()
@@ -275,26 +183,25 @@ class WatchStream:
         if cohort.is_oversized:
             self._start_relay(cohort)
         elif cohort.auth_round == group.auth_round:
-            del self._parked[group.spec, cohort.next]
-            group.join(self, cohort.members[self], cohort.next, max_bytes)
+            del self._parked[group.spec, cohort.next_revision]
+            group.join(self, cohort.members[self], cohort.next_revision, max_bytes)
             group.release()
         elif cohort.auth_round is not None:
             cohort.auth_round = None
-            queued = QueuedRequest(RequestKind.RECHECK, self, group.spec[:2], 0)
-            queued.group, queued.cohort = self._hub.acquire_group(group.spec, self._tenant), cohort
-            self._enqueue(queued)
+            self._hub.acquire_group(group.spec, self._tenant)
+            self._enqueue(QueuedRequest(RequestKind.RECHECK, self, group.spec[:2], 0, group=group, cohort=cohort))
 
     def _start_relay(self, cohort: Cohort) -> None:
         """The watch stays parked meanwhile. The member authorizes the relay."""
         if self._relay is None and self.wire.writable:
             id_field = fields_of(cohort.members[self])[0]
             on_done = partial(self._on_relayed, cohort, id_field)
-            self._relay = Relay(self._hub, self, cohort.group.spec, id_field, cohort.next, on_done)
+            self._relay = Relay(self._hub, self, cohort.group.spec, id_field, cohort.next_revision, on_done)
             self._relay.start()
 
     def _on_relayed(self, cohort: Cohort, id_field: bytes, next_revision: int) -> None:
         self._relay, group = None, cohort.group
-        if next_revision == cohort.next:
+        if next_revision == cohort.next_revision:
             cohort.is_oversized = False
         elif self.watches.get(id_field) is cohort:
             cohort.discard(self, id_field)
@@ -306,16 +213,15 @@ class WatchStream:
             ):
                 parked.auth_round = -1  # the round has changed, so it is checked again
             if not cohort.size:
-                del self._parked[group.spec, cohort.next]
+                del self._parked[group.spec, cohort.next_revision]
                 group.release()
         self.resume()
 
     def on_rechecked(self, cohort: Cohort, header: bytes, denial: Status | None) -> None:
-        group = cohort.group
-        if self._parked.get((group.spec, cohort.next)) is not cohort:
+        if not self._is_parked(cohort):
             return  # its watches were canceled
         if denial is None:
-            cohort.auth_round = group.auth_round
+            cohort.auth_round = cohort.group.auth_round
             self._resume_cohort(cohort)
             self._repeat_progress_request()
         elif denial in LOGIN_ERRORS:
@@ -329,107 +235,84 @@ class WatchStream:
     def _repeat_progress_request(self) -> None:
         if self._progress_pending and not self.is_closed:
             self._progress_pending = False
-            self._enqueue(QueuedRequest(RequestKind.PROGRESS, self, None, 0))
+            self._request_progress(0)
 
     # Requests.
 
-    def _create(self, request: WatchCreateRequest, size_bytes: int) -> None:
-        key = request.key or b"\0"  # an empty key is taken as one zero byte (W8)
-        range_end = request.range_end
-        start = request.start_revision
-        watch_id = request.watch_id
-        id_field = id_field_of(watch_id)
-        if start < 0:
-            reason = errors.COMPACTED.message  # rejected with the compaction error (W9)
-        elif range_end and range_end != FROM_KEY and range_end <= key:
-            reason = EMPTY_RANGE
-        elif watch_id and id_field in self.watches:
-            reason = DUPLICATE_ID
-        elif (limit_error := self._admit(key, range_end)) is not None:
-            reason = limit_error
+    def _on_request(self, request: WatchRequest, size_bytes: int) -> None:
+        """A create over the tenant's rate is delayed, because clients treat a rejected one as final."""
+        tenant = self._tenant if request.HasField("create_request") else None
+        if self._delayed or (tenant and not tenant.create_pacer.take(self, self._resume_delayed, self._hub.call_later)):
+            self._delayed.append((request, size_bytes))
         else:
-            if not watch_id:
-                id_field = self._next_free_id()
-            namespace = self.namespace
-            if namespace is not None:
-                key, range_end = namespace.watch_interval(key, range_end)
-            group = self._hub.acquire_group(Spec(key, range_end, flags_of(request) & ~RESUMED, namespace), self._tenant)
-            queued = QueuedRequest(RequestKind.CREATE, self, group.spec[:2], size_bytes)
-            queued.id_field = id_field
-            queued.group = group
-            queued.start = start
-            if start > self._last_start:
-                self._last_start = start
-            self.watches[id_field] = None
-            self.pending_creates[id_field] = queued
-            if request.progress_notify:
-                group.progress_watches.setdefault(self, {})[id_field] = start
-            self._enqueue(queued)
-            return
-        if self.namespace is not None:
-            key = self.namespace.key(key)
-        queued = QueuedRequest(RequestKind.REJECT, self, (key, b""), size_bytes)
-        queued.reason = reason
-        self._enqueue(queued)
+            self._handle(request, size_bytes)
 
-    def _admit(self, key: bytes, range_end: bytes) -> str | None:
-        """Counts a new watch, or returns the reason for rejecting it."""
-        tenant = self._tenant
-        if tenant is not None:
+    def _resume_delayed(self) -> None:
+        delayed, self._delayed = self._delayed, []
+        for number, item in enumerate(delayed):
+            if not self.is_closed:
+                (self._on_request if number else self._handle)(*item)
+        self._maybe_resume_reading()
+
+    def _is_full(self) -> bool:
+        return bool(self._delayed) or super()._is_full()
+
+    def _create(self, request: WatchCreateRequest, key: bytes, range_end: bytes, size_bytes: int) -> None:
+        namespace, start = self.namespace, request.start_revision
+        key_range = (key, range_end) if namespace is None else namespace.watch_interval(key, range_end)
+        if self._tenant is not None:
             try:
-                tenant.open_watch()
+                self._tenant.open_watch()
             except ApiError as error:
                 if self.on_watch is not None:
-                    if self.namespace is not None:
-                        key, range_end = self.namespace.watch_interval(key, range_end)
-                    self.on_watch(key, range_end, *error.status)
-                return rejection_text(*error.status)
+                    self.on_watch(*key_range, *error.status)
+                self._reject(key, rejection_text(*error.status), size_bytes)
+                return
         self._hub.watches += 1
-        self._watch_count += 1
-        self._watch_bytes += (size_bytes := watch_bytes(key, range_end))
-        self.wire.account.charge(size_bytes, CONNECTIONS)
-        return None
+        id_field = self._admit_watch(request.watch_id, key, range_end)
+        group = self._hub.acquire_group(Spec(*key_range, flags_of(request) & ~RESUMED, namespace), self._tenant)
+        queued = QueuedRequest(RequestKind.CREATE, self, group.spec[:2], size_bytes, id_field, group, start=start)
+        self._last_start = max(self._last_start, start)
+        self.watches[id_field] = None
+        self.pending_creates[id_field] = queued
+        if request.progress_notify:
+            group.progress_watches.setdefault(self, {})[id_field] = start
+        self._enqueue(queued)
 
-    def _deduct_watches(self, watches: int = 1) -> None:
-        """Each frees the stream's average size, because a watch has no object that could remember its own."""
-        self._hub.watches -= watches
-        size_bytes = self._watch_bytes * watches // max(1, self._watch_count)
-        self._watch_count -= watches
-        self._watch_bytes -= size_bytes
-        self.wire.account.charge(-size_bytes, CONNECTIONS)
+    def _reject(self, key: bytes, reason: str, size_bytes: int) -> None:
+        key_range = (key if self.namespace is None else self.namespace.key(key), b"")
+        self._enqueue(QueuedRequest(RequestKind.REJECT, self, key_range, size_bytes, reason=reason))
+
+    def _request_progress(self, size_bytes: int) -> None:
+        self._enqueue(QueuedRequest(RequestKind.PROGRESS, self, None, size_bytes))
+
+    def _release_watches(self, count: int) -> None:
+        super()._release_watches(count)
+        self._hub.watches -= count
         if self._tenant is not None:
-            self._tenant.close_watches(watches)
+            self._tenant.close_watches(count)
 
     def _end_for_tenant(self, status: Status) -> None:
         self.end(*status)
 
-    def _next_free_id(self) -> bytes:
-        """The next automatic id: a counter of the stream's own that skips ids in use (W3)."""
-        while (id_field := id_field_of(self._next_id)) in self.watches:
-            self._next_id += 1
-        self._next_id += 1
-        return id_field
-
-    def _cancel(self, watch_id: int, size_bytes: int) -> None:
-        id_field = id_field_of(watch_id)
-        if id_field not in self.watches:
-            return  # canceling an unknown ID gets no response (W18)
+    def _cancel(self, id_field: bytes, size_bytes: int) -> None:
         cohort = self.watches[id_field]
-        key_range = None
+        key_range = None if cohort is None else cohort.spec[:2]
         if cohort is not None:
-            key_range = cohort.group.spec[:2]
             self._remove_watch(cohort, id_field)
+        elif id_field in self.pending_creates:
+            self._remove_pending_create(id_field).is_canceled = True
         else:
             del self.watches[id_field]
-            create = self.pending_creates.pop(id_field, None)
-            if create is not None:
-                assert create.group is not None
-                create.is_canceled = True
-                create.group.remove_progress_watch(self, id_field)
-                self._deduct_watches()
-        queued = QueuedRequest(RequestKind.CANCEL, self, key_range, size_bytes)
-        queued.id_field = id_field
-        self._enqueue(queued)
+        self._enqueue(QueuedRequest(RequestKind.CANCEL, self, key_range, size_bytes, id_field))
+
+    def _remove_pending_create(self, id_field: bytes) -> QueuedRequest:
+        del self.watches[id_field]
+        create = self.pending_creates.pop(id_field)
+        assert create.group is not None
+        create.group.remove_progress_watch(self, id_field)
+        self._release_watches(1)
+        return create
 
     def _remove_watch(self, cohort: Cohort, id_field: bytes) -> None:
         group = cohort.group
@@ -440,30 +323,13 @@ class WatchStream:
             self._hub.call_soon(self.resume)
         group.discard(cohort, self, id_field)
         if cohort.phase is CohortPhase.PARKED and not cohort.size:
-            del self._parked[group.spec, cohort.next]
+            del self._parked[group.spec, cohort.next_revision]
             group.release()
-        self._deduct_watches()
+        self._release_watches(1)
 
     def _enqueue(self, queued: QueuedRequest) -> None:
-        self._pending += 1
-        self._pending_bytes += queued.size_bytes
+        self._add_pending(queued.size_bytes)
         self._hub.enqueue(queued)
-
-    def _is_full(self) -> bool:
-        is_at_limit = self._pending >= MAX_PENDING or self._pending_bytes >= MAX_PENDING_BYTES
-        is_waiting = bool(self._delayed) or (self._waiting is not None and self._waiting.is_full)
-        return is_at_limit or is_waiting or not self.wire.writable
-
-    def complete_request(self, size_bytes: int) -> None:
-        self._pending -= 1
-        self._pending_bytes -= size_bytes
-        if not self._reading:
-            self._maybe_resume_reading()
-
-    def _maybe_resume_reading(self) -> None:
-        if not self._reading and not self.is_closed and not self._is_full() and self._pending <= MAX_PENDING // 2:
-            self._reading = True
-            self.wire.resume_reading()
 
     # Responses.
 
@@ -476,18 +342,8 @@ class WatchStream:
     def send_denied(self, queued: QueuedRequest, header: bytes, status: Status) -> None:
         """Rejects a create for lack of read permission (W25)."""
         if not queued.is_canceled:
-            assert queued.group is not None
-            del self.pending_creates[queued.id_field]
-            del self.watches[queued.id_field]
-            queued.group.remove_progress_watch(self, queued.id_field)
-            self._deduct_watches()
+            self._remove_pending_create(queued.id_field)
         self.wire.send(encode_rejected(header, rejection_text(*status)))
-
-    def send_rejected(self, header: bytes, reason: str) -> None:
-        self.wire.send(encode_rejected(header, reason))
-
-    def send_canceled(self, header: bytes, id_field: bytes) -> None:
-        self.wire.send(header + id_field + CANCELED)
 
     def await_progress(self) -> None:
         """Waits on every upstream stream that serves a watch. There is no response without one (WP7)."""
@@ -549,7 +405,7 @@ class WatchStream:
 
     def end_watch(self, id_field: bytes, reply: WatchResponse) -> None:
         header = header_field(reply.header) if reply.HasField("header") else b""
-        self._deduct_watches()
+        self._release_watches(1)
         if reply.compact_revision:
             self.watches[id_field] = None
             self.wire.send(encode_compacted(header, id_field, reply.compact_revision))
@@ -564,34 +420,24 @@ class WatchStream:
         key = (group.spec, next_revision)
         cohort = self._parked.get(key)
         if cohort is None:
-            cohort = self._parked[key] = Cohort(group, CohortPhase.PARKED, next_revision)
+            cohort = self._parked[key] = Cohort(group, CohortPhase.PARKED, next_revision, group.auth_round)
             group.hold()
         cohort.is_oversized = cohort.is_oversized or is_oversized
         cohort.add(self, ids)
 
     # Closing.
 
-    def end(self, code: int, text: str) -> None:
-        if not self.is_closed:
-            self._close()
-            self.wire.end(code, text)
-
     def _close(self) -> None:
-        if self.is_closed:
-            return
-        self.is_closed = True
-        if self._waiting is not None:
-            self._waiting.close()
-            self._waiting = None
+        cohorts = set(self.watches.values())
+        super()._close()
         relay, self._relay = self._relay, None
         if relay is not None:
             relay.close()
-        self._deduct_watches(len(self.watches) - self._count_compacted())
         if self._tenant is not None:
             del self._tenant.streams[self]
             self._tenant.create_pacer.waiting.pop(self, None)
         users: list[tuple[Group, int]] = []
-        for cohort in set(self.watches.values()):
+        for cohort in cohorts:
             if cohort is not None:
                 users.append((cohort.group, cohort.group.remove_stream(cohort, self)))
                 if cohort.phase is CohortPhase.PARKED:
@@ -600,12 +446,8 @@ class WatchStream:
         for queued in self.pending_creates.values():
             assert queued.group is not None
             queued.group.progress_watches.pop(self, None)
-        self.watches.clear()
         self.pending_creates.clear()
         self._parked.clear()
-        self._resume_queue = None
+        self._order = self._catch_up = None
         self._stop_waiting()
         self._hub.remove_stream(self)
-
-    def _count_compacted(self) -> int:
-        return sum(cohort is None for cohort in self.watches.values()) - len(self.pending_creates)

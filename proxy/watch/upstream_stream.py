@@ -6,7 +6,7 @@ revision.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
@@ -21,7 +21,7 @@ from kvorum.base.wire.grpc.calls import ClientCall, Fields, PieceConsumer, Piece
 from kvorum.errors import Code, Status
 from kvorum.pb.relay_pb2 import EncodedEvents
 from kvorum.pb.rpc_pb2 import WatchCancelRequest, WatchProgressRequest, WatchRequest, WatchResponse
-from kvorum.proxy.watch.batch import MAX_PARSED_BYTES, EventsResponse, ReplyKind, header_field, kind_of
+from kvorum.proxy.watch.batch import MAX_PARSED_BYTES, EventsResponse, header_field
 from kvorum.proxy.watch.oversized import Skimmer, is_oversized
 from kvorum.proxy.watch.spec import create_message
 
@@ -87,8 +87,14 @@ class UpstreamWatch:
         If possible it is one earlier than needed, because a member reports no progress on a stream with a future watch
         (WP4). Duplicate events are dropped.
         """
-        needed = self.group.position + 1 if self.cohort is None else self.cohort.next
+        needed = self.group.position + 1 if self.cohort is None else self.cohort.next_revision
         return needed if self.exact else max(needed - 1, 1)
+
+    def on_progress(self, revision: int) -> None:
+        if self.cohort is None:
+            self.group.on_progress(revision)
+        else:
+            self.group.advance(self.cohort, revision + 1)
 
 
 class UpstreamStream(Protocol):
@@ -109,7 +115,7 @@ class UpstreamWatchStream(PieceReceiver):
         self._stream: UpstreamStream | None = None
         self._next_watch_id = 1
         self._queue: deque[UpstreamWatch | bytes] = deque()
-        self._pending_creates: deque[UpstreamWatch] = deque()
+        self._pending_creates: OrderedDict[int, UpstreamWatch] = OrderedDict()
         self._by_id: dict[int, UpstreamWatch] = {}
         self.watches: dict[UpstreamWatch, None] = {}
         """All wanted watches, including those not created yet."""
@@ -212,8 +218,7 @@ class UpstreamWatchStream(PieceReceiver):
                         continue
                     watch_id = item.watch_id = self._next_watch_id
                     self._next_watch_id += 1
-                    self._by_id[watch_id] = item
-                    self._pending_creates.append(item)
+                    self._by_id[watch_id] = self._pending_creates[watch_id] = item
                     is_resumed = item.cohort is None or item.cohort.is_resumed
                     item = codec.frame(create_message(item.group.spec, watch_id, item.start, is_resumed=is_resumed))
                 parts.append(item)
@@ -251,58 +256,40 @@ class UpstreamWatchStream(PieceReceiver):
             self._owner.on_upstream_lost(Code.INTERNAL, f"malformed response: {error}")
             return
         self._owner.on_upstream_message()
-        if isinstance(reply, EncodedEvents) or (kind := kind_of(reply)) is ReplyKind.EVENTS:
-            watch = self._by_id.get(reply.watch_id)
-            if watch is not None:
-                if watch.cohort is None:
-                    self._owner.on_upstream_events(watch.watch_id, len(message))
-                    watch.group.on_events(reply)
-                else:
-                    watch.group.on_behind_events(watch.cohort, reply)
-        elif kind is ReplyKind.PROGRESS:
-            self._on_progress(reply)
-        elif kind is ReplyKind.CREATED:
-            watch = self._by_id.get(reply.watch_id)
-            if watch is not None:
-                watch.created_after = self.progress_requests
-                self._on_create_response(watch)
-            elif all(pending.watch_id != reply.watch_id for pending in self._pending_creates):
-                # etcd's proxy does this (PX9); responses cannot be attributed on such a stream
-                self.close()
-                text = f"etcdserver: watch {reply.watch_id} was created without a request: is this endpoint a member?"
-                self._owner.on_upstream_lost(Code.UNIMPLEMENTED, text)
-        elif kind is ReplyKind.REJECTED:
-            rejected = self._by_id.get(reply.watch_id)
-            if rejected is not None:
-                self._on_create_response(rejected)
-            elif self._pending_creates:  # a rejected create has no ID (W25), but responses are in order
-                rejected = self._pending_creates.popleft()
-            if rejected is not None:
-                self._on_canceled(rejected, reply)
-        else:
-            canceled = self._by_id.get(reply.watch_id)
-            if canceled is not None:
-                self._on_canceled(canceled, reply)
-
-    def _on_create_response(self, watch: UpstreamWatch) -> None:
-        if self._pending_creates and self._pending_creates[0] is watch:
-            self._pending_creates.popleft()
-        elif watch in self._pending_creates:
-            self._pending_creates.remove(watch)
-
-    def _on_progress(self, reply: WatchResponse) -> None:
-        revision = reply.header.revision
-        header = header_field(reply.header)
-        if reply.watch_id != NO_WATCH:
-            watch = self._by_id.get(reply.watch_id)
-            if watch is None:
-                return
+        watch = self._by_id.get(reply.watch_id)
+        if isinstance(reply, EncodedEvents) or reply.events:
+            if watch is not None and watch.cohort is None:
+                self._owner.on_upstream_events(watch.watch_id, len(message))
+                watch.group.on_events(reply)
+            elif watch is not None and watch.cohort is not None:
+                watch.group.on_behind_events(watch.cohort, reply)
+        elif reply.created:
+            self._on_created(watch, reply)
+        elif reply.watch_id == NO_WATCH and not reply.canceled:
+            self._on_progress(reply.header.revision, header_field(reply.header))
+        elif watch is not None and reply.canceled:
+            self._on_canceled(watch, reply)
+        elif watch is not None:
+            watch.on_progress(reply.header.revision)
             if watch.cohort is None:
-                watch.group.on_progress(revision)
-                watch.group.notify_progress(revision, header)
-            else:
-                watch.group.advance(watch.cohort, revision + 1)
-            return
+                watch.group.notify_progress(reply.header.revision, header_field(reply.header))
+
+    def _on_created(self, watch: UpstreamWatch | None, reply: WatchResponse) -> None:
+        pending = self._pending_creates
+        watch = pending.pop(reply.watch_id, watch)
+        if reply.canceled:
+            if watch is None and pending:  # a rejected create has no ID (W25), but responses are in order
+                watch = pending.popitem(last=False)[1]
+            if watch is not None:
+                self._on_canceled(watch, reply)
+        elif watch is not None:
+            watch.created_after = self.progress_requests
+        else:  # etcd's proxy does this (PX9); responses cannot be attributed on such a stream
+            self.close()
+            text = f"etcdserver: watch {reply.watch_id} was created without a request: is this endpoint a member?"
+            self._owner.on_upstream_lost(Code.UNIMPLEMENTED, text)
+
+    def _on_progress(self, revision: int, header: bytes) -> None:
         covered = self._first_open_request
         if not covered:
             return
@@ -311,10 +298,7 @@ class UpstreamWatchStream(PieceReceiver):
         # watch's `created`.
         for watch in list(self.watches):
             if 0 <= watch.created_after < covered and not (watch.closed or watch.is_moving):
-                if watch.cohort is None:
-                    watch.group.on_progress(revision)
-                else:
-                    watch.group.advance(watch.cohort, revision + 1)
+                watch.on_progress(revision)
         self._owner.on_upstream_progress(covered, revision, header)
 
     def _on_canceled(self, watch: UpstreamWatch, reply: WatchResponse) -> None:

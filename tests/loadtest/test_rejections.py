@@ -34,7 +34,7 @@ from kvorum.proxy.forward.calls import with_admission
 from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
 from kvorum.proxy.tenants.tokens import NOT_CHECKED
-from kvorum.proxy.watch.spec import rejection_text
+from kvorum.server.watch.stream import rejection_text
 from loadtest.generators import go_load
 from tests.docs.citations import ROOT
 from tests.kvorum.base.wire.serving import Echo, accept

@@ -19,10 +19,10 @@ from kvorum.node.apply.v2 import tree, window
 from kvorum.node.apply.writes import flusher
 from kvorum.node.front.dispatch import proposals as front_proposals
 from kvorum.node.front.services import lease
-from kvorum.node.front.watch import service as front_watch
 from kvorum.node.links import inbox
 from kvorum.node.raft import delivery, proposals, proposer, start, writer
 from kvorum.node.watch import catchup, registry
+from kvorum.server.watch import stream as watch_stream
 from tests.sim.host import ObservedNamedStore
 
 _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
@@ -49,7 +49,7 @@ _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
     (proposals, "STEP_BYTES", (200, 16 << 20)),
     (proposer, "MAX_UNCOMMITTED_BYTES", (500, 64 << 20)),
     (read_index, "MAX_WAITING", (2, 200_000)),
-    (front_watch, "MAX_PENDING", (2, 128)),
+    (watch_stream, "MAX_PENDING", (2, 128)),
     (auto_compaction, "REVISION_INTERVAL_S", (2.0,)),
 )
 """A module, one of its constants, and the values to choose from."""

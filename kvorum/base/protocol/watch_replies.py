@@ -108,6 +108,13 @@ class Reply:
         """Registrations that have yet to receive it."""
         self._framed: dict[bytes, bytes] = {}
 
+    @classmethod
+    def of(cls, header: bytes, events: bytes, count: int, fragment_bytes: int) -> Reply:
+        """The response with these encoded events, in fragments unless `fragment_bytes` is 0."""
+        if fragment_bytes and count > 1:
+            return cls(header, split_events(events, len(header) + MAX_ID_FIELD_BYTES, fragment_bytes), count)
+        return cls(header, (events,), count)
+
     @property
     def size_bytes(self) -> int:
         return len(self.header) + sum(map(len, self.tails))

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.base.protocol.watch_replies import MAX_ID_FIELD_BYTES, HeaderEncoder, Reply, ReplySequence, split_events
+from kvorum.base.protocol.watch_replies import HeaderEncoder, Reply, ReplySequence
 from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.time_slices import Steps
 from kvorum.base.timers import Timer
@@ -291,9 +291,9 @@ class Deliveries:
             if group is None:
                 continue
             if group.is_fragmented:
-                reply = fragmented = fragmented or self._build_reply(header, events, event_count, fragment=True)
+                reply = fragmented = fragmented or Reply.of(header, events, event_count, self.fragment_bytes)
             else:
-                reply = unfragmented = unfragmented or self._build_reply(header, events, event_count, fragment=False)
+                reply = unfragmented = unfragmented or Reply(header, (events,), event_count)
             self.events += event_count * group.watch_count
             blocked = group.deliver(reply, revision, is_only_delivery=is_only_item)
             for stream, split in blocked:
@@ -327,12 +327,6 @@ class Deliveries:
             stream.pause(split)
         return offset
 
-    def _build_reply(self, header: bytes, events: bytes, event_count: int, *, fragment: bool) -> Reply:
-        limit_bytes = self.fragment_bytes
-        if fragment and event_count > 1 and len(events) + len(header) + MAX_ID_FIELD_BYTES >= limit_bytes:
-            return Reply(header, split_events(events, len(header) + MAX_ID_FIELD_BYTES, limit_bytes), event_count)
-        return Reply(header, (events,), event_count)
-
     def _on_caught_up(self, data: bytes, offset: int, end: int, count: int, event_count: int, served: int) -> None:
         """Past events for `count` registrations; the header's revision is the store's (WE2)."""
         current, *handles = struct.unpack_from(f"<{count + 1}Q", data, offset)
@@ -346,14 +340,14 @@ class Deliveries:
             registration = self._registrations.get(handle)
             if registration is None:
                 continue
-            account = registration.stream.account
+            account = registration.wire.account
             if len(events) > SMALL_BYTES and not (is_charged or output.fits(account, WAIT)):
                 registration.stream.wait_for_memory()
                 continue
             fragment = registration.spec[2] & FRAGMENT != 0
             reply = replies[fragment]
             if reply is None:
-                reply = replies[fragment] = self._build_reply(header, events, event_count, fragment=fragment)
+                reply = replies[fragment] = Reply.of(header, events, event_count, fragment * self.fragment_bytes)
             # Streams whose watch has the same ID share one copy.
             copy = reply.framed(next(iter(registration.watches))) if len(events) > SMALL_BYTES else b""
             is_charged = True
@@ -430,7 +424,7 @@ class Deliveries:
         """A stream with a pending tick has closed. It is removed at that tick, or once half the entries are stale."""
         self._stale_ticks += 1
         if self._stale_ticks > MIN_STALE_TICKS and self._stale_ticks * 2 > len(self._ticks):
-            self._ticks = [tick for tick in self._ticks if not tick[2].closed]
+            self._ticks = [tick for tick in self._ticks if not tick[2].is_closed]
             heapify(self._ticks)
             self._stale_ticks = 0
 
@@ -450,7 +444,7 @@ class Deliveries:
         now_s = self.now()
         while self._ticks and self._ticks[0][0] <= now_s:
             stream = heappop(self._ticks)[2]
-            if stream.closed:
+            if stream.is_closed:
                 self._stale_ticks -= 1
             else:
                 stream.on_tick()

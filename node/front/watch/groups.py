@@ -7,12 +7,13 @@ one table entry here and in the watch process, and the cost of pausing a stream 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.base.protocol.watch_replies import Reply
 from kvorum.base.wire.grpc.fan_out import write_each
-from kvorum.base.wire.routes import ReplyStream
+from kvorum.server.watch.ids import WatchIds
 from kvorum.server.watch.options import FRAGMENT
 
 if TYPE_CHECKING:
@@ -35,20 +36,15 @@ class WatchState(Enum):
     """Unregistered while its stream is full."""
 
 
+@dataclass(slots=True, eq=False)
 class ClientWatch:
     """One client-visible watch. `registration` is None once a compaction has cancelled it."""
 
-    __slots__ = ("event_at_last_tick", "id_field", "registration", "size_bytes", "start", "watch_id")
-
-    def __init__(self, watch_id: int, id_field: bytes, start: int, size_bytes: int = 0) -> None:
-        self.watch_id = watch_id
-        self.size_bytes = size_bytes
-        """What it counts in `ClientBudgets.connection_bytes`."""
-        self.id_field = id_field
-        self.start = start
-        self.registration: Registration | None = None
-        self.event_at_last_tick = 0
-        """The last event as of the previous progress tick; if it is unchanged, the watch is idle (WP3)."""
+    id_field: bytes
+    start: int
+    registration: Registration | None = None
+    event_at_last_tick: int = 0
+    """The last event as of the previous progress tick; if it is unchanged, the watch is idle (WP3)."""
 
 
 class Registration:
@@ -60,12 +56,10 @@ class Registration:
     __slots__ = (
         "group",
         "handle",
-        "ids_by_length",
         "is_resumed",
         "last_event",
         "next_revision",
         "pending_reply",
-        "recent_bytes",
         "spec",
         "state",
         "stream",
@@ -74,34 +68,25 @@ class Registration:
     )
 
     def __init__(
-        self, stream: WatchStream, wire: ReplyStream, spec: WatchSpec, next_revision: int, *, is_resumed: bool = True
+        self, stream: WatchStream, spec: WatchSpec, next_revision: int, watches: WatchIds[ClientWatch]
     ) -> None:
-        self.is_resumed = is_resumed
-        """False while its start revision may turn out to be compacted (W14)."""
         self.stream = stream
-        self.wire = wire
+        self.wire = stream.wire
         self.spec = spec
         self.next_revision = next_revision
         self.state = WatchState.PENDING
-        self.handle = 0
-        self.last_event = 0
-        self.recent_bytes = 0.0
-        """A decaying size of the events that it has caught up on after a pause."""
+        self.handle = self.last_event = 0
+        self.is_resumed = True
+        """False while its start revision may turn out to be compacted (W14)."""
         self.group: SharedWatch | None = None
-        self.watches: dict[bytes, ClientWatch] = {}
-        self.ids_by_length: list[list[bytes]] | None = None
-        """Encoded watch ID fields, grouped by length; None when stale."""
+        self.watches = watches
         self.pending_reply: tuple[Reply, int] | None = None
         """A reply that these watches have yet to receive, and the last revision it covers."""
-
-    def add(self, watch: ClientWatch) -> None:
-        self.watches[watch.id_field] = watch
-        self.ids_by_length = None
-        watch.registration = self
+        for watch in watches.values():
+            watch.registration = self
 
     def discard(self, watch: ClientWatch) -> None:
-        del self.watches[watch.id_field]
-        self.ids_by_length = None
+        self.watches.discard(watch.id_field)
         watch.registration = None
 
     def absorb(self, other: Registration) -> None:
@@ -109,8 +94,7 @@ class Registration:
             # Preserve whether the watch has had an event since the last progress tick.
             watch.event_at_last_tick = self.last_event if watch.event_at_last_tick == other.last_event else NO_MARK
             watch.registration = self
-        self.watches.update(other.watches)
-        self.ids_by_length = None
+        self.watches.add(other.watches)
 
     def send_reply(self, reply: Reply, revision: int) -> Registration | None:
         """Sends every watch a reply that covers up to `revision`.
@@ -118,53 +102,20 @@ class Registration:
         If the stream fills up midway, returns the served watches as a new, parked registration; the others remain and
         still need the reply. Otherwise returns None.
         """
-        wire = self.wire
-        ids_by_length = self.ids_by_length
-        if ids_by_length is None:
-            ids_by_length = self.ids_by_length = _group_ids_by_length(self.watches)
-        remaining = len(self.watches)
-        for group_index, id_fields in enumerate(ids_by_length):
-            offset = 0
-            for framed, count in reply.chunks(id_fields):
-                wire.send_framed(framed, count * reply.pieces)
-                offset += count
-                remaining -= count
-                if remaining and not wire.writable:
-                    if not self.watches:
-                        return None  # the last write closed the stream
-                    return self._split(reply, revision, group_index, offset)
-        self.next_revision = revision + 1
-        self.last_event = revision
-        return None
-
-    def _split(self, reply: Reply, revision: int, group_index: int, offset: int) -> Registration:
-        """Splits off the watches before position `offset` of `ids_by_length[group_index]`."""
-        ids_by_length = self.ids_by_length
-        assert ids_by_length is not None
-        served = Registration(self.stream, self.wire, self.spec, revision + 1)
-        served.last_event = revision
-        served.recent_bytes = self.recent_bytes
-        served.state = WatchState.PARKED
-        for id_fields in (*ids_by_length[:group_index], ids_by_length[group_index][:offset]):
-            for id_field in id_fields:
-                watch = served.watches[id_field] = self.watches.pop(id_field)
-                watch.registration = served
-        self.ids_by_length = [
-            id_fields
-            for id_fields in (ids_by_length[group_index][offset:], *ids_by_length[group_index + 1 :])
-            if id_fields
-        ]
+        count = self.watches.send(reply, self.wire, self.wire.send_framed)
+        if count >= len(self.watches):  # it has none if a write closed the stream
+            self.next_revision, self.last_event = revision + 1, revision
+            return None
         if self.state is WatchState.LIVE:
             self.next_revision = max(self.next_revision, revision)  # a live registration lacks only this revision
         self.pending_reply = (reply, revision)
+        return self.served(self.watches.take_served(count), revision)
+
+    def served(self, watches: WatchIds[ClientWatch], revision: int) -> Registration:
+        """A parked registration for watches that have left this one, because they have received `revision`."""
+        served = Registration(self.stream, self.spec, revision + 1, watches)
+        served.state, served.last_event = WatchState.PARKED, revision
         return served
-
-
-def _group_ids_by_length(watches: dict[bytes, ClientWatch]) -> list[list[bytes]]:
-    by_length: dict[int, list[bytes]] = {}
-    for id_field in watches:
-        by_length.setdefault(len(id_field), []).append(id_field)
-    return [by_length[length] for length in sorted(by_length)]
 
 
 class SharedWatch:

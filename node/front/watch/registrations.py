@@ -3,26 +3,30 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
-from kvorum.base.protocol.watch_replies import (
-    Reply,
-    encode_compacted,
-)
-from kvorum.base.wire.admission.accounts import Account
+from kvorum.base.protocol.watch_replies import Reply, encode_compacted
+from kvorum.base.wire.peer import NO_PEER
 from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import COMPACTED, Code, Status
 from kvorum.node.front.watch.deliveries import Deliveries
-from kvorum.node.front.watch.fairness import MAX_SLICE_BYTES, CatchUpOrder
 from kvorum.node.front.watch.groups import NO_MARK, ClientWatch, Registration, WatchSpec, WatchState
 from kvorum.node.front.watch.oversized import RevisionTransfer
+from kvorum.server.watch.ids import WatchIds
 from kvorum.server.watch.options import FRAGMENT
+from kvorum.server.watch.resume_order import ResumeOrder
+from kvorum.server.watch.stream import BaseWatchStream
+
+MAX_SLICE_BYTES: Final = 2 << 20
+"""A full stream still takes this much of the slice of history that has filled it, so its watches advance together."""
 
 
-class StreamRegistrations:
+class StreamRegistrations(BaseWatchStream[ClientWatch]):
     """The part of a `WatchStream` that does not depend on requests."""
 
-    _order: CatchUpOrder | None = None
+    _order: ResumeOrder | None = None
+    _resumed: set[Registration]
+    """Set with `_order`. The parked registrations wait until these are live or have overtaken them."""
     _overflow: tuple[int, int] | None = None
     """The last revision of the slice of history that has filled the stream, and its bytes since then."""
 
@@ -32,9 +36,9 @@ class StreamRegistrations:
     _waits_for_memory = False
 
     def __init__(self, deliveries: Deliveries, wire: ReplyStream) -> None:
+        # The watch of a lock never waits for memory, since that would delay its handover.
+        super().__init__(wire, None if wire.peer is NO_PEER else deliveries.pool.waiters)
         self._deliveries = deliveries
-        self._wire = wire
-        self.closed = False
         self.paused = False
         self.registrations: dict[Registration, None] = {}
         """Registrations that are not parked: pending, behind or live."""
@@ -48,10 +52,6 @@ class StreamRegistrations:
         """No progress is reported below this revision, at which a watch starts (WP4)."""
         self._was_paused = False
         """Whether flow control is why watches are behind."""
-
-    @property
-    def account(self) -> Account:
-        return self._wire.account
 
     def on_writable(self) -> None:
         self._overflow = None
@@ -69,11 +69,11 @@ class StreamRegistrations:
         self.pause()
         if not self._waits_for_memory:
             self._waits_for_memory = True
-            self._deliveries.pool.output.wait(self.account, self._on_memory)
+            self._deliveries.pool.output.wait(self.wire.account, self._on_memory)
 
     def _on_memory(self) -> None:
         self._waits_for_memory = False
-        if not self.closed and self._wire.writable:
+        if not self.is_closed and self.wire.writable:
             self.on_writable()
 
     def add_oversized(self, registration: Registration) -> None:
@@ -88,7 +88,7 @@ class StreamRegistrations:
         registration, deliveries = next(iter(self._oversized)), self._deliveries
         watch, revision = next(iter(registration.watches.values())), registration.next_revision
         self._transfer = RevisionTransfer(
-            self._wire,
+            self.wire,
             watch,
             deliveries.header(max(revision, deliveries.delivered_revision)),
             deliveries.fragment_bytes if registration.spec[2] & FRAGMENT else 0,
@@ -100,23 +100,20 @@ class StreamRegistrations:
         transfer, self._transfer = self._transfer, None
         assert transfer is not None and self._oversized is not None
         if isinstance(result, Status) and (result != COMPACTED or transfer.has_begun):
-            registration.stream.end(Code.UNAVAILABLE, result.message)  # the client resumes all its watches
+            self.end(Code.UNAVAILABLE, result.message)  # the client resumes all its watches
             return
         if registration in self._oversized:
             revision = registration.next_revision
             if isinstance(result, Status):  # the watch process reports the compaction
                 del self._oversized[registration]
             elif watch.registration is registration and len(registration.watches) > 1 and result:
-                served = Registration(registration.stream, self._wire, registration.spec, revision + 1)
-                served.state, served.last_event = WatchState.PARKED, revision
                 registration.discard(watch)
-                served.add(watch)
-                self.parked[served] = None
+                self.parked[registration.served(WatchIds({watch.id_field: watch}), revision)] = None
             elif watch.registration is registration:
                 del self._oversized[registration]
                 registration.next_revision = revision + 1
                 registration.last_event = revision if result else registration.last_event
-        if self._wire.writable:
+        if self.wire.writable:
             self.on_writable()
 
     def _is_synced(self, revision: int) -> bool:
@@ -158,7 +155,7 @@ class StreamRegistrations:
 
     def _stop_waiting_for(self, registration: Registration) -> None:
         if self._order is not None:
-            self._order.resumed.discard(registration)
+            self._resumed.discard(registration)
 
     def on_history(self, registration: Registration, reply: Reply, revision: int) -> None:
         """Sends past events up to `revision`, or pauses if the stream is full."""
@@ -170,17 +167,18 @@ class StreamRegistrations:
         self._deliveries.events += reply.events * len(registration.watches)
         size_bytes += reply.size_bytes * len(registration.watches)
         split = registration.send_reply(reply, revision)
-        must_yield = self._order is not None and self._order.on_served(registration, reply.size_bytes)
-        is_contended = (
-            self._order is not None and not self._order.pace.is_fast and len(self.registrations) + len(self.parked) > 1
-        )
+        order = self._order
+        must_yield = order is not None and order.on_served(registration.spec, reply.size_bytes, revision + 1)
+        if order is not None and order.has_overtaken(registration.next_revision):
+            self._resumed.discard(registration)
+        is_contended = order is not None and not order.pace.is_fast and len(self.registrations) + len(self.parked) > 1
         if split is not None:
             self.pause(split)
-        elif self._wire.writable:
-            if must_yield and self.parked:
+        elif self.wire.writable:
+            if must_yield and self.parked and order is not None and order.is_strict:
                 self._park(registration)
             self._resume_next()
-        elif not is_contended and self._deliveries.may_read_ahead(self._wire):
+        elif not is_contended and self._deliveries.may_read_ahead(self.wire):
             self._was_paused = True
         elif len(self.registrations) - self.live_registrations > 1 and size_bytes < MAX_SLICE_BYTES:
             self._was_paused, self._overflow = True, (revision, size_bytes)
@@ -208,7 +206,7 @@ class StreamRegistrations:
 
         `served` holds the served watches of a partly served registration.
         """
-        if self.closed:
+        if self.is_closed:
             return
         self.paused = True
         if self._order is not None:
@@ -253,7 +251,7 @@ class StreamRegistrations:
             if served is not None:
                 self.parked[served] = None
                 self._retain_pending_reply(registration)
-            if served is not None or not self._wire.writable:
+            if served is not None or not self.wire.writable:
                 return
         self.paused = False
         parked, self.parked = self.parked, {}
@@ -269,14 +267,17 @@ class StreamRegistrations:
             else:
                 existing.absorb(registration)
         self.parked = dict.fromkeys(merged.values())
-        self._order = self._order or CatchUpOrder()
+        self._order, self._resumed = self._order or ResumeOrder(), set()
         self._order.on_writable(self.parked, self._deliveries.now())
         self._resume_next()
 
     def _resume_next(self) -> None:
         order = self._order
-        while order is not None and self.parked and not (order.resumed or self.paused or self._overflow):
-            for registration in order.take(self.parked, self._deliveries.delivered_revision):
+        while order is not None and self.parked and not (self._resumed or self.paused or self._overflow):
+            for registration in order.next_round(self.parked):
+                del self.parked[registration]
+                if registration.next_revision <= self._deliveries.delivered_revision + 1:  # a future one delays none
+                    self._resumed.add(registration)
                 self._register(registration, self._on_registered, registration)
 
     def on_compacted(self, registration: Registration, compacted: int) -> None:
@@ -287,6 +288,6 @@ class StreamRegistrations:
             registration.discard(watch)
             watch.event_at_last_tick = NO_MARK
             self._compacted_watches += 1
-            self._wire.send(encode_compacted(header, watch.id_field, compacted))
+            self.wire.send(encode_compacted(header, watch.id_field, compacted))
         self._stop_waiting_for(registration)
         self._resume_next()

@@ -16,7 +16,7 @@ from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.watch.service import WatchService
-from kvorum.proxy.watch.spec import rejection_text
+from kvorum.server.watch.stream import rejection_text
 from tests.fakes import Head, pool_on
 from tests.node.watch.assembly import CLUSTER_ID, MEMBER_ID, TERM, Client, World
 
@@ -63,7 +63,7 @@ class FakeUpstreamStream:
     def end(self, code: int, text: str) -> None:
         handler, self.handler = self.handler, None
         if handler is not None:
-            if self.client.handler is not None and not self.client.handler.closed:
+            if self.client.handler is not None and not self.client.handler.is_closed:
                 self.client.handler.on_cancel(None)
             handler.on_end(code, text, {})
 

@@ -14,7 +14,7 @@ from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.watch import buffer
 from kvorum.proxy.watch.group import CATCH_UP_WAIT_S
 from kvorum.proxy.watch.hub import RETAIN_S
-from kvorum.proxy.watch.spec import rejection_text
+from kvorum.server.watch.stream import rejection_text
 from tests.node.watch.assembly import CLUSTER_ID, TERM, revisions
 from tests.proxy.watch.assembly import ProxyClient, ProxyWorld
 

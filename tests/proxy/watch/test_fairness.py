@@ -5,9 +5,9 @@ from collections import defaultdict
 
 import pytest
 
-from kvorum.node.front.watch import fairness
 from kvorum.node.watch import registry
-from kvorum.proxy.watch import buffer, stream
+from kvorum.proxy.watch import buffer
+from kvorum.server.watch import resume_order
 from tests.node.watch.assembly import World, revisions
 from tests.proxy.watch.assembly import ProxyWorld
 
@@ -19,8 +19,7 @@ QUIET = BUSY + 1
 def world(request, monkeypatch):
     """Named after the source of missed events. Slices and streams have a sixteenth of their real size."""
     monkeypatch.setattr(registry, "SLICE_BYTES", 64 << 10)
-    monkeypatch.setattr(fairness, "YIELD_BYTES", 16 << 10)
-    monkeypatch.setattr(stream, "YIELD_BYTES", 48 << 10)
+    monkeypatch.setattr(resume_order, "YIELD_BYTES", 16 << 10)
     if request.param == "proxy-upstream":
         monkeypatch.setattr(buffer, "MAX_BUFFER_BYTES", 10_000)
     kind = World if request.param.startswith("member") else ProxyWorld

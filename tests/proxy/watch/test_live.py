@@ -77,8 +77,12 @@ def test_create_progress_and_cancel_behave_as_on_a_member(api: Api) -> None:
         assert (canceled[0].watch_id, canceled[0].compact_revision, canceled[0].cancel_reason) == (7, 0, "")
 
 
-def test_million_watches_benchmark_runs_at_small_scale(proxy: Server) -> None:
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+def test_million_watches_benchmark_runs_at_small_scale() -> None:
+    with (
+        start_kvorum() as member,
+        start_proxy([member.address]) as proxy,
+        asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
+    ):
         results = runner.run(watch_all(proxy, clients=30, watches=40, timeout_s=120.0))
     assert results["watches"] == 1200
 

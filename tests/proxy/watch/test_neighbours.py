@@ -27,7 +27,10 @@ def test_watch_from_a_compacted_revision_does_not_stop_the_progress_of_resumed_w
     compacted.create(b"old", start_revision=written[0])
     world.run()
     assert compacted.take()[-1].compact_revision == written[2]
-    assert progress_of(world, open_watch(world, start_revision=written[3])) == written[-1:]
+    resumed = open_watch(world, start_revision=written[3], progress_notify=True)
+    assert progress_of(world, resumed) == written[-1:]
+    world.pass_time(world.member.fronts[0].deliveries.progress_interval_s())
+    assert [(reply.watch_id, reply.header.revision) for reply in resumed.take()] == [(0, written[-1])]
 
 
 def test_watch_that_is_compacted_during_an_outage_does_not_stop_the_progress_of_others(world):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.base.protocol.reader_pace import ReaderPace
+from kvorum.server.watch.resume_order import ReaderPace
 
 
 @pytest.mark.parametrize(

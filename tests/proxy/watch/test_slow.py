@@ -6,7 +6,7 @@ import pytest
 
 from kvorum.proxy.watch import buffer
 from kvorum.proxy.watch.hub import RETAIN_S
-from kvorum.proxy.watch.stream import MAX_PENDING
+from kvorum.server.watch.stream import MAX_PENDING
 from tests.node.watch.assembly import revisions
 from tests.proxy.watch.assembly import ProxyClient, ProxyWorld, open_watch
 

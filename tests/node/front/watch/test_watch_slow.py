@@ -5,8 +5,8 @@ import gc
 import pytest
 
 from kvorum.base.protocol.watch_replies import CHUNK_BYTES
-from kvorum.node.front.watch.service import MAX_PENDING, MAX_PENDING_BYTES
 from kvorum.pb.rpc_pb2 import WatchResponse
+from kvorum.server.watch.stream import MAX_PENDING, MAX_PENDING_BYTES
 from tests.node.watch.assembly import Client, World
 
 

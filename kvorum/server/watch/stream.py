@@ -1,0 +1,169 @@
+"""Reads the requests of a client's Watch stream: validates creates, allocates IDs, and limits what is pending.
+
+Members and proxies subclass it, because their sources of events differ.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import Final, Generic, TypeVar
+
+from google.protobuf.message import DecodeError
+
+from kvorum import errors
+from kvorum.base.protocol.ranges import FROM_KEY
+from kvorum.base.protocol.watch_replies import DUPLICATE_ID, EMPTY_RANGE, watch_id_field
+from kvorum.base.wire.admission.accounts import CONNECTIONS
+from kvorum.base.wire.admission.waiters import Waiters
+from kvorum.base.wire.admission.watches import WaitingWatches, watch_bytes
+from kvorum.base.wire.grpc.interceptors import OnWatch
+from kvorum.base.wire.routes import ReplyStream
+from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
+
+MAX_PENDING: Final = 128
+MAX_PENDING_BYTES: Final = 1 << 20
+"""Limits on a stream's pending requests and their bytes; at either, the stream is no longer read."""
+
+_SMALL_IDS: Final = {watch_id: watch_id_field(watch_id) for watch_id in range(4096)}
+
+W = TypeVar("W")
+
+
+def _id_field_of(watch_id: int) -> bytes:
+    """Small IDs are interned, because many streams use the same few."""
+    return _SMALL_IDS.get(watch_id) or watch_id_field(watch_id)
+
+
+def rejection_text(code: int, text: str) -> str:
+    """Formats a call's error as the cancel reason of a rejected create, like grpc-go (W25, W26)."""
+    return f"rpc error: code = {errors.CODE_NAMES.get(code, code)} desc = {text}"
+
+
+class BaseWatchStream(ABC, Generic[W]):
+    """Without `waiters`, its creates never wait for memory."""
+
+    # Python stores at most 30 other attributes compactly.
+    __slots__ = ("__dict__", "_next_id", "_pending", "_pending_bytes", "_reading", "is_closed", "watches", "wire")
+
+    def __init__(self, wire: ReplyStream, waiters: Waiters | None) -> None:
+        self.wire = wire
+        self.is_closed = False
+        self.watches: dict[bytes, W] = {}
+        """By ID field. A compacted watch keeps its ID until the client cancels it (W15)."""
+        self.on_watch: OnWatch | None = None
+        self._waiters = waiters
+        self._waiting: WaitingWatches | None = None
+        self._watch_account = wire.account.for_watches()
+        self._watch_count = self._watch_bytes = self._next_id = self._pending = self._pending_bytes = 0
+        self._reading = True
+
+    def on_message(self, message: bytes, *, has_waited: bool = False) -> None:
+        if self.is_closed:
+            return
+        try:
+            request = WatchRequest.FromString(message)
+        except DecodeError as error:
+            self._on_bad_message(errors.unmarshal_error(error))
+            return
+        if self._waiting is None and self._waiters is not None and not self._watch_account.fits_watch():
+            self._waiting = WaitingWatches(self._waiters, self._watch_account, self._on_memory_for)
+        if has_waited or self._waiting is None or not self._waiting.hold(request, message):
+            self._on_request(request, len(message))
+        if self._reading and self._is_full():
+            self._reading = False
+            self.wire.pause_reading()
+
+    def on_half_close(self) -> None:
+        """The client sends no more requests, but its watches continue (W20)."""
+
+    def _on_bad_message(self, status: errors.Status) -> None:
+        self.end(*status)
+
+    def _on_memory_for(self, message: bytes) -> None:
+        self.on_message(message, has_waited=True)
+        self._maybe_resume_reading()
+
+    @abstractmethod
+    def _on_request(self, request: WatchRequest, size_bytes: int) -> None:
+        """Calls `_handle` now or later, in order."""
+
+    def _handle(self, request: WatchRequest, size_bytes: int) -> None:
+        """An empty request is ignored (W19), and so is the cancellation of an unknown ID (W18)."""
+        kind = request.WhichOneof("request_union")
+        if kind == "create_request":
+            create = request.create_request
+            key, range_end = create.key or b"\0", create.range_end  # an empty key is one zero byte (W8)
+            if create.start_revision < 0:
+                self._reject(key, errors.COMPACTED.message, size_bytes)  # W9
+            elif range_end and range_end != FROM_KEY and range_end <= key:
+                self._reject(key, EMPTY_RANGE, size_bytes)
+            elif create.watch_id and _id_field_of(create.watch_id) in self.watches:
+                self._reject(key, DUPLICATE_ID, size_bytes)
+            else:
+                self._create(create, key, range_end, size_bytes)
+        elif kind == "cancel_request" and (id_field := _id_field_of(request.cancel_request.watch_id)) in self.watches:
+            self._cancel(id_field, size_bytes)
+        elif kind == "progress_request":
+            self._request_progress(size_bytes)
+
+    @abstractmethod
+    def _create(self, request: WatchCreateRequest, key: bytes, range_end: bytes, size_bytes: int) -> None: ...
+
+    @abstractmethod
+    def _reject(self, key: bytes, reason: str, size_bytes: int) -> None: ...
+
+    @abstractmethod
+    def _cancel(self, id_field: bytes, size_bytes: int) -> None: ...
+
+    @abstractmethod
+    def _request_progress(self, size_bytes: int) -> None: ...
+
+    def _admit_watch(self, watch_id: int, key: bytes, range_end: bytes) -> bytes:
+        """Charges a new watch, and returns its ID field. Automatic IDs count up and skip those in use (W3)."""
+        self._watch_count += 1
+        self._watch_bytes += (size_bytes := watch_bytes(key, range_end))
+        self._watch_account.charge(size_bytes, CONNECTIONS)
+        if watch_id:
+            return _id_field_of(watch_id)
+        while (id_field := _id_field_of(self._next_id)) in self.watches:
+            self._next_id += 1
+        self._next_id += 1
+        return id_field
+
+    def _release_watches(self, count: int) -> None:
+        """Each frees the stream's average size, because a proxy has no object per watch that could remember its own."""
+        size_bytes = self._watch_bytes * count // max(1, self._watch_count)
+        self._watch_count -= count
+        self._watch_bytes -= size_bytes
+        self._watch_account.charge(-size_bytes, CONNECTIONS)
+
+    def _add_pending(self, size_bytes: int) -> None:
+        self._pending += 1
+        self._pending_bytes += size_bytes
+
+    def complete_request(self, size_bytes: int) -> None:
+        self._pending -= 1
+        self._pending_bytes -= size_bytes
+        self._maybe_resume_reading()
+
+    def _is_full(self) -> bool:
+        is_at_limit = self._pending >= MAX_PENDING or self._pending_bytes >= MAX_PENDING_BYTES
+        return is_at_limit or not self.wire.writable or (self._waiting is not None and self._waiting.is_full)
+
+    def _maybe_resume_reading(self) -> None:
+        if not self._reading and not self.is_closed and not self._is_full() and self._pending <= MAX_PENDING // 2:
+            self._reading = True
+            self.wire.resume_reading()
+
+    def end(self, code: int, text: str) -> None:
+        if not self.is_closed:
+            self._close()
+            self.wire.end(code, text)
+
+    def _close(self) -> None:
+        self.is_closed = True
+        if self._waiting is not None:
+            self._waiting.close()
+            self._waiting = None
+        self._release_watches(self._watch_count)
+        self.watches.clear()
