@@ -132,7 +132,7 @@ class Cluster:
         self.has_been_read = False
         self.holds_calls = self._reads_catalog
         """Whether its calls wait for its revocations."""
-        self._read_after: int | None = None
+        self.read_after: int | None = None
         """The number of interruptions before the revocations were last read."""
         self._has_credentials = config.has_credentials
         self.operator = ClusterOperator(self.upstream, TIMEOUT_S, entry.name, logger, config.has_credentials)
@@ -163,9 +163,9 @@ class Cluster:
 
     def may_send(self, *, is_write: bool) -> bool:
         """Whether the revocations are known. After an interruption only writes wait: reads may need no quorum."""
-        if self._read_after == self.upstream.interruptions or not self.holds_calls:
+        if self.read_after == self.upstream.interruptions or not self.holds_calls:
             return True
-        return not is_write and self._read_after is not None
+        return not is_write and self.read_after is not None
 
     def is_outdated(self, name: str, since: float) -> bool:
         """Whether the cluster responds, but no poll of this keyspace that began after `since` has finished."""
@@ -193,7 +193,7 @@ class Cluster:
         while True:
             names, self._urgent = self._urgent, set()
             self._wake.clear()
-            was_current = self._read_after == self.upstream.interruptions
+            was_current = self.read_after == self.upstream.interruptions
             if not (names and was_current) or self._loop.time() >= due_at:
                 names, due_at = set(), self._loop.time() + POLL_S
             started_at = self._loop.time()
@@ -205,7 +205,7 @@ class Cluster:
                 # Without credentials, the login is optional for the default keyspace, and no wait would supply it.
                 lacks_login = bool(self.operator.login_error) and not self._has_credentials
                 if error in ("", keyspaces.UNSUPPORTED) or lacks_login:
-                    self._read_after = self.upstream.interruptions
+                    self.read_after = self.upstream.interruptions
             if self._set_error(error) or not (was_current or error):
                 self._on_change(None)
             backoff_s = POLL_BACKOFF.after(backoff_s) if self.error else POLL_BACKOFF.first_s

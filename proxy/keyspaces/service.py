@@ -408,9 +408,12 @@ class KeyspaceService:
             keyspace = self._keyspaces[name] = self._new_keyspace(name, partial(self._refresh, name), ROUTE_CHANGED)
             self._route(name, keyspace)
         cluster = keyspace.cluster
-        if cluster is None or not (peer.certificate is None or cluster.may_send(is_write=is_write)):
-            return keyspace
-        return keyspace.backend or keyspace
+        may_send = cluster is not None and (
+            cluster.read_after == cluster.upstream.interruptions  # the common case of `may_send`, without its call
+            or peer.certificate is None
+            or cluster.may_send(is_write=is_write)
+        )
+        return (may_send and keyspace.backend) or keyspace
 
     def _is_unknown_login(self, peer: Peer, head: Head, message: bytes) -> bool:
         """Any client may log in to the default keyspace, but a failure there is final."""
