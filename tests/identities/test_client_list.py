@@ -52,7 +52,9 @@ def test_list_finds_the_watchers_of_a_key_and_their_lag_at_members_and_proxies(s
             for client in clients
         )
         assert names(site, "--watching=/config/x --keyspace=shop") == [("proxy0", "app")]
-        (shown,) = site.json(f"client show {clients[0]['address']}")["clients"]
+        # Linux may give connections to different servers the same port.
+        same_address = site.json(f"client show {clients[0]['address']}")["clients"]
+        (shown,) = [client for client in same_address if client["server"] == clients[0]["server"]]
         assert [(watch["key"], watch["range_end"]) for watch in shown["watch_details"]] == [("/config/", "/config0")]
         assert shown["watch_details"][0]["lag_revisions"] >= clients[0]["lag_revisions"]
 
