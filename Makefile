@@ -149,11 +149,12 @@ moves: $(VENV)/installed-test  ## moves a tenant's Go clients between clusters, 
 standby: $(VENV)/installed-test  ## one replicator and one cutover for 1,000 keyspaces, under load: ARGS='--keyspaces 100 --busy 10'
 	$(BIN)/python -m loadtest.keyspaces.standby $(ARGS)
 
-sim: $(VENV)/installed-test  ## simulated clusters, raft cores and cutovers: SEEDS=1000 by default, or one SEED of a cluster with its trace
-	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--first random --seeds $(or $(SEEDS),1000)) $(ARGS)
-	$(if $(SEED),,KVORUM_FULL=1 $(BIN)/python -m pytest tests/sim/test_mutations.py)
-	$(if $(SEED),,$(LONG_ROUND) --scale=$(or $(SEEDS),1000)/80 tests/node/raft/test_core_properties.py)
-	$(if $(SEED),,$(LONG_ROUND) --scale=$(or $(ROUNDS),10) tests/kvorum/tools/replication/test_*simulation.py)
+sim: $(VENV)/installed-test  ## simulated clusters, proxies, raft cores and cutovers: SEEDS=1000 by default; only SIM=members or SIM=proxy; one SEED with its trace
+	$(BIN)/python -m tests.sim --simulator $(or $(SIM),members) $(if $(SEED),--seed $(SEED),--first random --seeds $(or $(SEEDS),1000)) $(ARGS)
+	$(if $(SEED)$(SIM),,$(BIN)/python -m tests.sim --simulator proxy --first random --seeds $(or $(SEEDS),1000) $(ARGS))
+	$(if $(SEED)$(SIM),,KVORUM_FULL=1 $(BIN)/python -m pytest tests/sim/test_mutations.py)
+	$(if $(SEED)$(SIM),,$(LONG_ROUND) --scale=$(or $(SEEDS),1000)/80 tests/node/raft/test_core_properties.py)
+	$(if $(SEED)$(SIM),,$(LONG_ROUND) --scale=$(or $(ROUNDS),10) tests/kvorum/tools/replication/test_*simulation.py)
 
 upgrade:  ## constraints.txt with the newest versions that pyproject.toml allows, and `make test` with them
 	rm -rf $(VENV)

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from tests.seeds import parse_seed
-from tests.sim.seeds import REPOSITORY, Report, hash_seed, replay, run_seeds
+from tests.sim.seeds import REPOSITORY, SIMULATORS, Report, hash_seed, replay, run_seeds
 
 TRACE_LINES = 400
 
@@ -16,6 +16,7 @@ TRACE_LINES = 400
 def main() -> int:
     """Returns the exit code."""
     parser = argparse.ArgumentParser(prog="tests.sim", description=__doc__)
+    parser.add_argument("--simulator", choices=SIMULATORS, default="members", help="members only, or with proxies")
     parser.add_argument("--seeds", type=int, default=200, help="how many seeds")
     parser.add_argument("--first", type=parse_seed, default=1, help="the first seed, or `random`")
     parser.add_argument("--seed", type=int, help="one seed, with its trace")
@@ -29,11 +30,11 @@ def main() -> int:
             environment = {**os.environ, "PYTHONHASHSEED": required_hash_seed}
             os.chdir(REPOSITORY)
             os.execve(sys.executable, [sys.executable, "-m", "tests.sim", *sys.argv[1:]], environment)
-        outcome = replay(arguments.seed, arguments.lines)
+        outcome = replay(arguments.simulator, arguments.seed, arguments.lines)
         return 1 if outcome.problems else 0
     first = arguments.first
     print(f"--first={first}")
-    report: Report = run_seeds(range(first, first + arguments.seeds), print)
+    report: Report = run_seeds(range(first, first + arguments.seeds), print, arguments.simulator)
     print(report.summary())
     return 1 if report.failures else 0
 

@@ -26,6 +26,7 @@ from kvorum.pb.rpc_pb2 import HashKVResponse, Member
 from tests.linearizability import v2
 from tests.linearizability.history import History, Operation, Revision
 from tests.sim.clock import Scheduler
+from tests.sim.front import SimulatedFront
 from tests.sim.member import Settings, SimulatedMember, member_config
 from tests.sim.network import Network
 
@@ -40,8 +41,19 @@ class InvariantViolation(Exception):
 class Cluster:
     """All members, the state that they have agreed on, and the clients' history."""
 
-    def __init__(self, seed: int, settings: Settings, base: Config, size: int, *, traced: bool) -> None:
-        self.scheduler = Scheduler(seed)
+    new_front = SimulatedFront
+
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        settings: Settings,
+        base: Config,
+        size: int,
+        *,
+        traced: bool,
+        first_member: int = FIRST_MEMBER,
+    ) -> None:
+        self.scheduler = scheduler
         self.network = Network(self.scheduler)
         self.settings = settings
         self.cluster_id = 7
@@ -74,7 +86,7 @@ class Cluster:
         ] = {}  # index -> term, checksum: the entry that every member must apply
         self._leaders: dict[int, int] = {}  # term -> leader
         initial_members = [
-            Member(ID=FIRST_MEMBER + number, name=f"m{number + 1}", peerURLs=[f"http://m{number + 1}:2380"])
+            Member(ID=first_member + number, name=f"m{number + 1}", peerURLs=[f"http://m{number + 1}:2380"])
             for number in range(size)
         ]
         bootstrap = Founding(members=initial_members).SerializeToString(deterministic=True)

@@ -194,7 +194,8 @@ class SimulatedFront:
         )
         self.core = Front(child, links, runtime, SimulatedBcrypt(worker, scheduler.random).passwords, self)
         self.core.member.client_cert_auth = True  # There is no TLS, but each client has a certificate's name.
-        self.serve_v2 = Features(self.core).v2
+        self.features = Features(self.core)
+        self.serve_v2 = self.features.v2
         self._handlers = self.core.handlers.all_unary() | self.core.handlers.all_streams()
         worker.run_once = self._run_once
         self._tick()

@@ -22,9 +22,10 @@ INIT_TIMEOUT_S = 60.0
 
 
 class JoinCluster(Cluster):
-    def __init__(self, seed, settings, base, size, *, traced):
+    def __init__(self, scheduler, settings, base, size, *, traced):
         # A short log makes new members start from a snapshot.
-        super().__init__(seed, replace(settings, snapshot_count=20, snapshot_catchup_entries=5), base, 0, traced=traced)
+        settings = replace(settings, snapshot_count=20, snapshot_catchup_entries=5)
+        super().__init__(scheduler, settings, base, 0, traced=traced)
         self.cluster_id = 0
         self.removed = set()
         self._disks = {}  # by member ID: the one with which it has sent its first message

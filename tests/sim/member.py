@@ -64,6 +64,7 @@ class World(Protocol):
     cluster_id: int
     settings: Settings
     starts_with_parked: int
+    new_front: Callable[..., SimulatedFront]
 
     def note(self, member: int, text: str) -> None:
         """A line for the trace."""
@@ -126,13 +127,13 @@ class Settings:
     slices_randomly: bool = False
 
 
-def base_config() -> Config:
-    """The defaults of all flags."""
+def base_config(*flags: str) -> Config:
+    """The defaults of all other flags."""
 
     def no_file(path: str) -> NoReturn:
         raise FileNotFoundError(path)
 
-    parsed = parse(["kvorum", "--data-dir=/sim", f"--front-workers={len(FRONTS)}"], {}, no_file)
+    parsed = parse(["kvorum", "--data-dir=/sim", f"--front-workers={len(FRONTS)}", *flags], {}, no_file)
     assert isinstance(parsed, Start), parsed
     return parsed.config
 
@@ -411,7 +412,8 @@ class Generation:
         child = replace(child, role=Role.FRONT, index=process - Process.FRONT)
         links = self._links.links_of(process, [Process.RAFT, Process.APPLY, Process.WATCH, *FRONTS])
         worker = self.workers[process]
-        self.fronts.append(SimulatedFront(child, links, worker, self.scheduler, self.logger, self.world.on_leader))
+        world = self.world
+        self.fronts.append(world.new_front(child, links, worker, self.scheduler, self.logger, world.on_leader))
 
     def _start_raft(self) -> None:
         member = self.member

@@ -15,6 +15,7 @@ from tests.linearizability.history import Operation, Session
 from tests.sim.administrator import Administrator, AlarmDisarmer
 from tests.sim.backups import BackupClient
 from tests.sim.clients import Client, KvClient, Probe, SlowClient
+from tests.sim.clock import Scheduler
 from tests.sim.cluster import Cluster, InvariantViolation
 from tests.sim.faults import FaultInjector, Theme
 from tests.sim.host import SLOW_KEY
@@ -100,7 +101,8 @@ def run(seed: int, *, traced: bool = False, theme: Theme | None = None, v2: bool
         size = 2
     elif theme is Theme.POWER:
         size = 1
-    cluster = (JoinCluster if theme is Theme.JOIN else Cluster)(seed, settings, base_config(), size, traced=traced)
+    new_cluster = JoinCluster if theme is Theme.JOIN else Cluster
+    cluster = new_cluster(Scheduler(seed), settings, base_config(), size, traced=traced)
     clients, watchers = _create_clients(cluster, scenario_rng, theme)
     if seed % 4 == 3 and theme is not Theme.ELECTIONS:
         clients += [BackupClient(cluster, 700), BackupClient(cluster, 701)]

@@ -10,18 +10,22 @@ import subprocess
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
 from tests.sim.faults import Theme
+from tests.sim.proxy import run as proxy_run
 from tests.sim.run import RunResult, run
 
 REPOSITORY = Path(__file__).parents[2]
 THEME = Theme[name.upper()] if (name := os.environ.get("KVORUM_SIM_THEME")) else None
 """The theme of all seeds. By default each seed decides."""
+SIMULATORS = {"members": partial(run, theme=THEME), "proxy": proxy_run.run}
 CLASSES = 4
 TRACE_LINES = 150
 GC_THRESHOLD = 50_000
@@ -42,6 +46,7 @@ class Report:
     simulated_s: float = 0.0
     operations: int = 0
     crashes: int = 0
+    counts: Counter[str] = field(default_factory=Counter)
     failures: list[str] = field(default_factory=list)
 
     def add(self, line: dict[str, Any]) -> None:
@@ -50,6 +55,7 @@ class Report:
         self.simulated_s += line["simulated_s"]
         self.operations += line["operations"]
         self.crashes += line["crashes"]
+        self.counts.update(line["counts"])
         if line["failure"]:
             self.failures.append(line["failure"])
 
@@ -60,17 +66,19 @@ class Report:
             f"{self.simulated_s:.0f} simulated seconds ({self.simulated_s / took_s:.1f} per second), "
             f"{self.operations} operations ({self.operations / took_s:.0f} per second), {self.crashes} crashes, "
             f"{len(self.failures)} failed"
-        )
+        ) + "".join(f"\n{count:9} {kind}" for kind, count in sorted(self.counts.items()))
 
 
-def run_seeds(seeds: Iterable[int], on_failure: Callable[[str], object] = lambda text: None) -> Report:
+def run_seeds(
+    seeds: Iterable[int], on_failure: Callable[[str], object] = lambda text: None, simulator: str = "members"
+) -> Report:
     """`failures` has a text for each failed seed; `on_failure` gets each at once."""
     by_class: dict[int, list[int]] = {}
     for seed in seeds:
         by_class.setdefault(hash_seed(seed), []).append(seed)
     began = time.perf_counter()
     lines: SimpleQueue[str | None] = SimpleQueue()
-    processes = [_start_class(number, class_seeds) for number, class_seeds in by_class.items()]
+    processes = [_start_class(number, class_seeds, simulator) for number, class_seeds in by_class.items()]
     readers = [threading.Thread(target=_read, args=(process, lines)) for process in processes]
     for reader in readers:
         reader.start()
@@ -105,15 +113,15 @@ def run_seeds(seeds: Iterable[int], on_failure: Callable[[str], object] = lambda
 
 def digest_with_hash_seed(number: int, seed: int) -> int:
     """The digest of a seed's client operations, in a process with this hash seed."""
-    with _start_class(number, [seed]) as process:
+    with _start_class(number, [seed], "members") as process:
         output, _ = process.communicate()
     digest: int = json.loads(output)["digest"]
     return digest
 
 
-def _start_class(number: int, seeds: Sequence[int]) -> subprocess.Popen[str]:
+def _start_class(number: int, seeds: Sequence[int], simulator: str) -> subprocess.Popen[str]:
     environment = {**os.environ, "PYTHONHASHSEED": str(number), "PYTHONPATH": str(REPOSITORY)}
-    arguments = [sys.executable, "-m", "tests.sim.seeds", json.dumps(seeds)]
+    arguments = [sys.executable, "-m", "tests.sim.seeds", simulator, json.dumps(seeds)]
     return subprocess.Popen(arguments, cwd=REPOSITORY, env=environment, stdout=subprocess.PIPE, text=True)
 
 
@@ -124,14 +132,14 @@ def _read(process: subprocess.Popen[str], lines: SimpleQueue[str | None]) -> Non
     lines.put(None)
 
 
-def replay(seed: int, lines: int = TRACE_LINES) -> RunResult:
+def replay(simulator: str, seed: int, lines: int = TRACE_LINES) -> RunResult | proxy_run.RunResult:
     """Runs a seed again, and prints the end of its trace and what is wrong."""
-    outcome = run(seed, traced=True, theme=THEME)
-    print(describe(outcome, lines))
+    outcome = SIMULATORS[simulator](seed, traced=True)
+    print(describe(simulator, outcome, lines))
     return outcome
 
 
-def describe(outcome: RunResult, lines: int = TRACE_LINES) -> str:
+def describe(simulator: str, outcome: RunResult | proxy_run.RunResult, lines: int = TRACE_LINES) -> str:
     """The end of a run's trace, and its problems."""
     problems = [f"PROBLEM: {problem}" for problem in outcome.problems] or ["no problem"]
     return "\n".join(
@@ -140,24 +148,27 @@ def describe(outcome: RunResult, lines: int = TRACE_LINES) -> str:
             *outcome.trace[-lines:],
             *problems,
             f"seed {outcome.seed}: {outcome.simulated_s:.1f} simulated seconds, {outcome.operations} operations, "
-            f"{outcome.revisions} revisions, {outcome.crashes} crashes; to see it again: make sim SEED={outcome.seed}",
+            f"{outcome.revisions} revisions, {outcome.crashes} crashes; "
+            f"to see it again: make sim SIM={simulator} SEED={outcome.seed}",
         ]
     )
 
 
-def _run_class(seeds: Sequence[int]) -> None:
+def _run_class(simulator: str, seeds: Sequence[int]) -> None:
     """In a process of its own: a line of JSON per seed."""
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
+    run_seed = SIMULATORS[simulator]
     for seed in seeds:
-        outcome = run(seed, theme=THEME)
-        failure = describe(run(seed, traced=True, theme=THEME)) if outcome.problems else ""
+        outcome = run_seed(seed)
+        failure = describe(simulator, run_seed(seed, traced=True)) if outcome.problems else ""
         if outcome.problems and failure.endswith("no problem"):
             failure += f"\nseed {seed} does not replay: {outcome.problems}"
         line = {
             "simulated_s": outcome.simulated_s,
             "operations": outcome.operations,
             "crashes": outcome.crashes,
+            "counts": getattr(outcome, "counts", {}),
             "digest": outcome.digest,
             "failure": failure,
         }
@@ -165,4 +176,4 @@ def _run_class(seeds: Sequence[int]) -> None:
 
 
 if __name__ == "__main__":
-    _run_class(json.loads(sys.argv[1]))
+    _run_class(sys.argv[1], json.loads(sys.argv[2]))

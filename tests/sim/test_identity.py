@@ -10,6 +10,7 @@ from kvorum.node.join.rules import Change
 from kvorum.node.links.requests import Op
 from kvorum.pb.internal_pb2 import Cause, MemberChange
 from tests.node.identity_tables import documented_table
+from tests.sim.clock import Scheduler
 from tests.sim.join_cluster import JoinCluster
 from tests.sim.limits import small_limits
 from tests.sim.member import base_config
@@ -32,7 +33,7 @@ class Scenario:
 
     def __init__(self):
         settings = replace(random_settings(Random(1)), pre_vote=True, quota_bytes=None, auto_compaction_revisions=0)
-        self.cluster = JoinCluster(1, settings, base_config(), 3, traced=False)
+        self.cluster = JoinCluster(Scheduler(1), settings, base_config(), 3, traced=False)
         self.cluster.start_all()
         self.run(6.0)
         self.leader = self.cluster.machine_of(self.cluster.leader())

@@ -44,10 +44,17 @@ from kvorum.node.raft.stalls import StallDetector
 from kvorum.node.raft.wal import log
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.writer import LogWriter
+from kvorum.proxy.callers.resolver import Callers
+from kvorum.proxy.keyspaces.cluster import Cluster as ProxyCluster
+from kvorum.proxy.keyspaces.service import KeyspaceService
+from kvorum.proxy.watch import spec
+from kvorum.proxy.watch.upstream_stream import UpstreamWatchStream
 from tests.node.raft.simulated_disk import SimulatedFile
 from tests.sim.database import DatabaseFiles
 from tests.sim.faults import Theme
 from tests.sim.liveness import STALLED
+from tests.sim.proxy import run as proxy_run
+from tests.sim.proxy.site import GUEST
 from tests.sim.run import run
 
 Patch = pytest.MonkeyPatch
@@ -442,17 +449,96 @@ def test_simulator_detects_planted_fault(
 ) -> None:
     """Any seeds would do. `first_seed` saves time: it detected the fault when it was recorded."""
     plant(monkeypatch)
-    for seed in range(first_seed, first_seed + SEEDS[theme]):
-        outcome = run(seed, theme=theme, v2=plant.__name__.startswith("v2_"))
+
+    def detect(seed: int) -> str | None:
+        problems = run(seed, theme=theme, v2=plant.__name__.startswith("v2_")).problems
         # A safety bug may also stall writes, but it must be found by a safety check.
-        if outcome.problems and (STALLED in outcome.problems[0]) == (plant is keeps_leadership_with_hung_disk):
-            print(f"{plant.__name__}: seed {seed}: {outcome.problems[0][-300:]}")
-            assert not re.search(r"(Attribute|Name|Type)Error: ", outcome.problems[0]), (
-                "the planted fault itself is broken"
-            )
-            if seed > first_seed:
-                record_property(
-                    "hint", f"{plant.__name__}: set first_seed={seed} to save {seed - first_seed} simulations"
-                )
+        is_found = problems and (STALLED in problems[0]) == (plant is keeps_leadership_with_hung_disk)
+        return problems[0] if is_found else None
+
+    _require_detection(plant, detect, range(first_seed, first_seed + SEEDS[theme]), record_property)
+
+
+def _require_detection(plant: Any, detect: Callable[[int], str | None], seeds: range, record_property: Any) -> None:
+    for seed in seeds:
+        if problem := detect(seed):
+            print(f"{plant.__name__}: seed {seed}: {problem[-300:]}")
+            assert not re.search(r"(Attribute|Name|Type)Error: ", problem), "the planted fault itself is broken"
+            if seed > seeds[0]:
+                hint = f"{plant.__name__}: set first_seed={seed} to save {seed - seeds[0]} simulations"
+                record_property("hint", hint)
             return
-    pytest.fail(f"{SEEDS[theme]} seeds did not show it")
+    pytest.fail(f"{len(seeds)} seeds did not show it")
+
+
+# Faults for the simulation with proxies.
+
+
+def leaves_compacted_upstream_watch_open(patch: Patch) -> None:
+    """The member then sends no progress on that stream (W16)."""
+    on_canceled = UpstreamWatchStream._on_canceled
+
+    def without_cancel_request(self: UpstreamWatchStream, watch: Any, reply: Any) -> None:
+        self._by_id.pop(watch.watch_id, None)
+        watch.watch_id = 0
+        on_canceled(self, watch, reply)
+
+    patch.setattr(UpstreamWatchStream, "_on_canceled", without_cancel_request)
+
+
+def relays_oversized_revision_as_new_watch(patch: Patch) -> None:
+    """A compaction cancels a new watch, even if the member has retained the revision."""
+    patch.setattr(spec, "RESUMED", 0)
+
+
+def does_not_retain_large_revision(patch: Patch) -> None:
+    """A compaction at that revision then removes its previous values."""
+    create = EventFeed.__init__
+
+    def without_pins(self: EventFeed, *arguments: Any, **options: Any) -> None:
+        create(self, *arguments, **options)
+        self._pin = lambda _revision, _seconds: None
+
+    patch.setattr(EventFeed, "__init__", without_pins)
+
+
+def ignores_revocations_of_joined_cluster(patch: Patch) -> None:
+    """Only those of the clusters in the namespaces file are enforced."""
+    on_revoked = KeyspaceService._on_revoked
+
+    def without_joined_cluster(self: KeyspaceService) -> None:
+        self._home.revoked = frozenset()
+        on_revoked(self)
+
+    patch.setattr(KeyspaceService, "_on_revoked", without_joined_cluster)
+
+
+def sends_calls_before_reading_revocations(patch: Patch) -> None:
+    patch.setattr(ProxyCluster, "may_send", lambda self, is_write: True)
+
+
+def moves_open_connection_to_default_keyspace(patch: Patch) -> None:
+    patch.setattr(Callers, "_confirm", lambda self, peer, authority, old: old)
+
+
+PROXY_SEEDS = 150
+PLANTED_FOR_PROXIES = [
+    (leaves_compacted_upstream_watch_open, "no progress", 18),
+    (relays_oversized_revision_as_new_watch, "a current watch was canceled", 9),
+    (does_not_retain_large_revision, "lacks its prev_kv", 16),
+    (ignores_revocations_of_joined_cluster, "although the client is cut off", 13),
+    (sends_calls_before_reading_revocations, "although the client is cut off", 1),
+    (moves_open_connection_to_default_keyspace, GUEST, 1),
+]
+
+
+@pytest.mark.parametrize(("plant", "symptom", "first_seed"), PLANTED_FOR_PROXIES)
+def test_proxy_simulator_detects_planted_fault(
+    plant: Callable[[Patch], None], symptom: str, first_seed: int, monkeypatch: Patch, record_property: Any
+) -> None:
+    plant(monkeypatch)
+
+    def detect(seed: int) -> str | None:
+        return next((problem for problem in proxy_run.run(seed).problems if symptom in problem), None)
+
+    _require_detection(plant, detect, range(first_seed, first_seed + PROXY_SEEDS), record_property)

@@ -1,13 +1,16 @@
-"""Simulated clusters under random faults: no client may get a wrong response."""
+"""Simulated clusters and proxies under random faults: no client may get a wrong response."""
 
 from __future__ import annotations
+
+from collections import Counter
 
 import pytest
 
 from tests.seeds import FULL_ONLY, rounds
 from tests.sim.faults import Theme
+from tests.sim.proxy import run as proxy_run
 from tests.sim.run import run
-from tests.sim.seeds import digest_with_hash_seed, run_seeds
+from tests.sim.seeds import describe, digest_with_hash_seed, run_seeds
 
 pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
@@ -42,6 +45,45 @@ def test_parked_requests_survive_crashes_and_alarms(seed: int) -> None:
         if starts and alarms:
             return
     pytest.fail("no fault hit a parked request")
+
+
+PROXY_SEEDS = (30, 9, 13, *range(100, 130))
+"""The first three showed all of `PROXY_KINDS` when they were recorded."""
+
+PROXY_KINDS = {
+    *("put", "delete", "get", "list", "lock", "renewal", "login", "token is lost", "events", "progress"),
+    *("compaction", "watch is canceled as compacted", "large revision outlasts its compaction"),
+    *("watch stream is replaced", "reader stalls", "client is suspended"),
+    *("role is granted", "role is revoked", "call without permission is denied"),
+    *("agent is revoked", "tenant is revoked", "certificate is renewed", "call of a cut-off client fails"),
+    *("tenants are in east", "tenants are in west", "tenants are in east and west"),
+    *("keyspace is deleted", "keyspace moves", "unreachable cluster is added", "member is killed", "member hangs"),
+    *("proxy is killed", "proxy is stopped", "proxy loses its connections", "proxy starts while a cluster is down"),
+}
+
+
+def test_proxies_serve_as_members_do_under_every_kind_of_operation_and_fault() -> None:
+    counts = Counter[str]()
+    for seed in PROXY_SEEDS:
+        outcome = proxy_run.run(seed)
+        assert not outcome.problems, describe("proxy", outcome)
+        counts += outcome.counts
+        if counts.keys() >= PROXY_KINDS:
+            return
+    pytest.fail(f"no seed has shown {PROXY_KINDS - counts.keys()}")
+
+
+@pytest.mark.parametrize("seed", [13, pytest.param(9, marks=pytest.mark.full)])
+def test_same_proxy_seed_replays_identically(seed: int) -> None:
+    """Also when the members' logs are traced."""
+    assert proxy_run.run(seed).digest == proxy_run.run(seed, traced=True).digest
+
+
+@pytest.mark.full
+def test_simulated_proxies_violate_no_rule_under_random_faults() -> None:
+    report = run_seeds(range(1, 1 + SEEDS), simulator="proxy")
+    assert report.seeds == SEEDS, "a process of the simulator ended early"
+    assert not report.failures, "\n".join([*report.failures, report.summary()])
 
 
 # Last, because it can use all cores if the other workers have finished.

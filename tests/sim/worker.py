@@ -38,6 +38,8 @@ class Worker:
     def __init__(self, name: str, owner: Owner, scheduler: Scheduler, clock: MemberClock) -> None:
         self.name = name
         self.run_once: Callable[[], float] = lambda: inf
+        self.iterate: Callable[[], None] = self._run
+        """One whole iteration. An asyncio loop wraps it."""
         self._owner = owner
         self._scheduler = scheduler
         self._clock = clock
@@ -92,7 +94,7 @@ class Worker:
                 return
             self._timer.cancel()
         self._due_s = due_s
-        self._timer = self._scheduler.call_at(due_s, self._run)
+        self._timer = self._scheduler.call_at(due_s, self.iterate)
 
     def _run(self) -> None:
         self._timer = None

@@ -1,0 +1,41 @@
+"""Shrinks the sizes at which watches and lists change their path to about 1/64, so that 150 kB stand for 10 MB."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+from kvorum.base.runtime.memory import shares
+from kvorum.base.wire.grpc import client_connection
+from kvorum.base.wire.limits import ConnectionLimits
+from kvorum.node.apply import event_feed
+from kvorum.node.front.watch import deliveries
+from kvorum.node.watch import large, registry
+from kvorum.proxy.forward import large_reads, pools
+from kvorum.proxy.settings import dialing
+from kvorum.proxy.watch import buffer, hub, oversized
+
+_CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[float, ...]], ...] = (
+    ((shares,), "events", (128 << 10, 256 << 10, 256 << 10, 1024 << 10)),
+    ((shares,), "recent_events", (32 << 10, 256 << 10)),
+    ((ConnectionLimits,), "stream_window_bytes", (32 << 10,)),
+    ((ConnectionLimits,), "high_water_bytes", (16 << 10,)),
+    ((ConnectionLimits,), "low_water_bytes", (4 << 10,)),
+    ((client_connection, large_reads), "PIECEWISE_BYTES", (32 << 10,)),
+    ((event_feed,), "PART_BYTES", (16 << 10,)),
+    ((event_feed,), "PINNED_BYTES", (64 << 10,)),
+    ((large, registry), "SLICE_BYTES", (16 << 10,)),
+    ((deliveries,), "READ_AHEAD_BYTES", (96 << 10,)),
+    ((oversized,), "MIN_OVERSIZED_BYTES", (64 << 10,)),
+    ((buffer,), "MAX_BUFFER_BYTES", (64 << 10,)),
+    ((dialing, oversized, pools), "WINDOW_BYTES", (32 << 10,)),
+    ((dialing,), "SHARED_WINDOW_BYTES", (32 << 10,)),
+    ((hub,), "RETAIN_S", (0.5, 0.5, 15.0)),
+)
+"""The objects that have a constant, its name, and the values to choose from."""
+
+
+def small_limits(random: Random) -> list[tuple[Any, str, float]]:
+    """Each object, the name of its constant, and the value for one run."""
+    chosen = [(targets, name, random.choice(values)) for targets, name, values in _CHOICES]
+    return [(target, name, value) for targets, name, value in chosen for target in targets]
