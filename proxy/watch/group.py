@@ -86,8 +86,8 @@ class Group:
         self.future: dict[int, Cohort] = {}
         self._starts: list[int] = []
         """A heap of the keys of `future`, including stale ones."""
-        self.behind: dict[int, Cohort] = {}
-        """By the revision each needs next."""
+        self.behind: dict[tuple[int, bool], Cohort] = {}
+        """By the revision each needs next, and whether it is resumed: a compaction treats those differently."""
         self._oldest_catch_up: EventBuffer | None = None
         """The history of the catch-up that will extend the buffer furthest."""
         self._waiting: dict[CohortMember, None] = {}
@@ -120,9 +120,9 @@ class Group:
     def catch_up(self, stream: CohortMember, ids: Ids, next_revision: int, *, is_resumed: bool = True) -> None:
         """Adds watches that get their first events from the member."""
         self._ensure_upstream(stream.credentials)
-        cohort = self.behind.get(next_revision)
+        cohort = self.behind.get((next_revision, is_resumed))
         if cohort is None:
-            cohort = self.behind[next_revision] = Cohort(self, CohortPhase.BEHIND, next_revision)
+            cohort = self.behind[next_revision, is_resumed] = Cohort(self, CohortPhase.BEHIND, next_revision)
             cohort.is_resumed = is_resumed
             key = self.hub.session_key(stream.credentials, self.spec, Purpose.CATCH_UP, stream)
             cohort.upstream = self.hub.open_upstream(UpstreamWatch(self, cohort, key, exact=True))
@@ -137,7 +137,7 @@ class Group:
         if (
             history is None
             or not history.floor < start <= self.buffer.floor
-            or start in self.behind
+            or (start, True) in self.behind
             or self.hub.version.has_ordered_progress is False
         ):
             return False
@@ -225,8 +225,7 @@ class Group:
             if self.future.get(cohort.next_revision) is cohort:
                 del self.future[cohort.next_revision]
         elif cohort.phase is CohortPhase.BEHIND:
-            if self.behind.get(cohort.next_revision) is cohort:
-                del self.behind[cohort.next_revision]
+            self._remove_behind(cohort)
             self._close_upstream(cohort)
 
     def release_users(self, count: int) -> None:
@@ -398,8 +397,7 @@ class Group:
         """Records that a lagging cohort has received all events before `next_revision`."""
         if next_revision <= cohort.next_revision:
             return
-        if self.behind.get(cohort.next_revision) is cohort:
-            del self.behind[cohort.next_revision]
+        self._remove_behind(cohort)
         cohort.next_revision = next_revision
         if next_revision > self.buffer.floor and cohort.history is not None and self.holds:
             self.buffer.extend_back(cohort.history)
@@ -411,12 +409,13 @@ class Group:
             for stream, ids in cohort.take_members().items():
                 self.join(stream, ids, next_revision)
             return
-        existing = self.behind.get(next_revision)
-        if existing is None:
-            self.behind[next_revision] = cohort
-            return
-        existing.merge(cohort)
-        self._close_upstream(cohort)
+        if (existing := self.behind.setdefault((next_revision, cohort.is_resumed), cohort)) is not cohort:
+            existing.merge(cohort)
+            self._close_upstream(cohort)
+
+    def _remove_behind(self, cohort: Cohort) -> None:
+        if self.behind.get(key := (cohort.next_revision, cohort.is_resumed)) is cohort:
+            del self.behind[key]
 
     # Interruption and cancellation.
 

@@ -186,7 +186,12 @@ class WatchHub:
     # Upstream watches.
 
     def session_key(self, credentials: Fields, spec: Spec, purpose: Purpose, owner: object = None) -> SessionKey:
-        return SessionKey(credentials, spec.namespace, purpose, owner if len(self.sessions) < MAX_SESSIONS else None)
+        """`owner` gets a stream of its own, unless that could use up the member's --max-concurrent-streams."""
+        key, sessions = SessionKey(credentials, spec.namespace, purpose, owner), self.sessions
+        if owner is None or key in sessions:
+            return key
+        may_add = len(sessions) < MAX_SESSIONS and any(item.stream.has_spare_streams for item in sessions.values())
+        return key if may_add else key._replace(owner=None)
 
     def open_upstream(self, watch: UpstreamWatch) -> UpstreamWatch:
         if not self.sessions:

@@ -26,6 +26,7 @@ from kvorum.proxy.watch.oversized import Skimmer, is_oversized
 from kvorum.proxy.watch.spec import create_message
 
 if TYPE_CHECKING:
+    from kvorum.base.wire.grpc.client_connection import ClientConnection
     from kvorum.proxy.watch.cohort import Cohort
     from kvorum.proxy.watch.group import Group
     from kvorum.proxy.watch.session import WatchSession
@@ -99,6 +100,9 @@ class UpstreamWatch:
 
 class UpstreamStream(Protocol):
     @property
+    def connection(self) -> ClientConnection | None: ...
+
+    @property
     def writable(self) -> bool: ...
 
     def send_framed(self, framed: bytes, /) -> None: ...
@@ -128,6 +132,11 @@ class UpstreamWatchStream(PieceReceiver):
     @property
     def is_open(self) -> bool:
         return self._stream is not None
+
+    @property
+    def has_spare_streams(self) -> bool:
+        connection = None if self._stream is None else self._stream.connection
+        return connection is not None and connection.has_spare_streams
 
     def open(self) -> None:
         assert self._stream is None

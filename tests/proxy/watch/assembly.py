@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 from collections import deque
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 from kvorum import errors
@@ -48,6 +49,8 @@ class FakeUpstreamStream:
         self.sent: deque[bytes] = deque()
         self.requests = 0
         self.writable = True
+
+    connection = SimpleNamespace(has_spare_streams=True)
 
     def send_framed(self, framed: bytes) -> None:
         assert self.writable

@@ -98,6 +98,11 @@ class ClientConnection(Connection):
         return self.last_stream_id >= frames.MAX_STREAM_ID
 
     @property
+    def has_spare_streams(self) -> bool:
+        """Whether a stream that is not essential leaves most of the server's limit to the other calls."""
+        return len(self.streams) < self._max_calls // 4
+
+    @property
     def is_at_stream_limit(self) -> bool:
         return 0 < self._max_calls <= len(self.streams)
 
