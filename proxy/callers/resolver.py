@@ -171,7 +171,7 @@ class Callers:
             if peer is NO_PEER or (caller.tenant is None and head.path in PUBLIC_METHODS):
                 return caller
             if self._has_tenants:
-                self._assign(peer, head.authority, caller.tenant)
+                self._assign(peer, head.authority, caller.tenant, is_by_user=self._is_listed_user(caller))
         except ApiError as error:
             # Only a new connection helps against these. The first is from the keyspace that the authority selects.
             if error.status in (CERTIFICATE_REVOKED, TOO_MANY_AUTHORITIES) and not session.denied_authorities:
@@ -244,7 +244,7 @@ class Callers:
         denials = list(session.denied_authorities.values())
         return denials[-1] if denials and not session.assignments else None
 
-    def _assign(self, peer: Peer, authority: str | None, tenant: Tenant | None) -> None:
+    def _assign(self, peer: Peer, authority: str | None, tenant: Tenant | None, *, is_by_user: bool = False) -> None:
         """Raises ApiError."""
         assignments = peer.session.assignments = peer.session.assignments or {}
         if (old := assignments.get(authority)) is None and (
@@ -253,9 +253,14 @@ class Callers:
             raise ApiError(TOO_MANY_AUTHORITIES)
         new = self._assignment_to(tenant)
         if old is None or old.scope is None:
-            is_by_token = not new.keyspace and tenant is not self._select(peer, authority)
+            is_by_token = not new.keyspace and (is_by_user or tenant is not self._select(peer, authority))
             assignments[authority] = Assignment("", None) if is_by_token else new
         peer.session.keyspace = new.keyspace
+
+    def _is_listed_user(self, caller: Caller) -> bool:
+        if caller.kind is not TOKEN or caller.tenant is None or self._tokens is None:
+            return False
+        return self._tenants.for_user(self._tokens.user_of(strip_bearer(caller.credential)) or "") is caller.tenant
 
     def _assignment_to(self, tenant: Tenant | None) -> Assignment:
         if tenant is None or not tenant.keyspace:
@@ -322,7 +327,7 @@ class Callers:
         if name:
             fields += encode_metadata({FORWARDED_USER: name.encode()})
         if self._has_tenants:
-            fields = client_fields(fields, peer.session)
+            fields = client_fields(fields, peer.session, head.authority)
         hasleader, kind = "true" in forwarded.get("hasleader", ()), CERTIFICATE if name else TOKEN
         return Caller(name or token or "", hasleader, fields, namespace, tenant, kind)
 

@@ -9,14 +9,11 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
-from google.protobuf.message import DecodeError
-
 from kvorum.base.protocol.keyspaces import ROUTES, route_of
-from kvorum.base.protocol.methods import AUTHENTICATE, HEALTH_CHECK, IDEMPOTENT, TXN
-from kvorum.base.protocol.releases import is_read_only, is_release
+from kvorum.base.protocol.methods import AUTHENTICATE, HEALTH_CHECK, IDEMPOTENT
+from kvorum.base.protocol.releases import is_read_only_txn, is_release
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.base.upstream.interfaces import CLIENT_DENIED, is_denied
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S, PendingCall, Upstream
@@ -34,7 +31,6 @@ from kvorum.base.wire.grpc.calls import (
     piece_consumer,
 )
 from kvorum.errors import Code, Status
-from kvorum.pb.rpc_pb2 import TxnRequest
 
 WINDOW_CALLS: Final = 384
 WINDOW_BYTES: Final = 2 << 20
@@ -67,9 +63,8 @@ class UpstreamShare:
         """See `Upstream.call`."""
         window = self._reads if path.endswith(_READS) else self._writes
         # Parsing is left until it matters. The proxy's own permission checks are such transactions.
-        if path.endswith(TXN) and (window.queue or not window.has_capacity()):
-            with suppress(DecodeError):  # the member rejects it
-                window = self._reads if is_read_only(TxnRequest.FromString(message)) else window
+        if (window.queue or not window.has_capacity()) and is_read_only_txn(path, message):
+            window = self._reads
         call = WindowCall(self._upstream, window, done, len(message))
         if not window.queue and window.has_capacity():
             call.send(path, message, metadata, timeout_s)

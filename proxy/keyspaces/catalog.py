@@ -94,15 +94,17 @@ class CatalogTenants:
     def _remove_missing(self) -> None:
         """Removes the keyspaces that a later, successful poll of each cluster has not found either."""
         self._has_timer = False
-        affected = set()
+        affected, removed = set(), []
         clusters = self._clusters.values()
         all_respond = all(cluster.error == "" or cluster.has_no_catalog for cluster in clusters)
         for name, since in list(self._missing_since.items()) if all_respond else ():
             if not any(cluster.is_outdated(name, since) for cluster in clusters):
                 del self._missing_since[name]
                 affected |= self._directory.update(name, ())
-                self._on_removed(name)
-        self._apply(affected)
+                removed.append(name)
+        self._apply(affected)  # it denies their connections first: clients would retry after any other error
+        for name in removed:
+            self._on_removed(name)
         self._arm_timer()
 
     def _apply(self, names: Collection[str]) -> None:

@@ -17,6 +17,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.protocol.methods import AT_MOST_ONCE, AUTHENTICATE, CAMPAIGN, LOCK, MEMBER_LIST
+from kvorum.base.protocol.releases import is_read_only_txn
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.upstream.endpoints import Endpoint
@@ -221,6 +222,7 @@ class KeyspaceService:
     def _on_deleted(self, name: str) -> None:
         if name in self._keyspaces and name not in self._owners:
             self._drop(name)
+        self._route_all([name])
 
     def _connect(self) -> None:
         """Connects to each entry's cluster, or to each of them if its endpoints belong to several."""
@@ -411,8 +413,10 @@ class KeyspaceService:
         may_send = cluster is not None and (
             cluster.read_after == cluster.upstream.interruptions  # the common case of `may_send`, without its call
             or peer.certificate is None
-            or cluster.may_send(is_write=is_write)
+            or cluster.may_send(is_write=is_write and not is_read_only_txn(head.path, message))
         )
+        if not may_send and cluster is not None and cluster.read_after is not None and not cluster.prober.is_ready:
+            return errors.NO_LEADER if "true" in head.metadata.get("hasleader", ()) else keyspace
         return (may_send and keyspace.backend) or keyspace
 
     def _is_unknown_login(self, peer: Peer, head: Head, message: bytes) -> bool:
@@ -463,6 +467,8 @@ class KeyspaceService:
             or not all(survey.has_run for survey, _ in self._surveys.values())
         ):
             copies = []
+        if not copies and keyspace.cluster in clusters and name in self._tenants.directory.listings:
+            return  # it has moved or is deleted; until that is known, closed streams could resume in another keyspace
         route = choose_route(name, copies, keyspace.route, all_responded=self._knows_all_catalogs)
         if isinstance(route, Status):
             if route != keyspace.error and route.code != Code.UNAVAILABLE:

@@ -15,6 +15,7 @@ from kvorum.embed.ports import Port
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 from tests.identities.site import HOST, OK, Site, grpc_call, grpc_channel, http_call
+from tests.servers import FAST_ELECTIONS
 from tests.waiting import wait_for
 
 pytestmark = pytest.mark.live
@@ -147,6 +148,40 @@ def test_connections_whose_decision_no_longer_holds_are_denied_logged_and_closed
         for name, channel in channels.items():  # on a new connection, as the warning has said
             wait_for(lambda name=name, channel=channel: put(channel, name) == OK)
     wait_for(lambda: succeeds(client))
+
+
+def test_watch_in_a_deleted_keyspace_fails_instead_of_resuming_in_the_default_one(site, proxy):
+    """The blocking client resumes each watch on a new connection."""
+    site.ctl("keyspace create watched --common-name=agent-watching")
+    tls = site.issue("agent-watching")
+    wait_for(lambda: succeeds(site.client(proxy, tls)))
+    with site.client(proxy, tls).watch("/config/x") as watch, pytest.raises(EtcdError) as raised:
+        site.ctl("keyspace delete watched --yes")
+        for _ in range(10):
+            site.ctl("put /config/x default")
+        next(iter(watch))
+    assert raised.value.code == Code.PERMISSION_DENIED
+
+
+@pytest.mark.full
+def test_serializable_transaction_is_served_without_a_quorum_after_a_failover(site):
+    cluster = site.start_cluster("quorum", size=3, flags=FAST_ELECTIONS)
+    first, second, last = cluster.members
+    read = rpc.TxnRequest(success=[{"request_range": {"key": b"k", "serializable": True}}])
+    last.suspend()  # so that the proxy begins with the other endpoint
+    with (
+        closing(site.start_proxy("leaderless", [first, last], {"endpoints-auto-sync-interval": "0"})) as proxy,
+        grpc_channel(proxy.address, site.issue("agent-reading")) as channel,
+    ):
+        denied = errors.PERMISSION_DENIED  # by the member, which has no such user
+        wait_for(lambda: put(channel, "agent-reading") == denied)
+        last.resume()
+        second.kill()
+        first.kill()
+        wait_for(lambda: grpc_call(channel, methods.TXN, read)[0] == denied)
+        request = rpc.PutRequest(key=b"k")
+        wait_for(lambda: grpc_call(channel, methods.PUT, request, [("hasleader", "true")])[0] == errors.NO_LEADER)
+    last.kill()
 
 
 def succeeds(client):

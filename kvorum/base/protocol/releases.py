@@ -39,3 +39,11 @@ def is_read_only(request: TxnRequest) -> bool:
         for branch in (request.success, request.failure)
         for operation in branch
     )
+
+
+def is_read_only_txn(path: str, request: bytes) -> bool:
+    """`path` may have a keyspace's prefix."""
+    try:
+        return path.endswith(TXN) and is_read_only(TxnRequest.FromString(request))
+    except DecodeError:
+        return False  # its handler rejects it

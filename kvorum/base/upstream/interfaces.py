@@ -17,20 +17,23 @@ class ClientFields(Fields):
     """The metadata of a call that a proxy makes for a client. Such a call may wait at several places on its way."""
 
     session: Session
+    authority: str
 
     def __add__(self, fields: Fields) -> ClientFields:  # type: ignore[override]  # it takes only fields
-        return client_fields((*self, *fields), self.session) if fields else self
+        return client_fields((*self, *fields), self.session, self.authority) if fields else self
 
 
-def client_fields(fields: Fields, session: Session) -> ClientFields:
+def client_fields(fields: Fields, session: Session, authority: str = "") -> ClientFields:
     marked = ClientFields(fields)
-    marked.session = session
+    marked.session, marked.authority = session, authority
     return marked
 
 
 def is_denied(fields: Fields) -> bool:
     """Whether a call that has waited must not be sent, because its client has been denied meanwhile."""
-    return isinstance(fields, ClientFields) and fields.session.denial is not None
+    if not isinstance(fields, ClientFields):
+        return False
+    return fields.session.denial is not None or fields.authority in fields.session.denied_authorities
 
 
 class SentCall(Protocol):

@@ -110,7 +110,9 @@ class HealthProber:
         self._acked_bytes, self._unsent_bytes = acked_bytes, unsent_bytes
         if is_uploading:
             self.unreachable_ticks = 0
-        has_moved_data = is_uploading or (self._channel.connected and mark != self._message_mark)
+        if has_response := self._channel.connected and mark != self._message_mark:
+            self._channel.rejections = 0
+        has_moved_data = is_uploading or has_response
         self._stall.tick(has_moved_data)
         is_busy = has_moved_data and self._stall.ticks >= FAILED_TICKS and not self._stall.has_failed
         self._unserved_ticks = 0 if is_busy else self._unserved_ticks + 1

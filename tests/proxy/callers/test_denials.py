@@ -10,7 +10,7 @@ from kvorum import errors
 from kvorum.base.protocol.methods import PUT, WATCH
 from kvorum.base.telemetry.log import MUTED
 from kvorum.base.tenancy.time_slices import TimeSlices
-from kvorum.base.upstream.interfaces import CLIENT_DENIED, client_fields
+from kvorum.base.upstream.interfaces import CLIENT_DENIED, client_fields, is_denied
 from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.peer import Session
@@ -63,6 +63,13 @@ async def test_write_that_waits_for_a_window_is_not_sent_after_a_denial(upstream
     await poll_until(lambda: member.held_calls)
     member.held_calls[0].reply(b"")
     assert ((await denied)[:2], member.calls) == (CLIENT_DENIED, [PUT])
+
+
+def test_denial_of_an_authority_concerns_only_its_waiting_calls():
+    session = Session()
+    session.denied_authorities = {"deleted": errors.PERMISSION_DENIED}
+    denied, served = (client_fields((), session, name) + OPERATOR_FIELDS for name in ("deleted", "other"))
+    assert is_denied(denied) and not is_denied(served)
 
 
 @with_members(1)
@@ -137,6 +144,7 @@ def test_revoked_proxy_backs_off_and_recovers(rejects_as_a_proxy):
         server.denial_of = lambda _peer: None
         await skip(5)
         assert prober.is_ready
+        assert not upstream.channel(upstream.endpoints.current).rejections  # or no spare connection would be dialed
         prober.close()
 
     run()

@@ -180,3 +180,12 @@ def test_reload_invalidates_cached_caller_of_connection() -> None:
     harness.apply(FILE)
     with pytest.raises(ApiError):
         harness.callers.resolve(connection, head)  # type: ignore[arg-type]
+
+
+def test_reload_keeps_the_connection_of_a_listed_user_whose_tenant_is_no_longer_the_default() -> None:
+    harness, peer = CallersHarness(FILE.replace("[alice]}", "[alice], default: true}")), Peer("", None)
+    harness.tokens.remember("t", "alice")
+    assert harness.tenant(token="t", connection=peer) == "by-user"
+    harness.apply(FILE)
+    assert harness.callers.denial_of(peer) is None
+    assert harness.tenant(token="t", connection=peer) == "by-user"
