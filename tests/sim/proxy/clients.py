@@ -72,9 +72,9 @@ class Route(NamedTuple):
 class Client:
     def __init__(self, world: World, name: str, certificate: Certificate, keyspace: Keyspace, servers) -> None:
         """`servers` are proxies or members."""
+        self.world, self.name, self.keyspace = world, name, keyspace
         self.user = certificate.common_name
         self.metadata: dict[str, str] = {}
-        self.world, self.name, self.keyspace = world, name, keyspace
         self.random = world.random_of(name)
         self.loop = world.new_process(name)
         self.loop.host.certificate = certificate
@@ -127,7 +127,9 @@ class Client:
             if not is_rejection(outcome) and not self.must_be_cut_off(began_s, route):
                 outcome = None
         else:
-            outcome, self._served[route.channel] = method.reply.FromString(data), None
+            outcome = method.reply.FromString(data)
+            if method is not api.AUTHENTICATE:  # any client may log in, so that decides no keyspace
+                self._served[route.channel] = None
             world.note(self.name, f"{what} at {route.channel.address} since {began_s:.6f}: {outcome.header.revision}")
             self.check_success(what, key, began_s, route)
         operations[index] = Operation(began_s, world.now_s, session, request, outcome)

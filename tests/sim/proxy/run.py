@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tempfile
 import zlib
 from collections import Counter
@@ -24,11 +25,11 @@ from tests.sim.proxy.limits import small_limits
 from tests.sim.proxy.loop import deterministic
 from tests.sim.proxy.proxies import SimulatedAcceptor
 from tests.sim.proxy.site import Site
-from tests.sim.proxy.workloads import LOCK_NAME, end_of
+from tests.sim.proxy.workloads import lock_holder
 from tests.sim.proxy.world import World
 
 TIMEOUT_S = 120.0
-MAX_PROBLEM_CHARS = 3000
+_PADDING = re.compile(" {1000,}")  # of large values
 
 _REPLACEMENTS = ((process, "Acceptor", SimulatedAcceptor), (named, "NamedStore", ObservedNamedStore))
 
@@ -42,7 +43,7 @@ class RunResult:
     crashes: int
     counts: Counter[str]
     digest: int
-    """A checksum of the clients' and proxies' trace: equal for equal runs."""
+    """A checksum of the clients' lines of the trace: equal for equal runs."""
     problems: tuple[str, ...]
     trace: tuple[str, ...]
 
@@ -74,7 +75,7 @@ def run(seed: int, *, traced: bool = False) -> RunResult:
         sum(cluster.crashes for cluster in site.clusters) + world.counts["proxy is killed"],
         +world.counts,
         zlib.crc32("".join(line for line in trace if "#" in line).encode()),
-        tuple(" ".join(problem.split("  "))[:MAX_PROBLEM_CHARS] for problem in problems),
+        tuple(_PADDING.sub("…", problem) for problem in problems),
         trace,
     )
 
@@ -89,7 +90,5 @@ def _check_locks(keyspace: Keyspace) -> Iterator[str]:
     """When a client acquires a lock, all older keys of that lock have been deleted."""
     replay = Replay(keyspace.history.revisions)
     for key, revision in keyspace.locks:
-        contenders = replay.range_at(LOCK_NAME, end_of(LOCK_NAME), revision)
-        holder = min(contenders, key=lambda kv: kv.create_revision, default=None)
-        if replay.value_at(key, revision) is not None and holder.key != key:
-            yield f"{key!r} acquired the lock at revision {revision}, while {holder.key!r} held it"
+        if replay.value_at(key, revision) is not None and (holder := lock_holder(replay, revision)) != key:
+            yield f"{key!r} acquired the lock at revision {revision}, while {holder!r} held it"

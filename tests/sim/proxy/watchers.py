@@ -104,7 +104,7 @@ class Watcher:
     def _create_missing(self) -> None:
         client = self._client
         if self._stream is None:
-            self._route, self._opened_s = client.route(), self._world.now_s
+            self._route = client.route()
             self._stream = self._route.channel.open(methods.WATCH, self, client.metadata)
         for watched in self._ranges:
             if watched not in (*self._by_id.values(), *self._denied):

@@ -12,11 +12,13 @@ from kvorum.errors import Status
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
 from tests.linearizability.history import Operation, Session
+from tests.linearizability.replay import Replay
 from tests.sim.proxy.clients import SECRET, Client
 
 BUSY, QUIET, BULK = b"k", b"q", b"b"
 """Prefixes of keys: written often, never, and in large revisions."""
 
+GRANT_S = 1.5
 LOCK_NAME = b"lock"
 LOCK = api.Method(methods.LOCK, LockRequest, LockResponse)
 UNLOCK = api.Method(methods.UNLOCK, UnlockRequest, UnlockResponse)
@@ -106,8 +108,29 @@ async def _lock(client: Client, lease: int) -> None:
     for write in (*[rpc.PutRequest(key=key, lease=lease)] * 3, rpc.DeleteRangeRequest(key=key)):
         keyspace.history.operations.append(Operation(client.world.now_s, inf, Session(0, 0), write, None))
     request = LockRequest(name=LOCK_NAME, lease=lease)
-    if isinstance(await client.call(LOCK, request, recorded=False, timeout_s=60), LockResponse):
+    async with asyncio.TaskGroup() as tasks:
+        watchdog = tasks.create_task(_require_grant(client, key))
+        outcome = await client.call(LOCK, request, recorded=False, timeout_s=60)
+        watchdog.cancel()
+    if isinstance(outcome, LockResponse):
         client.world.counts["lock"] += 1
         keyspace.locks.append((key, keyspace.revision))
         await client.think(0.3)
         await client.call(UNLOCK, UnlockRequest(key=key), recorded=False)
+
+
+async def _require_grant(client: Client, key: bytes) -> None:
+    """Fails the run if the call still waits although its key has been first for a while."""
+    was_first = False
+    while True:
+        since_s = client.world.now_s
+        await asyncio.sleep(GRANT_S)
+        is_first = lock_holder(Replay(client.keyspace.history.revisions), client.keyspace.revision) == key
+        if was_first and is_first and client.is_undisturbed(since_s):
+            client.world.fail(client.name, f"{key!r} is first, but has not acquired the lock")
+        was_first = is_first
+
+
+def lock_holder(replay: Replay, revision: int) -> bytes | None:
+    contenders = replay.range_at(LOCK_NAME, end_of(LOCK_NAME), revision)
+    return min(contenders, key=lambda kv: kv.create_revision).key if contenders else None
