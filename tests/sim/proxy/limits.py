@@ -13,7 +13,7 @@ from kvorum.node.front.watch import deliveries
 from kvorum.node.watch import large, registry
 from kvorum.proxy.forward import large_reads, pools
 from kvorum.proxy.settings import dialing
-from kvorum.proxy.watch import buffer, hub, oversized
+from kvorum.proxy.watch import buffer, hub, oversized, session
 
 _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[float, ...]], ...] = (
     ((shares,), "events", (128 << 10, 256 << 10, 256 << 10, 1024 << 10)),
@@ -30,6 +30,7 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[float, ...]], ...] = (
     ((buffer,), "MAX_BUFFER_BYTES", (64 << 10,)),
     ((dialing, oversized, pools), "WINDOW_BYTES", (32 << 10,)),
     ((dialing,), "SHARED_WINDOW_BYTES", (32 << 10,)),
+    ((session,), "BUSY_BYTES", (16 << 10, 64 << 10)),
     ((hub,), "RETAIN_S", (0.5, 0.5, 15.0)),
 )
 """The objects that have a constant, its name, and the values to choose from."""

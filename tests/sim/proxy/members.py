@@ -50,9 +50,13 @@ class ServingCluster(Cluster):
         self.new_front = partial(_ServingFront, self)
         self.addresses = [f"192.0.2.{member_id}" for member_id in self.members]
         self.endpoints = [f"{address}:{PORT}" for address in self.addresses]
+        # Frequent notifications would hide a progress request that gets no response.
+        notify_s = world.random_of("notifications").choice((2.0, 600.0, 600.0, 600.0))
         for member, endpoint in zip(self.members.values(), self.endpoints, strict=True):
             urls = base_config(f"--advertise-client-urls=https://{endpoint}").advertise_client_urls
-            member.config = replace(member.config, advertise_client_urls=urls)
+            member.config = replace(
+                member.config, advertise_client_urls=urls, watch_progress_notify_interval_s=notify_s
+            )
 
     @property
     def is_serving(self) -> bool:

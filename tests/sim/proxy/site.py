@@ -100,7 +100,9 @@ class Site:
             client.loop.spawn(workloads.read_and_write(client))
             if random.random() < 0.4:
                 client.loop.spawn(workloads.hold_leases(client))
-            prefixes = random.sample((BUSY, QUIET, SECRET), random.choice((1, 1, 2, 3)))
+            # A range that no other client watches has no buffered events, so its watches catch up at the member.
+            quiet = QUIET + client.name.encode() if random.random() < 0.7 else QUIET
+            prefixes = [quiet, *random.sample((BUSY, SECRET), random.choice((0, 1, 1, 2)))]
             self._watch(client, "small", prefixes, is_erratic=random.random() < 0.5)
             if client.keyspace is root.keyspace and random.random() < 0.7:
                 prefixes = random.choice(([BULK], [BULK], [BULK], [BULK, BUSY]))

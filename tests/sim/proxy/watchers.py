@@ -64,9 +64,11 @@ class Watcher:
                 self._close()
             elif self._is_erratic and draw < 0.3:
                 await self._stall(random.uniform(0.5, 7.0))
-            elif self._is_erratic and self._by_id:
-                watch_id = random.choice(list(self._by_id))
-                self._start_over(self._cancel(watch_id), random.randint(1, self._keyspace.revision + 3))
+            elif self._is_erratic:
+                for watch_id in list(self._by_id):  # compacted and valid start revisions then arrive together
+                    oldest = random.choice((1, max(1, self._keyspace.compacted)))
+                    self._start_over(self._cancel(watch_id), random.randint(oldest, self._keyspace.revision + 2))
+                await asyncio.sleep(random.choice((0.0, 0.1)))  # a pause lets the proxy drop the ranges' buffers
 
     async def _wait_for_progress(self) -> None:
         """Returns once a progress response has the current revision. Meanwhile it repairs the stream."""
