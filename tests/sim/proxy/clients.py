@@ -122,7 +122,9 @@ class Client:
         except RpcError as error:
             outcome = Status(error.code, error.text)
             world.note(self.name, f"{what} at {route.channel.address} since {began_s:.6f}: {error.text}")
-            if outcome not in _DATA_ERRORS:
+            if outcome in (errors.INVALID_AUTH_TOKEN, *_DATA_ERRORS) and self.must_be_cut_off(began_s, route):
+                world.fail(self.name, f"{what} has reached a member, although the client is cut off")
+            elif outcome not in _DATA_ERRORS:
                 self.check_failure(what, outcome, key, began_s)
             if not is_rejection(outcome) and not self.must_be_cut_off(began_s, route):
                 outcome = None

@@ -11,6 +11,7 @@ from tests.sim.proxy.clients import Client, Keyspace
 from tests.sim.proxy.members import ServingCluster
 from tests.sim.proxy.proxies import SimulatedProxy
 from tests.sim.proxy.site import Site, until
+from tests.sim.proxy.workloads import write_without_waiting
 from tests.sim.proxy.world import World
 
 RECOVERY_S = 3.0
@@ -108,10 +109,13 @@ class Faults:
         await self._revoke(client)
         cluster = self._site.operator.homes[client.keyspace]
         self._count("proxy starts while a cluster is down", cluster.name)
-        downtime_s = self._random.uniform(1.0, 4.0)
+        downtime_s = self._random.uniform(2.0, 4.0)
         for member in cluster.live_members():
             cluster.crash(member, "killed", downtime_s=downtime_s)
-        await self._kill_proxy()
+        for proxy in self._site.proxies:
+            proxy.kill()
+            proxy.start()
+        client.loop.spawn(write_without_waiting(client, downtime_s))
 
     async def _move_keyspace(self) -> None:
         operator = self._site.operator

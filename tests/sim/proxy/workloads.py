@@ -1,4 +1,4 @@
-"""The unary calls and lease renewals of clients. Each coroutine runs until it is cancelled."""
+"""The unary calls and lease renewals of clients."""
 
 from __future__ import annotations
 
@@ -45,6 +45,14 @@ async def read_and_write(client: Client) -> None:
             kind, method, request = "list", api.RANGE, rpc.RangeRequest(key=key, range_end=end_of(key))
         if isinstance(await client.call(method, request, key=key), method.reply):
             client.world.counts[kind] += 1
+
+
+async def write_without_waiting(client: Client, seconds: float) -> None:
+    """So that the proxy holds some of these writes when an outage ends."""
+    async with asyncio.TaskGroup() as tasks:
+        for _ in range(10):
+            tasks.create_task(client.call(api.PUT, rpc.PutRequest(key=BUSY, value=client.unique_value()), key=BUSY))
+            await asyncio.sleep(seconds / 10)
 
 
 async def hold_leases(client: Client) -> None:
