@@ -82,7 +82,7 @@ class Admission:
     def must_deny(self, began_s: float, ended_s: float, server_started_s: float) -> bool:
         """A server that starts after the revocation has no grace period."""
         cutoff_s = self.cutoff.ended_s
-        is_known = server_started_s > cutoff_s or self._outages.time_outside(cutoff_s, began_s) > REVOCATION_S
+        is_known = server_started_s >= cutoff_s or self._outages.time_outside(cutoff_s, began_s) > REVOCATION_S
         return cutoff_s < began_s and ended_s < self.renewed_s and is_known
 
     def may_deny(self, began_s: float, ended_s: float) -> bool:
