@@ -113,6 +113,7 @@ class Faults:
         for member in cluster.live_members():
             cluster.crash(member, "killed", downtime_s=downtime_s)
         for proxy in self._site.proxies:
+            self._count("proxy is killed", proxy.name)
             proxy.kill()
             proxy.start()
         client.loop.spawn(write_without_waiting(client, downtime_s))

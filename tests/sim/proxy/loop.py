@@ -6,11 +6,13 @@ import asyncio
 import random
 import secrets
 import time
+import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from unittest.mock import patch
 
+from kvorum.base.upstream.endpoints import Endpoint
 from kvorum.base.wire.admission.accounts import Account
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.grpc.client_protocol import ClientProtocol
@@ -145,6 +147,8 @@ def deterministic(scheduler: Scheduler) -> Iterator[None]:
         random.seed(scheduler.random.getrandbits(64))
         stack.enter_context(patch.object(secrets, "randbits", random.getrandbits))
         stack.enter_context(patch.object(time, "monotonic", monotonic))
+        # The hash of None, which an endpoint may contain, differs between processes whatever PYTHONHASHSEED is.
+        stack.enter_context(patch.object(Endpoint, "__hash__", lambda self: zlib.crc32(self.address.encode())))
         for kind in _IN_SETS:
             stack.enter_context(patch.object(kind, "__hash__", stable_hash))
         yield

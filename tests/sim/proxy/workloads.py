@@ -112,8 +112,8 @@ async def _renew(client: Client, lease: rpc.LeaseGrantResponse) -> None:
 async def _lock(client: Client, lease: int) -> None:
     """The checker learns of the key's creation and deletion as writes with an unknown outcome."""
     keyspace, key = client.keyspace, b"%s/%x" % (LOCK_NAME, lease)
-    # A proxy retries the call after a move, and the next member then writes the key again to take it over.
-    for write in (*[rpc.PutRequest(key=key, lease=lease)] * 3, rpc.DeleteRangeRequest(key=key)):
+    # A proxy may retry the call after each of two moves. Each attempt writes the key, and may delete it.
+    for write in (rpc.PutRequest(key=key, lease=lease), rpc.DeleteRangeRequest(key=key)) * 3:
         keyspace.history.operations.append(Operation(client.world.now_s, inf, Session(0, 0), write, None))
     request = LockRequest(name=LOCK_NAME, lease=lease)
     async with asyncio.TaskGroup() as tasks:
