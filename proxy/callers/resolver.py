@@ -266,7 +266,7 @@ class Callers:
         if tenant is None or not tenant.keyspace:
             return Assignment("", "" if tenant is None else tenant.name)
         listing = self._tenants.directory.listings.get(tenant.keyspace)
-        if listing is None or listing.is_ambiguous or not listing.is_serving:  # it has no route meanwhile
+        if listing is None or listing.is_ambiguous or not listing.is_serving:  # no member serves it meanwhile
             return Assignment(tenant.keyspace, None)
         return Assignment(tenant.keyspace, listing.route.lineage)
 

@@ -415,7 +415,7 @@ class KeyspaceService:
             or peer.certificate is None
             or cluster.may_send(is_write=is_write and not is_read_only_txn(head.path, message))
         )
-        if not may_send and cluster is not None and cluster.read_after is not None and not cluster.prober.is_ready:
+        if not may_send and cluster is not None and cluster.read_after is not None and cluster.prober.lacks_leader:
             return errors.NO_LEADER if "true" in head.metadata.get("hasleader", ()) else keyspace
         return (may_send and keyspace.backend) or keyspace
 
@@ -468,7 +468,10 @@ class KeyspaceService:
         ):
             copies = []
         if not copies and keyspace.cluster in clusters and name in self._tenants.directory.listings:
-            return  # it has moved or is deleted; until that is known, closed streams could resume in another keyspace
+            # It has moved or is deleted. Until that is known, a closed stream could resume in another keyspace.
+            assert keyspace.cache is not None
+            keyspace.cache.clear()
+            return
         route = choose_route(name, copies, keyspace.route, all_responded=self._knows_all_catalogs)
         if isinstance(route, Status):
             if route != keyspace.error and route.code != Code.UNAVAILABLE:

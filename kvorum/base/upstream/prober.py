@@ -66,6 +66,11 @@ class HealthProber:
     def is_ready(self) -> bool:
         return self.unreachable_ticks < UNREACHABLE_TICKS and self._unserved_ticks < UNSERVED_TICKS
 
+    @property
+    def lacks_leader(self) -> bool:
+        """A standby is not ready either, but its calls wait for the active cluster."""
+        return not self.is_ready and self._service is not ServiceLevel.INACTIVE
+
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
@@ -110,7 +115,8 @@ class HealthProber:
         self._acked_bytes, self._unsent_bytes = acked_bytes, unsent_bytes
         if is_uploading:
             self.unreachable_ticks = 0
-        if has_response := self._channel.connected and mark != self._message_mark:
+        has_response = self._channel.connected and mark != self._message_mark
+        if has_response and mark:  # without an earlier mark, the connection is only new
             self._channel.rejections = 0
         has_moved_data = is_uploading or has_response
         self._stall.tick(has_moved_data)
