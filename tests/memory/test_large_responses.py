@@ -116,7 +116,7 @@ def test_watcher_of_a_quiet_range_gets_a_large_revision_that_follows_a_compactio
     assert len(stream.replies[1].events) == len(DATA)
 
 
-@pytest.mark.parametrize("writes", [0, 1, 3])
+@pytest.mark.parametrize("writes", [1, *(pytest.param(count, marks=pytest.mark.full) for count in (0, 3))])
 def test_current_watchers_get_a_large_revision_that_a_compaction_follows(api, writes):
     creates = [{**ALL, "prev_kv": True}, {"key": b"k0", "range_end": b"l", "prev_kv": True}]
     with (

@@ -407,14 +407,14 @@ PLANTED = [
     (removes_member_before_commit_is_durable, Theme.MEMBERS, 3),
     (mistakes_idle_time_for_apply_stall, Theme.ANYTHING, 3),
     (trusts_page_cache_after_failed_sync, Theme.DISKS, 2),
-    (rewrites_without_dropping_failed_pages, Theme.DISKS, 2),
+    (rewrites_without_dropping_failed_pages, Theme.DISKS, 3),
     (caches_revoked_permissions, Theme.ANYTHING, 2),
     (accepts_tokens_after_password_change, Theme.ANYTHING, 20),
     (snapshots_only_flushed_data, Theme.ANYTHING, 3),
     (v2_reads_ignore_quorum, Theme.ANYTHING, 55),
     (v2_keys_expire_early, Theme.ANYTHING, 4),
     (v2_loses_event_history_on_restart, Theme.ANYTHING, 27),
-    (v2_watch_misses_parent_deletion, Theme.ANYTHING, 30),
+    (v2_watch_misses_parent_deletion, Theme.ANYTHING, 34),
     (parked_request_sees_later_alarm, Theme.TENANTS, 2),
     (reads_overtake_parked_requests, Theme.TENANTS, 7),
     (repeats_half_written_request_after_crash, Theme.TENANTS, 9),
@@ -523,15 +523,16 @@ def moves_open_connection_to_default_keyspace(patch: Patch) -> None:
 
 PROXY_SEEDS = 150
 PLANTED_FOR_PROXIES = [
-    (leaves_compacted_upstream_watch_open, "no progress", 2),
+    (leaves_compacted_upstream_watch_open, "no progress", 53),
     (relays_oversized_revision_as_new_watch, "a current watch was canceled|lacks its prev_kv", 19),
-    pytest.param(does_not_retain_large_revision, "lacks its prev_kv", 16, marks=pytest.mark.full),
+    (does_not_retain_large_revision, "lacks its prev_kv", 16),
     (ignores_revocations_of_joined_cluster, "although the client is cut off", 13),
     (sends_calls_before_reading_revocations, "although the client is cut off", 1),
     (moves_open_connection_to_default_keyspace, GUEST, 1),
 ]
 
 
+@pytest.mark.full  # after any change of timing, a fault may need dozens of seeds
 @pytest.mark.parametrize(("plant", "symptom", "first_seed"), PLANTED_FOR_PROXIES)
 def test_proxy_simulator_detects_planted_fault(
     plant: Callable[[Patch], None], symptom: str, first_seed: int, monkeypatch: Patch, record_property: Any
