@@ -57,7 +57,9 @@ def token_type(request: pytest.FixtureRequest) -> str:
     return kind
 
 
-@pytest.fixture(scope="module", params=list(Kind), ids=lambda kind: kind.value)
+@pytest.fixture(
+    scope="module", params=[Kind.KVORUM, pytest.param(Kind.ETCD, marks=pytest.mark.live)], ids=lambda kind: kind.value
+)
 def cluster(token_type: str, jwt_keys: tuple[Path, Path], request: pytest.FixtureRequest) -> Iterator[Server]:
     """A server with authentication: alice and bob may access all keys, so only the proxy isolates them."""
     option = (
