@@ -8,6 +8,7 @@ import contextlib
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
+from urllib.error import HTTPError
 
 import pytest
 
@@ -42,7 +43,12 @@ def list_from_cache(plane, label):
     def is_cached():
         before, started = cached_lists(plane), time.monotonic()
         for resource in QUIET:
-            plane.request(f"/api/v1/{resource}").close()
+            try:
+                plane.request(f"/api/v1/{resource}").close()
+            except HTTPError as error:
+                with error:  # a cache whose watch was compacted lists its resource again
+                    assert b"storage is (re)initializing" in error.read()
+                return False
         print(f"{label}: {len(QUIET)} lists in {time.monotonic() - started:.2f} s")
         return cached_lists(plane) >= before + len(QUIET)
 
