@@ -16,10 +16,15 @@ TIMED_TESTS = $(BIN)/python -m pytest --workers=$(if $(KVORUM_FULL)$(filter 1,$(
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: docs reference run cluster tenants moves test test-full test-extra test-root test-fast test-pauses test-kubernetes lint types types-portable untimed-tests proto bench backup neighbours fleet overload soak loadtest crash damage restarts stack cutover standby sim upgrade test-lowest clean help
+# The subcommands of `python -m loadtest` that are also targets.
+LOAD_TESTS = bench cutover fleet moves neighbours overload restarts soak stack standby
+
+.PHONY: $(LOAD_TESTS) backup docs reference run cluster tenants test test-full test-extra test-root test-fast test-pauses test-kubernetes lint types types-portable untimed-tests proto loadtest crash damage sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
+	@printf '\nLoad tests (ARGS=--help for options; ETCD=BINARY for stack and cutover). `$(BIN)/python -m loadtest` lists more.\n'
+	@$(PYTHON) -m loadtest | sed -n 's/^  //p' | grep $(LOAD_TESTS:%=-e '^% ')
 
 # constraints.txt pins all versions, including build dependencies; which variable pip reads for those depends on its
 # version. CONSTRAINTS= takes the newest that pyproject.toml allows.
@@ -100,26 +105,12 @@ reference: $(VENV)/installed  ## regenerate docs/reference from the source
 docs: reference $(VENV)/installed-docs  ## build the searchable manual into site/; fails on a broken link or anchor
 	$(BIN)/zensical build --clean --strict
 
-bench: $(VENV)/installed-test  ## kvorum against etcd, the production load first (which needs Go): ARGS='--etcd BINARY --case production'
-	$(BIN)/python -m loadtest.bench $(ARGS)
-
-backup: $(VENV)/installed-test  ## the continuous backup's delay, export time and memory, and members' CPU: ARGS='--objects 500000'
-	$(BIN)/python -m loadtest.backup $(ARGS)
-
-neighbours: $(VENV)/installed-test  ## a quiet tenant beside a noisy one, a row for each kind of load: ARGS='control delete'
-	$(BIN)/python -m loadtest.neighbours $(ARGS)
-
-fleet: $(VENV)/installed-test  ## thousands of Go agents that join, watch and reconnect (needs Go): ARGS='--agents 4000 --passwords'
-	$(BIN)/python -m loadtest.fleet $(ARGS)
-
-overload: $(VENV)/installed-test  ## limits hold under heavy loads, and do no harm to ordinary ones (needs Go): ARGS='--etcd BINARY puts', ARGS=ordinary
-	$(BIN)/python -m loadtest.overload $(ARGS)
-
-soak: $(VENV)/installed-test  ## the production load for 30 minutes (needs Go): memory, disk use and p99 must stay flat
-	$(BIN)/python -m loadtest.standalone.soak $(ARGS)
+# `backup` is not in `make help`, where it would read as a command that makes one.
+$(LOAD_TESTS) backup: $(VENV)/installed-test
+	$(BIN)/python -m loadtest $@ $(if $(filter stack cutover,$@),$(if $(ETCD),--etcd $(ETCD))) $(ARGS)
 
 loadtest: $(VENV)/installed-test  ## a locust scenario against a temporary cluster: SCENARIO=mixed_kv USERS=20 DURATION=10s TARGET=member
-	$(BIN)/python -m loadtest.run_scenario $(or $(SCENARIO),mixed_kv) --users $(or $(USERS),20) \
+	$(BIN)/python -m loadtest scenario $(or $(SCENARIO),mixed_kv) --users $(or $(USERS),20) \
 	  --duration $(or $(DURATION),10s) --target $(or $(TARGET),member) --members $(or $(MEMBERS),1) \
 	  --tenants $(or $(TENANTS),4) $(ARGS)
 
@@ -133,21 +124,6 @@ crash: $(VENV)/installed-test  ## the long round of faults: kills of one member 
 
 damage: $(VENV)/installed-test  ## the damage sweep: DAMAGES=500 corrupted, truncated, deleted or unreadable files
 	$(LONG_ROUND) --scale=$(or $(DAMAGES),500)/16 --numprocesses=$(or $(JOBS),2) tests/damage/test_sweep.py $(ARGS)
-
-restarts: $(VENV)/installed-test  ## 30 rolling restarts with mTLS and authentication, under puts, watches and leases
-	$(BIN)/python -m loadtest.standalone.rolling_restart $(ARGS)
-
-stack: $(VENV)/installed-test  ## every single fault of gateway, proxies and members, with pauses and losses: ARGS='hang-proxy', ETCD=BINARY
-	$(BIN)/python -m loadtest.stack $(if $(ETCD),--etcd $(ETCD)) $(ARGS)
-
-cutover: $(VENV)/installed-test  ## moves Go clients to a replica and checks that nothing is lost (needs Go): from kvorum, or ETCD=BINARY
-	$(BIN)/python -m loadtest.cutover.scenario $(if $(ETCD),--etcd $(ETCD)) $(ARGS)
-
-moves: $(VENV)/installed-test  ## moves a tenant's Go clients between clusters, with kills and a stale proxy (needs Go)
-	$(BIN)/python -m loadtest.keyspaces.moves $(ARGS)
-
-standby: $(VENV)/installed-test  ## one replicator and one cutover for 1,000 keyspaces, under load: ARGS='--keyspaces 100 --busy 10'
-	$(BIN)/python -m loadtest.keyspaces.standby $(ARGS)
 
 sim: $(VENV)/installed-test  ## simulated clusters, proxies, raft cores and cutovers: SEEDS=1000 by default; only SIM=members or SIM=proxy; one SEED with its trace
 	$(BIN)/python -m tests.sim --simulator $(or $(SIM),members) $(if $(SEED),--seed $(SEED),--first random --seeds $(or $(SEEDS),1000)) $(ARGS)

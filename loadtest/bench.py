@@ -1,4 +1,4 @@
-"""Benchmarks kvorum against etcd, side by side: python -m loadtest.bench (see --help).
+"""Benchmarks kvorum against etcd, side by side.
 
 One run starts both servers and loads them alternately; each result is the median of the rounds. On a shared machine,
 only the ratio within one run is meaningful. Every response and event is checked, so errors never count as throughput.
@@ -154,7 +154,7 @@ def cases_matching(text: str) -> list[str]:
 
 
 def parse_arguments() -> argparse.Namespace:
-    parser = options.new_parser(__doc__)
+    parser = options.new_parser("bench", __doc__)
     parser.add_argument(
         "--case",
         action="append",

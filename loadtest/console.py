@@ -2,8 +2,6 @@
 
 A busy machine delays the first screen regardless of the console, so the CPU time of the page's main thread and of the
 members is reported too.
-
-    python -m loadtest.console --tabs 10 --seconds 60
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ def cpu_percent(member: Server, seconds: float) -> float:
 
 
 def main() -> None:
-    parser = options.new_parser(__doc__)
+    parser = options.new_parser("console", __doc__)
     options.add_count(parser, "--tabs", 10, "open pages")
     parser.add_argument("--seconds", type=float, default=60.0)
     arguments = parser.parse_args()
@@ -69,7 +67,3 @@ def main() -> None:
         time.sleep(1.0)
         without = cpu_percent(member, arguments.seconds)
         print(f"a member with {arguments.tabs} open pages: {with_tabs:.2f} % of a core, without: {without:.2f} %")
-
-
-if __name__ == "__main__":
-    main()

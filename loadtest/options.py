@@ -12,8 +12,9 @@ from loadtest.generators.go_load import MAX_IN_FLIGHT, MAX_VALUE_BYTES, LoadFail
 from loadtest.harness.launcher import Kind, etcd_tool, use_etcd
 
 
-def new_parser(description: str | None, prog: str | None = None) -> argparse.ArgumentParser:
-    """A parser that prints `description`, usually the program's docstring, with its line breaks."""
+def new_parser(subcommand: str, description: str | None) -> argparse.ArgumentParser:
+    """A parser that prints `description`, usually the module's docstring, with its line breaks."""
+    prog = f"python -m loadtest {subcommand}"
     return argparse.ArgumentParser(prog, description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
 
 

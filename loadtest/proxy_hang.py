@@ -1,4 +1,4 @@
-"""A million watches through a proxy: python -m loadtest.proxy_hang (see --help).
+"""Checks that a proxy delivers the events of a million watches.
 
 Many clients each watch a few hundred keys, without a start revision. Every key is then written once, and every watch
 must receive exactly that event. A similar load was reported to hang etcd's proxy, which can be tested here too. Prints
@@ -149,7 +149,7 @@ async def watch_all(
 
 
 def main() -> None:
-    parser = options.new_parser(__doc__)
+    parser = options.new_parser("proxy-hang", __doc__)
     options.add_kind(parser)
     options.add_count(parser, "--clients", 3500, "watching clients")
     parser.add_argument("--watches", type=int, default=300, help="watches per client, one per key")
@@ -172,7 +172,3 @@ def main() -> None:
     print(json.dumps({"kind": kind.value, **metrics, "failure": failure}, indent=2))
     if failure:
         raise SystemExit(1)
-
-
-if __name__ == "__main__":
-    main()

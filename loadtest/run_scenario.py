@@ -1,4 +1,4 @@
-"""Runs a locust scenario on a temporary cluster: python -m loadtest.run_scenario (see --help), or `make loadtest`.
+"""Runs a locust scenario on a temporary cluster, as `make loadtest` does.
 
 Starts a cluster and, depending on --target, a proxy or a gateway, runs locust, and stops everything. Unknown options,
 including the scenario's, are passed to locust. The exit status is locust's: 1 if a call failed, or if an event was lost
@@ -50,7 +50,7 @@ def _seconds(text: str) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser("python -m loadtest.run_scenario", description=__doc__.split("\n\n")[1])
+    parser = options.new_parser("scenario", __doc__)
     parser.add_argument("scenario", choices=scenario_names())
     options.add_count(parser, "--users", 20, "concurrent users")
     parser.add_argument("--duration", type=_seconds, default="10s", help="run time, such as 30s or 5m (default 10s)")
@@ -150,5 +150,5 @@ def run(args: argparse.Namespace, locust_args: Sequence[str]) -> int:
     return status
 
 
-if __name__ == "__main__":
-    sys.exit(run(*_parser().parse_known_args()))
+def main() -> int:
+    return run(*_parser().parse_known_args())

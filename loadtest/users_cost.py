@@ -1,4 +1,4 @@
-"""Measures the overhead of authentication: python -m loadtest.users_cost [--rounds N].
+"""Measures the overhead of authentication.
 
 Two kvorum members alternately serve the same puts and gets. One has authentication enabled, and its user has a role
 with three ranges. Prints the CPU time per request and the ratio within a round.
@@ -44,7 +44,7 @@ def enable_auth(server: Server) -> str:
 
 
 def main() -> None:
-    parser = options.new_parser(__doc__)
+    parser = options.new_parser("users-cost", __doc__)
     options.add_count(parser, "--rounds", 5, "rounds of each load")
     args = parser.parse_args()
     with running(Kind.KVORUM) as without, running(Kind.KVORUM) as with_users:
@@ -62,7 +62,3 @@ def main() -> None:
                 f"interquartile range {ratios[quarter]:.3f} to {ratios[-1 - quarter]:.3f}",
                 flush=True,
             )
-
-
-if __name__ == "__main__":
-    main()

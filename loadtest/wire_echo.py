@@ -1,7 +1,5 @@
 """Measures the CPU time of `kvorum.base.wire` per unary echo request, with h2load.
 
-    python -m loadtest.wire_echo [--loop uvloop|asyncio] [--seconds 3] [--size 256]
-
 Prints requests per second and microseconds of the server's CPU (user and system) per request.
 """
 
@@ -21,6 +19,7 @@ from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.server import Server
+from loadtest import options
 
 PATH = "/echo.Echo/Echo"
 
@@ -57,7 +56,7 @@ async def measure(arguments: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = options.new_parser("wire-echo", __doc__)
     parser.add_argument("--loop", choices=["uvloop", "asyncio"], default="uvloop")
     parser.add_argument("--seconds", type=int, default=3)
     parser.add_argument("--size", type=int, default=256, help="message size in bytes")
@@ -69,7 +68,3 @@ def main() -> None:
     factory = uvloop.new_event_loop if arguments.loop == "uvloop" else asyncio.new_event_loop
     with asyncio.Runner(loop_factory=factory) as runner:
         runner.run(measure(arguments))
-
-
-if __name__ == "__main__":
-    main()

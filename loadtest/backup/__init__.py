@@ -1,1 +1,1 @@
-"""The benchmark of the continuous backup and the audit log: `make backup`."""
+"""The benchmark of the continuous backup and the audit log: `python -m loadtest backup`."""

@@ -81,7 +81,7 @@ def measure(source: SecureCluster, replica: SecureCluster, args: argparse.Namesp
 
 
 def main() -> None:
-    parser = options.new_parser(__doc__)
+    parser = options.new_parser("replication", __doc__)
     options.add_sizes(parser, 50_000)
     options.add_count(parser, "--writes", 30_000, "puts in each load", lowest=5000)
     options.add_count(parser, "--members", 1, "members of each cluster", highest=7)
@@ -106,7 +106,3 @@ def main() -> None:
                 save_json(results, path)
             source = replica
     print(f"written to {path}")
-
-
-if __name__ == "__main__":
-    options.run_program(main)

@@ -110,7 +110,7 @@ def run(kind: Kind, seed: int, transactions: int, deleted_keys: int) -> list[str
 
 
 def main() -> None:
-    parser = options.new_parser(__doc__)
+    parser = options.new_parser("cutover", __doc__)
     options.add_etcd(parser, "the source is this etcd instead of kvorum")
     parser.add_argument(
         "--seed", type=options.bounded_int(0, 2**63 - 1), default=secrets.randbits(32), help="default: random"
@@ -124,7 +124,3 @@ def main() -> None:
     if violations := run(kind, args.seed, args.transactions, args.delete):
         sys.exit("\n".join([f"{len(violations)} violations:", *violations[:MAX_REPORTED]]))
     print("passed")
-
-
-if __name__ == "__main__":
-    options.run_program(main)

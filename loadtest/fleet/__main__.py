@@ -15,7 +15,7 @@ from loadtest.suite.report import format_step
 
 
 def parse_arguments() -> tuple[Kind, Fleet]:
-    parser = options.new_parser(__doc__, "python -m loadtest.fleet")
+    parser = options.new_parser("fleet", __doc__)
     for flag, field, lowest, text in (
         ("agents", "agents", 1, "number of agents"),
         ("proxies", "proxies", 0, "number of proxies; with 0, agents connect to the member"),

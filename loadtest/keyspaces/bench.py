@@ -169,14 +169,10 @@ CASES: dict[str, Callable[[int], None]] = {
 
 
 def main() -> None:
-    parser = options.new_parser(__doc__)
+    parser = options.new_parser("keyspaces", __doc__)
     parser.add_argument("--case", action="append", choices=CASES, help="may be repeated (default: all)")
     options.add_count(parser, "--members", 3, "members per cluster", highest=5)
     args = parser.parse_args()
     for name in args.case or CASES:
         print(name, flush=True)
         CASES[name](args.members)
-
-
-if __name__ == "__main__":
-    main()

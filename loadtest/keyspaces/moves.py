@@ -80,7 +80,7 @@ def run(seed: int, rounds: int) -> list[str]:
 
 
 def main() -> None:
-    parser = options.new_parser(__doc__)
+    parser = options.new_parser("moves", __doc__)
     parser.add_argument(
         "--seed", type=options.bounded_int(0, 2**63 - 1), default=secrets.randbits(32), help="default: random"
     )
@@ -91,7 +91,3 @@ def main() -> None:
     if violations := run(args.seed, args.rounds):
         sys.exit("\n".join([f"{len(violations)} violations:", *violations[:MAX_REPORTED]]))
     print("passed")
-
-
-if __name__ == "__main__":
-    options.run_program(main)

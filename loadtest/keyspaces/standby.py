@@ -211,7 +211,7 @@ async def measure(deployment: Deployment, proxy: str, busy: Sequence[str], args:
 
 
 def main() -> None:
-    parser = options.new_parser(__doc__)
+    parser = options.new_parser("standby", __doc__)
     options.add_count(parser, "--keyspaces", 1000, "keyspaces at the source", highest=16_000)
     options.add_count(parser, "--busy", 50, "keyspaces with writes")
     options.add_count(parser, "--rate", 10, "puts per second in each")
@@ -234,7 +234,3 @@ def main() -> None:
     if violations:
         sys.exit("\n".join([f"{len(violations)} violations:", *violations[:20]]))
     print("passed")
-
-
-if __name__ == "__main__":
-    main()

@@ -22,8 +22,8 @@ CASES = {
 }
 
 
-def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
-    parser = new_parser(__doc__, "python -m loadtest.latency")
+def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
+    parser = new_parser("latency", __doc__)
     parser.set_defaults(kind=Kind.KVORUM)  # for a case without --kind
     commands = parser.add_subparsers(dest="case", required=True)
     for name, case in CASES.items():
@@ -48,7 +48,7 @@ def measure(case: Case, args: argparse.Namespace) -> Iterator[tuple[Kind, Row]]:
                 yield from ((kind, row) for row in run)
 
 
-def main(arguments: Sequence[str]) -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
     """Runs the case that the first argument names. Returns the exit status."""
     args = parse_arguments(arguments)
     failures = 0

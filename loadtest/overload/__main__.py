@@ -98,7 +98,7 @@ def compare(load: Load, args: argparse.Namespace, trees: Mapping[str, Path]) -> 
 
 
 def main() -> int:
-    parser = options.new_parser(__doc__, "python -m loadtest.overload")
+    parser = options.new_parser("overload", __doc__)
     groups = {"heavy": [*LOADS, "mixes", *ARRIVALS], "ordinary": [*ORDINARY, "seeds"]}
     text = "; ".join(f"{group}, or some of {', '.join(names)}" for group, names in groups.items())
     parser.add_argument("loads", nargs="*", metavar="LOAD", help=f"{text} (default all)")

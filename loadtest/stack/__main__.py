@@ -55,8 +55,8 @@ def table_row(fault: str, result: Result) -> str:
     return f"| `{fault}` | {result.call_pause_s:.1f} | {result.event_pause_s:.1f} | {result.failed_calls} | {losses} |"
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    parser = options.new_parser(__doc__, "python -m loadtest.stack")
+def run_rows(arguments: Sequence[str] | None = None) -> int:
+    parser = options.new_parser("stack", __doc__)
     parser.add_argument("rows", nargs="*", metavar="ROW", help=f"default: all of {', '.join(FAULTS)}")
     options.add_etcd(parser, "run this etcd's members, gRPC proxy and gateway instead of kvorum's")
     options.add_count(parser, "--ttl", 10, "TTL of all leases in seconds", 2)
@@ -87,6 +87,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return int(has_failed)
 
 
-if __name__ == "__main__":
+def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # The running row must be cleaned up.
+    return run_rows()
+
+
+if __name__ == "__main__":
     options.run_program(main)

@@ -43,7 +43,7 @@ def measure(load: GoLoad, shape: str, operations: int, **flags: object) -> list[
 
 
 def main() -> None:
-    parser = options.new_parser(__doc__)
+    parser = options.new_parser("ceilings", __doc__)
     options.add_sizes(parser, 20_000)
     options.add_count(parser, "--rounds", 3, "rounds of each load, whose median is printed")
     options.add_count(parser, "--front-workers", 1, "fronts per member; only the fan-out has many connections")
@@ -64,7 +64,3 @@ def main() -> None:
             medians = [statistics.median(values) for values in zip(*rounds, strict=True)]
             cells = "".join(f"{format_number(value):>10}" for value in (*medians, 1e6 / max(medians)))
             print(f"{name:18}{cells}", flush=True)
-
-
-if __name__ == "__main__":
-    options.run_program(main)

@@ -60,7 +60,7 @@ def mean_list_s(load: GoLoad, shape: str) -> float:
 
 
 def main() -> None:
-    parser = options.new_parser(__doc__)
+    parser = options.new_parser("large-store", __doc__)
     options.add_sizes(parser, 500_000)
     options.add_count(parser, "--rounds", 1, "rounds, each on a new member")
     options.add_etcd(parser, "measure this etcd instead of kvorum")
@@ -78,7 +78,3 @@ def main() -> None:
             print(f"  {name:36}{format_number(value):>8}{median}", flush=True)
             save_json({"server": server, "keys": args.keys, "value_size": args.value_size, "rounds": rounds}, path)
     print(f"written to {path}")
-
-
-if __name__ == "__main__":
-    options.run_program(main)

@@ -1,14 +1,11 @@
 """Restart the members of a secure cluster in turn, under watches, keep-alives and puts, direct and through a proxy.
 
-    python -m loadtest.standalone.rolling_restart --restarts 30
-
 etcdctl, and thus the Go client, holds the watches and leases. The exit status is 1 if a put fails or takes more than a
 second, an event is late by more than a second, or a watch or a lease is lost.
 """
 
 import contextlib
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -120,7 +117,7 @@ def rolling_restart(cluster: SecureCluster, restarts: int) -> dict[str, Outcome]
 
 
 def main() -> int:
-    parser = options.new_parser(__doc__)
+    parser = options.new_parser("restarts", __doc__)
     options.add_count(parser, "--restarts", 30, "member restarts")
     restarts = parser.parse_args().restarts
     with running_secure_cluster({}) as cluster:
@@ -130,7 +127,3 @@ def main() -> int:
         print(f"{name}: {puts} puts, slowest put {put_s:.2f} s, slowest event {event_s:.2f} s", *failures, sep="\n  ")
         passed = passed and not failures and max(put_s, event_s) <= MAX_PAUSE_S
     return 0 if passed else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())

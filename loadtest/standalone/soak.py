@@ -64,7 +64,7 @@ def measure(keys: int, value_size: int, rate: int, interval_s: int, intervals: i
 
 
 def main() -> int:
-    parser = options.new_parser(__doc__)
+    parser = options.new_parser("soak", __doc__)
     options.add_sizes(parser, 50_000)
     options.add_count(parser, "--seconds", 1800, "duration after the fill")
     options.add_count(parser, "--interval", 30, "seconds per interval")
@@ -92,7 +92,3 @@ def main() -> int:
     if statistics.median(sample["updates/s"] for sample in samples) < MIN_RATE_SHARE * args.rate:
         raise LoadFailed(f"the cluster did not sustain {args.rate} updates per second")
     return 0 if all(trend.is_flat for trend in all_trends) else 1
-
-
-if __name__ == "__main__":
-    options.run_program(main)

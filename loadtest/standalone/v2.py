@@ -36,7 +36,7 @@ def measure_delete(subject: Subject, nodes: int) -> None:
 
 
 def main() -> None:
-    parser = options.new_parser(__doc__)
+    parser = options.new_parser("v2", __doc__)
     options.add_count(parser, "--rounds", 3, "rounds per load")
     options.add_count(parser, "--nodes", 100_000, "nodes in the deleted directory")
     options.add_count(parser, "--value-size", 256, "bytes per value")
@@ -57,7 +57,3 @@ def main() -> None:
                 1,
                 {"shape": "get", "clients": 8, "count": 200, "user": "root:secret"},
             )
-
-
-if __name__ == "__main__":
-    options.run_program(main)

@@ -71,7 +71,7 @@ def measure(size_bytes: int, keys: int, kinds: list[Kind], results: dict[tuple[s
 
 
 def main() -> None:
-    parser = options.new_parser(__doc__, "python -m loadtest.standalone.value_sizes")
+    parser = options.new_parser("value-sizes", __doc__)
     options.add_count(parser, "--rounds", 3, "rounds, of which the median is printed")
     parser.add_argument("--size", type=int, choices=KEYS_BY_SIZE, help="bytes per object (default each)")
     options.add_kind(parser, None)
@@ -93,7 +93,3 @@ def main() -> None:
                 cells.append(f"{median[step, 'faults']:,.0f} page faults")
             print(f"  {step:12} {', '.join(cells)}")
         print(f"  only the transfer of both lists: {median['transfer', '']:.2f} s", flush=True)
-
-
-if __name__ == "__main__":
-    options.run_program(main)

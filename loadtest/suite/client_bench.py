@@ -1,6 +1,4 @@
-"""Benchmarks kvorum's client against other Python etcd clients on one server. Part of `make bench`, or standalone:
-
-    python -m loadtest.suite.client_bench
+"""Benchmarks kvorum's client against other Python etcd clients on one server. Also part of `make bench`.
 
 The libraries run alternately, each in its own process; each result is the median of the rounds. The first run installs
 the other libraries into a separate virtual environment, unless KVORUM_OTHER_CLIENTS names an interpreter that has them.
@@ -10,7 +8,6 @@ With many calls in flight or unthrottled events, the server limits a fast client
 `client-alone-…` cases therefore repeat the workloads against a stub server.
 """
 
-import argparse
 import contextlib
 import math
 import os
@@ -155,7 +152,7 @@ def write_until_exit(address: str, watcher: subprocess.Popen[str]) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m loadtest.suite.client_bench")
+    parser = options.new_parser("clients", __doc__)
     parser.add_argument("--others", metavar="PYTHON", help="interpreter with the other client libraries installed")
     options.add_count(parser, "--rounds", 3, "rounds of each case")
     options.add_kind(parser)
@@ -183,7 +180,3 @@ def main() -> None:
     for (case, library), rounds in results.items():
         rate, cpu_us = (median(samples) for samples in zip(*rounds, strict=True))
         print(f"{case:8} {library:16} {rate:9,.0f}/s {cpu_us:8.1f} us CPU")
-
-
-if __name__ == "__main__":
-    main()

@@ -13,6 +13,6 @@ pytestmark = pytest.mark.live
 @pytest.mark.full
 def test_rows_run_without_errors_on_either_side():
     rows = ["control", "abandoned-hashes", "watched-delete", "default-flood"]
-    command = [sys.executable, "-m", "loadtest.neighbours", "--keys=10000", "--seconds=1", *rows]
+    command = [sys.executable, "-m", "loadtest", "neighbours", "--keys=10000", "--seconds=1", *rows]
     result = subprocess.run(command, env=server_environment(), capture_output=True, text=True, timeout=600, check=False)
     assert [line.split()[0] for line in result.stdout.splitlines()] == rows, result.stdout + result.stderr

@@ -217,7 +217,7 @@ class ScenarioRun(NamedTuple):
 @pytest.mark.full
 def test_run_scenario_starts_servers_and_writes_reports(scenario_run: ScenarioRun, tmp_path: Path) -> None:
     """As `make loadtest` does it."""
-    command = [sys.executable, "-m", "loadtest.run_scenario", scenario_run.scenario, "--target", scenario_run.target]
+    command = [sys.executable, "-m", "loadtest", "scenario", scenario_run.scenario, "--target", scenario_run.target]
     run = subprocess.run(
         [*command, "--users", "6", "--duration", "3s", "--results", str(tmp_path), *scenario_run.options],
         capture_output=True,
@@ -257,15 +257,7 @@ def test_generated_namespaces_file_is_parsed_by_the_proxy() -> None:
 def test_invalid_options_are_rejected_before_servers_start(
     arguments: tuple[str, str], message: str, tmp_path: Path
 ) -> None:
-    command = [
-        sys.executable,
-        "-m",
-        "loadtest.run_scenario",
-        "mixed_kv",
-        "--results",
-        str(tmp_path / "results"),
-        *arguments,
-    ]
+    command = [sys.executable, "-m", "loadtest", "scenario", "mixed_kv", f"--results={tmp_path}/results", *arguments]
     result = subprocess.run(command, cwd=run_scenario.ROOT, capture_output=True, text=True, timeout=TIMEOUT_S)
     assert result.returncode == 2
     assert message in result.stderr

@@ -1,8 +1,5 @@
 """The runner of the latency benchmarks, with cases that start no server."""
 
-import runpy
-import sys
-
 import pytest
 
 from kvorum import EtcdError
@@ -78,19 +75,17 @@ def test_latencies_are_printed_as_percentiles_in_milliseconds():
 
 
 @pytest.mark.parametrize(
-    ("command", "case", "kind"),
+    ("command", "kind"),
     [
-        ("logins --logins 150 --same-user", "logins", None),
-        ("large_reads --loops 32 --megabytes 50 --seconds 0.5 --direct", "large-reads", Kind.KVORUM),
-        ("snapshots --keys 9 --value-bytes 9 --rate 9 --rounds 1 --kind reference", "snapshots", Kind.ETCD),
-        ("standalone.bursts leases 10000", "bursts", Kind.KVORUM),
-        ("standalone.watch_latency --rate 100 --reads 4 --size 20 --seconds 4 --rounds 2", "slow-watcher", None),
+        ("logins --logins 150 --same-user", None),
+        ("large-reads --loops 32 --megabytes 50 --seconds 0.5 --direct", Kind.KVORUM),
+        ("snapshots --keys 9 --value-bytes 9 --rate 9 --rounds 1 --kind reference", Kind.ETCD),
+        ("bursts leases 10000", Kind.KVORUM),
+        ("slow-watcher --rate 100 --reads 4 --size 20 --seconds 4 --rounds 2", None),
     ],
 )
-def test_alias_runs_its_case_on_the_expected_servers(monkeypatch, command, case, kind):
+def test_case_runs_on_the_expected_servers(monkeypatch, command, kind):
     runs = []
     monkeypatch.setattr(runner, "measure", lambda case, args: runs.append((case, args.kind)) or [])
-    monkeypatch.setattr(sys, "argv", command.split())
-    with pytest.raises(SystemExit) as exited:
-        runpy.run_module(f"loadtest.{sys.argv[0]}", run_name="__main__")
-    assert (exited.value.code, runs) == (0, [(runner.CASES[case], kind)])
+    assert runner.main(command.split()) == 0
+    assert runs == [(runner.CASES[command.split()[0]], kind)]

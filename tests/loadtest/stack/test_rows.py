@@ -49,7 +49,7 @@ def test_partition_is_silent_and_affects_only_its_hosts(tmp_path):
 @pytest.mark.usefixtures("namespaces")
 def test_single_fault_causes_no_loss(row, tmp_path, monkeypatch, has_go_modules):
     monkeypatch.setattr(stack, "has_go", lambda: has_go_modules)
-    assert stack.main([row, f"--logs={tmp_path}"]) == 0, (tmp_path / row / "row.log").read_text()
+    assert stack.run_rows([row, f"--logs={tmp_path}"]) == 0, (tmp_path / row / "row.log").read_text()
 
 
 @pytest.mark.parametrize(
@@ -66,11 +66,11 @@ def test_loss_or_error_in_a_row_fails_the_run_but_not_the_next_row(monkeypatch, 
     monkeypatch.setattr(stack, "run_row", run_row)
     monkeypatch.setattr(stack, "has_go", lambda: False)
     monkeypatch.setattr(stack, "unavailable_reason", lambda: None)
-    assert stack.main(["kill-proxy", "control"]) == status
+    assert stack.run_rows(["kill-proxy", "control"]) == status
     assert capsys.readouterr().out.endswith(f"| {text} |\n| `control` | 0.2 | 0.3 | 0 | none |\n")
 
 
 def test_unknown_row_is_rejected_with_the_known_ones(capsys):
     with pytest.raises(SystemExit, match="2"):
-        stack.main(["hang-gateway"])
+        stack.run_rows(["hang-gateway"])
     assert "hang-proxy" in capsys.readouterr().err

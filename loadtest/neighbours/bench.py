@@ -204,7 +204,7 @@ async def _run(names: list[str], keys: int, duration_s: float) -> bool:
 
 def main() -> None:
     choices = [*ROWS, *SHARES, *REMOVALS]
-    parser = options.new_parser(__doc__, "python -m loadtest.neighbours")
+    parser = options.new_parser("neighbours", __doc__)
     parser.add_argument("rows", nargs="*", metavar="ROW", help=f"default: all but the removals; {', '.join(choices)}")
     options.add_count(parser, "--keys", 200_000, "keys of the noisy tenant", lowest=10_000)
     options.add_count(parser, "--seconds", 4, "seconds of each repeating row")
@@ -215,7 +215,3 @@ def main() -> None:
     if args.etcd:
         print(args.etcd)
     sys.exit(0 if uvloop.run(_run(args.rows or [*ROWS, *SHARES], args.keys, args.seconds)) else 1)
-
-
-if __name__ == "__main__":
-    main()

@@ -243,7 +243,7 @@ def _summarize(variant: str, windows: list[Window], baselines: list[Window]) -> 
 
 
 def main() -> None:
-    parser = options.new_parser(__doc__)
+    parser = options.new_parser("backup", __doc__)
     options.add_count(parser, "--objects", 50_000, "objects of 3 KB", lowest=100)
     options.add_count(parser, "--rate", 1000, "writes per second", lowest=10)
     options.add_count(parser, "--burst", 1, "writes sent at a time", highest=200)
@@ -264,7 +264,3 @@ def main() -> None:
             results[name] = value
             save_json(results, path)
     print(f"written to {path}")
-
-
-if __name__ == "__main__":
-    options.run_program(main)
