@@ -10,7 +10,6 @@ from kvorum.base.cli.commands import Command, Invocation
 from kvorum.base.cli.flags import STRINGS, Flag, duration, switch, text
 from kvorum.base.cli.redaction import REDACTED
 from kvorum.base.cli.security_settings import EMPTY_SETTING, empty_security_flags
-from kvorum.base.net.listeners import ListenFailed
 from kvorum.base.runtime.exit import StartFailed, exit_by_signal, failure_code, is_permanent
 from kvorum.base.runtime.pinned_code import pin_code
 from kvorum.base.telemetry.log import Logger, LogSettings
@@ -61,7 +60,7 @@ def start(call: Invocation) -> int:
         log.warn(EMPTY_SETTING, setting=setting)
     try:
         signal_number = run(config, os.environ, log)
-    except (StartFailed, ListenFailed) as error:
+    except StartFailed as error:
         sys.stderr.write(f"{error}\n")
         return failure_code(permanent=is_permanent(error))
     exit_by_signal(signal_number)

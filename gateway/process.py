@@ -17,7 +17,7 @@ from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvorum.base.net.listeners import BACKLOG, bind_tcp, format_tcp_address, listen_error
+from kvorum.base.net.listeners import listen_tcp
 from kvorum.base.runtime.collector import Collector
 from kvorum.base.runtime.fd_limits import FdMonitor, raise_fd_limit
 from kvorum.base.runtime.systemd import notify_ready, notify_stopping
@@ -26,7 +26,6 @@ from kvorum.gateway.balance import Balancer, Endpoint
 from kvorum.gateway.clusters import Clusters, Readiness
 from kvorum.gateway.config import (
     GatewayConfig,
-    ListenAddress,
     check_endpoints,
     is_own_address,
     parse_endpoints,
@@ -329,17 +328,6 @@ class Gateway:
         self._epoll.close()
 
 
-def listen(listen_address: ListenAddress) -> socket.socket:
-    """Raises ListenFailed."""
-    listener = bind_tcp(listen_address.address, listen_address.port)
-    try:
-        listener.listen(BACKLOG)
-    except OSError as error:
-        listener.close()
-        raise listen_error(format_tcp_address(listen_address.address, listen_address.port), error) from None
-    return listener
-
-
 def is_local_address(address: str) -> bool:
     """Raises OSError if descriptors have run out."""
     try:
@@ -387,7 +375,7 @@ def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
 
         fds_max -= metrics.RESERVED_FDS
     limits = capacity_for(fds_max)
-    listener = listen(listen_address)
+    listener = listen_tcp(*listen_address)
     epoll = select.epoll()
     relay = Relay(epoll, limits.pipes)
     pool = EndpointPool(
@@ -403,7 +391,7 @@ def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
     )
     for result in resolved:
         pool.on_resolved(result)
-    metrics_server = None if metrics_address is None else metrics.MetricsServer(listen(metrics_address), pool, log)
+    metrics_server = None if metrics_address is None else metrics.MetricsServer(listen_tcp(*metrics_address), pool, log)
 
     def on_ready() -> None:
         notify_ready(environ, log)

@@ -7,9 +7,8 @@ import os
 import socket
 from pathlib import Path
 
-from kvorum.base.net.listeners import BACKLOG, ListenFailed, bind_tcp, bind_unix, format_tcp_address, listen_error
+from kvorum.base.net.listeners import bind_unix, listen_tcp
 from kvorum.base.net.urls import Url, split_host_port
-from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.runtime.lifeline import inherit_fd
 
 
@@ -68,22 +67,9 @@ def unlink_socket(address: str) -> None:
 
 
 def _bind_tcp(host: str, port: str, *, reuse_port: bool) -> BoundSocket:
-    try:
-        host = "127.0.0.1" if host == "localhost" else host or "::"
-        sock = bind_tcp(host, int(port or "0"), reuse_port=reuse_port)
-        try:
-            # A port conflict may surface only at listen(), and the event loop would not report it.
-            sock.listen(BACKLOG)
-        except OSError as error:
-            sock.close()
-            raise listen_error(format_tcp_address(host, int(port or "0")), error) from None
-    except ListenFailed as error:
-        raise StartFailed(str(error)) from None
-    return BoundSocket(sock.detach())
+    host = "127.0.0.1" if host == "localhost" else host or "::"
+    return BoundSocket(listen_tcp(host, int(port or "0"), reuse_port=reuse_port).detach())
 
 
 def _bind_unix(path: str) -> BoundSocket:
-    try:
-        return BoundSocket(bind_unix(path).detach())
-    except ListenFailed as error:
-        raise StartFailed(str(error)) from None
+    return BoundSocket(bind_unix(path).detach())

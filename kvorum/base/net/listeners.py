@@ -6,11 +6,13 @@ import stat
 from pathlib import Path
 from typing import Final
 
+from kvorum.base.runtime.exit import StartFailed
+
 BACKLOG: Final = 65_535
 """The accept queue holds a reconnect storm. The kernel caps it at net.core.somaxconn."""
 
 
-class ListenFailed(Exception):
+class ListenFailed(StartFailed):
     """A listener cannot be bound."""
 
 
@@ -23,6 +25,17 @@ def bind_tcp(host: str, port: int, *, reuse_port: bool = False, dual_stack: bool
         return _bind(host, port, reuse_port)
     except OSError as error:
         raise listen_error(format_tcp_address(host, port), error) from None
+
+
+def listen_tcp(host: str, port: int, *, reuse_port: bool = False) -> socket.socket:
+    """A listening socket. A port conflict may surface only at listen(), and an event loop would not report it."""
+    sock = bind_tcp(host, port, reuse_port=reuse_port)
+    try:
+        sock.listen(BACKLOG)
+    except OSError as error:
+        sock.close()
+        raise listen_error(format_tcp_address(host, port), error) from None
+    return sock
 
 
 def _bind_wildcard(port: int, reuse_port: bool) -> socket.socket:
