@@ -20,6 +20,7 @@ from kvorum.base.runtime.memory import FLAG_HELP, proxy_plan
 from kvorum.base.runtime.pinned_code import pin_code
 from kvorum.base.telemetry.log import Level, Logger, LogSettings
 from kvorum.base.telemetry.rotation_settings import read_rotation, unknown_settings
+from kvorum.base.upstream.endpoints import parse_endpoint
 from kvorum.base.wire.http2.frames import UNLIMITED_STREAMS
 from kvorum.proxy.settings.config import (
     DEFAULT_ADDRESS,
@@ -28,7 +29,6 @@ from kvorum.proxy.settings.config import (
     ProxyConfig,
     UpstreamTls,
     check_config,
-    read_endpoints,
     read_metrics_addr,
 )
 from kvorum.proxy.settings.credentials import find_files
@@ -153,12 +153,21 @@ def start(call: Invocation) -> int:
 
 def read_config(flags: ParsedFlags) -> ProxyConfig:
     """Convert flags to a configuration. Raises StartFailed."""
+    try:
+        return _config_of(flags)
+    except ValueError as error:  # from the parser of an endpoint, cipher suite, log rotation or memory limit
+        raise StartFailed(str(error)) from None
+
+
+def _config_of(flags: ParsedFlags) -> ProxyConfig:
     _expand_addresses(flags)
     tenant_ca_file = _expand_credentials(flags)
     dial_s, dial_timeout_s = flags["dial-keepalive-time"] / 1e9, flags["dial-keepalive-timeout"] / 1e9
     operator_user, operator_password = _operator_login(flags)
+    endpoints = () if flags["discovery-srv"] else strip_items(flags["endpoints"])
+    memory_plan = proxy_plan(flags["workers"], has_audit=bool(flags["audit-log-path"]))
     return ProxyConfig(
-        endpoints=() if flags["discovery-srv"] else read_endpoints(strip_items(flags["endpoints"])),
+        endpoints=tuple(dict.fromkeys(map(parse_endpoint, endpoints))),
         endpoints_auto_sync_interval_s=flags["endpoints-auto-sync-interval"] / 1e9,
         discovery_srv=flags["discovery-srv"],
         discovery_srv_name=flags["discovery-srv-name"],
@@ -206,7 +215,7 @@ def read_config(flags: ParsedFlags) -> ProxyConfig:
         log_calls=flags["experimental-enable-grpc-logging"],
         debug=flags["debug"],
         audit=_audit_settings(flags),
-        memory_limit_bytes=_memory_limit(flags),
+        memory_limit_bytes=memory_plan.parse_limit(flags["memory-limit"]),
     )
 
 
@@ -262,13 +271,6 @@ def _expand_credentials(flags: ParsedFlags) -> str:
     return files.tenant_ca
 
 
-def _memory_limit(flags: ParsedFlags) -> int | None:
-    try:
-        return proxy_plan(flags["workers"], has_audit=bool(flags["audit-log-path"])).parse_limit(flags["memory-limit"])
-    except ValueError as error:
-        raise StartFailed(str(error)) from None
-
-
 def _audit_settings(flags: ParsedFlags) -> AuditSettings | None:
     for name, needed in (
         ("audit-log-reads", "audit-log-path"),
@@ -280,10 +282,7 @@ def _audit_settings(flags: ParsedFlags) -> AuditSettings | None:
     if not flags["audit-log-path"]:
         return None
     settings = flags["log-rotation-config-json"] or "{}"
-    try:
-        rotation = read_rotation(settings) if flags["enable-log-rotation"] else None
-    except ValueError as error:
-        raise StartFailed(str(error)) from None
+    rotation = read_rotation(settings) if flags["enable-log-rotation"] else None
     if unknown := unknown_settings(settings):
         raise StartFailed(f"invalid log rotation config: unknown setting {unknown[0]}")
     return AuditSettings(flags["audit-log-path"], flags["audit-log-reads"], rotation)
@@ -326,16 +325,12 @@ def _listen_tls(flags: ParsedFlags, tenant_ca_file: str) -> ListenTls | None:
         raise StartFailed(f"min version ({min_version}) is greater than max version ({max_version})")
     if min_version == "TLS1.3" and suites:
         raise StartFailed("cipher suites cannot be configured when only TLS1.3 is enabled")
-    try:
-        ciphers = openssl_ciphers(suites)
-    except ValueError as error:
-        raise StartFailed(str(error)) from None
     return ListenTls(
         cert_file=cert_file,
         key_file=key_file,
         trusted_ca_file=flags["trusted-ca-file"],
         crl_file=flags["client-crl-file"],
-        ciphers=ciphers,
+        ciphers=openssl_ciphers(suites),
         min_version=min_version or TLS_VERSIONS[0],
         max_version=max_version,
         tenant_ca_file=tenant_ca_file,

@@ -79,12 +79,8 @@ def _serve(config: ProxyConfig, namespaces: NamespacesFile | None, logger: Logge
     config = _with_endpoints(config, logger)
     if config.auto_tls:
         _provide_certificate(config, logger)
-    listen_tls = config.listen_tls
-    if listen_tls is not None:
-        if config.auto_tls:
-            _check_tls_files(lambda: listen_context(listen_tls))
-        if listen_tls.crl_file and not listen_tls.trusted_ca_file:
-            logger.warn("the CRL has no effect: client certificates are not required", crl_file=listen_tls.crl_file)
+    if (tls := config.listen_tls) is not None and tls.crl_file and not tls.trusted_ca_file:
+        logger.warn("the CRL has no effect: client certificates are not required", crl_file=tls.crl_file)
     if config.serve_keyspaces and not config.requires_client_cert:
         logger.warn("common names and revoked certificates have no effect: client certificates are not required")
     raise_fd_limit()
@@ -107,19 +103,15 @@ def _serve(config: ProxyConfig, namespaces: NamespacesFile | None, logger: Logge
 
 def check_files(config: ProxyConfig) -> NamespacesFile | None:
     """Reads the TLS files and the namespaces file, and returns the latter. Raises StartFailed."""
-    if config.upstream_tls.is_enabled:
-        _check_tls_files(lambda: upstream_context(config.upstream_tls))
-    namespaces = load_namespaces_file(config)
-    if (listen_tls := config.listen_tls) is not None and not config.auto_tls:
-        _check_tls_files(lambda: listen_context(listen_tls))
-    return namespaces
-
-
-def _check_tls_files(load: Callable[[], object]) -> None:
     try:
-        load()
+        if config.upstream_tls.is_enabled:
+            upstream_context(config.upstream_tls)
+        namespaces = load_namespaces_file(config)
+        if config.listen_tls is not None and not config.auto_tls:
+            listen_context(config.listen_tls)
     except OSError as error:
         raise StartFailed(str(error)) from None
+    return namespaces
 
 
 def _with_endpoints(config: ProxyConfig, logger: Logger) -> ProxyConfig:
@@ -140,7 +132,8 @@ def _provide_certificate(config: ProxyConfig, logger: Logger) -> None:
     try:
         urls = [] if config.listen_addr.startswith("unix:") else [parse_url(f"https://{config.listen_addr}")]
         ensure_certificate(tls.cert_file, tls.key_file, urls, config.self_signed_cert_validity_years, logger)
-    except (CertificateFailed, ValueError) as error:
+        listen_context(tls)
+    except (CertificateFailed, OSError, ValueError) as error:
         raise StartFailed(str(error)) from None
 
 

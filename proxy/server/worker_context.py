@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kvorum.base.runtime.exit import StartFailed
 from kvorum.proxy.server.listeners import BoundSocket
 from kvorum.proxy.settings.config import ProxyConfig
-from kvorum.proxy.settings.namespaces_file import NamespacesFile, NamespacesFileError, read_namespaces_file
+from kvorum.proxy.settings.namespaces_file import NamespacesFile, read_namespaces_file
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,11 +27,8 @@ def load_namespaces_file(config: ProxyConfig) -> NamespacesFile | None:
     """Loads `--namespaces-file`. None for a proxy without tenants. Raises StartFailed."""
     if not config.namespaces_file:
         return NamespacesFile(()) if config.serve_keyspaces else None
-    try:
-        return read_namespaces_file(
-            config.namespaces_file,
-            requires_client_cert=config.requires_client_cert,
-            needs_tenants=not config.serve_keyspaces,
-        )
-    except NamespacesFileError as error:
-        raise StartFailed(str(error)) from None
+    return read_namespaces_file(
+        config.namespaces_file,
+        requires_client_cert=config.requires_client_cert,
+        needs_tenants=not config.serve_keyspaces,
+    )

@@ -9,7 +9,7 @@ from typing import Final
 from kvorum.base.net.urls import Url, parse_url, split_host_port
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.runtime.memory import MemoryPlan, proxy_plan
-from kvorum.base.upstream.endpoints import Endpoint, parse_endpoint
+from kvorum.base.upstream.endpoints import Endpoint
 from kvorum.server.audit.settings import AuditSettings
 
 DEFAULT_ADDRESS: Final = "127.0.0.1:23790"
@@ -179,14 +179,6 @@ def _check_keyspace_flags(config: ProxyConfig) -> None:
 
 def _has_port_zero(address: str) -> bool:
     return address.rpartition(":")[2].strip("0") == ""
-
-
-def read_endpoints(texts: tuple[str, ...]) -> tuple[Endpoint, ...]:
-    """Parse and deduplicate endpoints. Raises StartFailed."""
-    try:
-        return tuple(dict.fromkeys(parse_endpoint(text) for text in texts))
-    except ValueError as error:
-        raise StartFailed(str(error)) from None
 
 
 def read_metrics_addr(text: str) -> Url | None:

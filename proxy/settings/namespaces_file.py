@@ -18,6 +18,7 @@ import yaml
 
 from kvorum.base.net.urls import is_authority
 from kvorum.base.protocol import keyspaces
+from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.telemetry.log_interface import Log
 from kvorum.base.upstream.endpoints import Endpoint, parse_endpoint
 from kvorum.base.wire.tls import UnusableFile
@@ -38,7 +39,7 @@ _UNITS: Final = {"b": 1} | {
 """A bare `64M` is rejected: it is decimal in Kubernetes but binary in systemd."""
 
 
-class NamespacesFileError(Exception):
+class NamespacesFileError(StartFailed):
     """The namespaces file is invalid. The message names the file, line and field."""
 
 
