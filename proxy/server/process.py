@@ -19,6 +19,7 @@ from kvorum.base.protocol.methods import RANGE
 from kvorum.base.quoting import quoted
 from kvorum.base.runtime import malloc
 from kvorum.base.runtime.collector import YOUNG_INTERVAL_S, Collector, collector_metrics
+from kvorum.base.runtime.fd_limits import FdMonitor
 from kvorum.base.runtime.memory import shares
 from kvorum.base.runtime.side_thread import SideThread
 from kvorum.base.telemetry.log import MUTED, Logger
@@ -135,7 +136,6 @@ class Proxy:
 
     async def listen(self) -> None:
         worker = self._worker
-        self.services.start()
         await self._worker_metrics.open()
         async with asyncio.TaskGroup() as tasks:  # early clients wait in the accept queue
             tasks.create_task(self.upstream.search.choose_first_endpoint())
@@ -344,10 +344,11 @@ def run(worker: WorkerContext, logger: Logger, control: Control) -> None:
         runner.run(_run(worker, logger, control))
 
 
-def _tick(collector: Collector, pool: MemoryPool) -> None:
+def _tick(collector: Collector, fd_monitor: FdMonitor, pool: MemoryPool) -> None:
     collector.tick(time.monotonic())
+    fd_monitor.check(time.monotonic())
     pool.tick()
-    asyncio.get_running_loop().call_later(2 * YOUNG_INTERVAL_S, _tick, collector, pool)
+    asyncio.get_running_loop().call_later(2 * YOUNG_INTERVAL_S, _tick, collector, fd_monitor, pool)
 
 
 async def _run(worker: WorkerContext, logger: Logger, control: Control) -> None:
@@ -366,7 +367,7 @@ async def _run(worker: WorkerContext, logger: Logger, control: Control) -> None:
     control.attach(lambda: (drained if stopped.is_set() else stopped).set(), proxy.services.reload)
     await proxy.listen()
     control.ready()
-    _tick(Collector(), proxy.services.pool)
+    _tick(Collector(), FdMonitor(logger), proxy.services.pool)
     await stopped.wait()
     if worker.config.drain_period_s and not drained.is_set():
         draining = proxy.spawn(proxy.drain())

@@ -135,6 +135,7 @@ class Services:
             self.unary[LEASE_GRANT] = partial(_note_grant, self.unary[LEASE_GRANT])
         if self.leasing is not None:
             self._metric_sources.append(self.leasing.metrics)
+            self.leasing.start()
         self._audit_log = auditor = None
         if config.audit is not None:
             from kvorum.proxy.callers.audit import ProxyAuditor
@@ -153,11 +154,6 @@ class Services:
         if config.log_calls:
             log = CallLog(logger, loop.time)
             self.unary, self.streams = log.unary(self.unary), log.streams(self.streams)
-
-    def start(self) -> None:
-        """Start background work, just before the proxy serves."""
-        if self.leasing is not None:
-            self.leasing.start()
 
     async def deregister(self) -> None:
         """Stop advertising this proxy, which keeps serving."""

@@ -17,12 +17,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from kvorum.base.cli.commands import EXIT_FAILED
 from kvorum.base.net.self_signed import CertificateFailed, ensure_certificate
 from kvorum.base.net.urls import parse_url
 from kvorum.base.runtime.children import Children
 from kvorum.base.runtime.collector import collect_after_failure
 from kvorum.base.runtime.exit import StartFailed, failure_code, is_permanent
-from kvorum.base.runtime.fd_limits import FdMonitor, raise_fd_limit
+from kvorum.base.runtime.fd_limits import raise_fd_limit
 from kvorum.base.runtime.lifeline import ControlMessage, Lifeline, tie_to_parent
 from kvorum.base.runtime.liveness import AwakeClock, HangDetector
 from kvorum.base.runtime.platforms import signals_blocked
@@ -40,7 +41,6 @@ from kvorum.proxy.settings.config import ProxyConfig
 from kvorum.proxy.settings.namespaces_file import NamespacesFile
 from kvorum.proxy.settings.tls import listen_context, upstream_context
 
-EXIT_FAILED: Final = 1
 READY: Final = "started gRPC proxy"
 HEARTBEAT_INTERVAL_S: Final = 1.0
 HEARTBEAT_TIMEOUT_S: Final = 10.0
@@ -149,17 +149,6 @@ def _notify_stopping(config: ProxyConfig, logger: Logger) -> None:
     notify_stopping(os.environ, logger, config.drain_period_s and config.drain_period_s + STOP_LIMIT_S)
 
 
-def _monitor_fds(logger: Logger) -> None:
-    loop = asyncio.get_running_loop()
-    monitor = FdMonitor(logger)
-
-    def check() -> None:
-        monitor.check(time.monotonic())
-        loop.call_later(HEARTBEAT_INTERVAL_S, check)
-
-    check()
-
-
 def _handle_hangup(reload: Callable[[], None]) -> None:
     """The event loop's own handler would make SIGHUP fatal again when the loop closes, as it does for a restart."""
     loop = asyncio.get_running_loop()
@@ -194,7 +183,6 @@ class _SignalControl:
         for number in STOP_SIGNALS:
             loop.add_signal_handler(number, on_stop, number)
         _handle_hangup(reload)
-        _monitor_fds(self._logger)
 
     def ready(self) -> None:
         self.was_ready = True
@@ -236,9 +224,8 @@ def _serve_single_with_profiles(worker: WorkerContext, logger: Logger) -> int:
 
 
 class _ParentControl:
-    def __init__(self, lifeline: Lifeline, logger: Logger) -> None:
+    def __init__(self, lifeline: Lifeline) -> None:
         self._lifeline = lifeline
-        self._logger = logger
 
     def attach(self, stop: Callable[[], None], reload: Callable[[], None]) -> None:
         loop = asyncio.get_running_loop()
@@ -257,7 +244,6 @@ class _ParentControl:
         loop.add_signal_handler(END_DRAIN_SIGNAL, stop)
         _handle_hangup(reload)
         beat()
-        _monitor_fds(self._logger)
 
     def ready(self) -> None:
         self._lifeline.report_ready()
@@ -273,7 +259,7 @@ def run_worker(worker: WorkerContext, lifeline: Lifeline, parent_pid: int) -> No
             from kvorum.server.profiling.agent import start_agent
 
             start_agent(worker.profile_dir, f"proxy{worker.index}", parent_pid if worker.index == 0 else None)
-        run(worker, logger, _ParentControl(lifeline, logger))
+        run(worker, logger, _ParentControl(lifeline))
     except Exception as error:
         lifeline.report_failure(f"{type(error).__name__}: {error}")
         logger.error("a worker failed", worker=worker.index, error=repr(error), stacktrace=traceback.format_exc())
