@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from kvorum.base.protocol import methods as paths
@@ -23,7 +24,6 @@ from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.lease.hedging import OpenElsewhere
 from kvorum.proxy.lease.keep_alive import KeepAliveService
 from kvorum.proxy.watch.hub import WatchHub
-from kvorum.proxy.watch.service import WatchService
 
 _BLOCKING: Final = (paths.LOCK, paths.CAMPAIGN)  # unary, but relayed as streams so that cancellation reaches the member
 
@@ -61,19 +61,19 @@ class Backend:
             call_later=loop.call_later,
             open_elsewhere=open_elsewhere,
         )
-        hub = WatchHub(transport, pools, loop.call_soon, loop.call_later, loop.time)
-        self.watches = WatchService(hub, callers.resolve)
+        hub = self.hub = WatchHub(transport, pools, loop.call_soon, loop.call_later, loop.time)
         self.lists = SharedLists(hub)
         self.keep_alives.terms = hub.terms = invalidator.terms
         reads = CachedReads(large_reads, callers, invalidator, self.lists, ordered=ordered, read_owned=read_owned)
         forwarded = calls.pass_through(transport.call, callers, [path for path in paths.UNARY if path not in _BLOCKING])
         self.unary = forwarded | large_reads.unary() | reads.unary() | self.keep_alives.unary()
         self.streams = self._relays.handlers_for((*paths.STREAMING, *_BLOCKING))
-        self.streams[paths.KEEP_ALIVE], self.streams[paths.WATCH] = self.keep_alives.open, self.watches.open
+        self.streams[paths.KEEP_ALIVE] = self.keep_alives.open
+        self.streams[paths.WATCH] = partial(hub.open_stream, callers.resolve)
 
     def stop(self, status: Status) -> None:
         """Closes the long-lived streams."""
         self._relays.stop(status)
         self.keep_alives.stop(status)
         self.lists.stop()
-        self.watches.stop(status)
+        self.hub.stop(status)

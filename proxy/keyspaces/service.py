@@ -175,7 +175,7 @@ class KeyspaceService:
 
     @property
     def hubs(self) -> list[tuple[str, WatchHub]]:
-        return [(name, item.backend.watches.hub) for name, item in self._keyspaces.items() if item.backend is not None]
+        return [(name, item.backend.hub) for name, item in self._keyspaces.items() if item.backend is not None]
 
     def _on_revoked(self) -> None:
         revoked = frozenset[bytes]().union(*(cluster.revoked for cluster in self._all_clusters))
@@ -331,7 +331,7 @@ class KeyspaceService:
 
     def metrics(self) -> MetricValues:
         caches = [item.cache.metrics() for item in self._keyspaces.values() if item.cache is not None]
-        watches = [item.backend.watches.metrics() for item in self._keyspaces.values() if item.backend is not None]
+        watches = [item.backend.hub.metrics() for item in self._keyspaces.values() if item.backend is not None]
         if not self.is_used:
             return sum_metrics([dict(self._counts), *caches, *watches])
         base: MetricValues = {
@@ -522,10 +522,10 @@ class KeyspaceService:
         backend, keyspace.backend, keyspace.cluster, keyspace.error = keyspace.backend, None, None, error
         if backend is not None and keyspace.transport is not None:
             backend.lists.stop()
-            backend.watches.stop(ROUTE_CHANGED)
+            backend.hub.stop(ROUTE_CHANGED)
             backend.keep_alives.stop(ROUTE_CHANGED)
             keyspace.transport.disconnect()
-            self._retain_counters(backend.watches.metrics())
+            self._retain_counters(backend.hub.metrics())
             self._dropped_backends += 1
             if self._dropped_backends == SWEEP_BACKENDS:
                 self._loop.call_soon(self._remove_cache_files)
@@ -556,4 +556,4 @@ class KeyspaceService:
     def _move_watches(self, cluster: str) -> None:
         for keyspace in list(self._keyspaces.values()):
             if keyspace.backend is not None and keyspace.cluster is not None and keyspace.cluster.entry.name == cluster:
-                keyspace.backend.watches.reconnect()
+                keyspace.backend.hub.reconnect()

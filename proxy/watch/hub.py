@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvorum.base.timers import CallLater, CallSoon, Timer
 from kvorum.base.upstream.interfaces import UnaryTransport
 from kvorum.base.wire.grpc.calls import CallHandler, Fields
-from kvorum.errors import Code, Status
+from kvorum.base.wire.grpc.head import Head
+from kvorum.base.wire.grpc.interceptors import split_watch_stream
+from kvorum.base.wire.peer import Peer
+from kvorum.errors import ApiError, Code, Status
+from kvorum.proxy.callers.resolver import Caller
 from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.forward.terms import TermTracker
 from kvorum.proxy.namespaces.namespace import Namespace
@@ -17,12 +21,12 @@ from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.requests import QueuedRequest, RequestQueue
 from kvorum.proxy.watch.session import LEADER_SESSION, WatchSession
 from kvorum.proxy.watch.spec import Spec
+from kvorum.proxy.watch.stream import WatchStream
 from kvorum.proxy.watch.upstream_stream import Purpose, SessionKey, UpstreamStream, UpstreamWatch
 from kvorum.proxy.watch.versions import MemberVersion
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.cohort import CohortMember
-    from kvorum.proxy.watch.stream import WatchStream
 
 RETAIN_S: Final = 15.0
 """A group buffers its events for once to twice this time after a create, because creates come in storms."""
@@ -79,6 +83,15 @@ class WatchHub:
     def upstream_watches(self) -> int:
         return sum(len(session.stream.watches) for session in self.sessions.values())
 
+    def metrics(self) -> dict[str, int]:
+        """The number of upstream watches, and the watches and events that coalescing saves."""
+        upstream_watches = self.upstream_watches
+        return {
+            "etcd_grpc_proxy_watchers_coalescing_total": max(0, self.watches - upstream_watches),
+            "etcd_grpc_proxy_events_coalescing_total": self.events_coalesced,
+            "kvorum_grpc_proxy_upstream_watches": upstream_watches,
+        }
+
     def namespace(self, prefix: bytes) -> Namespace | None:
         """Interns namespaces, so that watches in the same one can be coalesced."""
         if not prefix:
@@ -90,9 +103,19 @@ class WatchHub:
 
     # Subscribers.
 
-    def require_leader(self, stream: WatchStream) -> None:
-        self._leader_streams[stream] = None
-        self._session(LEADER_SESSION)
+    def open_stream(self, resolve: Callable[[Peer, Head], Caller], wire: Any, head: Head) -> WatchStream | None:
+        try:
+            caller = resolve(wire.peer, head)
+        except ApiError as error:
+            wire.end(*error.status)
+            return None
+        wire, on_watch = split_watch_stream(wire)
+        stream = WatchStream(self, wire, caller.metadata, self.namespace(caller.prefix), caller.tenant)
+        stream.on_watch = on_watch
+        if next(iter(head.metadata.get("hasleader", ())), "") == "true":  # only the first value counts (WP13)
+            self._leader_streams[stream] = None
+            self._session(LEADER_SESSION)
+        return stream
 
     def remove_stream(self, stream: WatchStream) -> None:
         del self.subscribers[stream]

@@ -10,7 +10,7 @@ from kvorum.proxy.cache.shared import open_shared, remove_unmapped
 from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.keyspaces import service
 from kvorum.proxy.tenants.routing import Copy, Route
-from kvorum.proxy.watch.service import WatchService
+from kvorum.proxy.watch.hub import WatchHub
 from tests.fakes import pool_on
 
 
@@ -39,10 +39,10 @@ def test_recreating_a_keyspace_many_times_leaks_bounded_objects_and_files(tmp_pa
             cluster.copies["a"] = [Copy(Route("c", 1, lineage, lineage, 1), CatalogEntry.ACTIVE, 1)]
             keyspaces._route_all()
             await asyncio.sleep(0)
-        return sum(isinstance(obj, WatchService) for obj in gc.get_objects()) - before
+        return sum(isinstance(obj, WatchHub) for obj in gc.get_objects()) - before
 
     gc.collect()
-    before = sum(isinstance(obj, WatchService) for obj in gc.get_objects())
+    before = sum(isinstance(obj, WatchHub) for obj in gc.get_objects())
     gc.disable()
     try:
         assert asyncio.run(recreate()) == 2  # with that of the default keyspace

@@ -16,7 +16,6 @@ from kvorum.pb.rpc_pb2 import ResponseHeader, StatusResponse, TxnRequest, TxnRes
 from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.watch.hub import WatchHub
-from kvorum.proxy.watch.service import WatchService
 from kvorum.server.watch.stream import rejection_text
 from tests.fakes import Head, pool_on
 from tests.node.watch.assembly import CLUSTER_ID, MEMBER_ID, TERM, Client, World
@@ -263,10 +262,8 @@ class ProxyWorld:
         clock = self.member.clock
         self.pools = Pools(pool_on(clock))
         self.hub = WatchHub(self.upstream, self.pools, self.soon.append, clock.call_later, clock.time)
-        self.service = WatchService(
-            self.hub, lambda _, head: Caller(encode_metadata(head.metadata), self.prefix, self.tenant)
-        )
-        self.upstream.listeners.append(self.service.reconnect)
+        self.resolve = lambda _, head: Caller(encode_metadata(head.metadata), self.prefix, self.tenant)
+        self.upstream.listeners.append(self.hub.reconnect)
         self.fronts = [self]
 
     def __getattr__(self, name: str) -> Any:
@@ -275,7 +272,7 @@ class ProxyWorld:
     def open(self, mark_bytes: int = 1 << 20, metadata: dict[str, Any] | None = None) -> ProxyClient:
         """A new Watch stream through the proxy."""
         client = ProxyClient(mark_bytes)
-        client.handler = self.service.open(client, Head(metadata))  # type: ignore[assignment]  # same methods
+        client.handler = self.hub.open_stream(self.resolve, client, Head(metadata))  # type: ignore[assignment]  # same methods
         return client
 
     def step_soon(self) -> bool:

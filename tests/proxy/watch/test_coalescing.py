@@ -24,7 +24,7 @@ def test_ten_thousand_watches_of_a_key_are_one_upstream_watch_on_one_stream(worl
     put_revision = world.put()
     world.run()
     assert all(revisions(client.take()) == [put_revision] * 100 for client in clients)
-    metrics = world.service.metrics()
+    metrics = world.hub.metrics()
     assert metrics["etcd_grpc_proxy_watchers_coalescing_total"] == 9_999
     assert metrics["etcd_grpc_proxy_events_coalescing_total"] == 9_999
 
@@ -163,7 +163,7 @@ def test_closing_last_client_stream_closes_upstream_streams(world: ProxyWorld) -
     world.settle()
     assert not world.hub.sessions and client.status is None
     assert all(end.handler is None for end in world.upstream.streams)
-    assert world.service.metrics() == {
+    assert world.hub.metrics() == {
         "etcd_grpc_proxy_watchers_coalescing_total": 0,
         "etcd_grpc_proxy_events_coalescing_total": 0,
         "kvorum_grpc_proxy_upstream_watches": 0,

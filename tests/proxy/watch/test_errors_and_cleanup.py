@@ -15,7 +15,6 @@ from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.watch.group import Group
-from kvorum.proxy.watch.service import WatchService
 from kvorum.proxy.watch.session import WatchSession
 from kvorum.proxy.watch.stream import WatchStream
 from kvorum.proxy.watch.upstream_stream import UpstreamWatchStream
@@ -166,7 +165,7 @@ def test_G8_unparsable_request_closes_stream_and_its_watches(world: ProxyWorld) 
 
 def test_P16_proxy_shutdown_closes_every_stream(world: ProxyWorld) -> None:
     clients = [open_watch(world), open_watch(world)]
-    world.service.stop(errors.STOPPED)
+    world.hub.stop(errors.STOPPED)
     assert [client.status for client in clients] == [tuple(errors.STOPPED)] * 2
     assert not world.hub.sessions
 
@@ -176,9 +175,8 @@ def test_unresolvable_caller_is_rejected() -> None:
         raise ApiError(errors.PERMISSION_DENIED)
 
     world = ProxyWorld()
-    service = WatchService(world.hub, reject)
     client = ProxyClient(1000)
-    assert service.open(client, Head()) is None
+    assert world.hub.open_stream(reject, client, Head()) is None
     assert client.status == tuple(errors.PERMISSION_DENIED)
 
 
