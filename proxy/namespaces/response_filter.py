@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -11,10 +10,8 @@ from kvorum.base.upstream.replies import unmarshal_error_status
 from kvorum.base.wire.admission.wait_queue import Resume
 from kvorum.base.wire.call import ServerCall
 from kvorum.errors import UNDELIVERED, ApiError, Code, Status
-from kvorum.proxy.namespaces.calls import SERVER_STREAMS, UNARY, MethodRewrite, StripReply
+from kvorum.proxy.namespaces.calls import REWRITES, StripReply
 from kvorum.proxy.namespaces.namespace import ForeignKeyError, Namespace
-
-REWRITES: Final[dict[str, MethodRewrite]] = {**UNARY, **SERVER_STREAMS}
 
 
 class AdmissionPending(Exception):
@@ -72,5 +69,5 @@ def rewrite_request(namespace: Namespace, path: str, message: bytes) -> tuple[by
     rewrite = REWRITES.get(path)
     if rewrite is None:
         return message, None
-    message, strip = rewrite(namespace, message)
-    return message, None if strip is None else ResponseFilter(namespace, strip)
+    request, strip = rewrite.apply(namespace, message)
+    return request.SerializeToString(), None if strip is None else ResponseFilter(namespace, strip)

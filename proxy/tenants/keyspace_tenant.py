@@ -8,42 +8,23 @@ from typing import Any, Final
 from kvorum.base.protocol import keyspaces
 from kvorum.base.protocol import methods as paths
 from kvorum.errors import ApiError
-from kvorum.pb.election_pb2 import CampaignRequest, ProclaimRequest
-from kvorum.pb.lock_pb2 import LockRequest
-from kvorum.pb.rpc_pb2 import (
-    DeleteRangeRequest,
-    LeaseTimeToLiveRequest,
-    PutRequest,
-    RangeRequest,
-    SnapshotRequest,
-    TxnRequest,
-)
-from kvorum.pb.usage_pb2 import UsageRequest
+from kvorum.pb.rpc_pb2 import SnapshotRequest
 from kvorum.proxy.namespaces import kv
-from kvorum.proxy.namespaces.calls import parse_request
+from kvorum.proxy.namespaces.calls import REWRITES, parse_request
 from kvorum.proxy.namespaces.response_filter import ResponseFilter
 from kvorum.proxy.settings.namespaces_file import TenantEntry
 from kvorum.proxy.tenants.rate import Rate
 from kvorum.proxy.tenants.shares import SharedRate
-from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, UNKNOWN_VALUE_BYTES, Tenant, written_bytes
+from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, UNKNOWN_VALUE_BYTES, WRITES, Tenant, written_bytes
+
+_WITH_KEYS: Final = (paths.RANGE, paths.RANGE_STREAM, paths.USAGE, paths.TIME_TO_LIVE, paths.PUT, paths.DELETE_RANGE)
 
 _METERED: Final[dict[str, tuple[Any, Callable[[Any], bool]]]] = {
-    paths.RANGE: (RangeRequest, lambda request: not request.count_only),
-    paths.RANGE_STREAM: (RangeRequest, lambda _request: True),
+    **{path: (REWRITES[path].request_type, lambda _request: False) for path in WRITES - {paths.PUT, paths.TXN}},
+    **{path: (REWRITES[path].request_type, REWRITES[path].may_return_keys) for path in (*_WITH_KEYS, paths.TXN)},
     paths.SNAPSHOT: (SnapshotRequest, lambda _request: True),
-    paths.USAGE: (UsageRequest, lambda _request: True),
-    paths.TIME_TO_LIVE: (LeaseTimeToLiveRequest, lambda request: request.keys),
-    paths.PUT: (PutRequest, lambda request: request.prev_kv),
-    paths.DELETE_RANGE: (DeleteRangeRequest, lambda request: request.prev_kv),
-    paths.TXN: (TxnRequest, kv.may_return_keys),
-    paths.LOCK: (LockRequest, lambda _request: False),
-    paths.CAMPAIGN: (CampaignRequest, lambda _request: False),
-    paths.PROCLAIM: (ProclaimRequest, lambda _request: False),
 }
 """The calls that count toward a keyspace's byte rates: the request type, and whether the response may contain keys."""
-
-_WRITES: Final = frozenset({paths.PUT, paths.TXN, paths.LOCK, paths.CAMPAIGN, paths.PROCLAIM})
-"""Methods subject to `write_bytes_per_second`."""
 
 
 def _unknown_value_bytes(_key: bytes) -> int:
@@ -84,7 +65,7 @@ class KeyspaceTenant(Tenant):
         may_return_keys = metering[1](request)
         if may_return_keys and (error := self.read_rate_error(path, message)):
             raise ApiError(error)
-        if path in _WRITES:
+        if path in WRITES:
             size_bytes = written_bytes(request, _unknown_value_bytes if write_rate.limit else None)
             if size_bytes and write_rate.is_exceeded:
                 raise self._limit_error("write_bytes_per_second", write_rate.limit)

@@ -34,6 +34,9 @@ PUBLIC_METHODS: Final = frozenset({paths.HEALTH_CHECK, paths.HEALTH_WATCH, paths
 READS: Final = frozenset({paths.RANGE, paths.RANGE_STREAM, paths.TXN, paths.SNAPSHOT, paths.USAGE})
 """Methods subject to `read_bytes_per_second`, if the response may contain keys."""
 
+WRITES: Final = frozenset({paths.PUT, paths.TXN, paths.LOCK, paths.CAMPAIGN, paths.PROCLAIM})
+"""Methods subject to `write_bytes_per_second`."""
+
 UNKNOWN_VALUE_BYTES: Final = 3 << 19
 """What `ignore_value` is charged while the stored sizes are unknown: a member's default request limit."""
 

@@ -15,22 +15,18 @@ from kvorum.base.protocol import methods as paths
 from kvorum.base.upstream.replies import header_revision
 from kvorum.base.wire.admission.wait_queue import Resume
 from kvorum.errors import ApiError, Code, Status
-from kvorum.pb.election_pb2 import CampaignRequest, CampaignResponse, ProclaimRequest
-from kvorum.pb.lock_pb2 import LockRequest, LockResponse
-from kvorum.pb.rpc_pb2 import (
-    AlarmRequest,
-    LeaseGrantRequest,
-    LeaseRevokeRequest,
-)
-from kvorum.proxy.namespaces.calls import StripReply, parse_request
+from kvorum.pb.election_pb2 import CampaignResponse
+from kvorum.pb.lock_pb2 import LockResponse
+from kvorum.pb.rpc_pb2 import AlarmRequest, LeaseGrantRequest, LeaseRevokeRequest
+from kvorum.proxy.namespaces.calls import REWRITES, StripReply, parse_request
 from kvorum.proxy.namespaces.namespace import Namespace
-from kvorum.proxy.namespaces.response_filter import REWRITES, AdmissionPending, ResponseFilter
+from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
 from kvorum.proxy.settings.namespaces_file import TenantEntry
 from kvorum.proxy.tenants.prefix.leases import TenantLeases
 from kvorum.proxy.tenants.prefix.usage import NOT_APPLIED_CODES, Growth, Usage
 from kvorum.proxy.tenants.rate import Rate
 from kvorum.proxy.tenants.shared_usage import UsageRow
-from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, UNKNOWN_VALUE_BYTES, Tenant, written_bytes
+from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, UNKNOWN_VALUE_BYTES, WRITES, Tenant, written_bytes
 
 ALLOWED: Final = frozenset(
     {
@@ -56,25 +52,14 @@ _LEASE_OF_REPLY: Final[dict[str, Callable[[bytes], int]]] = {
 """The calls that grant a lease if they name none (LE2)."""
 
 
-def _growth_of_lock(usage: Usage, request: LockRequest) -> Growth:
-    return usage.growth_of_key(b"%s/%x" % (request.name, request.lease), 0)
-
-
-def _growth_of_campaign(usage: Usage, request: CampaignRequest) -> Growth:
-    return usage.growth_of_key(b"%s/%x" % (request.name, request.lease), len(request.value))
-
-
-def _growth_of_proclaim(usage: Usage, request: ProclaimRequest) -> Growth:
-    return usage.growth_of_key(request.leader.key, len(request.value))
-
-
-_GROWTH: Final[dict[str, Callable[[Usage, Any], Growth]]] = {
-    paths.PUT: Usage.growth_of_put,
-    paths.TXN: Usage.growth_of_txn,
-    paths.LOCK: _growth_of_lock,
-    paths.CAMPAIGN: _growth_of_campaign,
-    paths.PROCLAIM: _growth_of_proclaim,
-}
+def _growth_of(usage: Usage, path: str, request: Any) -> Growth:
+    """`path` is one of WRITES."""
+    if path == paths.PUT:
+        return usage.growth_of_put(request)
+    if path == paths.TXN:
+        return usage.growth_of_txn(request)
+    key = request.leader.key if path == paths.PROCLAIM else b"%s/%x" % (request.name, request.lease)
+    return usage.growth_of_key(key, 0 if path == paths.LOCK else len(request.value))
 
 
 def _strip_and_charge(rate: Rate, strip: StripReply, namespace: Namespace, reply: bytes) -> bytes:
@@ -133,16 +118,16 @@ class PrefixTenant(Tenant):
         rewrite = REWRITES.get(path)
         if rewrite is None:
             return self._admit_keyless(namespace, path, message)
-        requests: list[Any] = []
-        upstream_request, strip = rewrite(namespace, message, requests.append)
+        request, strip = rewrite.apply(namespace, message)
+        upstream_request = request.SerializeToString()
         if strip is not None:
             if error := self.read_rate_error(path, message):
                 raise ApiError(error)
             strip = partial(_strip_and_charge, self.read_rate, strip)
-        lease_limit = self.limits.leases if path in _LEASE_OF_REPLY and not requests[0].lease else None
+        lease_limit = self.limits.leases if path in _LEASE_OF_REPLY and not request.lease else None
         if lease_limit is not None and not self.leases.admits(lease_limit):
             raise self._limit_error("leases", lease_limit)
-        growth = self._admit_write(path, requests[0]) if path in _GROWTH else None
+        growth = self._admit_write(path, request) if path in WRITES else None
         if lease_limit is not None:
             assert strip is not None
             strip = partial(_strip_and_report_lease, path, self.leases.grant_implicit(), strip)
@@ -158,7 +143,7 @@ class PrefixTenant(Tenant):
         if charged_bytes and self.write_rate.is_exceeded:
             raise self._limit_error("write_bytes_per_second", self.write_rate.limit)
         if usage is not None and self._limits_storage and charged_bytes:  # a release must not wait for the usage
-            growth = _GROWTH[path](usage, request)
+            growth = _growth_of(usage, path, request)
             self._check_growth(usage, growth)
             usage.reserve(growth)
         self.write_rate.charge(charged_bytes)

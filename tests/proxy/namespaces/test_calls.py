@@ -38,7 +38,7 @@ from kvorum.pb.rpc_pb2 import (
     TxnResponse,
     WatchResponse,
 )
-from kvorum.proxy.namespaces.calls import SERVER_STREAMS, UNARY
+from kvorum.proxy.namespaces.calls import REWRITES
 from kvorum.proxy.namespaces.lease import has_foreign_keys
 from kvorum.proxy.namespaces.namespace import ForeignKeyError, Namespace
 from kvorum.proxy.namespaces.watch import strip_watch
@@ -47,16 +47,20 @@ NAMESPACE = Namespace(b"t/")
 HEADER = ResponseHeader(cluster_id=1, member_id=2, revision=3, raft_term=4)
 KV, AUTH = "/etcdserverpb.KV/", "/etcdserverpb.Auth/"
 LOCK, ELECTION = "/v3lockpb.Lock/", "/v3electionpb.Election/"
-ALL = {**UNARY, **SERVER_STREAMS}
+
+
+def encoded_rewrite(path: str, message: bytes):
+    request, strip = REWRITES[path].apply(NAMESPACE, message)
+    return request.SerializeToString(), strip
 
 
 def prefixed_request(path: str, request: Any) -> Any:
-    message, _ = ALL[path](NAMESPACE, request.SerializeToString())
+    message, _ = encoded_rewrite(path, request.SerializeToString())
     return type(request).FromString(message)
 
 
 def stripped_reply(path: str, request: Any, reply: Any) -> Any:
-    _, strip = ALL[path](NAMESPACE, request.SerializeToString())
+    _, strip = encoded_rewrite(path, request.SerializeToString())
     assert strip is not None
     return type(reply).FromString(strip(NAMESPACE, reply.SerializeToString()))
 
@@ -85,7 +89,7 @@ def test_every_method_that_carries_keys_is_rewritten() -> None:
         "/etcdserverpb.Watch/Watch",  # a bidirectional stream: see `watch.py`
         "/etcdserverpb.Maintenance/Snapshot",  # the whole store: denied to tenants
     }
-    assert set(ALL) | handled_elsewhere == with_bytes
+    assert set(REWRITES) | handled_elsewhere == with_bytes
 
 
 def test_put_prefixes_key_and_strips_prev_kv() -> None:
@@ -106,7 +110,7 @@ def test_reply_without_keys_is_not_parsed() -> None:
         ("Txn", TxnRequest(success=[{"request_put": PutRequest(key=b"k")}])),
         ("Txn", TxnRequest(failure=[{"request_txn": TxnRequest(success=[{"request_put": PutRequest(key=b"k")}])}])),
     ):
-        assert UNARY[KV + path](NAMESPACE, request.SerializeToString())[1] is None
+        assert encoded_rewrite(KV + path, request.SerializeToString())[1] is None
 
 
 @pytest.mark.parametrize(
@@ -120,7 +124,7 @@ def test_reply_without_keys_is_not_parsed() -> None:
 )
 def test_txn_reply_is_stripped_if_any_operation_may_return_a_key(operation: Any) -> None:
     for request in (TxnRequest(success=[operation]), TxnRequest(failure=[operation])):
-        assert UNARY[KV + "Txn"](NAMESPACE, request.SerializeToString())[1] is not None
+        assert encoded_rewrite(KV + "Txn", request.SerializeToString())[1] is not None
 
 
 def test_txn_keys_are_rewritten_at_every_nesting_depth() -> None:
@@ -161,14 +165,14 @@ def test_P7_T4_empty_keys_and_operations_are_forwarded_unprefixed() -> None:
 
 def test_last_of_duplicate_key_fields_wins_and_is_prefixed() -> None:
     message = PutRequest(key=b"a").SerializeToString() + PutRequest(key=b"b").SerializeToString()
-    prefixed, _ = UNARY[KV + "Put"](NAMESPACE, message)
+    prefixed, _ = encoded_rewrite(KV + "Put", message)
     assert prefixed == PutRequest(key=b"t/b").SerializeToString()
 
 
 def test_unknown_protobuf_fields_are_dropped() -> None:
     unknown = b"\xfa\x07\x03u/k"  # field 127
     request = PutRequest(key=b"k", prev_kv=True)
-    prefixed, strip = UNARY[KV + "Put"](NAMESPACE, request.SerializeToString() + unknown)
+    prefixed, strip = encoded_rewrite(KV + "Put", request.SerializeToString() + unknown)
     assert prefixed == PutRequest(key=b"t/k", prev_kv=True).SerializeToString()
     assert strip is not None
     reply = PutResponse(header=HEADER).SerializeToString()
@@ -177,7 +181,7 @@ def test_unknown_protobuf_fields_are_dropped() -> None:
 
 def test_G8_unparsable_request_fails_with_internal() -> None:
     with pytest.raises(ApiError) as raised:
-        UNARY[KV + "Put"](NAMESPACE, b"\x0a\x7f")
+        encoded_rewrite(KV + "Put", b"\x0a\x7f")
     assert raised.value.status.code == Code.INTERNAL
     assert raised.value.status.message.startswith("grpc: error unmarshalling request: ")
 
@@ -223,7 +227,7 @@ def test_lease_time_to_live_returns_only_keys_in_namespace() -> None:
     assert has_foreign_keys(NAMESPACE, response)
     assert not has_foreign_keys(NAMESPACE, LeaseTimeToLiveResponse(keys=[b"t/a"]))
     assert has_foreign_keys(NAMESPACE, LeaseTimeToLiveResponse(keys=[b"t/a", b"t/"]))
-    assert UNARY[path](NAMESPACE, LeaseTimeToLiveRequest(ID=7).SerializeToString())[1] is None
+    assert encoded_rewrite(path, LeaseTimeToLiveRequest(ID=7).SerializeToString())[1] is None
 
 
 def test_lock_names_and_keys_are_prefixed_and_stripped() -> None:

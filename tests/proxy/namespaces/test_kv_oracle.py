@@ -55,7 +55,8 @@ class NamespaceMachine(RuleBasedStateMachine):
 
     def call_through_namespace(self, path: str, method: Any, request_type: Any, reply_type: Any, message: bytes) -> Any:
         before = self.foreign_keys()
-        request, strip = calls.UNARY[path](self.namespace, message)
+        parsed, strip = calls.UNARY[path].apply(self.namespace, message)
+        request = parsed.SerializeToString()
         reply = outcome(method, request_type.FromString(request))
         assert self.foreign_keys() == before
         if not isinstance(reply, reply_type):
