@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 
 from kvorum.base.durations import format_duration
@@ -20,27 +20,15 @@ class CallLog:
         self._logger = logger
         self._now = now
 
-    def unary(self, handlers: Mapping[str, UnaryHandler]) -> dict[str, UnaryHandler]:
-        return {path: self._wrap_unary(path, handler) for path, handler in handlers.items()}
+    def unary(self, handler: UnaryHandler, call: ServerCall, head: Head, message: bytes) -> None:
+        call.observe().on_end.append(partial(self._log_call, "unary", head.path, call.peer.address, self._now()))
+        handler(call, head, message)
 
-    def streams(self, openers: Mapping[str, StreamOpen]) -> dict[str, StreamOpen]:
-        return {path: self._wrap_stream(path, opener) for path, opener in openers.items()}
-
-    def _wrap_unary(self, path: str, handler: UnaryHandler) -> UnaryHandler:
-        def handle(call: ServerCall, head: Head, message: bytes) -> None:
-            call.observe().on_end.append(partial(self._log_call, "unary", path, call.peer.address, self._now()))
-            handler(call, head, message)
-
-        return handle
-
-    def _wrap_stream(self, path: str, opener: StreamOpen) -> StreamOpen:
-        def open_(stream: ServerStream, head: Head) -> StreamHandler | None:
-            on_end = partial(self._log_call, "streaming", path, stream.peer.address, self._now())
-            observed = ObservedStream(stream, on_end)
-            handler = opener(observed, head)  # type: ignore[arg-type]  # duck-typed wrapper
-            return None if handler is None else ObservedHandler(handler, observed)
-
-        return open_
+    def stream(self, opener: StreamOpen, stream: ServerStream, head: Head) -> StreamHandler | None:
+        on_end = partial(self._log_call, "streaming", head.path, stream.peer.address, self._now())
+        observed = ObservedStream(stream, on_end)
+        handler = opener(observed, head)  # type: ignore[arg-type]  # duck-typed wrapper
+        return None if handler is None else ObservedHandler(handler, observed)
 
     def _log_call(self, kind: str, path: str, peer: str, started_s: float, code: int, text: str) -> None:
         service, _, method = path[1:].partition("/")

@@ -33,17 +33,11 @@ def encode_renewal(key: LeaseKey, number: int) -> bytes:
 
 
 class Hedge:
-    """The handler of one stream with copies of renewals."""
+    """The copies of renewals on one stream, which are all sent at once."""
 
-    def __init__(
-        self,
-        renewals: list[Renewal],
-        on_renewed: Callable[[Renewal, RelayedRenewalResponse], None],
-        on_done: Callable[[], None],
-    ) -> None:
+    def __init__(self, renewals: list[Renewal], on_renewed: Callable[[Renewal, RelayedRenewalResponse], None]) -> None:
         self._pending = dict(enumerate(renewals, 1))
         self._on_renewed = on_renewed
-        self._on_done = on_done
 
     def send(self, stream: ClientStream) -> None:
         stream.send_framed(b"".join([encode_renewal(key, number) for number, (key, _) in self._pending.items()]))
@@ -59,9 +53,3 @@ class Hedge:
         if renewal is not None and id_of(renewal[0]) == response.ID and response.TTL > 0:
             response.ClearField("number")
             self._on_renewed(renewal, response)
-
-    def on_end(self, code: int, text: str, _trailers: codec.Metadata) -> None:
-        self._on_done()
-
-    def on_writable(self) -> None:
-        """All requests are sent at once."""

@@ -308,8 +308,9 @@ class _SharedUpstream:
             return
         is_blocked = self._stream is None or not self._stream.writable
         if overdue := self.renewals.overdue(now - HEDGE_AFTER_S, MAX_HEDGED, is_blocked=is_blocked):
-            hedge = Hedge(overdue, partial(self._on_hedged, now), self._on_hedge_done)
-            stream = service.open_elsewhere(KEEP_ALIVE, hedge, self.key.metadata, HEDGE_TIMEOUT_S)
+            hedge = Hedge(overdue, partial(self._on_hedged, now))
+            handler = calls.StreamCallbacks(hedge.on_message, self._on_hedge_done)
+            stream = service.open_elsewhere(KEEP_ALIVE, handler, self.key.metadata, HEDGE_TIMEOUT_S)
             if stream is not None:
                 self._is_hedging = True
                 service.pools.hedged_renewals += len(overdue)
@@ -326,7 +327,7 @@ class _SharedUpstream:
             if (client := self.clients.get(stream_number)) is not None:
                 client.reply(token, message, response.TTL)
 
-    def _on_hedge_done(self) -> None:
+    def _on_hedge_done(self, *_status: object) -> None:
         self._is_hedging = False
 
     def arm_timer(self, flush_at: float = math.inf) -> None:

@@ -153,7 +153,8 @@ class Services:
         self.denials = DenialLog(logger, loop.time, auditor)
         if config.log_calls:
             log = CallLog(logger, loop.time)
-            self.unary, self.streams = log.unary(self.unary), log.streams(self.streams)
+            self.unary = {path: partial(log.unary, handler) for path, handler in self.unary.items()}
+            self.streams = {path: partial(log.stream, opener) for path, opener in self.streams.items()}
 
     async def deregister(self) -> None:
         """Stop advertising this proxy, which keeps serving."""

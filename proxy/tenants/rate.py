@@ -85,7 +85,6 @@ class Pacer:
 
     def __init__(self, rate: Rate) -> None:
         self._rate = rate
-        self.set_limit = self._rate.set_limit
         self.waiting: OrderedDict[object, Callable[[], None]] = OrderedDict()
         self._has_timer = False
 

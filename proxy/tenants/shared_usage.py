@@ -59,7 +59,7 @@ class Column:
 class UsageRow:
     """A worker's view of one tenant's counters. From `offset` on, `words` has the fields of each worker in turn."""
 
-    __slots__ = ("_all_indexes", "_own", "_watches", "_words", "add_watches")
+    __slots__ = ("_all_indexes", "_own", "_words")
 
     def __init__(
         self, words: memoryview[int] | list[int] | None = None, offset: int = 0, index: int = 0, count: int = 1
@@ -68,16 +68,9 @@ class UsageRow:
         self._words = [0] * len(Field) if words is None else words
         self._all_indexes = range(offset, offset + len(Field) * count, len(Field))
         self._own = self._all_indexes[index]
-        self._watches = self.column(Field.WATCHES)
-        self.add_watches = self._watches.add
-
-    @property
-    def watches(self) -> int:
-        """Open watches across all workers."""
-        return self._watches.total()
 
     def column(self, field: Field) -> Column:
-        """Access to another field, which must have a single user per worker."""
+        """Access to a field, which must have a single user per worker."""
         return Column(
             self._words, self._own + field, range(self._all_indexes.start + field, self._all_indexes.stop, len(Field))
         )

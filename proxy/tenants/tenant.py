@@ -108,6 +108,7 @@ class Tenant(ABC):
         self._is_prepaid = False
         self.watches = 0
         """Open now, in this worker."""
+        self._all_watches = self.usage_row.column(Field.WATCHES)
         self.streams: dict[object, Callable[[Status], None]] = {}
         """Open streams, with callbacks that close them if the tenant is removed or changed."""
         self.requests = 0
@@ -121,7 +122,7 @@ class Tenant(ABC):
         limits = self.limits = entry.limits
         self.write_rate.set_limit(limits.write_bytes_per_second)
         self.read_rate.set_limit(limits.read_bytes_per_second)
-        self.create_pacer.set_limit(limits.requests_per_second)
+        self.rates[RateReport.NEW_WATCHES].set_limit(limits.requests_per_second)
         self._request_rate.set_limit(limits.requests_per_second)
 
     @abstractmethod
@@ -189,14 +190,14 @@ class Tenant(ABC):
         """Counts a new watch. Raises ApiError at the limit."""
         self.requests += 1
         maximum = self.limits.watches
-        if maximum is not None and self.usage_row.watches >= maximum:
+        if maximum is not None and self._all_watches.total() >= maximum:
             raise self._limit_error("watches", maximum)
         self.watches += 1
-        self.usage_row.add_watches(1)
+        self._all_watches.add(1)
 
     def close_watches(self, count: int) -> None:
         self.watches -= count
-        self.usage_row.add_watches(-count)
+        self._all_watches.add(-count)
 
     def end_streams(self, status: Status) -> None:
         for end in list(self.streams.values()):

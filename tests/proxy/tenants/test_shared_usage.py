@@ -23,29 +23,29 @@ def workers(tmp_path: Path) -> Iterator[list[SharedUsage]]:
 def test_watch_count_is_summed_over_workers(workers: list[SharedUsage]) -> None:
     rows = [shared_usage.row("alpha") for shared_usage in workers]
     for row, count in zip(rows, (5, 7, -2), strict=True):
-        row.add_watches(count)
-    assert [row.watches for row in rows] == [10, 10, 10]
+        row.column(Field.WATCHES).add(count)
+    assert [row.column(Field.WATCHES).total() for row in rows] == [10, 10, 10]
 
 
 def test_each_tenant_has_its_own_counters(workers: list[SharedUsage]) -> None:
     names = [f"tenant-{number}" for number in range(2000)]
     for number, name in enumerate(names):
-        workers[number % 3].row(name).add_watches(number + 1)
-    assert [workers[0].row(name).watches for name in names] == list(range(1, 2001))
+        workers[number % 3].row(name).column(Field.WATCHES).add(number + 1)
+    assert [workers[0].row(name).column(Field.WATCHES).total() for name in names] == list(range(1, 2001))
     assert len(names) < ROWS
 
 
 def test_restarted_worker_resets_its_watch_count(workers: list[SharedUsage], tmp_path: Path) -> None:
     first, second, _ = [shared_usage.row("alpha") for shared_usage in workers]
-    first.add_watches(3)
-    second.add_watches(4)
+    first.column(Field.WATCHES).add(3)
+    second.column(Field.WATCHES).add(4)
     second.column(Field.REQUESTS_PAID_AT).set(7)
     restarted = SharedUsage(str(tmp_path / "tenants"), 1, 3)
     try:
-        assert first.watches == 3
+        assert first.column(Field.WATCHES).total() == 3
         assert first.column(Field.REQUESTS_PAID_AT).maximum() == 7
-        restarted.row("alpha").add_watches(1)
-        assert first.watches == 4
+        restarted.row("alpha").column(Field.WATCHES).add(1)
+        assert first.column(Field.WATCHES).total() == 4
     finally:
         restarted.close()
 
