@@ -19,13 +19,13 @@ from kvorum.base.telemetry.series import MetricValues
 from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.exchange import JSON, Exchange, Request
 from kvorum.base.wire.routes import UnaryHandler
-from kvorum.errors import ApiError, Code, Status
+from kvorum.errors import ApiError, Status
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.server.console.files import NO_STORE, ROOT, SECURITY_HEADERS, ServerKind, redirect_browser, send_file
-from kvorum.server.json_api.call import JsonHead, metadata_of, respond_with_error
+from kvorum.server.json_api.call import head_of, respond_with_error
 from kvorum.server.json_api.gateway import BETA_PREFIX, PREFIX, JsonGateway
 
 USAGE_PATH: Final = f"{ROOT}/api/use"
@@ -88,14 +88,10 @@ class UsageEndpoint:
         self._now = now
 
     def serve(self, request: Request) -> None:
-        try:
-            metadata = metadata_of(request.exchange.headers)
-        except ValueError as error:
-            respond_with_error(request, Code.INVALID_ARGUMENT, f"invalid binary header {error}")
-            return
-        head: Any = JsonHead(RANGE, metadata, None, request.header(b"host") or "")
-        on_counted = partial(self._on_counted, request, head)
-        self._range(CallbackCall(on_counted, peer=request.exchange.peer), head, COUNT_ALL)
+        head: Any = head_of(request, RANGE, None)
+        if head is not None:
+            on_counted = partial(self._on_counted, request, head)
+            self._range(CallbackCall(on_counted, peer=request.exchange.peer), head, COUNT_ALL)
 
     def _on_counted(self, request: Request, head: Any, result: bytes | Status) -> None:
         if isinstance(result, Status) and result != errors.PERMISSION_DENIED:  # that error follows the authentication

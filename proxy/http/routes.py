@@ -2,27 +2,32 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
-import ssl
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import orjson
 
 from kvorum import API_VERSION
 from kvorum.base.net.http_paths import redirect
 from kvorum.base.runtime.lazy_imports import LOAD_ERRORS
-from kvorum.base.upstream.endpoints import Endpoint
+from kvorum.base.telemetry.log import Logger
+from kvorum.base.telemetry.series import MetricValues
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.exchange import JSON, NO_SNIFF, TEXT, Exchange, Request
+from kvorum.base.wire.tls import HTTP1_ALPN
 from kvorum.proxy.http import health
 from kvorum.proxy.http.fetch import FetchFailed, fetch
-from kvorum.proxy.http.readiness import Readiness
 from kvorum.proxy.keyspaces.service import KeyspaceService
+from kvorum.proxy.metrics.workers import WorkerMetrics
 from kvorum.proxy.operator.own_calls import OwnCore
+from kvorum.proxy.settings.config import ProxyConfig
+from kvorum.proxy.settings.tls import certificate_files, reloading_upstream_context
 
 if TYPE_CHECKING:
-    from kvorum.server.profiling.routes import ProfileRoutes, Rejection
+    from kvorum.server.profiling.routes import ProfileRoutes
 
 METRICS_CONTENT_TYPE: Final = (b"Content-Type", b"text/plain; version=0.0.4")
 HEALTHY: Final = b'{"health":"true","reason":""}'
@@ -33,31 +38,29 @@ VERSIONS: Final = orjson.dumps({"etcdserver": API_VERSION, "etcdcluster": _MINOR
 
 
 class HttpRoutes:
-    """The router for health and metrics. `spawn` runs a coroutine; `own_metrics` renders /proxy/metrics."""
+    """The router for health and metrics, on the client port and at --metrics-addr. `spawn` runs a coroutine."""
 
     def __init__(
         self,
+        config: ProxyConfig,
         upstream: Upstream,
         keyspaces: KeyspaceService,
+        workers: WorkerMetrics,
+        profiles: ProfileRoutes | None,
         spawn: Callable[[Awaitable[None]], object],
-        own_metrics: Callable[[], Awaitable[bytes]],
-        tls: Callable[[Endpoint], ssl.SSLContext | None],
-        profiles: ProfileRoutes | None = None,
-        *,
-        is_client_port: bool,
-        readiness: Readiness,
+        logger: Logger,
     ) -> None:
-        self._readiness = readiness
-        self._keyspaces = keyspaces
-        self._is_client_port = is_client_port
+        self._config = config
         self._upstream = upstream
-        self._spawn = spawn
-        self._own_metrics = own_metrics
-        self._tls = tls
+        self._keyspaces = keyspaces
+        self._workers = workers
         self._profiles = profiles
+        self._spawn = spawn
+        self._member_tls = reloading_upstream_context(config.upstream_tls, logger, HTTP1_ALPN)
+        self._rendering = asyncio.Lock()
         self.is_draining = False
 
-    def handle(self, exchange: Exchange) -> None:
+    def handle(self, exchange: Exchange, *, is_client_port: bool = True) -> None:
         redirection = redirect(exchange.method, exchange.target)
         if redirection is not None:
             exchange.respond(*redirection)
@@ -66,7 +69,7 @@ class HttpRoutes:
         path = request.raw_path
         keyspaces = self._keyspaces if self._keyspaces.is_used else None
         if self._profiles is not None and f"{path}/".startswith("/debug/pprof/"):
-            self._profiles.serve(request, self._authorize_profile)
+            self._profiles.serve(request, partial(self._authorize_profile, is_client_port))
         elif path not in ("/metrics", "/health", "/proxy/metrics", "/proxy/health", "/version"):
             request.not_found()
         elif exchange.method not in ("GET", "HEAD"):
@@ -75,11 +78,11 @@ class HttpRoutes:
             exchange.respond(200, (JSON,), VERSIONS)
         elif self.is_draining and path.endswith("/health"):
             _send_health(exchange, "the proxy is draining")
-        elif not self._readiness.is_reached and path.endswith("/health"):
-            self._spawn(self._check_once_ready(exchange))
+        elif not self._workers.all_ready and path.endswith("/health"):
+            self._spawn(self._check_once_ready(exchange, is_client_port))
         elif keyspaces is not None and keyspaces.is_serving and path.endswith("/health"):
             _send_health(exchange, None)  # a load balancer must not drop every proxy because one cluster is down
-        elif keyspaces is not None and self._is_client_port and path.endswith("/metrics"):
+        elif keyspaces is not None and is_client_port and path.endswith("/metrics"):
             request.text(403, "with keyspace tenants, metrics are served only at --metrics-addr\n")
         elif keyspaces is not None and path.endswith("/metrics") and keyspaces.catalog.is_tenant(exchange):
             request.text(403, "metrics are not served to a tenant's certificate\n")
@@ -93,15 +96,15 @@ class HttpRoutes:
     async def _check_health(self, exchange: Exchange, *, with_watch: bool) -> None:
         _send_health(exchange, await health.check(OwnCore(self._upstream, None), with_watch=with_watch))
 
-    async def _check_once_ready(self, exchange: Exchange) -> None:
-        if await self._readiness.wait():
-            self.handle(exchange)
+    async def _check_once_ready(self, exchange: Exchange, is_client_port: bool) -> None:
+        if await self._workers.wait_until_ready():
+            self.handle(exchange, is_client_port=is_client_port)
         else:
             _send_health(exchange, "a worker is starting, or has not read the catalog of an active cluster")
 
-    def _authorize_profile(self, request: Request, on_done: Callable[[Rejection | None], None]) -> None:
+    def _authorize_profile(self, is_client_port: bool, request: Request, on_done: Callable[..., None]) -> None:
         """The proxy has no users of its own, so the listener distinguishes the operator from clients."""
-        if self._is_client_port:
+        if is_client_port:
             on_done((403, "profiles are served only at --metrics-addr"))
         elif self._keyspaces.catalog.is_tenant(request.exchange):
             on_done((403, "profiles are not served to a tenant's certificate"))
@@ -109,8 +112,10 @@ class HttpRoutes:
             on_done(None)
 
     async def _send_own_metrics(self, exchange: Exchange) -> None:
+        values = await self._workers.metrics()
         try:
-            page = await self._own_metrics()
+            async with self._rendering:
+                page = await asyncio.get_running_loop().run_in_executor(None, _render, values, self._config)
         except LOAD_ERRORS as error:
             exchange.respond(503, (TEXT, NO_SNIFF), f"cannot render the metrics: {error}\n".encode())
         else:
@@ -121,13 +126,30 @@ class HttpRoutes:
         endpoints = self._upstream.endpoints.all
         random.shuffle(endpoints)
         for endpoint in endpoints:
+            uses_tls = self._config.upstream_tls.is_enabled if endpoint.secure is None else endpoint.secure
             try:
-                page = await fetch(endpoint, "/metrics", self._tls(endpoint))
+                page = await fetch(endpoint, "/metrics", self._member_tls if uses_tls else None)
             except FetchFailed:
                 continue
             exchange.respond(200, (METRICS_CONTENT_TYPE,), page)
             return
         exchange.respond(500, (TEXT, NO_SNIFF), b"Internal server error\n")
+
+
+class OperatorRoutes(NamedTuple):
+    """The router of --metrics-addr."""
+
+    routes: HttpRoutes
+
+    def handle(self, exchange: Exchange) -> None:
+        self.routes.handle(exchange, is_client_port=False)
+
+
+def _render(values: MetricValues, config: ProxyConfig) -> bytes:
+    from kvorum.base.wire.tls.expiry import certificate_metrics
+    from kvorum.proxy.http.exporter import render  # imports a large library
+
+    return render({**values, **certificate_metrics(certificate_files(config))})
 
 
 def _send_health(exchange: Exchange, reason: str | None) -> None:

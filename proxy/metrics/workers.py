@@ -1,4 +1,4 @@
-"""Aggregates metrics across proxy workers, since a scrape reaches only one of them.
+"""Aggregates metrics across proxy workers, since a scrape or health check reaches only one of them.
 
 Each worker listens on a Unix socket in the run directory and sends its metrics as JSON on every connection.
 """
@@ -17,6 +17,11 @@ from kvorum.proxy.metrics.definitions import Measure
 TIMEOUT_S: Final = 2.0
 MAX_RESPONSE_BYTES: Final = 16 * 1024 * 1024
 
+READY_WORKERS: Final = "kvorum_grpc_proxy_ready_workers"
+READY_POLL_S: Final = 0.1
+READY_WAIT_S: Final = 0.8
+"""Less than the usual timeout of a health check."""
+
 
 class WorkerMetrics:
     """The metrics exchange of worker `index` of `count`. `run_dir` is None with a single worker."""
@@ -27,6 +32,8 @@ class WorkerMetrics:
         self._count = count
         self._measure = measure
         self._server: asyncio.Server | None = None
+        self.all_ready = False
+        """It stays set: calls wait for a worker that restarts."""
 
     async def open(self) -> None:
         if self._run_dir is not None:
@@ -44,6 +51,17 @@ class WorkerMetrics:
         responses = await asyncio.gather(*others)
         parts = [self._measure(), *(part for part in responses if part is not None)]
         return {**sum_metrics(parts), "kvorum_grpc_proxy_workers": len(parts)}
+
+    async def wait_until_ready(self) -> bool:
+        """Waits briefly, and returns whether all workers have become ready."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + READY_WAIT_S
+        while (await self.metrics())[READY_WORKERS] < self._count:
+            if now() >= deadline:
+                return False
+            await asyncio.sleep(READY_POLL_S)
+        self.all_ready = True
+        return True
 
     def _path(self, index: int) -> str:
         return f"{self._run_dir}/figures-{index}"

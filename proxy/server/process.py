@@ -26,20 +26,19 @@ from kvorum.base.telemetry.log import MUTED, Logger
 from kvorum.base.telemetry.log_output import dropped_lines
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.tenancy.time_slices import TimeSlices
-from kvorum.base.upstream.endpoints import Endpoint, Endpoints
+from kvorum.base.upstream.endpoints import Endpoints
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.base.wire.peer import Session
 from kvorum.base.wire.server import CLOSED_FOR_VIOLATION, Server
-from kvorum.base.wire.tls import HTTP1_ALPN, Reloadable
+from kvorum.base.wire.tls import Reloadable
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls, descriptor_limit
 from kvorum.pb.clients_pb2 import ServerProcess
 from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
-from kvorum.proxy.http.readiness import READY_WORKERS, Readiness
-from kvorum.proxy.http.routes import HttpRoutes
-from kvorum.proxy.metrics.workers import WorkerMetrics
+from kvorum.proxy.http.routes import HttpRoutes, OperatorRoutes
+from kvorum.proxy.metrics.workers import READY_WORKERS, WorkerMetrics
 from kvorum.proxy.server.listeners import BoundSocket
 from kvorum.proxy.server.services import Services
 from kvorum.proxy.server.shedding import shed_while_unreachable
@@ -47,7 +46,7 @@ from kvorum.proxy.server.worker_context import WorkerContext
 from kvorum.proxy.settings.config import ProxyConfig
 from kvorum.proxy.settings.credentials import Credential, read_credential
 from kvorum.proxy.settings.dialing import dial_options
-from kvorum.proxy.settings.tls import certificate_files, reloading_listen_context, reloading_upstream_context
+from kvorum.proxy.settings.tls import reloading_listen_context
 from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
 from kvorum.server.grpc_metrics import grpc_metrics
 from kvorum.server.json_api.gateway import JsonGateway
@@ -70,10 +69,8 @@ class Proxy:
         self._listen_tls = (
             reloading_listen_context(config.listen_tls, logger) if config.listen_tls is not None else None
         )
-        self._fetch_tls = reloading_upstream_context(config.upstream_tls, logger, HTTP1_ALPN)
         self._rejection_log = RejectionLog(logger, "rejected connection on client endpoint", time.monotonic)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._rendering = asyncio.Lock()
         self._listeners: dict[Server, Acceptor] = {}
 
         self.upstream = Upstream(Endpoints(config.endpoints, random.choice), dial_options(config, logger), logger)
@@ -93,18 +90,8 @@ class Proxy:
             self._profiles = ProfileRoutes(worker.profile_dir, workers, SideThread(self._loop), logger)
         keyspaces = self._keyspaces = self.services.keyspaces
         self._prober = keyspaces.probers[0]
-        routes = partial(
-            HttpRoutes,
-            self.upstream,
-            keyspaces,
-            self.spawn,
-            self._render_metrics,
-            self._tls_of,
-            self._profiles,
-            readiness=Readiness(config.workers, self._worker_metrics.metrics),
-        )
-        pages, operator_pages = routes(is_client_port=True), routes(is_client_port=False)
-        self._pages = (pages, operator_pages)
+        pages = HttpRoutes(config, self.upstream, keyspaces, self._worker_metrics, self._profiles, self.spawn, logger)
+        self._pages, operator_pages = pages, OperatorRoutes(pages)
         limits = server_limits(config)
         self._side_thread = SideThread(self._loop)
         self._gateway: JsonGateway | None = None
@@ -154,8 +141,7 @@ class Proxy:
         self._listeners[self.server].close()
         self._worker.clients.close()
         self.spawn(self.services.deregister())
-        for pages in self._pages:
-            pages.is_draining = True
+        self._pages.is_draining = True
         period_s = self._config.drain_period_s
         self._logger.info("draining connections", connections=self.server.connections_open, period=f"{period_s:g}s")
         await self.server.retire_all(period_s)
@@ -226,7 +212,7 @@ class Proxy:
     def _problem(self, credential: Credential) -> str:
         config = self._config
         host = urlsplit(f"//{config.advertise_client_url.rpartition('://')[2]}").hostname or ""
-        if self._pages[0].is_draining:
+        if self._pages.is_draining:
             return "draining"
         if unread := self._keyspaces.unread_clusters:
             return f"holding new connections until it reads the catalog of {', '.join(map(quoted, unread))}"
@@ -280,15 +266,6 @@ class Proxy:
             "kvorum_grpc_proxy_client_sent_bytes_total": self.server.bytes_sent,
         }
 
-    async def _render_metrics(self) -> bytes:
-        values = await self._worker_metrics.metrics()
-        async with self._rendering:
-            return await self._loop.run_in_executor(None, _render, values, self._config)
-
-    def _tls_of(self, endpoint: Endpoint) -> ssl.SSLContext | None:
-        uses_tls = self._config.upstream_tls.is_enabled if endpoint.secure is None else endpoint.secure
-        return self._fetch_tls if uses_tls else None
-
     def spawn(self, coroutine: Awaitable[None]) -> asyncio.Task[None]:
         assert isinstance(coroutine, Coroutine)
         task = self._loop.create_task(coroutine)
@@ -300,13 +277,6 @@ class Proxy:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._loop.call_exception_handler({"message": "a task failed", "exception": error})
-
-
-def _render(values: MetricValues, config: ProxyConfig) -> bytes:
-    from kvorum.base.wire.tls.expiry import certificate_metrics
-    from kvorum.proxy.http.exporter import render  # imports a large library
-
-    return render({**values, **certificate_metrics(certificate_files(config))})
 
 
 def max_connections(tenant: Hashable) -> float:

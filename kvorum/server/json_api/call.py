@@ -177,6 +177,15 @@ def metadata_of(headers: Fields) -> codec.Metadata:
     return codec.decode_metadata(fields) if fields else codec.NO_METADATA
 
 
+def head_of(request: Request, path: str, timeout_s: float | None) -> JsonHead | None:
+    """The head of a call to this gRPC path. None if it has responded with an error."""
+    try:
+        return JsonHead(path, metadata_of(request.exchange.headers), timeout_s, request.header(b"host") or "")
+    except ValueError as error:
+        respond_with_error(request, Code.INVALID_ARGUMENT, f"invalid binary header {error}")
+        return None
+
+
 def http_status_of(code: int) -> int:
     return HTTP_STATUS.get(Code(code), 500) if code in Code._value2member_map_ else 500
 

@@ -35,7 +35,7 @@ from kvorum.server.json_api.call import (
     GatewayCall,
     JsonHead,
     Traffic,
-    metadata_of,
+    head_of,
     respond_with_error,
     too_large_status,
 )
@@ -132,12 +132,8 @@ class JsonGateway:
             if timeout_s is None:
                 respond_with_error(request, Code.INVALID_ARGUMENT, f"invalid grpc-timeout: {timeout}")
                 return
-        try:
-            metadata = metadata_of(request.exchange.headers)
-        except ValueError as error:
-            respond_with_error(request, Code.INVALID_ARGUMENT, f"invalid binary header {error}")
+        if (head := head_of(request, route.path, timeout_s)) is None:
             return
-        head = JsonHead(route.path, metadata, timeout_s, request.header(b"host") or "")
         request.exchange.is_finite = route.path not in _WAITING_METHODS
         grpc_route = self.routes.get(route.path)
         if isinstance(grpc_route, StreamRoute):

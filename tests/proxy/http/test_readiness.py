@@ -3,7 +3,7 @@
 import asyncio
 
 from kvorum import errors
-from kvorum.proxy.http.readiness import READY_WORKERS, Readiness
+from kvorum.proxy.metrics.workers import READY_WORKERS, WorkerMetrics
 from tests import virtual_time
 from tests.proxy.fake_member import with_members
 
@@ -30,9 +30,10 @@ def test_proxy_is_ready_only_when_all_workers_are():
         return values
 
     async def scenario():
-        readiness = Readiness(2, metrics)
-        assert not await readiness.wait()
+        workers = WorkerMetrics(None, 0, 2, dict)
+        workers.metrics = metrics
+        assert not await workers.wait_until_ready()
         asyncio.get_running_loop().call_later(0.5, values.update, {READY_WORKERS: 2})
-        assert await readiness.wait()
+        assert await workers.wait_until_ready()
 
     virtual_time.run(scenario, "uvloop")
