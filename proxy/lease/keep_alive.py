@@ -287,8 +287,8 @@ class _SharedUpstream:
         if self._stream is None:
             if not renewals.needs_stream and not (self._requires_leader and self.clients):
                 return
-            handler = _ResponseHandler(self)
-            handler.stream = self._stream = self.service.upstream.open(KEEP_ALIVE, handler, self.key.metadata)
+            handler = calls.StreamCallbacks(self._on_response, self._on_stream_end, self.schedule_flush)
+            self._stream = self.service.upstream.open(KEEP_ALIVE, handler, self.key.metadata)
         stream = self._stream
         while renewals.has_queued and stream is self._stream and stream.writable:
             now = self.service.now()
@@ -361,8 +361,8 @@ class _SharedUpstream:
 
     # Upstream stream callbacks.
 
-    def on_response(self, stream: ClientStream | None, message: bytes) -> None:
-        if stream is None or stream is not self._stream:
+    def _on_response(self, message: bytes) -> None:
+        if (stream := self._stream) is None:
             return
         try:
             response = RelayedRenewalResponse.FromString(message)
@@ -388,8 +388,8 @@ class _SharedUpstream:
             self.schedule_flush()
         self.arm_timer()
 
-    def on_stream_end(self, stream: ClientStream | None, code: int, text: str) -> None:
-        if stream is not self._stream:
+    def _on_stream_end(self, code: int, text: str, _trailers: codec.Metadata) -> None:
+        if self._stream is None:  # `close` has cancelled it
             return
         self._stream = None
         if self.key.is_relaying and code == Code.UNAUTHENTICATED:
@@ -424,22 +424,6 @@ class _SharedUpstream:
     def _resume(self) -> None:
         self._backoff_timer = None
         self.schedule_flush()
-
-
-class _ResponseHandler:
-    def __init__(self, shared: _SharedUpstream) -> None:
-        self._shared = shared
-        self.stream: ClientStream | None = None
-
-    def on_message(self, message: bytes) -> None:
-        self._shared.on_response(self.stream, message)
-
-    def on_end(self, code: int, text: str, _trailers: codec.Metadata) -> None:
-        stream, self.stream = self.stream, None
-        self._shared.on_stream_end(stream, code, text)
-
-    def on_writable(self) -> None:
-        self._shared.schedule_flush()
 
 
 class KeepAliveService:
