@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import DecodeError, Message
 
 from kvorum.base.protocol import methods as paths
+from kvorum.base.protocol import prefixes
 from kvorum.errors import ApiError, unmarshal_error
 from kvorum.pb.election_pb2 import (
     CampaignRequest,
@@ -90,15 +91,19 @@ def _prefix_nothing(_namespace: Namespace, _request: Any) -> None:
     """No-op rewrite for methods that have keys only in the response."""
 
 
-strip_range: Final = _stripper(RangeResponse, kv.strip_range)
-_strip_deleted: Final = _stripper(DeleteRangeResponse, kv.strip_delete_range)
+strip_range: Final = _stripper(RangeResponse, prefixes.strip_range)
+_strip_deleted: Final = _stripper(DeleteRangeResponse, prefixes.strip_delete_range)
 _strip_leader: Final = _stripper(LeaderResponse, locks.strip_leader)
 
 UNARY: Final[dict[str, Rewrite]] = {
-    paths.RANGE: Rewrite(RangeRequest, kv.prefix_range, strip_range, lambda range_: not range_.count_only),
-    paths.PUT: Rewrite(PutRequest, kv.prefix_key, _stripper(PutResponse, kv.strip_put), lambda put: put.prev_kv),
-    paths.DELETE_RANGE: Rewrite(DeleteRangeRequest, kv.prefix_range, _strip_deleted, lambda delete: delete.prev_kv),
-    paths.TXN: Rewrite(TxnRequest, kv.prefix_txn, _stripper(TxnResponse, kv.strip_txn), kv.may_return_keys),
+    paths.RANGE: Rewrite(RangeRequest, prefixes.prefix_range, strip_range, lambda range_: not range_.count_only),
+    paths.PUT: Rewrite(
+        PutRequest, prefixes.prefix_key, _stripper(PutResponse, prefixes.strip_put), lambda put: put.prev_kv
+    ),
+    paths.DELETE_RANGE: Rewrite(
+        DeleteRangeRequest, prefixes.prefix_range, _strip_deleted, lambda delete: delete.prev_kv
+    ),
+    paths.TXN: Rewrite(TxnRequest, prefixes.prefix_txn, _stripper(TxnResponse, prefixes.strip_txn), kv.may_return_keys),
     paths.USAGE: Rewrite(UsageRequest, kv.prefix_usage, _stripper(UsageResponse, kv.strip_usage)),
     paths.TIME_TO_LIVE: Rewrite(
         LeaseTimeToLiveRequest,
@@ -107,12 +112,12 @@ UNARY: Final[dict[str, Rewrite]] = {
         lambda request: request.keys,
     ),
     paths.ROLE_GRANT_PERMISSION: Rewrite(AuthRoleGrantPermissionRequest, auth.prefix_grant),
-    paths.ROLE_REVOKE_PERMISSION: Rewrite(AuthRoleRevokePermissionRequest, kv.prefix_range),
+    paths.ROLE_REVOKE_PERMISSION: Rewrite(AuthRoleRevokePermissionRequest, prefixes.prefix_range),
     paths.ROLE_GRANT_PER_USER: Rewrite(AuthRoleGrantPermissionRequest, auth.prefix_grant),
-    paths.ROLE_REVOKE_PER_USER: Rewrite(AuthRoleRevokePermissionRequest, kv.prefix_range),
+    paths.ROLE_REVOKE_PER_USER: Rewrite(AuthRoleRevokePermissionRequest, prefixes.prefix_range),
     paths.ROLE_GET: Rewrite(AuthRoleGetRequest, _prefix_nothing, _stripper(RoleGetResponse, auth.strip_role)),
     paths.LOCK: Rewrite(LockRequest, locks.prefix_name, _stripper(LockResponse, locks.strip_lock)),
-    paths.UNLOCK: Rewrite(UnlockRequest, kv.prefix_key),
+    paths.UNLOCK: Rewrite(UnlockRequest, prefixes.prefix_key),
     paths.CAMPAIGN: Rewrite(CampaignRequest, locks.prefix_name, _stripper(CampaignResponse, locks.strip_campaign)),
     paths.PROCLAIM: Rewrite(ProclaimRequest, locks.prefix_leader_key),
     paths.LEADER: Rewrite(LeaderRequest, locks.prefix_name, _strip_leader),
@@ -120,7 +125,9 @@ UNARY: Final[dict[str, Rewrite]] = {
 }
 
 REWRITES: Final = UNARY | {
-    paths.RANGE_STREAM: Rewrite(RangeRequest, kv.prefix_range, _stripper(RangeStreamResponse, kv.strip_range_stream)),
+    paths.RANGE_STREAM: Rewrite(
+        RangeRequest, prefixes.prefix_range, _stripper(RangeStreamResponse, kv.strip_range_stream)
+    ),
     paths.OBSERVE: Rewrite(LeaderRequest, locks.prefix_name, _strip_leader),
 }
 """All methods that carry keys, except Watch. Each response of a server stream is stripped."""

@@ -3,6 +3,7 @@
 Their keys are `name/lease`. An empty name is valid (LE1), and its keys are still inside the namespace.
 """
 
+from kvorum.base.protocol.prefixes import strip_kvs
 from kvorum.pb.election_pb2 import (
     CampaignRequest,
     CampaignResponse,
@@ -12,7 +13,6 @@ from kvorum.pb.election_pb2 import (
     ResignRequest,
 )
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse
-from kvorum.proxy.namespaces.kv import strip_kvs
 from kvorum.proxy.namespaces.namespace import Namespace
 
 

@@ -2,26 +2,21 @@
 
 from typing import Final
 
-from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
+from kvorum.base.protocol.prefixes import ForeignKeyError, KeyPrefix
+from kvorum.base.protocol.ranges import FROM_KEY
 
 
-class ForeignKeyError(AssertionError):
-    """A response contains a key outside the namespace. It is never forwarded."""
-
-
-class Namespace:
+class Namespace(KeyPrefix):
     """The keys under a non-empty `prefix`. The cluster sees *full* keys, clients see *relative* keys.
 
     Keys are never empty, so the key that equals the prefix is invisible in the namespace.
     """
 
-    __slots__ = ("_size", "end", "prefix")
+    __slots__ = ("_size",)
 
     def __init__(self, prefix: bytes) -> None:
         assert prefix
-        self.prefix: Final = prefix
-        self.end: Final = end_of_prefix(prefix)
-        """The namespace's range end; FROM_KEY if no key sorts after it."""
+        super().__init__(prefix)
         self._size: Final = len(prefix)
 
     def __repr__(self) -> str:

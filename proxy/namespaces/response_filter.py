@@ -6,12 +6,13 @@ from collections.abc import Callable
 
 from google.protobuf.message import DecodeError
 
+from kvorum.base.protocol.prefixes import ForeignKeyError
 from kvorum.base.upstream.replies import unmarshal_error_status
 from kvorum.base.wire.admission.wait_queue import Resume
 from kvorum.base.wire.call import ServerCall
 from kvorum.errors import UNDELIVERED, ApiError, Code, Status
 from kvorum.proxy.namespaces.calls import REWRITES, StripReply
-from kvorum.proxy.namespaces.namespace import ForeignKeyError, Namespace
+from kvorum.proxy.namespaces.namespace import Namespace
 
 
 class AdmissionPending(Exception):

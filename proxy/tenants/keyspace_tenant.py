@@ -15,13 +15,14 @@ from kvorum.proxy.namespaces.response_filter import ResponseFilter
 from kvorum.proxy.settings.namespaces_file import TenantEntry
 from kvorum.proxy.tenants.rate import Rate
 from kvorum.proxy.tenants.shares import SharedRate
-from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, UNKNOWN_VALUE_BYTES, WRITES, Tenant, written_bytes
+from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, READS, UNKNOWN_VALUE_BYTES, WRITES, Tenant, written_bytes
 
-_WITH_KEYS: Final = (paths.RANGE, paths.RANGE_STREAM, paths.USAGE, paths.TIME_TO_LIVE, paths.PUT, paths.DELETE_RANGE)
+_LOCKING: Final = WRITES - {paths.PUT, paths.TXN}
+_MAY_RETURN_KEYS: Final = (READS & REWRITES.keys()) | {paths.TIME_TO_LIVE, paths.PUT, paths.DELETE_RANGE}
 
 _METERED: Final[dict[str, tuple[Any, Callable[[Any], bool]]]] = {
-    **{path: (REWRITES[path].request_type, lambda _request: False) for path in WRITES - {paths.PUT, paths.TXN}},
-    **{path: (REWRITES[path].request_type, REWRITES[path].may_return_keys) for path in (*_WITH_KEYS, paths.TXN)},
+    **{path: (REWRITES[path].request_type, REWRITES[path].may_return_keys) for path in _MAY_RETURN_KEYS},
+    **{path: (REWRITES[path].request_type, lambda _request: False) for path in _LOCKING},
     paths.SNAPSHOT: (SnapshotRequest, lambda _request: True),
 }
 """The calls that count toward a keyspace's byte rates: the request type, and whether the response may contain keys."""

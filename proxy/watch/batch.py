@@ -7,13 +7,13 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from typing import Final
 
+from kvorum.base.protocol.prefixes import strip_watch
 from kvorum.base.protocol.watch_replies import FRAGMENT, Reply
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.relay_pb2 import EncodedEvents
 from kvorum.pb.rpc_pb2 import ResponseHeader, WatchResponse
 from kvorum.pb.varint import read_varint, varint
 from kvorum.proxy.namespaces.namespace import Namespace
-from kvorum.proxy.namespaces.watch import strip_watch
 
 FRAGMENT_BYTES: Final = 1_572_864 + (512 << 10)
 """Fragmentation threshold: the default request limit plus etcd's gRPC overhead (WE14). The proxy does not know the

@@ -2,102 +2,61 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any, TypeVar
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
-from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
+from kvorum.base.protocol import prefixes
+from kvorum.base.protocol.prefixes import KeyPrefix
+from kvorum.base.wire.grpc.calls import ignore
 from kvorum.client import api
 from kvorum.client.api import Method
 from kvorum.client.core import Core
 from kvorum.client.interfaces import Timeout
 from kvorum.client.layers.base import CoreLayer
-from kvorum.pb import mvcc_pb2 as mvcc
 from kvorum.pb import rpc_pb2 as rpc
 
 Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
 
 
-class Prefix:
-    """Adds and removes a key prefix in messages, in place."""
+def _strip_time_to_live(namespace: KeyPrefix, reply: rpc.LeaseTimeToLiveResponse) -> None:
+    reply.keys[:] = [key.removeprefix(namespace.prefix) for key in reply.keys if key.startswith(namespace.prefix)]
 
-    def __init__(self, prefix: bytes) -> None:
-        self.prefix = prefix
-        self._end = end_of_prefix(prefix)
 
-    def add_to_request(self, request: Any) -> None:
-        if request.range_end == FROM_KEY:
-            request.range_end = self._end
-        elif request.range_end:
-            request.range_end = self.prefix + request.range_end
-        request.key = self.prefix + request.key
+_Rewrite = Callable[[KeyPrefix, Any], None]
 
-    def add_to_txn(self, txn: rpc.TxnRequest) -> None:
-        for compare in txn.compare:
-            self.add_to_request(compare)
-        for operation in (*txn.success, *txn.failure):
-            kind = operation.WhichOneof("request")
-            if kind == "request_txn":
-                self.add_to_txn(operation.request_txn)
-            elif kind == "request_put":
-                operation.request_put.key = self.prefix + operation.request_put.key
-            elif kind is not None:
-                self.add_to_request(getattr(operation, kind))
-
-    def strip_from_keys(self, items: Iterable[mvcc.KeyValue]) -> None:
-        skip = len(self.prefix)
-        for item in items:
-            item.key = item.key[skip:]
-
-    def strip_from_reply(self, reply: Any) -> None:
-        if isinstance(reply, rpc.RangeResponse):
-            self.strip_from_keys(reply.kvs)
-        elif isinstance(reply, rpc.PutResponse):
-            if reply.HasField("prev_kv"):
-                self.strip_from_keys((reply.prev_kv,))
-        elif isinstance(reply, rpc.DeleteRangeResponse):
-            self.strip_from_keys(reply.prev_kvs)
-        elif isinstance(reply, rpc.TxnResponse):
-            for part in reply.responses:
-                kind = part.WhichOneof("response")
-                if kind is not None:
-                    self.strip_from_reply(getattr(part, kind))
-        elif isinstance(reply, rpc.LeaseTimeToLiveResponse):
-            stripped = [key[len(self.prefix) :] for key in reply.keys if key.startswith(self.prefix)]
-            del reply.keys[:]
-            reply.keys.extend(stripped)
-        elif isinstance(reply, rpc.WatchResponse):
-            for event in reply.events:
-                self.strip_from_keys((event.kv, event.prev_kv) if event.HasField("prev_kv") else (event.kv,))
+_REWRITES: Final[dict[str, tuple[_Rewrite, _Rewrite]]] = {
+    api.RANGE.path: (prefixes.prefix_range, prefixes.strip_range),
+    api.PUT.path: (prefixes.prefix_key, prefixes.strip_put),
+    api.DELETE_RANGE.path: (prefixes.prefix_range, prefixes.strip_delete_range),
+    api.TXN.path: (prefixes.prefix_txn, prefixes.strip_txn),
+    api.TIME_TO_LIVE.path: (ignore, _strip_time_to_live),
+}
+"""For the request and the response."""
 
 
 class PrefixedCore(CoreLayer):
     def __init__(self, wrapped: Core, prefix: bytes) -> None:
         super().__init__(wrapped)
-        self._prefix = Prefix(prefix)
+        self._prefix = KeyPrefix(prefix)
 
     async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
-        prefixed: Any = copy_message(request)
-        if method.path in (api.RANGE.path, api.DELETE_RANGE.path):
-            self._prefix.add_to_request(prefixed)
-        elif method.path == api.PUT.path:
-            prefixed.key = self._prefix.prefix + prefixed.key
-        elif method.path == api.TXN.path:
-            self._prefix.add_to_txn(prefixed)
+        add_prefix, strip_prefix = _REWRITES.get(method.path, (ignore, ignore))
+        add_prefix(self._prefix, prefixed := copy_message(request))
         reply = await self._wrapped.call(method, prefixed, endpoint=endpoint, timeout=timeout)
-        self._prefix.strip_from_reply(reply)
+        strip_prefix(self._prefix, reply)
         return reply
 
     def rewrite_watch_request(self, request: rpc.WatchCreateRequest) -> rpc.WatchCreateRequest:
         prefixed = copy_message(request)
-        self._prefix.add_to_request(prefixed)
+        prefixes.prefix_range(self._prefix, prefixed)
         return self._wrapped.rewrite_watch_request(prefixed)
 
     def rewrite_watch_response(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
         reply = self._wrapped.rewrite_watch_response(reply)
-        self._prefix.strip_from_reply(reply)
+        prefixes.strip_watch(self._prefix, reply)
         return reply
 
 

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
+from kvorum.base.protocol.prefixes import ForeignKeyError, strip_watch
 from kvorum.errors import ApiError, Code
 from kvorum.pb import election_pb2, identity_pb2, lock_pb2, rpc_pb2, usage_pb2
 from kvorum.pb.auth_pb2 import Permission
@@ -40,8 +41,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.proxy.namespaces.calls import REWRITES
 from kvorum.proxy.namespaces.lease import has_foreign_keys
-from kvorum.proxy.namespaces.namespace import ForeignKeyError, Namespace
-from kvorum.proxy.namespaces.watch import strip_watch
+from kvorum.proxy.namespaces.namespace import Namespace
 
 NAMESPACE = Namespace(b"t/")
 HEADER = ResponseHeader(cluster_id=1, member_id=2, revision=3, raft_term=4)

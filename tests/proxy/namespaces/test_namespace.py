@@ -4,8 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvorum.base.protocol.prefixes import ForeignKeyError
 from kvorum.base.protocol.ranges import FROM_KEY, covers
-from kvorum.proxy.namespaces.namespace import ForeignKeyError, Namespace
+from kvorum.proxy.namespaces.namespace import Namespace
 
 PREFIXES = st.sampled_from([b"t/", b"\0", b"\xff", b"\xff\xff", b"a\xff", b"a\xff\xff", b"aa"])
 SHORT_BYTES = st.binary(max_size=4) | st.text("\0\1aA\xff", max_size=4).map(lambda text: text.encode("latin-1"))
