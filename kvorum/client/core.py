@@ -11,9 +11,8 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from math import inf
 from types import EllipsisType
-from typing import TypeVar
 
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import DecodeError
 
 from kvorum.base.protocol.methods import AUTHENTICATE, IDEMPOTENT, KEEP_ALIVE
 from kvorum.base.upstream.endpoints import Endpoint, Endpoints, parse_endpoint
@@ -25,7 +24,7 @@ from kvorum.base.wire.client import Call, Channel, RpcError
 from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields
 from kvorum.base.wire.grpc.client_connection import DEADLINE_TEXT
 from kvorum.client import forks
-from kvorum.client.api import Method, StreamingMethod
+from kvorum.client.api import Method, Q, R, StreamingMethod
 from kvorum.client.cleanup import Cleanup
 from kvorum.client.credentials import LEADERLESS_METHODS
 from kvorum.client.exceptions import (
@@ -42,9 +41,6 @@ from kvorum.client.retry import CALL_BACKOFF, KVORUM_PROBE, MAX_LOGINS, PROBE_TI
 from kvorum.client.settings import PythonLog, Settings
 from kvorum.errors import NO_SPACE, NOT_ACTIVE_MESSAGES, REQUEST_TOO_MANY_REQUESTS, Code
 from kvorum.pb import rpc_pb2 as rpc
-
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
 
 _SHED_TEXT = REQUEST_TOO_MANY_REQUESTS.message
 

@@ -9,13 +9,12 @@ from contextlib import aclosing
 from itertools import islice
 from typing import Final, TypeVar, cast
 
-from google.protobuf.message import Message
-
 from kvorum import AsyncClient, Busy, Compacted, EtcdError, NoSpace, Timeout, Unavailable, errors
 from kvorum.base.backoff import Backoff
 from kvorum.base.protocol import methods
 from kvorum.base.tenancy.limit_errors import names_rate_limit
 from kvorum.client import api
+from kvorum.client.api import Q, R
 from kvorum.errors import Code
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeStreamResponse
@@ -23,8 +22,6 @@ from kvorum.pb.usage_pb2 import UsageRequest, UsageResponse
 
 K = TypeVar("K")
 T = TypeVar("T")
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
 
 USAGE: Final = api.Method(methods.USAGE, UsageRequest, UsageResponse)
 

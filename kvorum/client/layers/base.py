@@ -4,20 +4,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager
-from typing import TypeVar
-
-from google.protobuf.message import Message
 
 from kvorum.base.wire.client import Call
 from kvorum.base.wire.grpc.calls import CallHandler, ClientStream
-from kvorum.client.api import Method, StreamingMethod
+from kvorum.client.api import Method, Q, R, StreamingMethod
 from kvorum.client.cleanup import Cleanup
 from kvorum.client.core import Core
 from kvorum.client.interfaces import Timeout
 from kvorum.pb import rpc_pb2 as rpc
-
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
 
 
 class CoreLayer(Core):

@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
-
-from google.protobuf.message import Message
+from typing import Any, Final
 
 from kvorum.base.protocol import prefixes
 from kvorum.base.protocol.prefixes import KeyPrefix
 from kvorum.base.wire.grpc.calls import ignore
 from kvorum.client import api
-from kvorum.client.api import Method
+from kvorum.client.api import Method, Q, R
 from kvorum.client.core import Core
 from kvorum.client.interfaces import Timeout
 from kvorum.client.layers.base import CoreLayer
 from kvorum.pb import rpc_pb2 as rpc
-
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
 
 
 def _strip_time_to_live(namespace: KeyPrefix, reply: rpc.LeaseTimeToLiveResponse) -> None:

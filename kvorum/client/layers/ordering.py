@@ -8,12 +8,10 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
-
-from google.protobuf.message import Message
+from typing import Any, Final
 
 from kvorum.client import api
-from kvorum.client.api import Method
+from kvorum.client.api import Method, Q, R
 from kvorum.client.core import Core
 from kvorum.client.exceptions import RolledBack, Unavailable
 from kvorum.client.exceptions import Timeout as TimedOut
@@ -22,9 +20,6 @@ from kvorum.client.layers.base import CoreLayer
 from kvorum.client.retry import CALL_BACKOFF
 from kvorum.client.rollback import is_rolled_back
 from kvorum.errors import Code
-
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
 
 TRIES_PER_ENDPOINT: Final = 5
 

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Any, Final, TypeVar
-
-from google.protobuf.message import Message
+from typing import Any, Final
 
 from kvorum.base.upstream.interfaces import SentCall
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields, UnaryDone
 from kvorum.client import api, forks
-from kvorum.client.api import Method
+from kvorum.client.api import Method, Q, R
 from kvorum.client.core import Core
 from kvorum.client.exceptions import error_from_status, may_be_applied
 from kvorum.client.interfaces import Deadline, Timeout
@@ -23,9 +21,6 @@ from kvorum.client.leasing.session import RELEASE_TIMEOUT_S, TTL_S
 from kvorum.client.leasing.transport import LeasingTransport
 from kvorum.client.settings import PythonLog
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER
-
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
 
 LEASED_METHODS: Final = (api.RANGE.path, api.PUT.path, api.DELETE_RANGE.path, api.TXN.path)
 
