@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -96,22 +97,14 @@ class Session:
         """The client, authenticated if a user is set. Raises CommandFailed."""
         client = self.unauthenticated_client
         if self.user is not None:
-            from kvorum import EtcdError
-
-            try:
+            with as_command_errors(EXIT_NO_LOGIN):
                 client.log_in(timeout=self.login_timeout_s)
-            except EtcdError as error:
-                raise to_command_error(error, EXIT_NO_LOGIN) from None
         return client
 
     async def log_in(self, client: AsyncClient) -> None:
         """Authenticate an asynchronous client. Raises CommandFailed."""
-        from kvorum import EtcdError
-
-        try:
+        with as_command_errors(EXIT_NO_LOGIN):
             await client.log_in(timeout=self.login_timeout_s)
-        except EtcdError as error:
-            raise to_command_error(error, EXIT_NO_LOGIN) from None
 
     @property
     def login_timeout_s(self) -> float:
@@ -191,7 +184,6 @@ class Session:
         """Send a request and return its response. `exit_code` is the exit code on failure. By default the type of the
         request selects the `method`."""
         self.check_format()
-        from kvorum import EtcdError
         from kvorum.ctl.methods import method_of
 
         size, max_bytes = len(request.SerializeToString()), self.flags["max-request-bytes"] or REQUEST_BYTES
@@ -199,10 +191,8 @@ class Session:
             text = f"trying to send message larger than max ({size} vs. {max_bytes})"
             raise CommandFailed(_grpc_error("ResourceExhausted", text))
         client = self.client
-        try:
+        with as_command_errors(exit_code):
             return client.call(method or method_of(request), request, endpoint=endpoint)
-        except EtcdError as error:
-            raise to_command_error(error, exit_code) from None
 
     # The output.
 
@@ -294,6 +284,17 @@ def discover_endpoints(domain: str, suffix: str, insecure: bool) -> tuple[str, .
                 sys.stderr.write(f"ignoring discovered insecure endpoint {url}\n")
         urls = [url for url in urls if url.startswith("https:")]
     return tuple(urls)
+
+
+@contextmanager
+def as_command_errors(exit_code: int = EXIT_FAILED) -> Iterator[None]:
+    """An EtcdError in the block fails the command."""
+    from kvorum import EtcdError
+
+    try:
+        yield
+    except EtcdError as error:
+        raise to_command_error(error, exit_code) from None
 
 
 def to_command_error(error: EtcdError, exit_code: int = EXIT_FAILED) -> CommandFailed:

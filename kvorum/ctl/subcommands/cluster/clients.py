@@ -19,7 +19,7 @@ from kvorum.base.escapes import escape
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.times import parse_period_ns
 from kvorum.client import api
-from kvorum.ctl.session import Session, argument_bytes, create_client, to_command_error
+from kvorum.ctl.session import Session, argument_bytes, as_command_errors, create_client
 from kvorum.ctl.subcommands.cluster.status import format_time_left
 from kvorum.ctl.subcommands.cluster.survey import LIST_CLIENTS, MAX_URLS
 from kvorum.ctl.subcommands.tenants.as_operator import operator_method
@@ -125,11 +125,9 @@ def _query_from_flags(session: Session) -> ClientQuery:
 async def _query(session: Session, query: ClientQuery, lock: str = "") -> dict[str, Any]:
     async with create_client(AsyncClient, session.cluster_client_kwargs) as client:
         await session.log_in(client)
-        try:
+        with as_command_errors():
             holder = await _find_holder(client, session.keyspace, lock, query) if lock else {}
             members = (await client.call(api.MEMBER_LIST, MemberListRequest())).members
-        except EtcdError as error:
-            raise to_command_error(error) from None
         if not all(member.ID for member in members):
             raise CommandFailed("a proxy does not list clients: pass a member in --endpoints", EXIT_BAD_ARGUMENTS)
         urls = {member.name: member.clientURLs[0] for member in members[:MAX_URLS] if member.clientURLs}

@@ -23,7 +23,13 @@ from kvorum.client import api
 from kvorum.client.exceptions import RolledBack
 from kvorum.client.values import Change, Event, KeyValue
 from kvorum.ctl.long_jobs import RETRY_DELAY_S, map_concurrently, with_retries
-from kvorum.ctl.session import Session, argument_bytes, client_kwargs, create_client, to_command_error
+from kvorum.ctl.session import (
+    Session,
+    argument_bytes,
+    as_command_errors,
+    client_kwargs,
+    create_client,
+)
 from kvorum.ctl.settings import EXIT_NO_LOGIN, Tls, parse_user
 from kvorum.ctl.subcommands.copying.mirror_leases import MirrorLeases
 from kvorum.ctl.subcommands.load.scratch import on_first_signal
@@ -459,10 +465,8 @@ def make(invocation: Invocation) -> int:
     )
     if options.prune and (options.revision or not options.mapping.can_prune):
         raise CommandFailed("--prune cannot be combined with --rev or --no-dest-prefix", EXIT_BAD_ARGUMENTS)
-    try:
+    with as_command_errors():
         return asyncio.run(_make(session, flags.arguments[0], options))
-    except EtcdError as error:
-        raise to_command_error(error) from None
 
 
 async def _make(session: Session, destination: str, options: MirrorOptions) -> int:

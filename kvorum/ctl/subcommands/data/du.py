@@ -20,7 +20,7 @@ from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.base.protocol.usage import MAX_DEPTH, MAX_SEPARATOR_BYTES, folder_of
 from kvorum.client import api
 from kvorum.ctl.long_jobs import OUTAGE_S, USAGE, call, read_range
-from kvorum.ctl.session import Session, argument_bytes, create_client, to_command_error
+from kvorum.ctl.session import Session, argument_bytes, as_command_errors, create_client
 from kvorum.ctl.subcommands.data.tree import display_name
 from kvorum.ctl.subcommands.tenants.as_operator import operator_method
 from kvorum.errors import USER_EMPTY, Code
@@ -175,8 +175,6 @@ def du(invocation: Invocation) -> None:
     session = Session(invocation)
     session.check_format()
     usage = Usage(argument_bytes("".join(flags.arguments)), separator, flags["depth"])
-    try:
+    with as_command_errors():
         asyncio.run(_measure(session, usage))
-    except EtcdError as error:
-        raise to_command_error(error) from None
     _show(session, usage)

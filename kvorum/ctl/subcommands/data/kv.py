@@ -10,7 +10,7 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, Comman
 from kvorum.base.cli.flags import ParsedFlags, parse_int64
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.base.quoting import quoted
-from kvorum.ctl.session import Session, argument_bytes, to_command_error
+from kvorum.ctl.session import Session, argument_bytes, as_command_errors
 from kvorum.ctl.text.printers import (
     fields_delete,
     fields_put,
@@ -154,19 +154,16 @@ def get(invocation: Invocation) -> None:
 
 def _get_streamed(session: Session, request: RangeRequest) -> None:
     """Print keys as they stream in. Formats that include totals wait for the end."""
-    from kvorum import EtcdError
     from kvorum.client import api
     from kvorum.pb.rpc_pb2 import RangeResponse
 
     merged = RangeResponse()
-    try:
+    with as_command_errors():
         for reply in session.client.replies(api.RANGE_STREAM, to_protobuf(request), timeout=session.timeout_s):
             if session.format == "simple":
                 session.write(simple_range(reply.range_response, session.style))
             else:
                 merged.MergeFrom(reply.range_response)
-    except EtcdError as error:
-        raise to_command_error(error) from None
     if session.format != "simple":
         session.show(merged, lambda: "", fields=lambda: fields_range(merged, session.style))
 

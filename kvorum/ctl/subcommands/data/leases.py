@@ -9,7 +9,7 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocati
 from kvorum.base.cli.flags import parse_int64
 from kvorum.base.cli.go_json import message_to_dict
 from kvorum.base.quoting import quoted
-from kvorum.ctl.session import Session, to_command_error
+from kvorum.ctl.session import Session, as_command_errors
 from kvorum.ctl.text.printers import fields_header
 from kvorum.errors import LEASE_NOT_FOUND
 from kvorum.pb.plain import (
@@ -132,16 +132,12 @@ def show_renewal(session: Session, reply: LeaseKeepAliveResponse) -> None:
 
 
 def keep_alive(invocation: Invocation) -> None:
-    from kvorum import EtcdError
-
     lease_id = parse_lease_id(invocation.require_arguments(1, "lease keep-alive command needs lease ID as argument")[0])
     once: bool = invocation.flags["once"]
     session = Session(invocation, no_default_timeout=not once)
     while True:
-        try:
+        with as_command_errors(EXIT_LEASE):
             reply = session.client.keep_alive_once(lease_id)
-        except EtcdError as error:
-            raise to_command_error(error, EXIT_LEASE) from None
         if reply.TTL <= 0:
             break
         show_renewal(session, reply)

@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Final
 
-from kvorum import AsyncClient, EtcdError
+from kvorum import AsyncClient
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.runtime.platforms import signal_handler
-from kvorum.ctl.session import Session, argument_bytes, create_client, to_command_error
+from kvorum.ctl.session import Session, argument_bytes, as_command_errors, create_client
 
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 BATCH_KEYS: Final = 1000
@@ -26,14 +26,12 @@ async def open_client(session: Session, endpoint: str | None = None) -> AsyncIte
         raise CommandFailed(
             "--prefix must not be empty: it separates temporary keys from your data", EXIT_BAD_ARGUMENTS
         )
-    try:
+    with as_command_errors():
         async with create_client(
             AsyncClient, session.client_kwargs | ({"endpoints": [endpoint]} if endpoint else {})
         ) as client:
             await session.log_in(client)
             yield client
-    except EtcdError as error:
-        raise to_command_error(error) from None
 
 
 @contextmanager
