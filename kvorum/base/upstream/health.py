@@ -23,8 +23,6 @@ from kvorum.errors import NOT_ACTIVE_MESSAGES, Code
 if TYPE_CHECKING:
     from kvorum.base.upstream.upstream import Upstream
 
-PROBE_REQUEST: Final = LINEARIZABLE_PROBE
-
 _NO_RESPONSE_CODES: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED)
 
 
@@ -69,7 +67,7 @@ def probe(
             on_result(ServiceLevel.WITHOUT_QUORUM if is_healthy(code, text) else ServiceLevel.NONE)
 
     channel = upstream.channel(endpoint)
-    channel.call(RANGE, PROBE_REQUEST, on_linearizable, None, timeout_s)
+    channel.call(RANGE, LINEARIZABLE_PROBE, on_linearizable, None, timeout_s)
     channel.call(RANGE, SERIALIZABLE_PROBE, on_serializable, None, timeout_s)
 
 

@@ -14,8 +14,9 @@ from typing import Final, Protocol
 
 from kvorum.base.backoff import Backoff
 from kvorum.base.protocol.methods import RANGE
+from kvorum.base.protocol.ranges import LINEARIZABLE_PROBE
 from kvorum.base.upstream.endpoints import Endpoint, Endpoints
-from kvorum.base.upstream.health import PROBE_REQUEST, is_healthy_status
+from kvorum.base.upstream.health import is_healthy_status
 from kvorum.base.upstream.interfaces import CLIENT_DENIED, is_denied
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.grpc import codec
@@ -179,7 +180,7 @@ class ActiveClusterSearch:
                 done(serving)
 
         if not self._closed:
-            self._upstream.channel(endpoint).call(RANGE, PROBE_REQUEST, on_response, None, timeout_s)
+            self._upstream.channel(endpoint).call(RANGE, LINEARIZABLE_PROBE, on_response, None, timeout_s)
 
     def _probe_round(self, interval_s: float) -> None:
         self._timer = self._loop.call_later(interval_s, self._next_round, PROBE_BACKOFF.after(interval_s))

@@ -11,6 +11,7 @@ import binascii
 import re
 from base64 import b64encode
 from collections.abc import Callable
+from functools import cache
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -44,21 +45,13 @@ class _Field(NamedTuple):
     encode: Callable[[Any], Any]
 
 
-_BY_JSON_NAME: Final[dict[type[Message], dict[str, _Field]]] = {}
-_BY_NUMBER: Final[dict[type[Message], dict[int, _Field]]] = {}
-
-
 def encode(message: Message) -> bytes:
     """The message as compact JSON with .proto field names, without zero fields or a trailing newline."""
     return orjson.dumps(to_dict(message))
 
 
 def to_dict(message: Message) -> dict[str, Any]:
-    kind = type(message)
-    fields = _BY_NUMBER.get(kind)
-    if fields is None:
-        _cache_fields(kind)
-        fields = _BY_NUMBER[kind]
+    fields = _fields_of(type(message))
     values: dict[str, Any] = {}
     for descriptor, value in message.ListFields():
         field = fields[descriptor.number]
@@ -86,10 +79,7 @@ def _decode(value: Any, message: Message, depth: int) -> None:
         raise JsonError(f"expected a JSON object for {kind.__name__}")
     if depth == MAX_DEPTH:
         raise JsonError("exceeded max recursion depth")
-    fields = _BY_JSON_NAME.get(kind)
-    if fields is None:
-        _cache_fields(kind)
-        fields = _BY_JSON_NAME[kind]
+    fields = _fields_of(kind)
     seen: set[str] = set()
     for name, item in value.items():
         field = fields.get(name)
@@ -126,9 +116,10 @@ def _decode_scalar(field: _Field, name: str, value: Any) -> Any:
         raise JsonError(f"invalid value for field {name}: {error}") from None
 
 
-def _cache_fields(kind: type[Message]) -> None:
-    by_name: dict[str, _Field] = {}
-    by_number: dict[int, _Field] = {}
+@cache
+def _fields_of(kind: type[Message]) -> dict[str | int, _Field]:
+    """By both of their names, and by number."""
+    fields: dict[str | int, _Field] = {}
     for descriptor_field in kind.DESCRIPTOR.fields:
         decoder, encoder = _codec(descriptor_field)
         oneof = descriptor_field.containing_oneof
@@ -140,10 +131,8 @@ def _cache_fields(kind: type[Message]) -> None:
             decoder,
             encoder,
         )
-        by_name[field.name] = by_name[descriptor_field.json_name] = field
-        by_number[descriptor_field.number] = field
-    _BY_JSON_NAME[kind] = by_name
-    _BY_NUMBER[kind] = by_number
+        fields[field.name] = fields[descriptor_field.json_name] = fields[descriptor_field.number] = field
+    return fields
 
 
 def _codec(field: Any) -> tuple[Callable[[Any], Any], Callable[[Any], Any]]:

@@ -8,7 +8,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from kvorum import errors
 from kvorum.base.escapes import escape, printable, unescape
 from kvorum.base.protocol import methods
-from kvorum.base.upstream.health import PROBE_REQUEST
+from kvorum.base.protocol.ranges import LINEARIZABLE_PROBE
 from kvorum.node.apply.machine.auth.users import NO_PASSWORD
 from kvorum.node.apply.maintenance.audit import DeletionAudit
 from kvorum.pb import rpc_pb2 as rpc
@@ -141,7 +141,7 @@ def test_reads_are_logged_only_on_request_or_when_denied(tmp_path, logs_reads):
 
 
 def test_health_probes_of_proxies_are_not_logged_as_denied(log):
-    log.call(methods.RANGE, PROBE_REQUEST, errors.USER_EMPTY)
+    log.call(methods.RANGE, LINEARIZABLE_PROBE, errors.USER_EMPTY)
     log.call(methods.RANGE, rpc.RangeRequest(key=b"health", range_end=b"\0"), errors.USER_EMPTY)
     assert [line["ops"][0].get("range_end") for line in log.lines()] == [r"\x00"]
 
