@@ -5,7 +5,16 @@ from typing import Any, Final
 
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.pb.mvcc_pb2 import KeyValue
-from kvorum.pb.rpc_pb2 import DeleteRangeResponse, PutResponse, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse, WatchResponse
+from kvorum.pb.rpc_pb2 import (
+    DeleteRangeResponse,
+    PutResponse,
+    RangeResponse,
+    RequestOp,
+    ResponseOp,
+    TxnRequest,
+    TxnResponse,
+    WatchResponse,
+)
 
 
 class ForeignKeyError(AssertionError):

@@ -11,7 +11,6 @@ import binascii
 import re
 from base64 import b64encode
 from collections.abc import Callable
-from functools import cache
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -51,7 +50,7 @@ def encode(message: Message) -> bytes:
 
 
 def to_dict(message: Message) -> dict[str, Any]:
-    fields = _fields_of(type(message))
+    fields = _FIELDS[type(message)]
     values: dict[str, Any] = {}
     for descriptor, value in message.ListFields():
         field = fields[descriptor.number]
@@ -79,7 +78,7 @@ def _decode(value: Any, message: Message, depth: int) -> None:
         raise JsonError(f"expected a JSON object for {kind.__name__}")
     if depth == MAX_DEPTH:
         raise JsonError("exceeded max recursion depth")
-    fields = _fields_of(kind)
+    fields = _FIELDS[kind]
     seen: set[str] = set()
     for name, item in value.items():
         field = fields.get(name)
@@ -116,23 +115,28 @@ def _decode_scalar(field: _Field, name: str, value: Any) -> Any:
         raise JsonError(f"invalid value for field {name}: {error}") from None
 
 
-@cache
-def _fields_of(kind: type[Message]) -> dict[str | int, _Field]:
-    """By both of their names, and by number."""
-    fields: dict[str | int, _Field] = {}
-    for descriptor_field in kind.DESCRIPTOR.fields:
-        decoder, encoder = _codec(descriptor_field)
-        oneof = descriptor_field.containing_oneof
-        field = _Field(
-            descriptor_field.name,
-            is_repeated(descriptor_field),
-            oneof.name if oneof is not None else None,
-            descriptor_field.message_type is not None,
-            decoder,
-            encoder,
-        )
-        fields[field.name] = fields[descriptor_field.json_name] = fields[descriptor_field.number] = field
-    return fields
+class _FieldTables(dict[type[Message], dict[str | int, _Field]]):
+    """Each message type's fields, by both of their names and by number."""
+
+    def __missing__(self, kind: type[Message]) -> dict[str | int, _Field]:
+        fields: dict[str | int, _Field] = {}
+        for descriptor_field in kind.DESCRIPTOR.fields:
+            decoder, encoder = _codec(descriptor_field)
+            oneof = descriptor_field.containing_oneof
+            field = _Field(
+                descriptor_field.name,
+                is_repeated(descriptor_field),
+                oneof.name if oneof is not None else None,
+                descriptor_field.message_type is not None,
+                decoder,
+                encoder,
+            )
+            fields[field.name] = fields[descriptor_field.json_name] = fields[descriptor_field.number] = field
+        self[kind] = fields  # only now, because another thread may read it
+        return fields
+
+
+_FIELDS: Final = _FieldTables()
 
 
 def _codec(field: Any) -> tuple[Callable[[Any], Any], Callable[[Any], Any]]:
