@@ -16,6 +16,7 @@ from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientStream
 from kvorum.errors import Code
 from kvorum.pb.clients_pb2 import ClientQuery, ProxyReport, ServerProcess
+from kvorum.proxy.forward.calls import StreamCallbacks
 from kvorum.proxy.watch.cohort import CohortPhase, count_of
 from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.watch.stream import WatchStream
@@ -54,9 +55,9 @@ class Reporter:
             self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_later(INTERVAL_S, self._report)
         if self._stream is None:
-            self._stream = self._upstream.open(CLIENTS_REPORT, self, ())
+            self._stream = self._upstream.open(CLIENTS_REPORT, StreamCallbacks(self._on_query, self._on_end), ())
         elif not self._stream.writable:
-            return
+            return  # a status is skipped while the stream is full
         self._scanner.start(_STATUS_ONLY, self._status(), partial(self._send, self._stream))
 
     def _send(self, stream: ClientStream, report: ProxyReport) -> None:
@@ -71,7 +72,7 @@ class Reporter:
             self._timer.cancel()
             self._timer = asyncio.get_running_loop().call_soon(self._report)
 
-    def on_message(self, message: bytes) -> None:
+    def _on_query(self, message: bytes) -> None:
         try:
             query = ClientQuery.FromString(message)
         except DecodeError as error:
@@ -80,15 +81,12 @@ class Reporter:
         if self._stream is not None and self._timer is not None:
             self._scanner.start(query, self._status(), partial(self._send, self._stream))
 
-    def on_end(self, code: int, text: str, _trailers: codec.Metadata) -> None:
+    def _on_end(self, code: int, text: str, _trailers: codec.Metadata) -> None:
         """The next report opens another stream. The upstream logs the loss of a connection itself."""
         self._stream = None
         if code not in (Code.OK, Code.UNAVAILABLE, Code.CANCELLED) and text != self._last_error:
             self._last_error = text
             self._logger.warn("cannot report to a cluster", error=text)
-
-    def on_writable(self) -> None:
-        """A status is skipped while the stream is full."""
 
 
 class ProxyWatches:

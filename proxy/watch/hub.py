@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.base.timers import CallLater, CallSoon, Timer
-from kvorum.base.upstream.interfaces import UnaryTransport
-from kvorum.base.wire.grpc.calls import CallHandler, Fields
+from kvorum.base.upstream.interfaces import Transport
+from kvorum.base.wire.grpc.calls import Fields
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.interceptors import split_watch_stream
 from kvorum.base.wire.peer import Peer
@@ -22,7 +22,7 @@ from kvorum.proxy.watch.requests import QueuedRequest, RequestQueue
 from kvorum.proxy.watch.session import LEADER_SESSION, WatchSession
 from kvorum.proxy.watch.spec import Spec
 from kvorum.proxy.watch.stream import WatchStream
-from kvorum.proxy.watch.upstream_stream import Purpose, SessionKey, UpstreamStream, UpstreamWatch
+from kvorum.proxy.watch.upstream_stream import Purpose, SessionKey, UpstreamWatch
 from kvorum.proxy.watch.versions import MemberVersion
 
 if TYPE_CHECKING:
@@ -40,14 +40,10 @@ MAX_SESSIONS: Final = 256
 """With so many upstream streams, as in a reconnect storm, further catch-ups share one, and so do busy watches."""
 
 
-class WatchUpstream(UnaryTransport, Protocol):
-    def open(self, path: str, handler: CallHandler, metadata: Fields, /) -> UpstreamStream: ...
-
-
 class WatchHub:
     def __init__(
         self,
-        upstream: WatchUpstream,
+        upstream: Transport,
         pools: Pools,
         call_soon: CallSoon,
         call_later: CallLater,

@@ -18,7 +18,7 @@ from kvorum.base.runtime.memory import MIB, shares
 from kvorum.base.timers import Timer
 from kvorum.base.wire.admission.accounts import INPUT, WAIT, Charge
 from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.grpc.calls import ClientCall, PieceConsumer, PieceReceiver
+from kvorum.base.wire.grpc.calls import ClientCall, ClientStream, PieceConsumer, PieceReceiver
 from kvorum.errors import Code
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.relay_pb2 import EncodedEvents
@@ -31,7 +31,6 @@ from kvorum.server.watch.options import FRAGMENT
 if TYPE_CHECKING:
     from kvorum.proxy.watch.hub import WatchHub
     from kvorum.proxy.watch.stream import WatchStream
-    from kvorum.proxy.watch.upstream_stream import UpstreamStream
 
 MIN_OVERSIZED_BYTES: Final = 4 * MIB
 """A batch of past events, with its last revision, is rarely larger."""
@@ -91,7 +90,7 @@ class Relay(PieceReceiver):
         self.id_field = id_field
         self._next = start
         self._on_done: Callable[[int], None] | None = on_done
-        self._upstream: UpstreamStream | None = None
+        self._upstream: ClientStream | None = None
         self._splitter = FieldSplitter()
         self._reply: PiecewiseReply | None = None
         self._fields = b""

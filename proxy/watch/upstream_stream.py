@@ -10,14 +10,14 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.protocol.watch_replies import NO_WATCH
 from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.grpc.calls import ClientCall, Fields, PieceConsumer, PieceReceiver
+from kvorum.base.wire.grpc.calls import ClientCall, ClientStream, Fields, PieceConsumer, PieceReceiver
 from kvorum.errors import Code, Status
 from kvorum.pb.relay_pb2 import EncodedEvents
 from kvorum.pb.rpc_pb2 import WatchCancelRequest, WatchProgressRequest, WatchRequest, WatchResponse
@@ -26,7 +26,6 @@ from kvorum.proxy.watch.oversized import Skimmer, is_oversized
 from kvorum.proxy.watch.spec import create_message
 
 if TYPE_CHECKING:
-    from kvorum.base.wire.grpc.client_connection import ClientConnection
     from kvorum.proxy.watch.cohort import Cohort
     from kvorum.proxy.watch.group import Group
     from kvorum.proxy.watch.session import WatchSession
@@ -98,25 +97,13 @@ class UpstreamWatch:
             self.group.advance(self.cohort, revision + 1)
 
 
-class UpstreamStream(Protocol):
-    @property
-    def connection(self) -> ClientConnection | None: ...
-
-    @property
-    def writable(self) -> bool: ...
-
-    def send_framed(self, framed: bytes, /) -> None: ...
-
-    def cancel(self) -> None: ...
-
-
 class UpstreamWatchStream(PieceReceiver):
     """A reopenable Watch stream to a member, with its watches. It is also the stream's response handler."""
 
-    def __init__(self, owner: WatchSession, open_stream: Callable[[UpstreamWatchStream], UpstreamStream]) -> None:
+    def __init__(self, owner: WatchSession, open_stream: Callable[[UpstreamWatchStream], ClientStream]) -> None:
         self._owner = owner
         self._open_stream = open_stream
-        self._stream: UpstreamStream | None = None
+        self._stream: ClientStream | None = None
         self._next_watch_id = 1
         self._queue: deque[UpstreamWatch | bytes] = deque()
         self._pending_creates: OrderedDict[int, UpstreamWatch] = OrderedDict()

@@ -10,18 +10,21 @@ import contextlib
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from kvorum.base.backoff import Backoff
 from kvorum.base.protocol.methods import RANGE
 from kvorum.base.protocol.ranges import LINEARIZABLE_PROBE
-from kvorum.base.upstream.endpoints import Endpoint, Endpoints
+from kvorum.base.upstream.endpoints import Endpoint
 from kvorum.base.upstream.health import is_healthy_status
 from kvorum.base.upstream.interfaces import CLIENT_DENIED, is_denied
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import UnaryClientCall
 from kvorum.errors import NOT_ACTIVE_MESSAGES, Code
+
+if TYPE_CHECKING:
+    from kvorum.base.upstream.upstream import Upstream
 
 PROBE_BACKOFF: Final = Backoff(0.025, 0.2)
 PROBE_TIMEOUT_S: Final = 4.0
@@ -48,25 +51,10 @@ class HoldableCall(UnaryClientCall):
     """Whether the call is bound to one endpoint."""
 
 
-class SearchOwner(Protocol):
-    """The part of `Upstream` that the search uses."""
-
-    loop: asyncio.AbstractEventLoop
-    endpoints: Endpoints
-    serves_any_keyspace: bool
-    now: Callable[[], float]
-
-    def channel(self, endpoint: Endpoint) -> Channel: ...
-
-    def on_probe(self, endpoint: Endpoint, ok: bool, /) -> None: ...
-
-    def prefer(self, endpoint: Endpoint) -> None: ...
-
-
 class ActiveClusterSearch:
     """The part of an Upstream that handles replicas, and frozen and retired clusters."""
 
-    def __init__(self, upstream: SearchOwner) -> None:
+    def __init__(self, upstream: Upstream) -> None:
         self._upstream = upstream
         self._loop = upstream.loop
         self.inactive: set[Endpoint] = set()
