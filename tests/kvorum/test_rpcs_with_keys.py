@@ -33,5 +33,6 @@ def test_audit_log_describes_every_rpc_with_a_key():
 @pytest.mark.parametrize("method", CLIENT_METHODS, ids=lambda method: method.path)
 def test_client_namespace_prefixes_every_rpc_with_a_key(method):
     core = AsyncMock()
+    core.call.return_value = method.reply()
     asyncio.run(PrefixedCore(core, b"app/").call(method, method.request(key=b"k")))
     assert core.call.call_args.args[1].key == b"app/k"
