@@ -69,7 +69,7 @@ class Tenants:
 
     def apply(self, file: NamespacesFile) -> None:
         """Applies a new configuration. Tenants that keep their name keep their usage."""
-        previous = self._by_name
+        previous, previous_by_user = self._by_name, self._by_user
         self._by_name, self._by_user, self._by_common_name, self._by_authority = {}, {}, {}, {}
         self._default = None
         self.has_prefix_tenants = any(not entry.keyspace for entry in file.tenants)
@@ -87,6 +87,8 @@ class Tenants:
                 status = Status(Code.PERMISSION_DENIED, f'tenant "{tenant.name}" is no longer served')
                 tenant.fail_waiting(status)
                 tenant.end_streams(status)
+        # A stream does not record its user, so the remaining users of such a tenant reopen theirs too.
+        removed += {tenant for user, tenant in previous_by_user.items() if self._by_user.get(user) is not tenant}
         self._replace(removed + self._update_catalog_tenants(list(self._from_catalog)), None)
 
     def _tenant_for(self, entry: TenantEntry, previous: Tenant | None) -> Tenant:

@@ -176,3 +176,10 @@ def abort_connection(connection: ServerConnection) -> None:
     """Simulates the member's death."""
     protocol: GrpcProtocol = cast("partial[None]", connection.wake).args[0]
     protocol.abort()
+
+
+async def skip(duration_s: float) -> None:
+    """Advances virtual time in steps, between which the sockets are served."""
+    for _ in range(int(duration_s * 10)):
+        virtual_time.clock.advance(0.1)
+        await asyncio.sleep(0.003)

@@ -22,7 +22,7 @@ from kvorum.proxy.keyspaces.transport import KeyspaceTransport
 from kvorum.proxy.settings.namespaces_file import ClusterEntry
 from kvorum.proxy.tenants.routing import Route
 from tests.fakes import pool_on
-from tests.proxy.fake_member import StreamResult, UnaryResult, call_upstream, with_members
+from tests.proxy.fake_member import StreamResult, UnaryResult, call_upstream, skip, with_members
 from tests.virtual_time import clock
 from tests.waiting import poll_until
 
@@ -34,12 +34,6 @@ def put(transport):
     session, result = Session(), UnaryResult()
     transport.call(PUT, b"", result, client_fields((), session) + OPERATOR_FIELDS, None)
     return session, result.future
-
-
-async def skip(duration_s):
-    for _ in range(int(duration_s * 10)):
-        clock.advance(0.1)
-        await asyncio.sleep(0.003)
 
 
 @with_members(1)

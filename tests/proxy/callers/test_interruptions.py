@@ -21,8 +21,7 @@ from kvorum.proxy.keyspaces.service import KeyspaceService
 from kvorum.proxy.server import command
 from kvorum.proxy.tenants.tenants import Tenants
 from tests.fakes import pool_on
-from tests.proxy.callers.test_denials import skip
-from tests.proxy.fake_member import with_members
+from tests.proxy.fake_member import skip, with_members
 
 
 def service_with_outdated_revocations(upstream):
