@@ -9,17 +9,16 @@ from __future__ import annotations
 from base64 import b64decode
 from bisect import insort
 from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, Final
 
 from google.protobuf.message import Message
 
 from kvorum import errors
-from kvorum.base.protocol.identities import expand_template, pattern_error, template_error
+from kvorum.base.protocol.identities import pattern_error, template_error
 from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.errors import ApiError, Status
-from kvorum.node.apply.machine.auth.permissions import Permissions
+from kvorum.node.apply.machine.auth.permissions import Permissions, PermissionsCache
 from kvorum.node.apply.machine.auth.revocations import with_revocations
 from kvorum.node.apply.machine.auth.rows import IDENTITIES, ROLES, STATE, STATE_ROW, USERS, VALID_SINCE
 from kvorum.node.links.requests import MAX_NAME_BYTES, USER, AuthMethod
@@ -53,12 +52,12 @@ from kvorum.pb.rpc_pb2 import (
 ROOT: Final = "root"
 """The name of the mandatory user, and of the role with full access."""
 
-MAX_CACHED: Final = 10_000
-
 _OBJECT_BYTES: Final = 512
 
 NO_PASSWORD: Final = Status(errors.Code.UNKNOWN, "auth: authentication failed, password was given for no password user")
 """The login error for a user created without a password (A8)."""
+
+_MEMBER_PERMISSIONS: Final = Permissions(True, ())
 
 _BY_CERTIFICATE: Final = (AuthMethod.CERTIFICATE, AuthMethod.FORWARDED)
 
@@ -84,7 +83,8 @@ class AuthStore:
         self.identities = Identities()
         self.identities_digest = 0
         self._pattern_lengths: list[int] | None = None  # of their prefixes, the longest first; None if outdated
-        self.permissions_for = lru_cache(MAX_CACHED)(self._compute_permissions)
+        self._permissions = PermissionsCache(self._compute_permissions)
+        self.permissions_for: Callable[[bytes], Permissions] = self._permissions.__getitem__
         """Returns the key permissions of a caller (`pack_user`; empty: anonymous).
 
         Raises as `check_user`; AuthOldRevision (A14, A19); PermissionDenied if a certificate's name is not a user.
@@ -127,7 +127,8 @@ class AuthStore:
 
     def close(self) -> None:
         """Breaks the reference cycles, which only a full collection would free."""
-        del self.permissions_for, self._change_handlers
+        self._permissions.invalidate()
+        del self.permissions_for, self._permissions, self._change_handlers
 
     # queries
 
@@ -135,22 +136,23 @@ class AuthStore:
         name = self.check_user(caller)
         method, revision = USER.unpack_from(caller)
         if method == AuthMethod.MEMBER:
-            return Permissions(True, ())
+            return _MEMBER_PERMISSIONS
         if method == AuthMethod.CLAIM and revision < self.revision:
             raise ApiError(errors.AUTH_OLD_REVISION)
         role_names = self._role_names(name, method)
         if role_names is None:
             raise ApiError(errors.PERMISSION_DENIED)
-        roles = [self._roles[role] for role in role_names if role in self._roles]
-        permissions = [permission for role in roles for permission in role.keyPermission]
-        permissions += [
-            Permission(permType=template.permType, key=key_range[0], range_end=key_range[1])
-            for role in roles
-            for template in self._per_user_of(role)
-            if (key_range := expand_template(template.key, template.range_end, caller[USER.size :]))
-        ]
+        shared = self._permissions.of_roles(tuple(role_names), self._merge_roles)
         has_future_revision = method == AuthMethod.CLAIM and revision > self.revision
-        return Permissions(ROOT in role_names, permissions, has_future_revision=has_future_revision)
+        return shared.for_caller(caller[USER.size :], has_future_revision, self._permissions.charge)
+
+    def _merge_roles(self, role_names: tuple[str, ...]) -> Permissions:
+        roles = [self._roles[role] for role in role_names if role in self._roles]
+        return Permissions(
+            ROOT in role_names,
+            [permission for role in roles for permission in role.keyPermission],
+            [template for role in roles for template in self._per_user_of(role)],
+        )
 
     def _role_names(self, name: str, method: int) -> Sequence[str] | None:
         """The roles of a caller; None if its name has no user and matches no pattern."""
@@ -254,7 +256,7 @@ class AuthStore:
         """Applies a request and returns the changed rows. Raises ApiError."""
         rows = self._change_handlers[type(request)](request)
         if rows:
-            self.permissions_for.cache_clear()
+            self._permissions.invalidate()
         return self._track_sizes(rows)
 
     def _track_sizes(self, rows: list[Change]) -> list[Change]:
@@ -295,7 +297,7 @@ class AuthStore:
         if self.identities.enabled and source.identities.enabled:
             rows.update([self._store_identities(Identities.FromString(source.identities.SerializeToString()))])
         self._pattern_lengths = None
-        self.permissions_for.cache_clear()
+        self._permissions.invalidate()
         return self._track_sizes([*rows.items(), self._state_row()])
 
     def _enable(self, _: AuthEnableRequest) -> list[Change]:

@@ -27,7 +27,7 @@ def test_range_is_permitted_iff_all_its_keys_are(granted, requested):
     if requested[1] == FROM_KEY:  # keys beyond these letters count too
         inside = inside and any(end == FROM_KEY for _, end in granted)
     assert Intervals(granted).covers(*requested) == inside
-    assert Intervals(granted).bounds_before(requested[0]) % 2 == any(covers(*grant, requested[0]) for grant in granted)
+    assert Intervals(granted).parity(requested[0]) % 2 == any(covers(*grant, requested[0]) for grant in granted)
 
 
 @given(st.lists(RANGES, max_size=5), st.sets(KEYS, max_size=6))
