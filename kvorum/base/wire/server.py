@@ -35,7 +35,7 @@ from kvorum.base.wire.peer import Peer, Session
 from kvorum.base.wire.routes import RequestContext, Route, ServerShared, StreamOpen, UnaryHandler
 from kvorum.base.wire.tls import guard
 from kvorum.base.wire.transport.linger import Linger, undelivered_bytes, unread_bytes
-from kvorum.base.wire.transport.socket_transport import MAX_SEND_BUFFER_BYTES
+from kvorum.base.wire.transport.socket_transport import MAX_SEND_BUFFER_BYTES, SocketTransport
 from kvorum.base.wire.transport.sockets import set_tcp_options
 from kvorum.errors import Status
 
@@ -463,7 +463,8 @@ class GrpcProtocol(asyncio.Protocol):
         self.connection = ServerConnection(
             server.shared, partial(server.wake, self), accepted_at, peer_of(transport, is_grpc=True)
         )
-        self.connection.write_direct = transport.write
+        if isinstance(transport, SocketTransport):
+            self.connection.transport = transport
         if server.limits.max_age_s is not None:
             jitter = random.uniform(1 - _AGE_JITTER, 1 + _AGE_JITTER)
             self.connection.keepalive.retire_at = accepted_at + server.limits.max_age_s * jitter

@@ -47,6 +47,7 @@ from kvorum.base.wire.routes import (
     UnaryHandler,
     UnaryRoute,
 )
+from kvorum.base.wire.transport.socket_transport import SocketTransport
 from kvorum.errors import TIMEOUT, Code, Status, undelivered_response
 
 # Re-exports the types that handlers need.
@@ -89,7 +90,7 @@ class ServerConnection(Connection):
         "peer",
         "shared",
         "time_share",
-        "write_direct",
+        "transport",
     )
 
     limits: ServerLimits
@@ -99,8 +100,8 @@ class ServerConnection(Connection):
         self.peer = peer
         self.time_share: TimeShare | None = None
         """Its tenant's, if the server has tenants."""
-        self.write_direct: Callable[[bytes], None] | None = None
-        """The transport's `write`, for frames that bypass `out`; None once the connection is closed."""
+        self.transport: SocketTransport | None = None
+        """For frames that bypass `out`; None once the connection is closed."""
         self.direct_write_flush_count = 0
         """The server's `flush_count` at the last direct write."""
         self.fast_reply_limit = 0
@@ -389,7 +390,7 @@ class ServerConnection(Connection):
     def on_connection_lost(self, text: str) -> None:
         super().on_connection_lost(text)
         self._charge_heads(0)
-        self.write_direct = None
+        self.transport = None
         self._largest_reply = None  # its `on_cancel` may refer to this connection
 
     # Hooks of the base class.

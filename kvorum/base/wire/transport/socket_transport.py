@@ -8,9 +8,10 @@ import os
 import socket
 import struct
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum, auto
 from itertools import islice
+from operator import call
 from select import EPOLLERR, EPOLLIN, EPOLLOUT
 from time import monotonic
 from typing import Any, Final, cast
@@ -206,6 +207,40 @@ class SocketTransport(asyncio.Transport):
             self._on_output_change()
         elif self._untracked_bytes > STALL_BYTES:
             self._track_output()
+
+    @staticmethod
+    def write_batch(transports: Sequence["SocketTransport"], data: bytes) -> None:
+        """`write` for distinct transports. It encrypts for all, and then sends to all in a loop without bytecode,
+        because each system call evicts the interpreter and OpenSSL from the CPU's caches."""
+        size = len(data)
+        direct: list[SocketTransport] = []
+        records: list[Piece] = []
+        for transport in transports:
+            if not transport._is_direct or size > transport._chunk_bytes:
+                transport.writelines((data,))
+                continue
+            try:
+                records.append(transport._encode(data))
+                direct.append(transport)
+            except OSError as error:
+                transport._lose(error)
+        sent_sizes: list[int] = []
+        sends = map(call, [transport._sock.send for transport in direct], records)
+        while len(sent_sizes) < len(direct):
+            try:
+                sent_sizes.extend(sends)  # after an error, it continues with the next socket
+            except OSError as error:
+                if not isinstance(error, BlockingIOError):
+                    direct[len(sent_sizes)]._lose(error)
+                sent_sizes.append(0)
+        for transport, record, sent in zip(direct, records, sent_sizes, strict=True):
+            transport._untracked_bytes += sent
+            if sent == len(record):
+                if transport._untracked_bytes > STALL_BYTES:
+                    transport._track_output()
+            elif transport._state is not State.CLOSED:
+                transport._unsent = memoryview(record)[sent:]
+                transport._on_output_change()
 
     def writelines(self, list_of_data: Iterable[Any]) -> None:
         if self._state is not State.OPEN:

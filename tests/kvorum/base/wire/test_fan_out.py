@@ -4,6 +4,7 @@ import random
 import socket
 import struct
 from collections.abc import Callable, Iterator
+from unittest.mock import Mock
 
 import pytest
 
@@ -29,7 +30,7 @@ class Watcher:
         self.server_socket, self.socket = socket.socketpair()
         for end in (self.server_socket, self.socket):
             end.setblocking(False)
-        self.peer.core.write_direct = self.server_socket.sendall
+        self.peer.core.transport = Mock(write=self.server_socket.sendall)
         self.peer.shared.flush_count = 1
         self.start(1)
         self.stream = self.streams[0]
@@ -119,6 +120,7 @@ def disconnect(watcher: Watcher) -> None:
         pytest.param(use_window(65_535 + 1), id="the window is spent"),
         pytest.param(exceed_iteration_budget, id="the stream has a queue"),
         pytest.param(open_new_stream, id="there are no headers yet"),
+        pytest.param(lambda watcher: watcher.peer.core.throttle(watcher.stream), id="the stream is throttled"),
         pytest.param(end, id="the stream has ended"),
     ],
 )

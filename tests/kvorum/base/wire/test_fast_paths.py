@@ -1,5 +1,7 @@
 """Each fast path of the transport gives the same result as its general path."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from kvorum.base.wire.grpc.calls import ClientStream, UnaryClientCall, ignore
@@ -63,7 +65,7 @@ def test_direct_write_and_single_frame_equal_the_general_send(size):
         peer, written = ServerPeer(streams={"/t.S/Chat": Echo}).started(), []
         peer.feed(peer.headers(1, request_fields("/t.S/Chat")), data(1, message(b"")))
         core, stream = peer.core, peer.core.streams[1]
-        core.write_direct, peer.shared.flush_count = written.append, 1
+        core.transport, peer.shared.flush_count = Mock(write=written.append), 1
         send(stream, message(bytes(size)))
         output = b"".join(written) + core.take_output()
         return output, stream.send_window, core.sent_data_bytes, core.sent_writes, stream.route.sent

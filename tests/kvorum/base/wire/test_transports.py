@@ -176,6 +176,30 @@ def test_remainder_of_a_partial_direct_write_is_sent_before_later_output(context
 
 
 @both
+def test_batch_write_keeps_each_connection_intact_beside_full_and_failed_ones(
+    contexts: Contexts, is_secure: bool
+) -> None:
+    async def test() -> None:
+        async with listening(contexts if is_secure else None) as port:
+            pairs = [await port.connect() for _ in range(5)]
+            transports = _, broken, full, closed, _ = [server.transport for _, server in pairs]
+            broken.get_extra_info("socket").shutdown(socket.SHUT_WR)
+            full.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
+            closed.abort()
+            sent: list[bytes] = []
+            while not pairs[2][1].events:
+                sent.append(b"%05d" % len(sent) * 3_000)
+                SocketTransport.write_batch(transports, sent[-1])
+                assert broken.is_closing() and not broken.get_write_buffer_size()
+            for client, server in pairs[::2]:
+                server.transport.close()
+                assert await asyncio.to_thread(client.read_to_end) == b"".join(sent)
+            assert (pairs[1][1].events, pairs[3][1].events) == (["failed"], ["closed"])
+
+    run(test, "uvloop")
+
+
+@both
 def test_paused_protocol_gets_no_data_not_even_from_the_handshake_segment(contexts: Contexts, is_secure: bool) -> None:
     async def test() -> None:
         async with listening(contexts if is_secure else None, starts_paused=True) as port:
