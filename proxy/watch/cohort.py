@@ -12,10 +12,13 @@ from typing import TYPE_CHECKING, Protocol
 
 from kvorum.base.protocol.watch_replies import Reply
 from kvorum.base.wire.grpc.calls import Fields
+from kvorum.base.wire.grpc.fan_out import MIN_BATCH_STREAMS
+from kvorum.base.wire.http2.frames import DEFAULT_FRAME_SIZE
 from kvorum.base.wire.routes import ReplyStream
 from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.proxy.watch.batch import Batch
 from kvorum.proxy.watch.buffer import EventBuffer
+from kvorum.proxy.watch.fan_out import FanOut
 from kvorum.proxy.watch.spec import Spec
 from kvorum.server.watch.ids import WatchIds
 
@@ -111,6 +114,8 @@ class Cohort:
     contended: dict[WatchStream, bool] | None = None
     """The streams of a lagging cohort on which other watches wait, and whether each is reserved for the next batch,
     which it then takes even if it is full."""
+    _fan_out: FanOut | None = None
+    """Built for a direct write, and dropped when `members` changes."""
 
     @property
     def spec(self) -> Spec:
@@ -122,6 +127,7 @@ class Cohort:
 
     def add(self, stream: CohortMember, ids: Ids) -> None:
         added = {ids: None} if isinstance(ids, bytes) else ids
+        self._fan_out = None
         existing = self.members.get(stream)
         if existing is None:
             self.members[stream] = ids
@@ -134,6 +140,7 @@ class Cohort:
 
     def discard(self, stream: CohortMember, id_field: bytes) -> None:
         """Removes a canceled watch. The caller updates the stream's entry."""
+        self._fan_out = None
         existing = self.members[stream]
         if isinstance(existing, bytes) or len(existing) == 1:
             del self.members[stream]
@@ -142,12 +149,13 @@ class Cohort:
         self.size -= 1
 
     def remove_stream(self, stream: CohortMember) -> int:
+        self._fan_out = None
         count = count_of(self.members.pop(stream)) if stream in self.members else 0
         self.size -= count
         return count
 
     def take_members(self) -> dict[CohortMember, Ids]:
-        members, self.members, self.size = self.members, {}, 0
+        members, self.members, self.size, self._fan_out = self.members, {}, 0, None
         return members
 
     def merge(self, other: Cohort) -> None:
@@ -162,6 +170,13 @@ class Cohort:
         id_field: bytes | None = None
         framed = b""
         members = self.members
+        if (
+            len(members) >= MIN_BATCH_STREAMS
+            and self.group.hub.bursts.begin_fan_out()
+            and reply.size_bytes < DEFAULT_FRAME_SIZE
+        ):
+            self._fan_out = self._fan_out or FanOut(members)
+            members = self._fan_out.write(reply)
         # Iterate over copies, because a write can close a stream and remove it. This is the hot loop: 0.4 us per stream
         # and event, excluding the transport.
         for stream, ids in zip(list(members), list(members.values()), strict=True):

@@ -17,6 +17,7 @@ from kvorum.proxy.callers.resolver import Caller
 from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.forward.terms import TermTracker
 from kvorum.proxy.namespaces.namespace import Namespace
+from kvorum.proxy.watch.fan_out import BurstDetector
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.requests import QueuedRequest, RequestQueue
 from kvorum.proxy.watch.session import LEADER_SESSION, WatchSession
@@ -54,6 +55,7 @@ class WatchHub:
         self.call_soon = call_soon
         self.call_later = call_later
         self.now = now
+        self.bursts = BurstDetector(call_soon)
         self.terms = TermTracker()
         self.version = MemberVersion(upstream, now)
         self.header = b""
