@@ -7,6 +7,7 @@ from typing import cast
 import pytest
 
 from kvorum import errors
+from kvorum.base.wire.grpc.calls import ClientStream
 from kvorum.base.wire.grpc.codec import Metadata
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import ResponseHeader, WatchResponse
@@ -19,7 +20,6 @@ from kvorum.proxy.watch.upstream_stream import (
     MAX_OPEN_REQUESTS,
     Purpose,
     SessionKey,
-    UpstreamStream,
     UpstreamWatch,
     UpstreamWatchStream,
 )
@@ -244,7 +244,7 @@ class RecordingGroup(Group):
 def test_WP5_progress_response_does_not_advance_watch_created_after_request() -> None:
     """A member's responses to creates and to progress requests may arrive out of order."""
     owner = RecordingOwner()
-    upstream_stream = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, NullStream()))
+    upstream_stream = UpstreamWatchStream(owner, lambda _: cast(ClientStream, NullStream()))
     upstream_stream.open()
     group = RecordingGroup(ProxyWorld().hub, Spec(b"k", b"", 0, None), Pool(0))
     group.advanced = 0
@@ -264,7 +264,7 @@ def test_WP5_progress_response_does_not_advance_watch_created_after_request() ->
 
 def test_WP5_progress_responses_are_matched_to_requests_in_order() -> None:
     owner = RecordingOwner()
-    upstream_stream = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, NullStream()))
+    upstream_stream = UpstreamWatchStream(owner, lambda _: cast(ClientStream, NullStream()))
     upstream_stream.open()
     progress = WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString()
     upstream_stream.request_progress()
@@ -279,7 +279,7 @@ def test_WP5_progress_responses_are_matched_to_requests_in_order() -> None:
 
 def test_dropped_progress_requests_are_tracked_only_up_to_a_limit() -> None:
     owner = RecordingOwner()
-    upstream_stream = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, NullStream()))
+    upstream_stream = UpstreamWatchStream(owner, lambda _: cast(ClientStream, NullStream()))
     upstream_stream.open()
     for _ in range(100):
         upstream_stream.request_progress()
@@ -289,7 +289,7 @@ def test_dropped_progress_requests_are_tracked_only_up_to_a_limit() -> None:
 
 def test_unsolicited_progress_response_is_ignored() -> None:
     owner = RecordingOwner()
-    upstream_stream = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, NullStream()))
+    upstream_stream = UpstreamWatchStream(owner, lambda _: cast(ClientStream, NullStream()))
     upstream_stream.open()
     upstream_stream.on_message(WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString())
     assert owner.covered == []
@@ -302,7 +302,7 @@ def test_upstream_stream_loss_is_reported_once() -> None:
         def on_upstream_lost(self, code: int, text: str) -> None:
             lost.append(code)
 
-    line = UpstreamWatchStream(LossCountingOwner(), lambda _: cast(UpstreamStream, NullStream()))
+    line = UpstreamWatchStream(LossCountingOwner(), lambda _: cast(ClientStream, NullStream()))
     line.open()
     no_trailers: Metadata = {}
     line.on_end(14, "", no_trailers)
