@@ -15,8 +15,8 @@ from kvorum.base.wire.routes import Route
 if TYPE_CHECKING:
     from kvorum.proxy.watch.cohort import CohortMember, Ids
 
-QUIET_ITERATIONS: Final = 4
-"""A direct write saves about a quarter of a write, and adds a whole one if another event follows in its iteration."""
+QUIET_ITERATIONS: Final = 16
+"""A direct write saves about a tenth of a write, and adds a whole one if another event follows in its iteration."""
 
 
 class BurstDetector:
