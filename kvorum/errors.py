@@ -153,6 +153,7 @@ OPERATOR_REQUIRED: Final = Status(Code.PERMISSION_DENIED, "kvorum: a keyspace re
 ENTRY_CHANGED: Final = Status(Code.ABORTED, "kvorum: the catalog entry has changed")
 OUT_OF_SEQUENCE: Final = Status(Code.ABORTED, "kvorum: the changes do not continue where the replica is")
 DIVERGED: Final = Status(Code.DATA_LOSS, "kvorum: the changes do not match the replica's keys")
+VALUE_COMPACTED: Final = Status(Code.UNAVAILABLE, "kvorum: a value was compacted while its response was sent; retry")
 RESPONSE_NOT_READ: Final = Status(
     Code.UNAVAILABLE,
     "kvorum: the client stopped reading its response, which used memory (--memory-limit) or delayed a compaction; "

@@ -20,8 +20,9 @@ from kvorum.base.runtime.memory import shares
 from kvorum.errors import COMPACTED, ApiError
 from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.errors import ReadFailed
-from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges, load_previous, memory_of
-from kvorum.node.apply.mvcc.pointers import kv_size
+from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges, load_previous, load_values, memory_of
+from kvorum.node.apply.mvcc.pointers import POINTER, kv_size
+from kvorum.node.apply.mvcc.references import MIN_RESPONSE_BYTES, refer_to_events
 from kvorum.node.apply.mvcc.state import Event, key_interval
 from kvorum.node.links.events import (
     Change,
@@ -30,6 +31,7 @@ from kvorum.node.links.events import (
     Oversized,
     RevisionChanges,
     decode_request,
+    encode_event_field,
     encode_gap,
     encode_history,
     encode_history_error,
@@ -39,6 +41,7 @@ from kvorum.node.links.events import (
     encode_part,
     encode_revision,
 )
+from kvorum.node.links.references import References
 
 MAX_REQUESTS: Final = 2
 """Watch has at most one marker request and one history request in flight."""
@@ -78,6 +81,14 @@ def _is_large(changes: list[Change], with_prev: bool) -> bool:
     return len(changes) > PART_EVENTS or _size_of(changes, with_prev) > PART_BYTES
 
 
+def _is_worth_references(revisions: list[Event]) -> bool:
+    """A large revision is sent in parts, by value."""
+    if any(len(changes) > 1 and _is_large(changes, True) for _, changes in revisions):
+        return False
+    values = [value for _, changes in revisions for change in changes for value in change[2:] if value]
+    return sum([kv_size(value) for value in values if value[0] == POINTER]) >= MIN_RESPONSE_BYTES
+
+
 def _previous_bytes(events: list[Event]) -> int:
     """What the revisions with a single change, which are encoded at once, would load."""
     return sum([kv_size(changes[0][3]) for _, changes in events if len(changes) == 1 and changes[0][3]])
@@ -109,6 +120,7 @@ class ReadHistory(Protocol):
         ranges: KeyRanges | None,
         want_prev: bool,
         oldest: int,
+        want_pointers: bool,
     ) -> HistorySteps:
         """Raises ApiError(COMPACTED) when `from_revision` is below `oldest`."""
         ...
@@ -302,6 +314,10 @@ class EventFeed:
     def _read_history_slice(self, request: HistoryRequest, compacted: int) -> Iterator[list[bytes] | None]:
         ranges = None if request.ranges is None else KeyRanges(key_interval(*key_range) for key_range in request.ranges)
         oldest = min([compacted, *self._pinned()])
+        # The values of a pinned revision could be deleted before the front reads them.
+        view = self._new_view() if request.may_encode and request.start > compacted else None
+        view = view if view is not None and view.can_refer else None
+        events: bytes | References | None = None
         try:
             revisions, last_revision = yield from self._history(
                 request.start,
@@ -310,7 +326,12 @@ class EventFeed:
                 ranges=ranges,
                 want_prev=request.want_prev,
                 oldest=oldest,
+                want_pointers=view is not None,
             )
+            if view is not None and _is_worth_references(revisions):
+                events = refer_to_events(view, revisions)
+            elif view is not None:
+                yield from load_values(revisions, view)
         except ReadFailed as error:
             yield [encode_history_error(request.request_id, request.start, compacted, error.status.message)]
         except ApiError as error:
@@ -327,7 +348,11 @@ class EventFeed:
                 if (len(changes) > 1 or not request.may_encode) and _is_large(changes, True)
             }
             if request.may_encode and not large:
-                yield encode_history_for_clients(request.request_id, request.start, last_revision, compacted, revisions)
+                changes = [change for _, changes in revisions for change in changes]
+                events = events or b"".join([encode_event_field(change, True) for change in changes])
+                yield encode_history_for_clients(
+                    request.request_id, request.start, last_revision, compacted, len(changes), events
+                )
                 return
             revisions = [(revision, [] if revision in large else changes) for revision, changes in revisions]
             for revision, chunks in large.items():

@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.link import Outlet
+from kvorum.node.links.references import References, pack_pieces
 from kvorum.node.links.requests import MORE, PIECE, REPLY
 
 Requester = int | bytes
@@ -51,8 +52,9 @@ class Outbox:
     def has_piece_credit(self, front: int) -> bool:
         return self._outlet(front, Kind.PIECES).has_credit()
 
-    def send_piece(self, front: int, sequence: int, size_bytes: int, offset: int, piece: bytes) -> None:
-        self._send(front, Kind.PIECES, PIECE.pack(sequence, size_bytes, offset) + piece)
+    def send_piece(self, front: int, sequence: int, size_bytes: int, offset: int, piece: bytes | References) -> None:
+        data = pack_pieces([piece]) if isinstance(piece, References) else piece
+        self._send(front, Kind.PIECES, PIECE.pack(sequence, size_bytes, offset, data is not piece) + data)
 
     def fail(self, requester: Requester, sequence: int, code: int, text: str) -> None:
         self.reply(requester, sequence, text.encode(), code)

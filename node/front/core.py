@@ -130,6 +130,7 @@ class Front:
             yield_cpu=runtime.yield_cpu,
             is_cpu_short=runtime.is_cpu_short,
             output=self.pool.output,
+            blob_files=runtime.blob_files,
         )
 
     def _new_member(self) -> Member:
@@ -339,6 +340,7 @@ class Front:
         deliveries = [scope.deliveries for scope in self.scopes.by_number.values()]
         return {
             **self.calls.windows.metrics(),
+            **self.calls.values.metrics(),
             **self.pool.metrics(),
             "etcd_server_client_requests_total": labelled(self.member.requests_by_version),
             "etcd_network_server_stream_failures_total": labelled(self.member.stream_failures),

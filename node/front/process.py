@@ -20,6 +20,7 @@ from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.node.corruption import PeerHash
 from kvorum.node.flags.gates import COMPACT_HASH_CHECK
 from kvorum.node.front.auth.passwords import PasswordProcess, PasswordQueue
+from kvorum.node.front.blob_files import BlobFiles
 from kvorum.node.front.core import Front
 from kvorum.node.front.corruption_checks import (
     ALARM_RECHECK_S,
@@ -55,6 +56,7 @@ class FrontProcess:
         self._child, self.links = child, links
         self._loop = loop = asyncio.get_running_loop()
         self._side_thread = SideThread(loop)
+        self._disk_thread = SideThread(loop)  # a hung disk must not delay health checks and metrics
         self._password_process = PasswordProcess(loop.add_reader, loop.remove_reader)
         passwords = self._password_process.passwords = PasswordQueue(child.config.bcrypt_cost, self._password_process)
         runtime = FrontRuntime(
@@ -64,6 +66,7 @@ class FrontProcess:
             call_soon=loop.call_soon,
             call_later=loop.call_later,
             run_in_thread=self._side_thread.run,
+            blob_files=BlobFiles(self._disk_thread.run, time.monotonic),
             random=random.Random(),
             secure_random=random.SystemRandom(),
             logger=logger,
@@ -135,6 +138,8 @@ class FrontProcess:
             if (pending := close()) is not None:
                 await pending
         self._side_thread.close()
+        self._disk_thread.close()
+        self._front.runtime.blob_files.close()
         self._password_process.close()
 
     async def _close_streams(self) -> None:

@@ -9,6 +9,7 @@ from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.timers import CallLater, CallSoon
+from kvorum.node.front.blob_files import BlobFiles
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,6 +22,7 @@ class FrontRuntime:
     call_soon: CallSoon
     call_later: CallLater
     run_in_thread: RunInThread
+    blob_files: BlobFiles
     random: Random
     secure_random: Random
     logger: Logger

@@ -20,6 +20,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from kvorum.base.protocol.ranges import FROM_KEY
+from kvorum.node.links.references import References, pack_pieces
 from kvorum.pb.varint import varint
 
 Change = tuple[bool, bytes, bytes, bytes | None]
@@ -94,6 +95,8 @@ class EncodedEvents(NamedTuple):
 
     events: int
     field: memoryview
+    has_references: bool = False
+    """Whether `field` is packed `References`."""
 
 
 class History(NamedTuple):
@@ -142,6 +145,7 @@ _AUTH_ENABLED: Final = 4
 _FAILED: Final = 8
 _IS_HISTORY: Final = 16
 _ENCODED: Final = 32
+_REFERENCES: Final = 64
 
 
 def encode_revision(revision: int, changes: list[Change], with_prev: bool) -> bytes:
@@ -196,12 +200,12 @@ def encode_history(
 
 
 def encode_history_for_clients(
-    request_id: int, start: int, end: int, compacted: int, revisions: list[RevisionChanges]
+    request_id: int, start: int, end: int, compacted: int, count: int, events: bytes | References
 ) -> list[bytes]:
     """The pieces of a HISTORY item with `EncodedEvents`, which the watch process forwards without decoding them."""
-    events = [encode_event_field(change, True) for _, changes in revisions for change in changes]
-    head = _HISTORY.pack(request_id, start, compacted) + _EVENT_COUNT.pack(len(events))
-    return [_ITEM.pack(Item.HISTORY, _ENCODED, len(head) + sum(map(len, events)), end), head, *events]
+    flags, field = (_REFERENCES, pack_pieces([events])) if isinstance(events, References) else (_ENCODED, events)
+    head = _HISTORY.pack(request_id, start, compacted) + _EVENT_COUNT.pack(count)
+    return [_ITEM.pack(Item.HISTORY, flags, len(head) + len(field), end), head, field]
 
 
 def encode_history_error(request_id: int, start: int, compacted: int, error: str) -> bytes:
@@ -261,9 +265,9 @@ def decode_items(data: bytes, offset: int = 0) -> Iterator[DecodedItem]:
             revisions: list[RevisionChanges] = []
             error = data[offset:end].decode() if flags == _FAILED else ""
             encoded = None
-            if flags == _ENCODED:
+            if flags in (_ENCODED, _REFERENCES):
                 (count,) = _EVENT_COUNT.unpack_from(data, offset)
-                encoded = EncodedEvents(count, memoryview(data)[offset + _EVENT_COUNT.size : end])
+                encoded = EncodedEvents(count, memoryview(data)[offset + _EVENT_COUNT.size : end], flags == _REFERENCES)
             while offset < end and not (error or encoded):
                 past, length = _PAST_REVISION.unpack_from(data, offset)
                 offset += _PAST_REVISION.size

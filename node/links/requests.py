@@ -73,8 +73,8 @@ REPLY: Final = struct.Struct("<QIB")
 
 MORE: Final = 0x80
 
-PIECE: Final = struct.Struct("<QQQ")
-"""Header of each chunk of a large reply: sequence, total size, offset."""
+PIECE: Final = struct.Struct("<QQQ?")
+"""Header of each chunk of a large reply: sequence, total size, offset, and whether it is packed `References`."""
 
 NOT_LEADER: Final = 0x7F
 """Internal reply code: only the leader can serve this request."""
@@ -87,6 +87,9 @@ SHARED_BODY: Final = MORE | 1
 
 SHARED_REPLY: Final = 0x7D
 """Internal reply code: a SHARED_ID and a header. The response is that header, followed by the shared body."""
+
+BY_REFERENCE: Final = 0x7C
+"""Internal reply code: the packed pieces of a whole response, some of which are `References`."""
 
 SHARED_ID: Final = struct.Struct("<Q")
 

@@ -254,6 +254,11 @@ _FRONT: Final = (
         "Requests rejected at a keyspace's admission queue. The default keyspace has an empty name.",
         "keyspace",
     ),
+    counter(
+        "kvorum_referenced_values_total",
+        "Large values that fronts sent by reference, by where they read them: the page cache, the disk, or apply.",
+        "source",
+    ),
     counter("etcd_server_client_requests_total", "Client requests by API version.", "client_api_version", "type"),
     counter("etcd_server_health_success", "Successful /health checks."),
     counter("etcd_server_health_failures", "Failed /health checks."),

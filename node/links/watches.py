@@ -10,13 +10,15 @@ request. DELIVERIES items are in revision order:
     LIVE       a registration has joined a group and has all its events below a revision
     EVENTS     events of one revision, for live groups
     CAUGHT_UP  past events for registrations that are behind, and the last revision covered
+    SLICE      a large CAUGHT_UP, after which each registration waits for the front's CONTINUE or CANCEL
+    REFERENCES a SLICE whose events are packed `References`
     BEHIND     all groups are dissolved, and each registration catches up from its position
     COMPACTED  a registration is cancelled: its next revision is compacted
     FAILED     a registration is cancelled: the store cannot read its next revision
     OVERSIZED  registrations are cancelled: the front reads their next revision from apply, and registers them again
     PART       the next encoded events of a large EVENTS or CAUGHT_UP item, which follows with the rest
 
-COMPLETED, LIVE and CAUGHT_UP carry the revision up to which all live groups are served; EVENTS implies the previous
+COMPLETED, LIVE and past events carry the revision up to which all live groups are served; EVENTS implies the previous
 revision.
 """
 
@@ -33,6 +35,7 @@ class WatchCommand(IntEnum):
     CREATE = 1
     CANCEL = 2
     MARKER_REQUEST = 3
+    CONTINUE = 4
 
 
 class WatchDelivery(IntEnum):
@@ -45,6 +48,8 @@ class WatchDelivery(IntEnum):
     FAILED = 7
     PART = 8
     OVERSIZED = 9
+    SLICE = 10
+    REFERENCES = 11
 
 
 class Create(NamedTuple):
@@ -58,6 +63,12 @@ class Create(NamedTuple):
     range_end: bytes
     start: int
     flags: int
+
+
+class Continue(NamedTuple):
+    """The front has sent a registration's slice, and can take the next."""
+
+    handle: int
 
 
 _CREATE: Final = struct.Struct("<BBxxQqII")  # item, flags, handle, start, lengths of key and range_end
@@ -74,8 +85,12 @@ def encode_cancel(handle: int) -> bytes:
     return _CANCEL.pack(WatchCommand.CANCEL, handle)
 
 
-def decode_watches(data: bytes, offset: int = 0) -> Iterator[Create | int | None]:
-    """Decodes the items from `offset`: a Create, the handle of a cancel, or None for a marker request."""
+def encode_continue(handle: int) -> bytes:
+    return _CANCEL.pack(WatchCommand.CONTINUE, handle)
+
+
+def decode_watches(data: bytes, offset: int = 0) -> Iterator[Create | Continue | int | None]:
+    """Decodes the items from `offset`: a Create, a Continue, the handle of a cancel, or None for a marker request."""
     total = len(data)
     while offset < total:
         item = data[offset]
@@ -85,8 +100,9 @@ def decode_watches(data: bytes, offset: int = 0) -> Iterator[Create | int | None
             end = offset + key_bytes
             yield Create(handle, data[offset:end], data[end : end + end_bytes], start, flags)
             offset = end + end_bytes
-        elif item == WatchCommand.CANCEL:
-            yield _CANCEL.unpack_from(data, offset)[1]
+        elif item in (WatchCommand.CANCEL, WatchCommand.CONTINUE):
+            handle = _CANCEL.unpack_from(data, offset)[1]
+            yield handle if item == WatchCommand.CANCEL else Continue(handle)
             offset += _CANCEL.size
         else:
             assert item == WatchCommand.MARKER_REQUEST, f"a front sent an item {item}"
@@ -122,10 +138,12 @@ def _events_head(group_count: int) -> struct.Struct:
     return struct.Struct(f"{ITEM.format}{group_count}Q")
 
 
-def encode_caught_up(served: int, current: int, handles: list[int], event_count: int, events_bytes: int) -> bytes:
-    """A CAUGHT_UP item up to its events, which are of revisions up to `served`. `current` is the store's revision."""
+def encode_caught_up(
+    served: int, current: int, handles: list[int], event_count: int, events_bytes: int, item: WatchDelivery
+) -> bytes:
+    """An item of past events up to those events, which end at `served`. `current` is the store's revision."""
     count = len(handles)
-    head = ITEM.pack(WatchDelivery.CAUGHT_UP, count, event_count, 8 + 8 * count + events_bytes, served)
+    head = ITEM.pack(item, count, event_count, 8 + 8 * count + events_bytes, served)
     return head + struct.pack(f"<{count + 1}Q", current, *handles)
 
 

@@ -3,11 +3,15 @@
 A *lane* holds the watchers that read past events from one source: the ring buffer or the store's history. Watchers at
 the same revision share a bucket and advance together. The scan moves upwards and wraps around, like an elevator: a
 watcher that joins below it waits for the next round, so it cannot starve the others.
+
+Readers set the pace. After a large slice, a watcher leaves the lane until its front has sent that slice and requests
+the next. If the stream is full, the front cancels the registration instead.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
 from typing import Final
@@ -15,7 +19,7 @@ from typing import Final
 from sortedcontainers import SortedDict
 
 from kvorum.node.links.events import Change, EncodedEvents, RevisionChanges, encode_event_field
-from kvorum.node.links.watches import encode_caught_up
+from kvorum.node.links.watches import WatchDelivery, encode_caught_up
 from kvorum.node.watch.large import LargeRevision, Steps, is_large
 from kvorum.node.watch.ranges import Range, RangeIndex
 from kvorum.node.watch.watcher import FrontWatches, Phase, Watcher
@@ -25,6 +29,9 @@ MAX_REVISIONS: Final = 1000
 """Revisions per response (WE3)."""
 
 SLICE_BYTES: Final = 1 << 20
+
+PACED_BYTES: Final = 64 << 10
+"""A smaller slice cannot fill a stream by much, and is not worth a round trip."""
 
 MAX_HITS: Final = 8192
 """Limit on (event, range) matches per slice, which delays live events by about 5 ms."""
@@ -51,14 +58,28 @@ class Lane:
         self._buckets: SortedDict = SortedDict()  # position -> _Bucket
         self._index: RangeIndex[dict[Watcher, None]] = RangeIndex()
         self._cursor = 0
+        self._fronts = Counter[FrontWatches]()
+        self._sending = Counter[FrontWatches]()
+        """Each front's watchers in the lane, and those that have left it until their slice is sent."""
         self.prev_kv_watchers = 0
         self.size = 0
 
     def __len__(self) -> int:
         return self.size
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether to read the next slice. A front responds to a slice at once, so its other watchers wait for that, and
+        they all keep sharing one scan. No watcher waits for another front."""
+        return self.size > 0 and not self._fronts.keys() <= self._sending.keys()
+
+    @property
+    def unsynced_count(self) -> int:
+        return self.size + self._sending.total()
+
     def add(self, watcher: Watcher) -> None:
         watcher.phase = self._phase
+        self._fronts[watcher.front] += 1
         self._add_to_bucket(watcher, watcher.position)
         in_range = self._index.get(watcher.key_range)
         if in_range is None:
@@ -83,6 +104,11 @@ class Lane:
             self._index.remove(watcher.key_range)
         self.size -= 1
         self.prev_kv_watchers -= watcher.wants_prev
+        _decrement(self._fronts, watcher.front)
+
+    def end_sending(self, watcher: Watcher) -> None:
+        watcher.container = None
+        _decrement(self._sending, watcher.front)
 
     def _add_to_bucket(self, watcher: Watcher, position: int) -> None:
         bucket = self._buckets.get(position)
@@ -94,12 +120,16 @@ class Lane:
     def ranges(self, max_ranges: int) -> tuple[Range, ...] | None:
         return self._index.ranges() if len(self._index) <= max_ranges else None
 
-    @property
-    def is_uniform(self) -> bool:
-        """Whether all watchers get the same events, which are all those of one range."""
-        if len(self._buckets) != 1 or len(self._index) != 1 or self.prev_kv_watchers not in (0, self.size):
-            return False
-        return not any(watcher.flags & (NOPUT | NODELETE) for watcher in self._buckets.values()[0].members)
+    def uniform_revisions(self) -> int:
+        """How many of the scan's next revisions are for one bucket, whose watchers all get every event of the lane's
+        only range. Their slice is encoded once, by apply. Returns 0 if that does not apply, or not for long."""
+        if len(self._index) != 1 or self.prev_kv_watchers not in (0, self.size):
+            return 0
+        start = self.next_revision()
+        if any(watcher.flags & (NOPUT | NODELETE) for watcher in self._buckets[start].members):
+            return 0
+        distance: int = next(self._buckets.irange(start + 1), start + MAX_REVISIONS) - start
+        return min(distance, MAX_REVISIONS) if 10 * distance >= MAX_REVISIONS else 0
 
     def is_large(self, changes: list[Change]) -> bool:
         return is_large(changes, self._index)
@@ -158,47 +188,57 @@ class Lane:
         return end, self._send(start, end, current, replies)
 
     def deliver_encoded(self, start: int, end: int, encoded: EncodedEvents, current: int) -> list[Watcher]:
-        """As `deliver`, for a lane that `is_uniform` and positioned at `start`. Returns the watchers without credit."""
-        assert list(self._buckets) == [start], "a watcher has joined the lane during a history request"
+        """As `deliver` for `uniform_revisions`, only to the watchers at `start`. Returns those without credit."""
         by_front: dict[FrontWatches, list[Watcher]] = {}
-        for watcher in self._buckets[start].members if encoded.events else ():
+        for watcher in self.at(start) if encoded.events else ():
             by_front.setdefault(watcher.front, []).append(watcher)
         replies = ((front, watchers, encoded.events, [encoded.field]) for front, watchers in by_front.items())
-        return self._send(start, end, current, replies)
+        return self._send(start, end, current, replies, encoded)
 
-    def _send(self, start: int, end: int, current: int, replies: Iterable[_Reply]) -> list[Watcher]:
+    def _send(
+        self, start: int, end: int, current: int, replies: Iterable[_Reply], encoded: EncodedEvents | None = None
+    ) -> list[Watcher]:
+        has_references = encoded is not None and encoded.has_references
         blocked: list[Watcher] = []
+        paced: list[Watcher] = []
         for front, watchers, count, events in replies:
             if front.outbox.has_capacity():
-                handles = [watcher.handle for watcher in watchers]
-                front.outbox.extend([encode_caught_up(end, current, handles, count, sum(map(len, events))), *events])
+                handles, size_bytes = [watcher.handle for watcher in watchers], sum(map(len, events))
+                item = WatchDelivery.CAUGHT_UP
+                # A watcher that reaches the current revision must not wait, or constant writes could keep it behind.
+                if has_references or (size_bytes >= PACED_BYTES and end < current):
+                    item = WatchDelivery.REFERENCES if has_references else WatchDelivery.SLICE
+                    paced += watchers
+                front.outbox.extend([encode_caught_up(end, current, handles, count, size_bytes, item), *events])
             else:
                 blocked += watchers
         for watcher in blocked:
             self.remove(watcher)
-        self._advance(start, end)
+        self._advance(start, end if encoded is None else start, end)
         self._cursor = end + 1
+        for watcher in paced:
+            self.remove(watcher)
+            watcher.phase, watcher.container = Phase.SENDING, self
+            self._sending[watcher.front] += 1
         return blocked
 
     def deliver_large(self, large: LargeRevision, current: int, compacted: int) -> Steps:
         revision = large.revision
 
         def encode(watchers: list[Watcher], count: int, events: bytes) -> bytes:
-            return (
-                encode_caught_up(revision, current, [watcher.handle for watcher in watchers], count, len(events))
-                + events
-            )
+            handles = [watcher.handle for watcher in watchers]
+            return encode_caught_up(revision, current, handles, count, len(events), WatchDelivery.CAUGHT_UP) + events
 
         bucket = self._buckets.get(revision)
         if bucket is not None:
             yield from large.deliver(list(bucket.members), encode, is_compacted=revision <= compacted)
-        self._advance(revision, revision)
+        self._advance(revision, revision, revision)
         self._cursor = revision + 1
 
-    def _advance(self, start: int, end: int) -> None:
-        """Moves all buckets in [start, end] to end + 1, merging the smaller ones into the largest."""
+    def _advance(self, first: int, last: int, end: int) -> None:
+        """Moves all buckets in [first, last] to end + 1, merging the smaller ones into the largest."""
         buckets = self._buckets
-        moving: list[_Bucket] = [buckets.pop(position) for position in list(buckets.irange(start, end))]
+        moving: list[_Bucket] = [buckets.pop(position) for position in list(buckets.irange(first, last))]
         if end + 1 in buckets:
             moving.append(buckets.pop(end + 1))
         if not moving:
@@ -221,6 +261,12 @@ class Lane:
         for watcher in members:
             self.remove(watcher)
         return members
+
+
+def _decrement(counts: Counter[FrontWatches], front: FrontWatches) -> None:
+    counts[front] -= 1
+    if not counts[front]:
+        del counts[front]
 
 
 def _encode_replies(

@@ -39,6 +39,7 @@ from kvorum.node.links.events import (
     encode_request,
 )
 from kvorum.node.links.watches import (
+    Continue,
     Create,
     decode_watches,
     encode_behind,
@@ -133,7 +134,7 @@ class Registry:
     @property
     def unsynced_count(self) -> int:
         stalled = sum(len(front.stalled) for front in self._fronts.values())
-        return len(self._ring_lane) + len(self._history_lane) + len(self._queued) + stalled
+        return self._ring_lane.unsynced_count + self._history_lane.unsynced_count + len(self._queued) + stalled
 
     @property
     def pending_bytes(self) -> int:
@@ -152,6 +153,10 @@ class Registry:
                 self._awaiting_request.append((front, None))
             elif isinstance(item, Create):
                 self._create(front, item)
+            elif isinstance(item, Continue):
+                if (watcher := front.watchers.get(item.handle)) is not None:  # otherwise its keyspace was deleted
+                    watcher.container.end_sending(watcher)
+                    self._mark_stalled([watcher])
             else:
                 watcher = front.watchers.get(item)
                 if watcher is not None:  # otherwise the cancel crossed with a COMPACTED item
@@ -181,6 +186,8 @@ class Registry:
                     del self._future[watcher.position]
             case Phase.QUEUED:
                 del self._queued[watcher]
+            case Phase.SENDING:
+                watcher.container.end_sending(watcher)
             case Phase.STALLED:
                 del watcher.front.stalled[watcher]
             case Phase.PENDING:
@@ -442,7 +449,7 @@ class Registry:
             self._released.popleft()
         if self._large_delivery is not None:
             return can_continue
-        return bool(self._ring_lane or self._items or self._released)
+        return bool(self._ring_lane.is_ready or self._items or self._released)
 
     def _step_large_delivery(self, work: Steps, now_s: float) -> bool:
         """Runs a slice of a large revision; False while it waits for credit."""
@@ -463,9 +470,9 @@ class Registry:
                 stalled, front.stalled = front.stalled, {}
                 for watcher in stalled:
                     self._assign_phase(watcher)
-        if self._ring_lane:
+        if self._ring_lane.is_ready:
             self._ring_step()
-        if self._history_lane and not self._history_request and self._large_delivery is None:
+        if self._history_lane.is_ready and not self._history_request and self._large_delivery is None:
             self._request_history()
 
     def _ring_step(self) -> None:
@@ -492,6 +499,7 @@ class Registry:
         ):
             self._large_delivery = self._catch_up_large(lane, large)
             return
+        uniform_revisions = lane.uniform_revisions()
         self._history_request = self._next_request_id
         self._next_request_id += 1
         self._send_request(
@@ -500,10 +508,10 @@ class Registry:
                     request_id=self._history_request,
                     start=lane.next_revision(),
                     max_bytes=SLICE_BYTES,
-                    max_rows=MAX_REVISIONS,
+                    max_rows=uniform_revisions or MAX_REVISIONS,
                     want_prev=lane.prev_kv_watchers > 0,
                     ranges=lane.ranges(MAX_RANGES),
-                    may_encode=lane.is_uniform,
+                    may_encode=uniform_revisions > 0,
                 )
             )
         )

@@ -23,8 +23,10 @@ class Phase(Enum):
     """Behind; its next revision is only in the store."""
     QUEUED = auto()
     """Behind; it arrived after the history request in flight was sent."""
+    SENDING = auto()
+    """Behind; its front has yet to send its last slice."""
     STALLED = auto()
-    """Behind; its front is out of credit."""
+    """Behind; it returns to a lane as soon as its front has credit."""
     CANCELLED = auto()
 
 

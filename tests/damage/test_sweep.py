@@ -9,6 +9,7 @@ import os
 import re
 import shutil
 import subprocess
+import time
 from contextlib import closing, suppress
 from hashlib import sha256
 from http.client import IncompleteRead
@@ -19,6 +20,7 @@ import pytest
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.net.urls import parse_urls
 from kvorum.errors import ApiError, Code
+from kvorum.node.apply.maintenance.scheduler import TICK_S
 from kvorum.node.apply.snapshots.etcd_export import cluster_buckets
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.utl.files import file_errors
@@ -30,9 +32,11 @@ from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
 from tests.damage.faults import fingerprint, flip_bit
 from tests.kvorum.utl.commands import LEASE, TOOLS, restore, save
+from tests.metrics import read_metrics
 from tests.node.apply.fakes import LogCapture
 from tests.seeds import rounds, seed
 from tests.v2 import V2
+from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
@@ -40,6 +44,8 @@ CASES = rounds(16)
 FLAGS = {"front-workers": "1", "enable-v2": "true"}
 V2_KEYS = [f"/d{n % 5}/e{n % 3}/k{n}" for n in range(60)]
 ALL = {"key": b"\0", "range_end": b"\0"}
+LIMITS = itertools.count(100)
+LARGE = {"key": b"z", "range_end": b"{"}
 DAMAGES = ("flip", "truncate", "delete", "EIO")
 HISTORIES = ("restored", "killed", "never flushed")
 DATA_FILE_KINDS = ("db/N.sst", "wal/N-N.wal", "db/MANIFEST-N", "db/N.blob", "db/N.sst", "db/N.blob")
@@ -57,6 +63,9 @@ def write_test_data(server, random):
                 )
                 for n in random.sample(range(2000), 100)
             ]
+            api(rpc.TxnRequest(success=[{"request_put": put} for put in puts]))
+        for first in (0, 20, 40, 60) * 2:
+            puts = [{"key": b"z%02d" % n, "value": random.randbytes(4000)} for n in range(first, first + 20)]
             api(rpc.TxnRequest(success=[{"request_put": put} for put in puts]))
         api(rpc.DeleteRangeRequest(key=b"k010", range_end=b"k012"))
     with V2(server.address) as v2:
@@ -119,13 +128,21 @@ def access_paths(api, revision):
             stream.wait(lambda replies: events.extend(event for r in replies for event in r.events) or True)
         return events
 
+    def by_reference(read):
+        """The first reads make apply index the blob files, at its next tick."""
+        time.sleep(max(0.0, indexed_at - time.monotonic()))
+        return read()
+
     def range_after(request):
         api(request)
         return call(rpc.RangeRequest(**ALL))
 
     compare = rpc.Compare(**ALL, target="VERSION", result="LESS", version=3)
     v2_reads, v2_writes = v2_access_paths(api.address)
+    indexed_at = time.monotonic() + 1.3 * TICK_S
+    large_json = {"key": "eg==", "range_end": "ew=="}
     return {
+        "large": lambda: call(rpc.RangeRequest(**LARGE)),
         **v2_reads,
         "range": lambda: call(rpc.RangeRequest(**ALL)),
         "descending": lambda: call(rpc.RangeRequest(**ALL, sort_order="DESCEND", serializable=True)),
@@ -140,6 +157,9 @@ def access_paths(api, revision):
         "roles": lambda: call(rpc.AuthRoleListRequest()),
         "snapshot": lambda: sha256(b"".join(part.blob for part in api.stream(rpc.SnapshotRequest()))).digest(),
         "watch": watch,
+        "referenced": lambda: by_reference(lambda: call(rpc.RangeRequest(**LARGE, limit=99))),
+        "referenced JSON": lambda: call_json(api.address, "/v3/kv/range", large_json, 30).get("kvs"),
+        "referenced watch": watch,
         "compact": lambda: range_after(rpc.CompactionRequest(revision=revision)),
         "defragment": lambda: range_after(rpc.DefragmentRequest()),
         "delete": lambda: call(rpc.DeleteRangeRequest(**ALL, prev_kv=True)),
@@ -161,6 +181,10 @@ def restored_rows(data_dir):
 
 def copy_sparse(source, target):
     subprocess.run(["cp", "-a", "--sparse=always", source, target], check=True)
+
+
+def has_sent_references(server):
+    return any(value for name, value in read_metrics(server.address).items() if "referenced_values" in name)
 
 
 class IntactMember:
@@ -190,6 +214,8 @@ class IntactMember:
             server.start()
             with Api(server.address) as api:
                 self.revision = api(rpc.StatusRequest()).header.revision
+                if history != "never flushed":
+                    wait_for(lambda: api(rpc.RangeRequest(**LARGE, limit=next(LIMITS))) and has_sent_references(server))
                 self.results = {name: read() for name, read in access_paths(api, self.revision).items()}
         self.rows = restored_rows(self.data_dir)
         assert len(self.rows[b"key"]) == len(self.results["watch"])

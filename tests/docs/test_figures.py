@@ -20,7 +20,7 @@ from kvorum.node.front.auth import passwords
 from kvorum.node.front.dispatch import lease_forwarding, proposals, reads, windows
 from kvorum.node.front.services import snapshots
 from kvorum.node.front.v2 import forms, watches
-from kvorum.node.links import v2
+from kvorum.node.links import references, v2
 from kvorum.proxy.cache import lists
 from kvorum.proxy.forward import upstream_share
 from kvorum.proxy.server import process
@@ -57,6 +57,7 @@ LIMITS = {
     "member: simple tokens of a tenant, times the number of tenants with at least as many": tokens.MAX_TOKENS,
     "member: logins that wait for a password check, per front and keyspace": passwords.MAX_WAITING,
     "member: lists that are retained for identical requests": shared_lists.MAX_LISTS,
+    "member: open blob files, per front": references.MAX_OPEN_FILES,
     "member: front processes": build.FRONT_WORKERS_MAX,
     "member: election timeout": checks.ELECTION_TIMEOUT_MAX_MS / 1000,
     "cluster: learners, `--max-learners`": int(FLAGS["max-learners"].default),

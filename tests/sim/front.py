@@ -13,6 +13,7 @@ from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire.admission.accounts import UNCHARGED
 from kvorum.base.wire.peer import Peer
+from kvorum.node.front.blob_files import BlobFiles
 from kvorum.node.front.core import Front
 from kvorum.node.front.features import Features
 from kvorum.node.front.runtime import FrontRuntime
@@ -186,6 +187,7 @@ class SimulatedFront:
             call_soon=self._soon.append,
             call_later=worker.call_later,
             run_in_thread=lambda work, on_done: worker.post(lambda: on_done(work())),
+            blob_files=BlobFiles(lambda work, on_done: worker.post(lambda: on_done(work())), worker.now),
             random=scheduler.random,
             secure_random=scheduler.random,
             logger=logger,

@@ -38,6 +38,7 @@ _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
     (registry, "SLICE_BYTES", (200, 1 << 20)),
     (registry, "MAX_REVISIONS", (3, 1000)),
     (catchup, "MAX_HITS", (4, 8192)),
+    (catchup, "PACED_BYTES", (1, 64 << 10)),
     (shares, "recent_events", (1_000, 20_000, 16 << 20)),
     (shares, "events", (300, 800, 64 << 20)),
     (shares, "lists", (300, 32 << 20)),

@@ -1,17 +1,20 @@
 """Reads large history values directly from RocksDB's blob files, at a quarter of the cost of a lookup.
 
 A lookup in RocksDB searches the tables, copies the value twice and computes its checksum without the CPU's instruction
-for that. Instead, this module reads the record headers of each blob file once, and retains 20 bytes for each value.
+for that. Instead, this module reads the record headers of each blob file once, and retains 28 bytes for each value.
 
 The index is only a shortcut. A history row is written once and a blob file never changes, so a record with the row's
 key has the row's value. The checksum covers both, and a read that fails for any reason is repeated through RocksDB,
-which reports damage. The index does not know of deletions, so it may return a value that has been compacted.
+which reports damage. The index does not know of deletions, so it may return a value that has been compacted. A front
+reads values in the same way, from the locations that `locate` returns (`references.py`).
 """
 
 import os
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator
+from itertools import repeat
+from operator import itemgetter
 from pathlib import Path
 from struct import Struct
 from typing import Final, NamedTuple
@@ -20,6 +23,7 @@ from google_crc32c import extend, value
 
 from kvorum.node.apply.mvcc.blob_check import FOOTER_BYTES, HEADER, RECORD, unmask
 from kvorum.node.apply.mvcc.rows import HISTORY, MARK_BYTES
+from kvorum.node.links.references import LOCATION, MAX_OPEN_FILES, blob_file_name
 
 MIN_RUN_ROWS: Final = 16
 """A keyspace with fewer values in a file is not indexed there, because a run takes about 500 bytes."""
@@ -28,14 +32,14 @@ MAX_READ_FACTOR: Final = 8
 """Indexing reads whole files, so it waits until they are at most this many times larger than the values that were
 looked up. Otherwise one small list would read a large store from the disk, and evict the page cache."""
 
-MAX_OPEN_FILES: Final = 256
 STEP_RECORDS: Final = 500
 """Indexed in one step: about a millisecond if the file is in the page cache."""
 
 _MAX_ROW_BYTES: Final = 32
 _SUB_BITS: Final = 20
 _MARK: Final = Struct(">QxQ")
-_LOCATION: Final = Struct("<III")  # offset and size of the value, checksum of the row and the value
+_unpack_row: Final = Struct(">xQxQ").unpack_from
+_numbers_of: Final = itemgetter(1)
 
 
 class _Run(NamedTuple):
@@ -43,7 +47,6 @@ class _Run(NamedTuple):
 
     keyspace: bytes
     """The prefix of its rows. A checksum cannot tell keyspaces apart: two prefixes may have the same one."""
-    file: str
     numbers: "array[int]"
     locations: bytearray
 
@@ -53,10 +56,11 @@ class BlobIndex:
 
     def __init__(self, path: str, list_files: Callable[[], Iterable[str]]) -> None:
         self._directory = Path(path)
+        self.directory = os.fsencode(self._directory.absolute())
         self._list_files = list_files
         self._files: dict[str, list[_Run]] = {}
         self._keyspaces: dict[bytes, tuple[list[int], list[_Run]]] = {}  # each run's first number, sorted, and the runs
-        self._descriptors: dict[str, int] = {}
+        self._descriptors: dict[int, int] = {}
         self._unindexed_bytes = 0
         self.looked_up_bytes = 0
         """The size of the values that readers had to look up since files were last indexed. They add to it."""
@@ -69,23 +73,34 @@ class BlobIndex:
         """Whether enough lookups have missed the index to justify reading the files that the last `update` skipped."""
         return 0 < self._unindexed_bytes <= self.looked_up_bytes * MAX_READ_FACTOR
 
-    def read(self, rows: list[bytes], keyspace: bytes = b"") -> list[bytes | None]:
-        """The values of history rows below the prefix `keyspace`, with None for each that must be looked up."""
+    def can_refer(self, keyspace: bytes) -> bool:
+        """Whether a front could read some values below the prefix `keyspace`."""
+        return keyspace in self._keyspaces and sum(map(bool, self._files.values())) <= MAX_OPEN_FILES
+
+    def locate(self, rows: list[bytes], keyspace: bytes = b"") -> list[bytearray | None]:
+        """The LOCATION of each history row below the prefix `keyspace`, or None if it is not indexed."""
         self.has_readers = True
         if keyspace not in self._keyspaces:
             return [None] * len(rows)
         first_numbers, runs = self._keyspaces[keyspace]
-        descriptors, prefix_checksum = self._descriptors, value(keyspace)
+        # The searches run in C. No run has the number 0, which stands for a sub-revision that is not indexed.
+        numbers = [0 if sub >> _SUB_BITS else main << _SUB_BITS | sub for main, sub in map(_unpack_row, rows)]
+        found_runs = [runs[position - 1] for position in map(bisect_right, repeat(first_numbers), numbers)]
+        positions = map(bisect_right, map(_numbers_of, found_runs), numbers)
+        size_bytes = LOCATION.size
+        return [
+            run[2][(end - 1) * size_bytes : end * size_bytes] if run[1][end - 1] == number else None
+            for run, end, number in zip(found_runs, positions, numbers, strict=True)
+        ]
+
+    def read(self, rows: list[bytes], keyspace: bytes = b"") -> list[bytes | None]:
+        """The values of history rows below the prefix `keyspace`, with None for each that must be looked up."""
+        descriptors, pread = self._descriptors, os.pread
         values: list[bytes | None] = []
-        unpack_mark, unpack_location, pread = _MARK.unpack_from, _LOCATION.unpack_from, os.pread
-        for row in rows:
-            main, sub = unpack_mark(row, -MARK_BYTES)
-            number = main << _SUB_BITS | sub
-            _, file, numbers, locations = runs[bisect_right(first_numbers, number) - 1]
-            position = bisect_left(numbers, number)
+        for location in self.locate(rows, keyspace):
             kv = None
-            if position < len(numbers) and numbers[position] == number and not sub >> _SUB_BITS:
-                offset, size_bytes, checksum = unpack_location(locations, position * 12)
+            if location is not None:
+                file, offset, size_bytes, checksum, row_checksum = LOCATION.unpack(location)
                 try:
                     kv = pread(descriptors.get(file) or self._open(file), size_bytes, offset)
                 except FileNotFoundError:
@@ -93,15 +108,15 @@ class BlobIndex:
                 except OSError:
                     pass  # RocksDB will report the error
                 else:
-                    if extend(extend(prefix_checksum, row), kv) != checksum:
+                    if extend(row_checksum, kv) != checksum:
                         kv = None
             values.append(kv)
         return values
 
-    def _open(self, file: str) -> int:
+    def _open(self, file: int) -> int:
         if len(self._descriptors) >= MAX_OPEN_FILES:
             self.close_files()
-        descriptor = self._descriptors[file] = os.open(self._directory / file, os.O_RDONLY)
+        descriptor = self._descriptors[file] = os.open(self._directory / blob_file_name(file), os.O_RDONLY)
         return descriptor
 
     def close_files(self) -> None:
@@ -160,8 +175,10 @@ def _index_file(directory: Path, file: str, runs: list[_Run]) -> Iterator[None]:
     with (directory / file).open("rb", buffering=0) as opened:
         descriptor = opened.fileno()
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_SEQUENTIAL)
+        if os.pread(descriptor, len(HEADER), 0) != HEADER:
+            return  # damage, or a format that only RocksDB can read
         offset, end = len(HEADER), min(os.fstat(descriptor).st_size - FOOTER_BYTES, 1 << 32)
-        table, count = b"", 0
+        table, count, number = b"", 0, int(Path(file).stem)
         while offset < end:
             head = os.pread(descriptor, RECORD.size + _MAX_ROW_BYTES, offset)
             if len(head) < RECORD.size:
@@ -173,12 +190,12 @@ def _index_file(directory: Path, file: str, runs: list[_Run]) -> Iterator[None]:
             prefix = row[:-MARK_BYTES]
             if len(row) == row_bytes and prefix.endswith(HISTORY) and offset <= end:
                 main, sub = _MARK.unpack_from(row, -MARK_BYTES)
-                if not (main >> (63 - _SUB_BITS) or sub >> _SUB_BITS):
+                if main and not (main >> (63 - _SUB_BITS) or sub >> _SUB_BITS):
                     if prefix != table:
                         table = prefix
-                        runs.append(_Run(table.removesuffix(HISTORY), file, array("Q"), bytearray()))
+                        runs.append(_Run(table.removesuffix(HISTORY), array("Q"), bytearray()))
                     runs[-1].numbers.append(main << _SUB_BITS | sub)
-                    runs[-1].locations.extend(_LOCATION.pack(value_at, size_bytes, unmask(checksum)))
+                    runs[-1].locations.extend(LOCATION.pack(number, value_at, size_bytes, unmask(checksum), value(row)))
             count += 1
             if count % STEP_RECORDS == 0:
                 yield

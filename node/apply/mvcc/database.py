@@ -113,6 +113,15 @@ class HistoryView:
             return cast(list[bytes], values)
         return [value or self._get_deleted(row) for row, value in zip(rows, values, strict=True)]
 
+    def blob_source(self) -> tuple[BlobIndex, bytes]:
+        return self._database.blob_source()
+
+    @property
+    def can_refer(self) -> bool:
+        """Whether a front could read some of the large values itself."""
+        index, prefix = self.blob_source()
+        return index.can_refer(prefix)
+
     def _get_deleted(self, row: bytes) -> bytes:
         if value := self._pending.get(row):
             return value
@@ -244,7 +253,7 @@ class Database:
 
     def get_history(self, rows: list[bytes]) -> list[bytes | None]:
         """As `get_many`, but faster for large values. It may still return a row that a compaction has deleted."""
-        index, prefix = self._blob_source()
+        index, prefix = self.blob_source()
         values = index.read(rows, prefix)
         if not all(values):
             looked_up = self.get_many([row for row, value in zip(rows, values, strict=True) if not value])
@@ -253,7 +262,7 @@ class Database:
             values = [value or next(found) for value in values]
         return values
 
-    def _blob_source(self) -> tuple[BlobIndex, bytes]:
+    def blob_source(self) -> tuple[BlobIndex, bytes]:
         """The index of the store's blob files, and the prefix of this keyspace's rows in them."""
         return self.blob_index, b""
 

@@ -13,6 +13,7 @@ from rocksdict import AccessType, BlockBasedOptions, Cache, DBCompressionType, O
 from kvorum.base.runtime.memory import shares
 from kvorum.node.apply.host.quota import RESERVE_BYTES
 from kvorum.node.apply.mvcc.errors import ReadFailed
+from kvorum.node.links.references import blob_file_name
 
 MIB: Final = 1 << 20
 
@@ -85,7 +86,7 @@ def open_rocksdb(path: str, *, read_only: bool, blobs: bool = False) -> Rdict:
 def listed_blob_files(db: Rdict) -> dict[str, int]:
     """The blob files in the MANIFEST, which `live_files` omits, with their live bytes; the oldest first."""
     found = _BLOB_FILE.findall(db.property_value("rocksdb.sstables") or "")
-    return {f"{int(number):06}.blob": int(total) - int(garbage) for number, total, garbage in found}
+    return {blob_file_name(int(number)): int(total) - int(garbage) for number, total, garbage in found}
 
 
 def margin_bytes(unflushed_bytes: int) -> int:

@@ -4,16 +4,16 @@ from bisect import bisect_right
 from collections.abc import Generator, Iterable, Iterator
 from itertools import islice, takewhile
 from operator import itemgetter
-from typing import Final
+from typing import Final, Literal
 
 from kvorum import errors
 from kvorum.base.runtime.memory import shares
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.database import Database, HistoryView
+from kvorum.node.apply.mvcc.large_puts import LargePut, LargePuts
 from kvorum.node.apply.mvcc.message import encode_deleted_key_value, key_of
 from kvorum.node.apply.mvcc.past import PastVersions
-from kvorum.node.apply.mvcc.pointers import POINTER, kv_size, load_all
-from kvorum.node.apply.mvcc.predecessors import Predecessors
+from kvorum.node.apply.mvcc.pointers import POINTER, encode_pointer, kv_size, load_all
 from kvorum.node.apply.mvcc.rows import TOMBSTONE_ROW_BYTES, history_lower_bound, main_revision_of
 from kvorum.node.apply.mvcc.state import Change, Event
 from kvorum.node.links.events import Oversized
@@ -69,12 +69,13 @@ def read_history(
     from_revision: int,
     to_revision: int,
     compacted_revision: int,
-    predecessors: Predecessors,
+    large_puts: LargePuts,
     *,
     max_rows: int,
     max_bytes: int,
     ranges: KeyRanges | None = None,
     want_prev: bool = False,
+    want_pointers: bool = False,
 ) -> HistorySteps:
     """The events of [from_revision, to_revision] in `ranges` (None: all), and the last revision they are complete to.
 
@@ -83,7 +84,8 @@ def read_history(
     Compacted when `from_revision` lies below the compacted revision. Yields every `STEP_ROWS` rows, since one
     revision may have millions.
 
-    A revision that exceeds its share of memory is a slice of its own, whose changes are `Oversized`.
+    A revision that exceeds its share of memory is a slice of its own, whose changes are `Oversized`. With
+    `want_pointers`, large values may remain pointers: see `load_values`.
     """
     if from_revision < compacted_revision:
         raise ApiError(errors.COMPACTED)
@@ -96,7 +98,11 @@ def read_history(
     revision = 0
     rows = 0
     size_bytes = revision_at_bytes = 0
-    scan = database.scan(history_lower_bound(from_revision), history_lower_bound(to_revision + 1))
+    puts: dict[int, LargePut] = {}
+    if max_rows <= STEP_ROWS and large_puts.first_from(from_revision):
+        scan = _scan_around(database, large_puts, from_revision, to_revision, puts)
+    else:
+        scan = database.scan(history_lower_bound(from_revision), history_lower_bound(to_revision + 1))
     for row, kv in scan:
         main = main_revision_of(row)
         if main != revision:
@@ -112,7 +118,8 @@ def read_history(
         rows += 1
         if rows % STEP_ROWS == 0:
             yield
-        key = key_of(kv)
+        put = puts.get(main) if puts else None
+        key = key_of(kv) if put is None else put[1]
         if not key or (ranges is not None and key not in ranges):
             continue
         is_delete = len(row) == TOMBSTONE_ROW_BYTES
@@ -121,11 +128,13 @@ def read_history(
             if main > compacted_revision:
                 if key in seen:
                     before = seen[key]
-                else:
-                    before = (row.endswith(_FIRST_PUT) and predecessors.get(main)) or previous.stored(key)
+                elif put is not None and put[3][0] == POINTER:
+                    before = put[3]
+                elif put is None or put[3][0]:
+                    before = previous.stored(key)
             seen_in_revision[key] = None if is_delete else kv
             size_bytes += kv_size(before) if before else 0
-        size_bytes += len(kv)
+        size_bytes += len(kv) if put is None else put[2]
         changes.append((is_delete, key, encode_deleted_key_value(key, main) if is_delete else kv, before))
         if len(changes) > 1 and size_bytes - revision_at_bytes + CHANGE_BYTES * len(changes) > shares.events:
             if revision == from_revision:
@@ -133,11 +142,33 @@ def read_history(
                 return [(revision, keys)], revision
             changes, to_revision = [], revision - 1
             break
+    else:
+        if rows >= STEP_ROWS:  # a compaction may have deleted the following rows meanwhile
+            to_revision = revision
     if changes:
         events.append((revision, changes if revision != compacted_revision else _last_change_per_key(changes)))
-    if want_prev:
-        yield from load_previous(events, previous.view)
+    if (want_prev or puts) and not want_pointers:
+        yield from load_values(events, previous.view)
     return events, to_revision
+
+
+def _scan_around(
+    database: Database, large_puts: LargePuts, first: int, last: int, puts: dict[int, LargePut]
+) -> Iterator[tuple[bytes, bytes]]:
+    """The history rows of [first, last], with a pointer for each known large put, which it also adds to `puts`.
+
+    The rows between two such puts have their own scan and view, so no compaction may run while it advances.
+    """
+    committed = min(last, database.position.revision)
+    while (put := large_puts.first_from(first)) is not None and put[0] <= committed:
+        revision, _, size_bytes, _ = puts[put[0]] = put
+        bound = history_lower_bound(revision)
+        if first < revision:
+            yield from database.scan_committed(history_lower_bound(first), bound)
+        yield bound + _FIRST_PUT, encode_pointer(bound + _FIRST_PUT, size_bytes, b"")
+        first = revision + 1
+    if first <= last:
+        yield from database.scan(history_lower_bound(first), history_lower_bound(last + 1))
 
 
 def _bounds_of(
@@ -153,17 +184,28 @@ def _bounds_of(
     return keys
 
 
+def load_values(events: list[Event], view: HistoryView) -> Generator[None, None, None]:
+    """Replaces the pointers among the changes with their KeyValues. Yields every `STEP_ROWS` of them."""
+    yield from _load(events, view, 2)
+    yield from load_previous(events, view)
+
+
 def load_previous(events: list[Event], view: HistoryView) -> Generator[None, None, None]:
-    """Replaces the pointers among the previous values with their KeyValues. Yields every `STEP_ROWS` of them."""
+    """As `load_values`, for the previous values only."""
+    return _load(events, view, 3)
+
+
+def _load(events: list[Event], view: HistoryView, field: Literal[2, 3]) -> Generator[None, None, None]:
     pointers = [
         (changes, position, stored)
         for _, changes in events
-        for position, (_, _, _, stored) in enumerate(changes)
-        if stored is not None and stored[0] == POINTER
+        for position, change in enumerate(changes)
+        if (stored := change[field]) is not None and stored[0] == POINTER
     ]
-    for number, kv in enumerate(load_all(map(itemgetter(2), pointers), view)):
+    for number, loaded in enumerate(load_all(map(itemgetter(2), pointers), view)):
         changes, position, _ = pointers[number]
-        changes[position] = (*changes[position][:3], kv)
+        is_delete, key, kv, prev = changes[position]
+        changes[position] = (is_delete, key, loaded, prev) if field == 2 else (is_delete, key, kv, loaded)
         if number % STEP_ROWS == STEP_ROWS - 1:
             yield
 

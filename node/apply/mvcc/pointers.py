@@ -21,6 +21,9 @@ HEAD_BYTES: Final = _HEAD.size
 
 HISTORY_ROW: Final = slice(2, 3 + MARK_BYTES)
 
+unpack_size: Final = Struct(f">{HISTORY_ROW.stop}xI").unpack_from
+"""For loops in which a call of `kv_size` would matter."""
+
 _BATCH_BYTES: Final = 256 << 10
 
 

@@ -39,7 +39,7 @@ class PrefixedDatabase(Database):
         values = self._root.get_many(list(map(self._prefix.__add__, rows)))
         return list(map(self.pending.get, rows, values)) if self.pending else values
 
-    def _blob_source(self) -> tuple[BlobIndex, bytes]:
+    def blob_source(self) -> tuple[BlobIndex, bytes]:
         return self._root.blob_index, self._prefix
 
     def scan_values(self, start: bytes, end: bytes) -> Iterator[bytes]:

@@ -4,7 +4,7 @@ The order is etcd's (R12): read, filter, sort, apply the limit, strip the values
 """
 
 from collections.abc import Iterator
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain, islice
 from typing import Final
 
@@ -15,11 +15,13 @@ from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.message import strip_value
 from kvorum.node.apply.mvcc.past import PastRange, PastVersions, Pinned
 from kvorum.node.apply.mvcc.pointers import has_pointer, kv_size, load_all, metadata
+from kvorum.node.apply.mvcc.references import MIN_RESPONSE_BYTES, refer, take_piece
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
 from kvorum.node.apply.mvcc.sorting import Sorter
-from kvorum.node.apply.mvcc.spans import Pieces, RowSource, Span, repeated_field_bytes
+from kvorum.node.apply.mvcc.spans import Pieces, RowSource, Span, held_bytes, repeated_field_bytes
 from kvorum.node.apply.mvcc.state import MvccState, Pin, key_interval
 from kvorum.node.check import has_filters
+from kvorum.node.links.references import held_bytes_of
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest
 from kvorum.pb.varint import TABLE_SIZE, VARINT, varint
@@ -58,7 +60,8 @@ class RangeRead(SlicedRead):
     """A Range request in progress. Call `step` until it returns the RangeResponse, which starts with `header`.
 
     The view is fixed at creation. A read of a past revision may fail with Compacted if that revision is compacted
-    meanwhile. `rows` estimates the work.
+    meanwhile. `rows` estimates the work. With `may_refer`, the pieces of a large reply may be `References`, and all its
+    sizes are those of the memory that it takes.
     """
 
     __slots__ = (
@@ -68,6 +71,7 @@ class RangeRead(SlicedRead):
         "_has_more",
         "_header",
         "_is_from_history",
+        "_is_referring",
         "_is_sorted",
         "_joined",
         "_keep_lease",
@@ -75,6 +79,7 @@ class RangeRead(SlicedRead):
         "_limit",
         "_matched_rows",
         "_max_held_bytes",
+        "_may_refer",
         "_mvcc",
         "_output_bytes",
         "_output_rows",
@@ -97,7 +102,15 @@ class RangeRead(SlicedRead):
         "rows",
     )
 
-    def __init__(self, mvcc: MvccState, request: RangeRequest, header: bytes, pinned: Pinned | None = None) -> None:
+    def __init__(
+        self,
+        mvcc: MvccState,
+        request: RangeRequest,
+        header: bytes,
+        pinned: Pinned | None = None,
+        *,
+        may_refer: bool = False,
+    ) -> None:
         """Raises FutureRev and Compacted, unless `pinned` replaces the request's revision."""
         revision = request.revision if pinned is None else pinned.revision
         if revision and pinned is None:
@@ -114,7 +127,8 @@ class RangeRead(SlicedRead):
         self._header = header
         self._parts: list[bytes] = []
         self._unjoined_bytes = 0  # lower bound on the size of the parts
-        self._joined: list[bytes] = []
+        self._joined: Pieces = []
+        self._may_refer, self._is_referring = may_refer, False
         self._matched_rows = self._read_rows = self._read_bytes = self._sorted_bytes = 0
         self._output_rows = self._output_bytes = 0
         self._pointed_bytes = 0  # an estimate of the reply from the first pointers, before any value is loaded
@@ -267,6 +281,8 @@ class RangeRead(SlicedRead):
 
     def _read_slice(self, rows: int) -> bool:
         """Reads and filters a slice, then emits it or buffers it for sorting. Returns True when reading is done."""
+        if self._is_referring and self._span_bytes is None:
+            return self._refer_slice(rows)
         slice_bytes, sorter = 0, self._sorter
         while rows > 0 and (slice_bytes < _PIECE_BYTES or self.scanned_bytes <= LARGE_REPLY_BYTES):
             if sorter is not None and sorter.must_prune(self._max_held_bytes):
@@ -309,9 +325,16 @@ class RangeRead(SlicedRead):
 
     def _load_values(self, stored: list[bytes], view: HistoryView) -> bool:
         """Puts back the first chunk with a pointer, so that the source loads the values from there on. Returns False
-        once for a large reply instead: the caller may defer the read, or only its size is needed."""
+        once for a large reply instead: it has references, the caller may defer the read, or only its size is needed."""
         self._source = chain(stored, self._source)
         self._chunk_rows = 0
+        if self._may_refer and not self._has_filters and not self._is_sorted:
+            expected_bytes = sum(map(kv_size, stored)) * (self.rows - self._read_rows) // len(stored)
+            if expected_bytes >= MIN_RESPONSE_BYTES and view.can_refer:
+                self._is_referring = True
+                self._joined.append(b"".join(self._parts))
+                self._parts = []
+                return False
         if not (self._read_rows or self._has_filters or self._pointed_bytes):
             self._pointed_bytes = sum(map(kv_size, stored)) * self.rows // len(stored)
             if self._pointed_bytes > self._max_held_bytes and self._pin is not None:
@@ -320,6 +343,23 @@ class RangeRead(SlicedRead):
                 return False
         self._source, self._view = load_all(self._source, view), None
         return True
+
+    def _refer_slice(self, rows: int) -> bool:
+        """`_read_slice` for a reply by reference. Its source has no more rows than the reply."""
+        assert self._view is not None
+        max_bytes = self._output_bytes + _PIECE_BYTES
+        while rows > 0 and self._output_bytes < max_bytes:
+            stored, sizes = take_piece(self._source)
+            if not stored:
+                return True
+            heads = list(map(_kv_head, sizes))
+            self._joined.append(piece := refer(self._view, heads, stored, sizes))
+            rows -= len(stored)
+            self._matched_rows = self._read_rows = self._output_rows = self._output_rows + len(stored)
+            self._read_bytes = self._output_bytes = self._output_bytes + held_bytes_of(piece)
+        if self._output_bytes > self._max_held_bytes:
+            self._drop_rows()
+        return False
 
     def _emit(self, kvs: list[bytes], size_bytes: int) -> None:
         remaining = self._limit - self._output_rows
@@ -358,6 +398,11 @@ class RangeRead(SlicedRead):
             self._parts.append(b" " + varint(self._count))
         if self._span_bytes is not None and self._pin is not None:
             return [self._header, Span(self._span_bytes, self._pin, self._row_source()), b"".join(self._parts)]
+        if self._is_referring and self._pin is not None:
+            # Apply sends such a reply as its client reads, so the front cannot open all of its files in advance.
+            is_paced = held_bytes(self._joined) > LARGE_REPLY_BYTES
+            if is_paced and sum(map(len, self._joined)) > self._max_held_bytes:
+                self._joined.append(Span(0, self._pin, lambda: iter(())))
         if self._joined:
             return [self._header, *self._joined, b"".join(self._parts)]
         return [b"".join((self._header, *self._parts))]
@@ -394,6 +439,11 @@ def _select(request: RangeRequest, kvs: list[bytes]) -> list[bytes]:
     """The part of these KeyValues that a range in key order returns."""
     kvs = _apply_filters(request, kvs) if has_filters(request) else kvs
     return [strip_value(kv, keep_lease=False) for kv in kvs] if request.keys_only else kvs
+
+
+@lru_cache(4096)
+def _kv_head(size_bytes: int) -> bytes:
+    return b"\x12" + varint(size_bytes)
 
 
 def _rows_per_chunk(size_bytes: int) -> int:

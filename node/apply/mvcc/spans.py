@@ -17,6 +17,7 @@ from kvorum.node.apply.mvcc.past import PastScan, Pinned, ReversePastScan
 from kvorum.node.apply.mvcc.pointers import encode_pointer, kv_size, load_all
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES
 from kvorum.node.apply.mvcc.state import MvccState, Pin
+from kvorum.node.links.references import held_bytes_of
 from kvorum.pb.mvcc_pb2 import KeyValue
 
 PIECE_BYTES: Final = 256 << 10
@@ -24,7 +25,7 @@ CHUNK_ROWS: Final = 500
 """Rows that are listed with one view. Their values are loaded later, `PIECE_BYTES` at a time."""
 
 Pieces = list[Any]
-"""Of bytes and spans. Only `join` may concatenate them."""
+"""Of bytes and spans, which only `join` may concatenate. Those of a Range may also be `References`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +56,7 @@ def is_small(pieces: Pieces) -> bool:
 
 def held_bytes(pieces: Pieces) -> int:
     """The memory that the pieces take."""
-    return sum(len(piece) for piece in pieces if not isinstance(piece, Span))
+    return sum(held_bytes_of(piece) for piece in pieces if not isinstance(piece, Span))
 
 
 def repeated_field_bytes(sizes: list[int]) -> int:

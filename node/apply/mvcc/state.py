@@ -9,6 +9,7 @@ from kvorum.node.apply.mvcc import engine
 from kvorum.node.apply.mvcc.current import CurrentKeys, Entry
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Database
 from kvorum.node.apply.mvcc.deltas import DeltaCache
+from kvorum.node.apply.mvcc.large_puts import LargePuts
 from kvorum.node.apply.mvcc.message import (
     encode_deleted_key_value,
     encode_key_value,
@@ -16,7 +17,6 @@ from kvorum.node.apply.mvcc.message import (
     encode_tombstones,
 )
 from kvorum.node.apply.mvcc.pointers import POINTER, encode_pointer, has_pointer, kv_size
-from kvorum.node.apply.mvcc.predecessors import Predecessors
 from kvorum.node.apply.mvcc.rows import (
     CURRENT,
     HISTORY,
@@ -87,10 +87,10 @@ class MvccState:
         "database",
         "deltas",
         "history_bytes",
+        "large_puts",
         "leases",
         "live_bytes",
         "pins",
-        "predecessors",
         "revision",
     )
 
@@ -102,7 +102,7 @@ class MvccState:
         self.counts = WriteCounts()
         self.deltas = DeltaCache(database)
         self.leases = leases
-        self.predecessors = Predecessors()
+        self.large_puts = LargePuts()
         self.revision = database.position.revision
         self.committed_revision = self.revision
         self.live_bytes = live_bytes
@@ -131,12 +131,9 @@ class MvccState:
         else:
             replaced, create_revision, _, version, old_lease = previous
             version += 1
-            if replaced[0] == POINTER:
-                self.live_bytes -= kv_size(replaced)
-                if not sub:
-                    self.predecessors.add(main, replaced)
-            else:
-                self.live_bytes -= len(replaced)
+            self.live_bytes -= kv_size(replaced) if replaced[0] == POINTER else len(replaced)
+        if sub:
+            self.large_puts.discard(main)
         stored = kv = encode_key_value(key, create_revision, main, version, value, lease)
         size = len(kv)
         revision_mark = encode_revision_mark(main, sub)
@@ -150,6 +147,8 @@ class MvccState:
                 stored = encode_pointer(
                     history_row, size, encode_key_value(key, create_revision, main, version, b"", lease)
                 )
+                if not sub:
+                    self.large_puts.add(main, key, size, b"" if previous is None else previous[0])
         else:
             pending[version_row] = b""
         pending[history_row] = kv
@@ -173,6 +172,8 @@ class MvccState:
     def delete(self, key: bytes, previous: Entry, main: int, sub: int) -> bytes:
         """Delete a live key at (main, sub), `previous` being its entry. Returns the KeyValue of the event."""
         self.current.delete(key)
+        if sub:
+            self.large_puts.discard(main)
         self.counts.deletes += 1
         revision_mark = encode_revision_mark(main, sub)
         kv = encode_tombstone(key)
@@ -194,6 +195,8 @@ class MvccState:
         The rows are grouped by table, because RocksDB inserts consecutive ones faster.
         """
         self.current.delete_sorted(keys)
+        if keys:
+            self.large_puts.discard(main)
         self.counts.deletes += len(keys)
         marks = encode_revision_marks(main, range(sub, sub + len(keys)))
         tombstones = encode_tombstones(keys)

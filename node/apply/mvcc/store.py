@@ -296,7 +296,7 @@ class Store:
         hashed = self.hashes_compactions or (keys <= MAX_HASHED_KEYS and self.mvcc.live_bytes <= MAX_HASHED_BYTES)
         self.compaction.schedule(revision, hashed=hashed and may_hash, retained_rows=keys + self.revision - revision)
         self.mvcc.compacted_revision = revision
-        self.mvcc.predecessors.drop_through(revision)
+        self.mvcc.large_puts.drop_through(revision)
 
     def _record_events(self, txn: WriteTxn) -> None:
         if txn.oversized is not None:
@@ -358,7 +358,7 @@ class Store:
             )
         )
 
-    def begin_range(self, request: bytes) -> bytes | SlicedRead:
+    def begin_range(self, request: bytes, *, may_refer: bool = False) -> bytes | SlicedRead:
         """As `range`, but a long one as a `SlicedRead`, to be stepped while others are served.
 
         The request need not be checked: raises DecodeError, EmptyKey, InvalidSortOption (P7, R1, R2), too.
@@ -368,7 +368,7 @@ class Store:
             return self.get(key)
         message = RangeRequest.FromString(request)
         check_range(message)
-        read = RangeRead(self.mvcc, message, self.header())
+        read = RangeRead(self.mvcc, message, self.header(), may_refer=may_refer)
         if read.rows <= SMALL_ROWS and (response := read.step(ALL_ROWS)) is not None:
             return response
         return read
@@ -411,6 +411,7 @@ class Store:
         ranges: KeyRanges | None = None,
         want_prev: bool = False,
         oldest: int | None = None,
+        want_pointers: bool = False,
     ) -> HistorySteps:
         """See `read_history`. Raises Compacted below `oldest`, a pinned revision or by default the compacted one."""
         return read_history(
@@ -418,11 +419,12 @@ class Store:
             from_revision,
             self.mvcc.revision,
             self.mvcc.compacted_revision if oldest is None else oldest,
-            self.mvcc.predecessors,
+            self.mvcc.large_puts,
             max_rows=max_rows,
             max_bytes=max_bytes,
             ranges=ranges,
             want_prev=want_prev,
+            want_pointers=want_pointers,
         )
 
     # --- sizes -------------------------------------------------------------------------------------------------------

@@ -32,7 +32,8 @@ from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc import steps
 from kvorum.node.apply.mvcc.errors import ReadFailed
-from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES
+from kvorum.node.apply.mvcc.references import read_values
+from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
 from kvorum.node.apply.mvcc.store import decode_single_key
 from kvorum.node.apply.outbox import Outbox, Requester
 from kvorum.node.apply.read_index import PendingReads, ReadIndex
@@ -141,6 +142,7 @@ class ReadDispatcher(SlicedReads):
             Op.STREAM_CREDIT: self._credit_stream,
             Op.TXN_READ: self._read_txn,
             Op.REVISION_EVENTS: self._revision_events,
+            Op.VALUES: lambda read: read_values(read.keyspace.store.database, read.body),
             Op.USAGE: self._usage,
             Op.HASH_KV: self._hash_kv,
             Op.HASH: lambda read: self._queue_long_read(read, read.keyspace.store.begin_hash, self._metrics.hash_s),
@@ -430,7 +432,7 @@ class ReadDispatcher(SlicedReads):
         store = keyspace.store
         shared = self.lists.find(keyspace, body, store.revision, self._now()) if self.lists.by_key else None
         if shared is None:
-            if type(reply := store.begin_range(body)) is bytes:  # isinstance on an abstract class costs 0.2 us
+            if type(reply := self._begin_range(read)) is bytes:  # isinstance on an abstract class costs 0.2 us
                 if len(reply) >= MIN_BYTES:
                     self.lists.add(keyspace, body, [reply], store.revision, self._now())
                 return reply
@@ -439,8 +441,15 @@ class ReadDispatcher(SlicedReads):
             self._reply_shared(read, shared)
             return None
         # It begins again when it is scheduled, because a view from now would be stale by then.
-        self._queue_long_read(read, partial(store.begin_range, body))
+        self._queue_long_read(read, partial(self._begin_range, read))
         return None
+
+    def _begin_range(self, read: ReadRequest) -> bytes | SlicedRead:
+        """A replica sends no references, because its rows can change without a new revision."""
+        keyspace, front = read.keyspace, read.requester
+        may_refer = type(front) is int and front != RAFT and keyspace.replica.rejection is None
+        is_popular = bool(self.lists.referred) and self.lists.is_popular(keyspace, read.body)
+        return keyspace.store.begin_range(read.body, may_refer=may_refer and not is_popular)
 
     def _revision_events(self, read: ReadRequest) -> None:
         store = read.keyspace.store

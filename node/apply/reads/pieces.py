@@ -20,6 +20,7 @@ from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES
 from kvorum.node.apply.mvcc.spans import Pieces, Span, held_bytes
 from kvorum.node.apply.outbox import Outbox
+from kvorum.node.links.references import References
 from kvorum.node.links.requests import CREDIT_BYTES, CREDIT_WINDOW, FIRST_READ_SEQUENCE
 
 MIN_PIECE_BYTES: Final = 16 << 10
@@ -36,7 +37,7 @@ _CHANGED: Final = Status(Code.UNAVAILABLE, "kvorum: the keyspace was replaced wh
 @dataclass(slots=True)
 class _Response:
     keyspace: KeyspaceMachine
-    source: Iterator[bytes]
+    source: Iterator[bytes | References]
     size_bytes: int
     held_bytes: int
     pinned_revision: int | None
@@ -143,11 +144,13 @@ class PieceSender:
         self.held_bytes -= self._responses.pop((front, sequence)).held_bytes
 
 
-def _in_even_pieces(remaining: deque[bytes | Span]) -> Iterator[bytes]:
+def _in_even_pieces(remaining: deque[bytes | Span | References]) -> Iterator[bytes | References]:
     """Joins small pieces, splits large ones, and reads the spans. It stops early if a span does not have its size."""
     while remaining:
         piece = remaining.popleft()
-        if isinstance(piece, Span):
+        if isinstance(piece, References):
+            yield piece
+        elif isinstance(piece, Span):
             missing_bytes, last = len(piece), b""
             for data in piece.read():
                 missing_bytes -= len(data)
@@ -169,5 +172,5 @@ def _in_even_pieces(remaining: deque[bytes | Span]) -> Iterator[bytes]:
             yield piece
 
 
-def _is_small(piece: bytes | Span) -> TypeGuard[bytes]:
+def _is_small(piece: bytes | Span | References) -> TypeGuard[bytes]:
     return isinstance(piece, bytes) and len(piece) < MIN_PIECE_BYTES

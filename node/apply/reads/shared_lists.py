@@ -6,6 +6,7 @@ authorized. A front receives a repeated body once, and its connections share tha
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Hashable
 from itertools import count
 from typing import Final, NamedTuple
@@ -15,6 +16,7 @@ from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.mvcc.deltas import Delta
 from kvorum.node.apply.mvcc.state import key_interval
 from kvorum.node.apply.outbox import Outbox
+from kvorum.node.links.references import References
 from kvorum.node.links.requests import SHARED_BODY, SHARED_ID, SHARED_REPLY
 from kvorum.pb.rpc_pb2 import RangeRequest
 
@@ -30,6 +32,10 @@ MAX_HISTORY_ROWS: Final = 500
 """With more writes since its last use, a list is encoded again instead of checked."""
 
 IDLE_S: Final = 1.0
+
+MAX_REFERRED: Final = 4
+"""A list that is requested more often than this between two ticks is sent by value and shared, since a front would read
+and verify its references for each caller."""
 
 
 class EventsKey(NamedTuple):
@@ -69,6 +75,8 @@ class SharedLists:
         """By store and request, in order of last use."""
         self.encoding: set[Hashable] = set()
         """The keys of the sliced reads in progress."""
+        self.referred = Counter[Hashable]()
+        """How often each list that could be shared was sent by reference since the last tick."""
 
     def add(
         self, keyspace: KeyspaceMachine, request: ListKey, response: list[bytes], revision: int, now: float
@@ -81,6 +89,9 @@ class SharedLists:
         key = (keyspace.store, request)
         if key in self.by_key:
             self._remove(key)
+        if References in map(type, response):
+            self.referred[key] += sum(map(len, response)) <= MAX_FRONT_COPY_BYTES
+            return
         shared = self.by_key[key] = SharedList(next(self._ids), list(response), revision, now)
         self._size_bytes += shared.size_bytes
         while len(self.by_key) > MAX_LISTS or self._size_bytes > shares.lists:
@@ -102,6 +113,9 @@ class SharedLists:
         self.by_key[key] = self.by_key.pop(key)
         return shared
 
+    def is_popular(self, keyspace: KeyspaceMachine, request: bytes) -> bool:
+        return self.referred[keyspace.store, request] >= MAX_REFERRED
+
     def is_awaited(self, key: Hashable, min_revision: int) -> bool:
         """Whether a read should wait for an identical one in progress."""
         return key in self.encoding and (key not in self.by_key or self.by_key[key].revision < min_revision)
@@ -116,6 +130,7 @@ class SharedLists:
         self._outbox.reply(front, sequence, SHARED_ID.pack(shared.id) + header, SHARED_REPLY)
 
     def evict_idle(self, now: float) -> None:
+        self.referred.clear()
         for key in [key for key, shared in self.by_key.items() if now - shared.used_at >= IDLE_S]:
             self._remove(key)
 

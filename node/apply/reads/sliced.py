@@ -16,7 +16,7 @@ from kvorum.node.apply.machine.state_machine import DELETED_WHILE_PARKED, StateM
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.errors import ReadFailed, describe_store_error
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
-from kvorum.node.apply.mvcc.spans import Span, is_small
+from kvorum.node.apply.mvcc.spans import Span, held_bytes, is_small
 from kvorum.node.apply.mvcc.steps import advance
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.mvcc.stream import RangeStream
@@ -34,7 +34,8 @@ from kvorum.node.apply.reads.shared_lists import (
 from kvorum.node.apply.reads.txn import TxnRead
 from kvorum.node.apply.timing import ApplyTimer, CompletedRead
 from kvorum.node.links.frames import Process
-from kvorum.node.links.requests import CREDIT_WINDOW, DEFERRABLE, DEFERRED, STREAM_CREDIT, Op
+from kvorum.node.links.references import References, pack_pieces
+from kvorum.node.links.requests import BY_REFERENCE, CREDIT_WINDOW, DEFERRABLE, DEFERRED, STREAM_CREDIT, Op
 from kvorum.node.links.stats import Histogram
 
 SLICE_ROWS: Final = 1000
@@ -241,7 +242,13 @@ class SlicedReads:
         if histogram is not None:
             histogram.observe(self._now() - started)
         size_bytes = sum(map(len, pieces or ()))
-        if pieces is not None and ((size_bytes <= LARGE_REPLY_BYTES and is_small(pieces)) or isinstance(front, bytes)):
+        if pieces is not None and References in map(type, pieces) and held_bytes(pieces) <= LARGE_REPLY_BYTES:
+            completed = CompletedRead(op, body, pieces[-1], size_bytes=size_bytes)
+            self._timer.observe_sliced_read(arrived_at, started, completed)
+            self._outbox.reply(front, sequence, pack_pieces(filter(None, pieces)), BY_REFERENCE)
+        elif pieces is not None and (
+            (size_bytes <= LARGE_REPLY_BYTES and is_small(pieces)) or isinstance(front, bytes)
+        ):
             reply = b"".join(pieces)
             self._timer.observe_sliced_read(arrived_at, started, CompletedRead(op, body, reply))
             self._outbox.reply(front, sequence, reply)

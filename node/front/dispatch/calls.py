@@ -18,6 +18,7 @@ from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.base.wire.routes import RequestContext
 from kvorum.errors import Status
+from kvorum.node.front.blob_files import BlobFiles
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_READS, Batcher
 from kvorum.node.front.dispatch.large_replies import LargeReplies
 from kvorum.node.front.dispatch.lease_forwarding import LeaseForwarder
@@ -26,9 +27,13 @@ from kvorum.node.front.dispatch.proposals import Proposals
 from kvorum.node.front.dispatch.reads import Reads
 from kvorum.node.front.dispatch.slow_log import SlowCallLog
 from kvorum.node.front.dispatch.table import CallTable, Pending, Send
+from kvorum.node.front.dispatch.transfers import Transfers
+from kvorum.node.front.dispatch.values import ValueReader
 from kvorum.node.front.dispatch.windows import KeyspaceWindows
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES
+from kvorum.node.links.references import References, unpack_pieces
 from kvorum.node.links.requests import (
+    BY_REFERENCE,
     DEFERRED,
     FIRST_CHANGE_SEQUENCE,
     FIRST_READ_SEQUENCE,
@@ -64,6 +69,7 @@ class PendingCalls:
         yield_cpu: Callable[[], None],
         is_cpu_short: Callable[[], bool],
         output: Output,
+        blob_files: BlobFiles,
     ) -> None:
         self.now = now
         self.timeout_s = timeout_s
@@ -98,7 +104,9 @@ class PendingCalls:
         )
         self.leader_reads = LeaseForwarder(self, member, FORWARD.pack(member, incarnation, origin), send, call_soon)
         self._budget = ReplyBudget(call_later, output)
-        self._large = LargeReplies(self._budget, self.reads, lambda: windows.has_tenants)
+        self.values = ValueReader(blob_files, self.reads)
+        self._transfers = Transfers(self.reads, self.values, output, call_soon, self._fail)
+        self._large = LargeReplies(self._budget, self.reads, self._transfers, lambda: windows.has_tenants)
 
     def on_leadership(self, *, single_voter: bool) -> None:
         """With other voters, each batch of reads costs a ReadIndex round, so large batches pay, above all while CPU is
@@ -161,8 +169,12 @@ class PendingCalls:
         elif code == SHARED_REPLY:
             self._large.on_shared_reply(sequence, pending, body)
             self.slow_calls.on_reply(sequence, pending, now, self._large.resolve(body))
+        elif code == BY_REFERENCE:
+            pieces = list(unpack_pieces(body))
+            self._large.on_references(sequence, pending, pieces)
+            self.slow_calls.on_reply(sequence, pending, now, _inline(pieces[-1]), sum(map(len, pieces)))
         elif code:
-            self._large.discard_pieces(sequence)
+            self._transfers.close(sequence)
             if (text := body.decode()) == errors.REQUEST_TOO_MANY_REQUESTS.message:
                 reject(Reason.BACKLOG)
             pending.call.fail(code, text)
@@ -199,21 +211,22 @@ class PendingCalls:
 
     def on_piece(self, data: bytes) -> None:
         """Handles a frame with one chunk of a large reply."""
-        sequence, size_bytes, offset = PIECE.unpack_from(data, HEADER_BYTES)
+        sequence, size_bytes, offset, has_references = PIECE.unpack_from(data, HEADER_BYTES)
         if (pending := self.table.get(sequence)) is None:
             self.reads.send_credit(sequence, keep_going=False)  # the call has timed out
             return
         pending.is_accepted = True
-        piece, now = memoryview(data)[HEADER_BYTES + PIECE.size :], self.now()
+        start, now = HEADER_BYTES + PIECE.size, self.now()
+        piece = next(unpack_pieces(data, start)) if has_references else memoryview(data)[start:]
         if offset + len(piece) == size_bytes:
             del self.table[sequence]
-            self.slow_calls.on_reply(sequence, pending, now, [piece], size_bytes)
-        if (error := self._large.on_piece(sequence, pending, size_bytes, offset, piece)) is not None:
-            self._fail([sequence], error)
+            self.slow_calls.on_reply(sequence, pending, now, _inline(piece), size_bytes)
+        self._large.on_piece(sequence, pending, size_bytes, offset, piece)
         self._release([sequence], now)
 
     def tick(self) -> None:
         self.expire()
+        self._transfers.tick(self.timeout_s)
         self.windows.tick(self.proposals.next_sequence - 1 + self.reads.next_sequence - FIRST_READ_SEQUENCE)
 
     def expire(self) -> None:
@@ -232,13 +245,18 @@ class PendingCalls:
         self._large.fail_deferred(status)
         self.leader_reads.fail_all(status)
         self._fail(list(self.table), status)
+        self._transfers.fail_all(status)
 
     def _fail(self, sequences: list[int], status: Status) -> None:
         now = self.now()
         for sequence in sequences:
             if (pending := self.table.pop(sequence, None)) is not None:
-                self._large.discard_pieces(sequence)
+                self._transfers.close(sequence)
                 pending.call.fail(*status)
                 self.proposals.count_failure(sequence, pending, now)
                 self.slow_calls.on_reply(sequence, pending, now)
         self._release(sequences, now)
+
+
+def _inline(piece: bytes | memoryview | References) -> list[bytes | memoryview]:
+    return [] if isinstance(piece, References) else [piece]

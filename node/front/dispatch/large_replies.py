@@ -1,8 +1,4 @@
-"""Large replies in the front: reads wait for the reply budget, and replies arrive in pieces, interleaved with others.
-
-A piece is forwarded on arrival, and apply gets credit for the next ones when the client has read it. A call that takes
-no pieces, such as that of a gzip or v2 call, gets the joined reply.
-"""
+"""Large replies in the front: they wait for the reply budget, and are then sent whole or as a transfer."""
 
 from __future__ import annotations
 
@@ -11,7 +7,6 @@ from functools import partial
 from math import inf
 
 from kvorum import errors
-from kvorum.base.runtime.memory import shares
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
@@ -20,10 +15,11 @@ from kvorum.base.wire.grpc.reply_budget import (
     ReplyBudget,
     reply_shared,
 )
-from kvorum.base.wire.grpc.server_connection import MAX_GZIP_BYTES
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.reads import Reads
 from kvorum.node.front.dispatch.table import Pending
+from kvorum.node.front.dispatch.transfers import Transfer, Transfers
+from kvorum.node.links.references import References, held_bytes_of
 from kvorum.node.links.requests import (
     ADDRESS,
     CREDIT_BYTES,
@@ -38,14 +34,14 @@ from kvorum.node.links.requests import (
 
 
 class LargeReplies:
-    def __init__(self, budget: ReplyBudget, reads: Reads, has_tenants: Callable[[], bool]) -> None:
+    def __init__(
+        self, budget: ReplyBudget, reads: Reads, transfers: Transfers, has_tenants: Callable[[], bool]
+    ) -> None:
+        self._transfers = transfers
         self._has_tenants = has_tenants
         self._budget = budget
         self._reads = reads
         reads.known_sizes, reads.wait_if_known = budget.known_sizes, self._wait_if_known
-        self._buffered: dict[int, list[memoryview]] = {}
-        self._unacknowledged_bytes: dict[int, int] = {}
-        """Of each reply in pieces: what has arrived without credit being returned for it."""
         self._deferred: dict[Hashable, ServerCall] = {}
         """The waiting reads."""
         self._shared_bodies: dict[int, bytes] = {}
@@ -150,63 +146,43 @@ class LargeReplies:
         for call in deferred.values():
             call.fail(*status)
 
-    def on_piece(
-        self, sequence: int, pending: Pending, size_bytes: int, offset: int, piece: memoryview
-    ) -> Status | None:
-        """Handles the piece that begins at `offset` of a reply of this size. Returns an error to fail the call with."""
-        call, is_last = pending.call, offset + len(piece) == size_bytes
-        if not offset and (error := self._begin(sequence, pending, size_bytes)) is not None:
-            return error
-        if (buffered := self._buffered.get(sequence)) is None:
-            call.reply_piece(piece, is_last)
-        else:
-            buffered.append(piece)
-        if is_last:
-            self.discard_pieces(sequence)
-            if buffered is not None:
-                call.reply(b"".join(buffered))
-                self._budget.output.charge(call.account, size_bytes)
-        else:
-            before = self._unacknowledged_bytes[sequence]
-            self._unacknowledged_bytes[sequence] += len(piece)
-            if before < CREDIT_BYTES <= before + len(piece):
-                self._await_reader(sequence, pending)
-        return None
-
-    def _begin(self, sequence: int, pending: Pending, size_bytes: int) -> Status | None:
-        call = pending.call
-        cancel = partial(self._reads.credit_stream, sequence, keep_going=False)
-        call.on_abandon(cancel)
-        self._unacknowledged_bytes[sequence] = 0
-        if not call.begin_reply(size_bytes):
-            self._buffered[sequence] = []
-            if size_bytes > max(shares.whole_response, MAX_GZIP_BYTES):
-                cancel()
-                error = errors.response_too_large(shares.whole_response)
-                return error if sequence >= FIRST_READ_SEQUENCE else errors.undelivered_response(error.message)
-        elif sequence in self.admitted:  # a slow client must not keep the slot
-            client = self.admitted.pop(sequence)
-            self._budget.track_reply(client, call, CREDIT_WINDOW * CREDIT_BYTES)
-            self._budget.release(client)
-        return None
-
-    def _await_reader(self, sequence: int, pending: Pending) -> None:
-        grant = partial(self._grant, sequence)
-        if sequence in self._buffered:
-            grant()
-        else:
-            pending.call.when_writable(partial(self._budget.output.run, pending.call.account, CREDIT_BYTES, grant))
-
-    def _grant(self, sequence: int) -> None:
-        if sequence not in self._unacknowledged_bytes:
+    def on_references(self, sequence: int, pending: Pending, pieces: list[bytes | References]) -> None:
+        """Handles a whole reply by reference. It takes little memory, so it can wait for the budget as it is."""
+        call, client, size_bytes = pending.call, self._client_of(pending), sum(map(len, pieces))
+        may_begin = not _flags_of(pending) & DEFERRABLE or self._budget.may_send(client, call, size_bytes)
+        if not may_begin and sum(map(held_bytes_of, pieces)) > self._budget.max_unchecked_bytes:
+            self.defer(pending, size_bytes)
             return
-        # A piece may be much larger than a credit. An unpaced reply gets credit too, which apply ignores.
-        credits, self._unacknowledged_bytes[sequence] = divmod(self._unacknowledged_bytes[sequence], CREDIT_BYTES)
-        self._reads.credit_stream(sequence, keep_going=True, credits=credits)
+        transfer = Transfer(self._transfers, sequence, call, size_bytes, _address_of(pending))
+        transfer.add([*pieces])
+        begin = partial(self._begin_references, transfer, client, call)
+        if may_begin:
+            begin()
+        elif not self._budget.add_waiter(client, call, begin, size_bytes):
+            transfer.fail(reject(Reason.CALL_LIMIT))
 
-    def discard_pieces(self, sequence: int) -> None:
-        self._buffered.pop(sequence, None)
-        self._unacknowledged_bytes.pop(sequence, None)
+    def _begin_references(self, transfer: Transfer, client: Hashable, call: ServerCall) -> bool:
+        """Returns False, because it needs no slot. Until the transfer ends, the budget counts one more piece."""
+        if not transfer.is_closed:
+            transfer.begin()
+            self._budget.track_reply(client, call, min(transfer.size_bytes, CREDIT_BYTES), CREDIT_BYTES)
+        return False
+
+    def on_piece(
+        self, sequence: int, pending: Pending, size_bytes: int, offset: int, piece: bytes | memoryview | References
+    ) -> None:
+        """Handles the piece that begins at `offset` of a reply of this size."""
+        if offset:
+            self._transfers.by_sequence[sequence].add([piece])
+            return
+        address = _address_of(pending) if sequence >= FIRST_READ_SEQUENCE else b""  # only a read has references
+        transfer = Transfer(self._transfers, sequence, pending.call, size_bytes, address)
+        transfer.begin()
+        if sequence in self.admitted and not transfer.is_buffered:  # a slow client must not keep the slot
+            client = self.admitted.pop(sequence)
+            self._budget.track_reply(client, pending.call, CREDIT_WINDOW * CREDIT_BYTES)
+            self._budget.release(client)
+        transfer.add([piece])
 
 
 def _flags_of(read: Pending) -> int:

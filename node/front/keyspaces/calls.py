@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from kvorum import errors
 from kvorum.base.protocol.keyspaces import ANY_EPOCH
 from kvorum.base.wire.call import ServerCall
@@ -23,6 +25,7 @@ class KeyspaceCalls:
         self.now = calls.now
         self.slow_calls = calls.slow_calls
         self.credit_stream = calls.reads.credit_stream
+        self.read_values = partial(calls.values.read, self._address)
         if not keyspace_id:  # there is no address or user to add, so the most frequent requests save a call
             self.read, self.propose = calls.reads.read, calls.proposals.propose  # type: ignore[method-assign]
         self.auth_enabled = False

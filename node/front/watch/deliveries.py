@@ -5,8 +5,9 @@ from __future__ import annotations
 import struct
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from heapq import heapify, heappop, heappush
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvorum.base.protocol.watch_replies import HeaderEncoder, Reply, ReplySequence
 from kvorum.base.runtime.memory import shares
@@ -16,10 +17,11 @@ from kvorum.base.wire.admission.accounts import REJECT, SMALL_BYTES, WAIT
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.routes import ReplyStream
-from kvorum.errors import Code
+from kvorum.errors import Code, Status
 from kvorum.node.front.member import Member
 from kvorum.node.front.watch import pacing
 from kvorum.node.front.watch.groups import Registration, SharedWatch
+from kvorum.node.links.references import References, unpack_pieces
 from kvorum.node.links.watches import (
     ITEM,
     ITEM_BYTES,
@@ -28,6 +30,7 @@ from kvorum.node.links.watches import (
     Create,
     WatchDelivery,
     encode_cancel,
+    encode_continue,
     encode_create,
 )
 from kvorum.server.watch.options import FRAGMENT, RESUMED
@@ -39,10 +42,10 @@ FRAGMENT_SLACK_BYTES: Final = 512 << 10
 """etcd's allowance for gRPC overhead on top of the request limit (WE14)."""
 
 
-READ_AHEAD_BYTES: Final = 6 << 20
+READ_AHEAD_BYTES: Final = 2 << 20
 READ_AHEAD_STREAMS: Final = 4
 """How many streams may queue history before pausing, and how much each. One history slice exceeds the high-water mark,
-and a pause discards the next slice, which is already being read."""
+and after a pause the client would wait while the next slice is read."""
 
 MIN_STALE_TICKS: Final = 64
 
@@ -51,6 +54,17 @@ STEP_BYTES: Final = 2048
 
 
 _EVENTS: Final = int(WatchDelivery.EVENTS)
+_PAST_EVENTS: Final = (WatchDelivery.CAUGHT_UP, WatchDelivery.SLICE, WatchDelivery.REFERENCES)
+
+
+class _Slice(NamedTuple):
+    """Describes past events up to the revision `served`, which were read when the store was at `current`."""
+
+    handles: list[int]
+    event_count: int
+    served: int
+    current: int
+
 
 MarkerCallback = Callable[[Any, int], None]
 """Called with (subject, revision) when a create or marker request completes."""
@@ -251,8 +265,11 @@ class Deliveries:
             elif item == WatchDelivery.LIVE:
                 handle, group_number = PAIR.unpack_from(data, offset)
                 self._on_live(handle, group_number, revision)
-            elif item == WatchDelivery.CAUGHT_UP:
-                self._on_caught_up(data, offset, end, count, events, revision)
+            elif item in _PAST_EVENTS:
+                current, *handles = struct.unpack_from(f"<{count + 1}Q", data, offset)
+                self.delivered_revision = current
+                body = self._join_parts(data[offset + 8 + 8 * count : end])
+                self._on_past_events(item, _Slice(handles, events, revision, current), body)
             elif item == WatchDelivery.PART:
                 self._parts.append(data[offset:end])
             elif item == WatchDelivery.OVERSIZED:
@@ -327,12 +344,31 @@ class Deliveries:
             stream.pause(split)
         return offset
 
-    def _on_caught_up(self, data: bytes, offset: int, end: int, count: int, event_count: int, served: int) -> None:
-        """Past events for `count` registrations; the header's revision is the store's (WE2)."""
-        current, *handles = struct.unpack_from(f"<{count + 1}Q", data, offset)
-        self.delivered_revision = current
-        events = self._join_parts(data[offset + 8 + 8 * count : end])
-        header = self.header(current)
+    def _on_past_events(self, item: int, past: _Slice, body: bytes) -> None:
+        if item == WatchDelivery.CAUGHT_UP:
+            self._send_past_events(past, body)
+        elif item == WatchDelivery.SLICE:
+            self._on_slice(past, body)
+        elif not self._registrations.keys().isdisjoint(past.handles):
+            (references,) = unpack_pieces(body)
+            assert isinstance(references, References)
+            self.member.calls.read_values(references, partial(self._on_slice, past))
+
+    def _on_slice(self, past: _Slice, events: bytes | Status) -> None:
+        """Its registrations get nothing else until they continue, so it may follow later deliveries. Those that it
+        has filled are parked by then, and no slice is read in vain."""
+        if not isinstance(events, Status):
+            self._send_past_events(past, events)
+        for handle in past.handles:
+            if handle in self._registrations and isinstance(events, Status):  # the client resumes all its watches
+                self._registrations[handle].stream.end(Code.UNAVAILABLE, events.message)
+            elif handle in self._registrations:
+                self._queue_request(encode_continue(handle))
+
+    def _send_past_events(self, past: _Slice, events: bytes) -> None:
+        """The header's revision is the store's (WE2)."""
+        handles, event_count, served, current = past
+        header = self.header(max(current, self.delivered_revision))
         replies: list[Reply | None] = [None, None]
         output = self.pool.output
         is_charged = False

@@ -6,6 +6,7 @@ from math import inf
 from typing import Any
 
 from kvorum import errors
+from kvorum.node.front.blob_files import BlobFiles
 from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.front.dispatch.slow_log import SlowCallLog
 from kvorum.node.links.frames import Process
@@ -32,5 +33,6 @@ def make_calls(**overrides: Any) -> PendingCalls:
         "yield_cpu": lambda: None,
         "is_cpu_short": lambda: False,
         "output": pool_on().output,
+        "blob_files": BlobFiles(lambda work, on_done: on_done(work()), lambda: 0.0),
     }
     return PendingCalls(**{**defaults, **overrides})

@@ -45,6 +45,7 @@ class Harness:
             call_soon=lambda callback: self.clock.call_later(0, callback),
             call_later=self.clock.call_later,
             run_in_thread=Mock(),
+            blob_files=Mock(),
             random=Random(0),
             secure_random=Random(0),
             logger=Logger((), Level.INFO, LogFormat.CONSOLE),

@@ -56,6 +56,7 @@ class Store:
         ranges: KeyRanges | None,
         want_prev: bool,
         oldest: int,
+        want_pointers: bool = False,
     ) -> HistorySteps:
         """As `kvorum.node.apply.mvcc.history.read_history`."""
         if from_revision < oldest:

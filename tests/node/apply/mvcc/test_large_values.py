@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.node.apply.maintenance import reclaimer
-from kvorum.node.apply.mvcc import compaction, deltas, migration, past, predecessors
+from kvorum.node.apply.mvcc import compaction, deltas, large_puts, migration, past
 from kvorum.node.apply.mvcc import store as store_module
 from kvorum.node.apply.mvcc.database import BlobUsage
 from kvorum.node.apply.mvcc.engine import check_space, margin_bytes
@@ -370,8 +370,8 @@ def history_with_previous(store, revision):
 
 
 @pytest.mark.parametrize("max_revisions", [4, 1000])
-def test_catch_up_finds_the_same_previous_values_with_and_without_predecessors(migrated, monkeypatch, max_revisions):
-    monkeypatch.setattr(predecessors, "MAX_REVISIONS", max_revisions)
+def test_catch_up_finds_the_same_events_with_and_without_the_table_of_large_puts(migrated, monkeypatch, max_revisions):
+    monkeypatch.setattr(large_puts, "MAX_BYTES", 45 * max_revisions)
     store, random = migrated, Random(max_revisions)
 
     def write(key):
@@ -383,12 +383,12 @@ def test_catch_up_finds_the_same_previous_values_with_and_without_predecessors(m
         store.txn(map(write, random.sample([b"a", b"b", b"c", b"d", b"e"], random.choice((1, 1, 3)))))
     store.commit()
     store.store.compact_to(20)
-    known = [revision for revision in range(store.revision + 1) if store.store.mvcc.predecessors.get(revision)]
+    known = sorted({put[0] for put in map(store.store.mvcc.large_puts.first_from, range(store.revision + 1)) if put})
     assert 0 < len(known) <= max_revisions and known[0] > 20
     starts = range(20, store.revision + 1)
-    with_predecessors = [history_with_previous(store, revision) for revision in starts]
-    store.store.mvcc.predecessors = predecessors.Predecessors()
-    assert with_predecessors == [history_with_previous(store, revision) for revision in starts]
+    with_table = [history_with_previous(store, revision) for revision in starts]
+    store.store.mvcc.large_puts = large_puts.LargePuts()
+    assert with_table == [history_with_previous(store, revision) for revision in starts]
 
 
 def test_catch_up_of_large_updates_needs_no_seek(migrated, monkeypatch):

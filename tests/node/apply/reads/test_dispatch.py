@@ -153,7 +153,7 @@ def take_pieces(under_test: ReadsUnderTest, whole: int, before: int) -> bytes:
     """The newly sent pieces of the large reply to read 0, given the number of bytes received before."""
     found = b""
     for data in under_test.links.take(FRONT, Kind.PIECES):
-        sequence, size, at = PIECE.unpack_from(data, HEADER_BYTES)
+        sequence, size, at, _ = PIECE.unpack_from(data, HEADER_BYTES)
         assert (sequence, size) == (FIRST_READ_SEQUENCE, whole)
         assert at == before + len(found)
         piece = data[HEADER_BYTES + PIECE.size :]
@@ -188,7 +188,9 @@ def test_large_sorted_ranges_are_built_one_at_a_time(under_test: ReadsUnderTest,
     monkeypatch.setattr(shares, "whole_response", 4 << 20)
     under_test.fill(4000, size=900)
     reads, begin = [], Store.begin_range
-    monkeypatch.setattr(Store, "begin_range", lambda *args: reads.append(begin(*args)) or reads[-1])
+    monkeypatch.setattr(
+        Store, "begin_range", lambda *args, **options: reads.append(begin(*args, **options)) or reads[-1]
+    )
     requests = [RangeRequest(key=b"k", range_end=b"l", sort_target=target) for target in ("MOD", "CREATE", "VERSION")]
     under_test.reads.on_frame(reads_frame(*[(Op.RANGE, request.SerializeToString()) for request in requests]))
     under_test.clock.step_s = 0.001

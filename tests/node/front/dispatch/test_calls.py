@@ -145,7 +145,7 @@ def pieces(sequence: int, *parts: bytes) -> list[bytes]:
     size = sum(map(len, parts))
     at = [sum(map(len, parts[:number])) for number in range(len(parts))]
     return [
-        pack_frame(Process.APPLY, Kind.PIECES, 0, PIECE.pack(sequence, size, start) + piece)
+        pack_frame(Process.APPLY, Kind.PIECES, 0, PIECE.pack(sequence, size, start, False) + piece)
         for start, piece in zip(at, parts, strict=True)
     ]
 

@@ -204,7 +204,7 @@ def test_parked_write_outlives_timeout_and_is_timed_once():
     front.calls.expire()
     assert 1 not in front.results
     for offset in (0, 2):
-        front.calls.on_piece(pack_frame(Process.APPLY, Kind.PIECES, 0, PIECE.pack(2, 4, offset) + b"ab"))
+        front.calls.on_piece(pack_frame(Process.APPLY, Kind.PIECES, 0, PIECE.pack(2, 4, offset, False) + b"ab"))
     assert (front.results[1], front.calls.proposals.pending, front.calls.proposals._sent_bytes) == (b"abab", 0, 0)
     ((_, histogram),) = front.calls.proposals.request_s.snapshot()
     assert (histogram["count"], histogram["sum"]) == (3, 60)
