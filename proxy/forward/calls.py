@@ -29,6 +29,8 @@ from kvorum.pb.election_pb2 import CampaignRequest
 from kvorum.pb.lock_pb2 import LockRequest
 from kvorum.proxy.callers.resolver import Caller, Callers
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
+from kvorum.proxy.tenants.tenants import REASSIGNED
+from kvorum.proxy.tenants.tokens import NOT_CHECKED
 
 UNBOUNDED_CALLS: Final = frozenset({LOCK, CAMPAIGN, OBSERVE, HEALTH_WATCH})
 """Calls that may run indefinitely."""
@@ -180,7 +182,7 @@ class Relay:
             pending.enqueue(partial(self._retry_admission, message), None)
         else:
             if self._caller.tenant is not None:
-                self._caller.tenant.streams[self] = self.end
+                self._caller.tenant.streams[self] = self._end_for_tenant
             if self._budget is None:
                 self._open_upstream()
             elif not self._budget.add_waiter(self._caller.budget_client(self.stream), self.stream, self._start):
@@ -249,6 +251,13 @@ class Relay:
             if self._response_filter is not None:
                 self._response_filter.end(code)
             self.end(Status(code, text))
+
+    def _end_for_tenant(self, status: Status) -> None:
+        """Clients do not retry a Lock or Campaign, so it ends only if its own caller is known to be reassigned."""
+        assert self._caller is not None
+        tenant = self._relays.callers.tenant_at(self.stream.peer, self._head)
+        if status != REASSIGNED or tenant not in (self._caller.tenant, NOT_CHECKED):
+            self.end(status)
 
     def end(self, status: Status) -> None:
         self.cancel()

@@ -89,6 +89,9 @@ class Tenants:
                 tenant.end_streams(status)
         # A stream does not record its user, so the remaining users of such a tenant reopen theirs too.
         removed += {tenant for user, tenant in previous_by_user.items() if self._by_user.get(user) is not tenant}
+        if self._by_user.keys() - previous_by_user.keys():  # a newly listed user may have had any of these
+            others = {self._default, *self._by_common_name.values(), *self._by_authority.values()}
+            removed += [tenant for tenant in self.with_prefix if tenant in others]
         self._replace(removed + self._update_catalog_tenants(list(self._from_catalog)), None)
 
     def _tenant_for(self, entry: TenantEntry, previous: Tenant | None) -> Tenant:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum.base.protocol.watch_replies import Reply
 from kvorum.base.timers import CallSoon
-from kvorum.base.wire.grpc.fan_out import write_each
+from kvorum.base.wire.grpc.fan_out import MIN_BATCH_STREAMS, write_each
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.routes import Route
 
@@ -67,6 +67,12 @@ class FanOut:
                 wires.append(wire)
             else:
                 self._buffered[stream] = ids
+        lists, self._lists = self._lists, {}
+        for key, (streams, wires) in lists.items():
+            if len(streams) >= MIN_BATCH_STREAMS:
+                self._lists[key] = streams, wires
+            else:  # a list for each watch ID would take more memory than the watches
+                self._buffered.update(dict.fromkeys(streams, key[0]))
 
     def write(self, reply: Reply) -> dict[CohortMember, Ids]:
         """Returns the watches that need the normal send path."""

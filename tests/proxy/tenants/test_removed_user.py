@@ -4,11 +4,12 @@ import pytest
 
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.lock_pb2 import LockRequest, UnlockRequest
 from tests.calls import Api
 from tests.servers import start_in_process, start_in_process_proxy
 from tests.waiting import wait_for
 
-FILE = "tenants: [{name: a, namespace: a/, users: [%s]}, {name: b, namespace: b/, users: [%s]}]"
+FILE = "tenants: [{name: a, namespace: a/, default: true, users: [%s]}, {name: b, namespace: b/, users: [%s]}]"
 
 
 def connect(address, user):
@@ -17,9 +18,21 @@ def connect(address, user):
     return Api(address, metadata=(("token", token),))
 
 
-@pytest.mark.parametrize("users_of_b", ["eve", "eve, alice"], ids=["removed", "moved"])
-def test_user_that_leaves_a_tenant_loses_its_watch(tmp_path, users_of_b):
-    (path := tmp_path / "tenants.yaml").write_text(FILE % ("alice, bob", "eve"))
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (
+            FILE.replace("default: true, ", "") % ("alice, bob", "eve"),
+            FILE.replace("default: true, ", "") % ("bob", "eve"),
+        ),
+        (FILE % ("alice, bob", "eve"), FILE % ("bob", "eve, alice")),
+        (FILE % ("bob", "eve"), FILE % ("bob", "eve, alice")),
+        (FILE % ("root", "eve"), FILE % ("root", "eve, alice")),
+    ],
+    ids=["removed", "moved", "newly listed", "newly listed beside an unlisted user"],
+)
+def test_user_that_leaves_a_tenant_loses_its_watch_and_the_lock_of_another_keeps_waiting(tmp_path, before, after):
+    (path := tmp_path / "tenants.yaml").write_text(before)
     with start_in_process() as member, Api(member.address) as root:
         for user in ("root", "alice", "bob", "eve"):
             root(rpc.AuthUserAddRequest(name=user, password="secret"))
@@ -31,11 +44,17 @@ def test_user_that_leaves_a_tenant_loses_its_watch(tmp_path, users_of_b):
             connect(proxy.address, "bob") as bob,
             alice.watch(alice.metadata) as watch,
         ):
+            alice(rpc.RangeRequest(key=b"k"))
             watch.send(rpc.WatchRequest(create_request={"key": b"k"}))
             watch.wait(len)
-            path.write_text(FILE % ("bob", users_of_b))
+            first, second = (LockRequest(name=b"l", lease=bob(rpc.LeaseGrantRequest(TTL=600)).ID) for _ in range(2))
+            held, waiting = bob(first), bob.start_call(second)
+            wait_for(lambda: bob(rpc.RangeRequest(key=b"l/", range_end=b"l0")).count == 2)
+            path.write_text(after)
             proxy.reload()
             wait_for(lambda: proxy.log_records("reloaded"))
             bob(rpc.PutRequest(key=b"k", value=b"after the reload"))
             wait_for(lambda: watch.status or watch.replies[1:])
             assert not watch.replies[1:] and watch.status.code == Code.UNAVAILABLE
+            bob(UnlockRequest(key=held.key))
+            assert waiting.outcome().key.startswith(b"l/")
