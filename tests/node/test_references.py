@@ -19,6 +19,7 @@ from kvorum.node.apply.mvcc import blob_index, ranges
 from kvorum.node.apply.mvcc.blob_index import BlobIndex
 from kvorum.node.apply.reads import shared_lists, sliced
 from kvorum.node.front import blob_files
+from kvorum.node.front.dispatch.large_replies import LargeReplies
 from kvorum.node.watch import keyspaces as registries
 from kvorum.node.watch.registry import Registry
 from kvorum.pb import rpc_pb2 as rpc
@@ -221,6 +222,19 @@ def test_unknown_blob_format_takes_the_plain_path(member, api, monkeypatch):
     api(rpc.DefragmentRequest())
     wait_for(lambda: list_bytes(api) and indexed)
     assert list_bytes(api) == expected and referenced(member) == (0, 0)
+
+
+def test_burst_of_large_lists_is_admitted_in_turn_and_a_single_one_at_once(member, api, monkeypatch):
+    write(api, Random(9), 150)
+    flush_and_index(member, api)
+    monkeypatch.setattr(sliced, "LARGE_REPLY_BYTES", 200_000)
+    deferred, defer = [], LargeReplies.defer
+    monkeypatch.setattr(LargeReplies, "defer", lambda *args: deferred.append(1) or defer(*args))
+    expected = api(rpc.RangeRequest(**ALL))
+    assert not deferred
+    monkeypatch.setattr(sliced, "MAX_UNSCHEDULED", -1)
+    calls = [api.start_call(rpc.RangeRequest(**ALL, limit=next(LIMITS))) for _ in range(10)]
+    assert all(call.outcome() == expected for call in calls) and len(deferred) == 10
 
 
 def test_repeated_list_is_shared_instead_of_read_for_each_caller(member, api, monkeypatch):

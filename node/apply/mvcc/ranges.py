@@ -71,7 +71,6 @@ class RangeRead(SlicedRead):
         "_has_more",
         "_header",
         "_is_from_history",
-        "_is_referring",
         "_is_sorted",
         "_joined",
         "_keep_lease",
@@ -91,6 +90,7 @@ class RangeRead(SlicedRead):
         "_read_bytes",
         "_read_limit",
         "_read_rows",
+        "_referred_bytes",
         "_request",
         "_reverse",
         "_sorted_bytes",
@@ -128,7 +128,7 @@ class RangeRead(SlicedRead):
         self._parts: list[bytes] = []
         self._unjoined_bytes = 0  # lower bound on the size of the parts
         self._joined: Pieces = []
-        self._may_refer, self._is_referring = may_refer, False
+        self._may_refer, self._referred_bytes = may_refer, 0
         self._matched_rows = self._read_rows = self._read_bytes = self._sorted_bytes = 0
         self._output_rows = self._output_bytes = 0
         self._pointed_bytes = 0  # an estimate of the reply from the first pointers, before any value is loaded
@@ -227,6 +227,10 @@ class RangeRead(SlicedRead):
         return self._sorter.size_bytes if self._sorter else self._output_bytes * self._is_sorted
 
     @property
+    def referred_bytes(self) -> int:
+        return self._referred_bytes
+
+    @property
     def is_known_large(self) -> bool:
         return self._pointed_bytes > LARGE_REPLY_BYTES
 
@@ -281,7 +285,7 @@ class RangeRead(SlicedRead):
 
     def _read_slice(self, rows: int) -> bool:
         """Reads and filters a slice, then emits it or buffers it for sorting. Returns True when reading is done."""
-        if self._is_referring and self._span_bytes is None:
+        if self._referred_bytes and self._span_bytes is None:
             return self._refer_slice(rows)
         slice_bytes, sorter = 0, self._sorter
         while rows > 0 and (slice_bytes < _PIECE_BYTES or self.scanned_bytes <= LARGE_REPLY_BYTES):
@@ -331,7 +335,7 @@ class RangeRead(SlicedRead):
         if self._may_refer and not self._has_filters and not self._is_sorted:
             expected_bytes = sum(map(kv_size, stored)) * (self.rows - self._read_rows) // len(stored)
             if expected_bytes >= MIN_RESPONSE_BYTES and view.can_refer:
-                self._is_referring = True
+                self._referred_bytes = expected_bytes
                 self._joined.append(b"".join(self._parts))
                 self._parts = []
                 return False
@@ -398,7 +402,7 @@ class RangeRead(SlicedRead):
             self._parts.append(b" " + varint(self._count))
         if self._span_bytes is not None and self._pin is not None:
             return [self._header, Span(self._span_bytes, self._pin, self._row_source()), b"".join(self._parts)]
-        if self._is_referring and self._pin is not None:
+        if self._referred_bytes and self._pin is not None:
             # Apply sends such a reply as its client reads, so the front cannot open all of its files in advance.
             is_paced = held_bytes(self._joined) > LARGE_REPLY_BYTES
             if is_paced and sum(map(len, self._joined)) > self._max_held_bytes:

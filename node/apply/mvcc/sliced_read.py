@@ -28,6 +28,11 @@ class SlicedRead(ABC):
         """Whether the reply exceeds `LARGE_REPLY_BYTES`, if that is known without another slice."""
         return False
 
+    @property
+    def referred_bytes(self) -> int:
+        """An estimate of the values that the reply has only references to."""
+        return 0
+
     def hold_at_most(self, size_bytes: int) -> None:
         """Lets a reply above this size have spans (`spans.py`) instead of data. Call it before the store changes. A
         read that cannot do without the data fails if that exceeds its share of memory."""

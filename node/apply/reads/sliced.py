@@ -47,6 +47,9 @@ SAMPLE_ROWS: Final = 100
 STREAM_VIEW_S: Final = 1.0
 """How long a RangeStream without credit keeps its view of the database; to open it again may take a scan."""
 
+MAX_UNSCHEDULED: Final = 4
+"""With more tasks in a keyspace, a large read by reference is deferred like any other."""
+
 MAX_READS: Final = 200_000
 """Waiting reads of one keyspace. Fronts admit fewer; this limits those that other members forward."""
 
@@ -270,7 +273,7 @@ class SlicedReads:
         read = begin()
         if isinstance(read, bytes):  # the range has shrunk meanwhile
             return [read]
-        if request.flags & DEFERRABLE and read.is_known_large:
+        if request.flags & DEFERRABLE and (read.is_known_large or self._is_crowding(request, read)):
             return None
         read.hold_at_most(self.sender.free_bytes)
         if key is not None:
@@ -278,7 +281,8 @@ class SlicedReads:
         try:
             rows = SAMPLE_ROWS
             while (pieces := read.step_in_pieces(rows)) is None:
-                if request.flags & DEFERRABLE and read.expected_bytes > LARGE_REPLY_BYTES:
+                is_large = read.expected_bytes > LARGE_REPLY_BYTES or self._is_crowding(request, read)
+                if request.flags & DEFERRABLE and is_large:
                     return None
                 rows = SLICE_ROWS
                 yield True
@@ -292,6 +296,11 @@ class SlicedReads:
         if key is not None and Span not in map(type, pieces):
             self.lists.add(request.keyspace, key[1], pieces, revision, self._now())
         return pieces
+
+    def _is_crowding(self, request: ReadRequest, read: SlicedRead) -> bool:
+        """A large reply by reference takes little memory. But many of them would delay the short lists behind them,
+        whereas the front admits them in turn."""
+        return read.referred_bytes > LARGE_REPLY_BYTES and self.backlog.count(request.keyspace) > MAX_UNSCHEDULED
 
     def _reply_shared(self, request: ReadRequest, shared: SharedList) -> None:
         front, sequence, op, body, arrived_at, _, _, keyspace, _ = request

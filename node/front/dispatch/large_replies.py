@@ -165,8 +165,21 @@ class LargeReplies:
         """Returns False, because it needs no slot. Until the transfer ends, the budget counts one more piece."""
         if not transfer.is_closed:
             transfer.begin()
+        if transfer.is_buffered:
+            if not self._budget.add_waiter(client, call, partial(self._join, transfer, client), transfer.size_bytes):
+                transfer.fail(reject(Reason.CALL_LIMIT))
+        elif not transfer.is_closed:
+            transfer.start()
             self._budget.track_reply(client, call, min(transfer.size_bytes, CREDIT_BYTES), CREDIT_BYTES)
         return False
+
+    def _join(self, transfer: Transfer, client: Hashable) -> bool:
+        """A response that is joined frees no memory until it is complete, so it holds a slot."""
+        if transfer.is_closed:
+            return False
+        transfer.on_close = partial(self._budget.release, client)
+        transfer.start()
+        return True
 
     def on_piece(
         self, sequence: int, pending: Pending, size_bytes: int, offset: int, piece: bytes | memoryview | References
@@ -183,6 +196,7 @@ class LargeReplies:
             self._budget.track_reply(client, pending.call, CREDIT_WINDOW * CREDIT_BYTES)
             self._budget.release(client)
         transfer.add([piece])
+        transfer.start()
 
 
 def _flags_of(read: Pending) -> int:

@@ -8,7 +8,7 @@ as a gzip or v2 call, gets the joined response.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
@@ -29,8 +29,8 @@ from kvorum.node.links.references import References, held_bytes_of
 from kvorum.node.links.requests import CREDIT_BYTES, FIRST_READ_SEQUENCE
 
 QUANTUM_BYTES: Final = 4 << 20
-"""Transfers read in the order of their arrival, so that under overload some lists still meet their deadline. After this
-much, one goes to the end of the line, so that it delays no small list for long."""
+"""Each keyspace has one queue for transfers up to this size and one for larger ones, and all queues alternate. A queue
+is in order of arrival, so that under overload some lists meet their deadline. After this much, a transfer goes last."""
 
 TIME_SHARE: Final = 0.25
 MAX_TURN_S: Final = 0.005
@@ -58,7 +58,7 @@ class Transfers:
         self.call_soon, self.fail_pending = call_soon, fail_pending
         self.by_sequence: dict[int, Transfer] = {}
         self.ranks = count()
-        self._ready: list[tuple[int, Transfer]] = []
+        self._ready: dict[Hashable, list[tuple[int, Transfer]]] = {}
         self._is_scheduled = False
 
     def close(self, sequence: int) -> None:
@@ -75,7 +75,7 @@ class Transfers:
         self.values.files.tick(set[int]().union(*active), timeout_s)
 
     def add_ready(self, transfer: Transfer) -> None:
-        heappush(self._ready, (transfer.rank, transfer))
+        heappush(self._ready.setdefault(transfer.queue_key, []), (transfer.rank, transfer))
         self._schedule()
 
     def _schedule(self) -> None:
@@ -87,7 +87,11 @@ class Transfers:
         now = self.reads.now
         deadline = now() + min(MAX_TURN_S, TIME_SHARE * (now() - scheduled_at))
         while self._ready:
-            heappop(self._ready)[1].read_next()
+            key = next(iter(self._ready))
+            _, transfer = heappop(queue := self._ready.pop(key))
+            if queue:
+                self._ready[key] = queue
+            transfer.read_next()
             if now() >= deadline:
                 break
         self._is_scheduled = False
@@ -95,12 +99,13 @@ class Transfers:
 
 
 class Transfer:
-    """One response of `size_bytes`. Pieces may be added before it begins. `address` is that of its keyspace."""
+    """One response of `size_bytes`. Pieces may be added before it starts. `address` is that of its keyspace."""
 
     def __init__(self, owner: Transfers, sequence: int, call: ServerCall, size_bytes: int, address: bytes) -> None:
         self._owner, self._sequence, self._call, self._address = owner, sequence, call, address
         self.size_bytes = size_bytes
-        self.rank = next(owner.ranks)
+        self.queue_key, self.rank = (address, size_bytes > QUANTUM_BYTES), next(owner.ranks)
+        self.on_close: Callable[[], None] | None = None
         self.files: set[int] = set()
         self.progress_at = owner.reads.now()
         self._pieces: deque[memoryview | References] = deque()
@@ -108,8 +113,8 @@ class Transfer:
         # Not RESPONSES: that memory is expected to drain by itself, whereas this waits for further memory.
         self._charge = Charge(call.account, CALLS)
         self._sent_bytes = self._credited_bytes = 0
-        self._is_waiting = True  # for `begin`, the client, memory, its turn or a read
-        self._has_begun = self._is_abandoned = False
+        self._is_waiting = True  # for `start`, the client, memory, its turn or a read
+        self._has_started = self._is_abandoned = False
         owner.by_sequence[sequence] = self
         call.on_abandon(self._on_abandoned)
 
@@ -122,13 +127,16 @@ class Transfer:
         return self._buffered is not None
 
     def begin(self) -> None:
-        self._has_begun, self._is_waiting = True, False
+        """Begins the response, which shows whether it `is_buffered`. Nothing is sent before `start`."""
         if not self._call.begin_reply(self.size_bytes):
             self._buffered = []
             if self.size_bytes > max(shares.whole_response, MAX_GZIP_BYTES):
                 error = errors.response_too_large(shares.whole_response)
                 is_read = self._sequence >= FIRST_READ_SEQUENCE
                 self.fail(error if is_read else errors.undelivered_response(error.message))
+
+    def start(self) -> None:
+        self._has_started, self._is_waiting = True, False
         self._advance()
 
     def add(self, pieces: list[bytes | memoryview | References]) -> None:
@@ -143,7 +151,7 @@ class Transfer:
             files = set[int]().union(*(piece.files for piece in references))
             self.files |= files
             self._owner.values.files.open(references[0].directory, files)
-        if self._has_begun:
+        if self._has_started:
             self._advance()
 
     def fail(self, status: Status) -> None:
@@ -162,6 +170,9 @@ class Transfer:
         self._call, self._buffered = _CLOSED, None  # the call's callbacks refer to this object
         self._pieces.clear()
         self._charge.resize(0)
+        if self.on_close is not None:
+            self._owner.call_soon(self.on_close)
+            self.on_close = None
 
     def _on_abandoned(self) -> None:
         """Apply responds to the cancellation, unless it has already sent its last piece."""

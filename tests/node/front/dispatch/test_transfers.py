@@ -4,12 +4,13 @@ import pytest
 
 from kvorum import errors
 from kvorum.base.wire.call import ServerCall
+from kvorum.base.wire.grpc.reply_budget import SLOTS
 from kvorum.errors import Code
 from kvorum.node.front.blob_files import Piece
 from kvorum.node.front.dispatch import transfers
 from kvorum.node.links.frames import Kind, Process, pack_frame
 from kvorum.node.links.references import LOCATION, ROW_BYTES, References, pack_pieces
-from kvorum.node.links.requests import BY_REFERENCE, DEFERRABLE, PIECE, READ, REPLY, STREAM_CREDIT, Op
+from kvorum.node.links.requests import ADDRESS, BY_REFERENCE, DEFERRABLE, PIECE, READ, REPLY, STREAM_CREDIT, Op
 from tests.fakes import Clock, pool_on
 from tests.node.front.calls import make_calls
 
@@ -37,12 +38,12 @@ class Files:
 
 
 class Client(ServerCall):
-    def __init__(self, front, *, takes_pieces=True, is_reading=True):
+    def __init__(self, front, *, takes_pieces=True, is_reading=True, address=b""):
         self.front, self.takes_pieces, self.is_reading = front, takes_pieces, is_reading
         self.account_ = front.pool.ledger.new_account()
         self.received, self.outcomes, self.on_writable, self.on_cancel = 0, [], None, None
         self.sequence = front.calls.reads.next_sequence
-        front.calls.reads.read(self, Op.RANGE, b"range", DEFERRABLE)
+        front.calls.reads.read(self, Op.RANGE, b"range", DEFERRABLE, b"", address)
 
     account = property(lambda self: self.account_)
 
@@ -107,6 +108,7 @@ class Front:
     def assert_idle(self):
         self.clock.advance(1)
         self.calls.tick()
+        assert not self.calls._budget._building
         assert not (self.calls._transfers.by_sequence or self.files.retained or self.pool.ledger.used_bytes)
 
 
@@ -133,6 +135,26 @@ def test_lists_complete_in_order_and_a_huge_one_lets_the_others_pass(front):
     huge, *pages = front.list(400), *[front.list(10) for _ in range(5)]
     front.assert_idle()
     assert front.completed == [*pages, huge]
+
+
+def test_short_list_and_other_keyspace_do_not_wait_for_long_lists(front):
+    for _ in range(40):
+        front.list(40)
+    short, tenant = front.list(2), front.list(40, address=ADDRESS.pack(1, 1))
+    front.assert_idle()
+    assert front.completed[:2] == [short, tenant] and len(front.completed) == 42
+
+
+def test_only_as_many_responses_are_joined_at_once_as_there_are_slots(front):
+    front.files.is_cached = False
+    clients = [front.list(3, takes_pieces=False) for _ in range(20)]
+    while len(front.completed) < len(clients):
+        front.clock.advance(0.01)
+        assert 0 < len(front.files.jobs) <= SLOTS or len(front.completed) == len(clients)
+        jobs, front.files.jobs = front.files.jobs, []
+        for done in jobs:
+            done(Piece(bytearray(SIZE), []))
+    front.assert_idle()
 
 
 def test_call_that_takes_no_pieces_gets_the_whole_response(front):
