@@ -120,16 +120,15 @@ class Lane:
     def ranges(self, max_ranges: int) -> tuple[Range, ...] | None:
         return self._index.ranges() if len(self._index) <= max_ranges else None
 
-    def uniform_revisions(self) -> int:
-        """How many of the scan's next revisions are for one bucket, whose watchers all get every event of the lane's
-        only range. Their slice is encoded once, by apply. Returns 0 if that does not apply, or not for long."""
+    @property
+    def is_uniform(self) -> bool:
+        """Whether the next slice is for one bucket, whose watchers all get every event of the lane's only range."""
         if len(self._index) != 1 or self.prev_kv_watchers not in (0, self.size):
-            return 0
+            return False
         start = self.next_revision()
-        if any(watcher.flags & (NOPUT | NODELETE) for watcher in self._buckets[start].members):
-            return 0
-        distance: int = next(self._buckets.irange(start + 1), start + MAX_REVISIONS) - start
-        return min(distance, MAX_REVISIONS) if 10 * distance >= MAX_REVISIONS else 0
+        if any(self._buckets.irange(start + 1, start + MAX_REVISIONS - 1)):
+            return False
+        return not any(watcher.flags & (NOPUT | NODELETE) for watcher in self._buckets[start].members)
 
     def is_large(self, changes: list[Change]) -> bool:
         return is_large(changes, self._index)
@@ -188,7 +187,7 @@ class Lane:
         return end, self._send(start, end, current, replies)
 
     def deliver_encoded(self, start: int, end: int, encoded: EncodedEvents, current: int) -> list[Watcher]:
-        """As `deliver` for `uniform_revisions`, only to the watchers at `start`. Returns those without credit."""
+        """As `deliver` if the lane `is_uniform`, only to the watchers at `start`. Returns those without credit."""
         by_front: dict[FrontWatches, list[Watcher]] = {}
         for watcher in self.at(start) if encoded.events else ():
             by_front.setdefault(watcher.front, []).append(watcher)

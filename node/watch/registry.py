@@ -499,7 +499,6 @@ class Registry:
         ):
             self._large_delivery = self._catch_up_large(lane, large)
             return
-        uniform_revisions = lane.uniform_revisions()
         self._history_request = self._next_request_id
         self._next_request_id += 1
         self._send_request(
@@ -508,10 +507,10 @@ class Registry:
                     request_id=self._history_request,
                     start=lane.next_revision(),
                     max_bytes=SLICE_BYTES,
-                    max_rows=uniform_revisions or MAX_REVISIONS,
+                    max_rows=MAX_REVISIONS,
                     want_prev=lane.prev_kv_watchers > 0,
                     ranges=lane.ranges(MAX_RANGES),
-                    may_encode=uniform_revisions > 0,
+                    may_encode=lane.is_uniform,
                 )
             )
         )

@@ -20,6 +20,7 @@ from kvorum.node.apply.mvcc.blob_index import BlobIndex
 from kvorum.node.apply.reads import shared_lists, sliced
 from kvorum.node.front import blob_files
 from kvorum.node.front.dispatch.large_replies import LargeReplies
+from kvorum.node.watch import catchup
 from kvorum.node.watch import keyspaces as registries
 from kvorum.node.watch.registry import Registry
 from kvorum.pb import rpc_pb2 as rpc
@@ -183,6 +184,7 @@ def test_catch_up_of_mixed_traffic_has_the_same_bytes_on_both_paths(member, api,
 
 
 def test_keyspace_gets_its_own_values_through_a_proxy(member, api, monkeypatch):
+    monkeypatch.setattr(catchup, "MAX_REVISIONS", 100)  # the proxy also watches from the last revision
     create_keyspace(member, "shop", settings={"authorities": ["127.0.0.1"]})
     with start_in_process_proxy([member.address], {"serve-keyspaces": "true"}) as proxy, Api(proxy.address) as tenant:
         write(api, Random(3), 100)

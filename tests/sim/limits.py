@@ -38,7 +38,6 @@ _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
     (registry, "SLICE_BYTES", (200, 1 << 20)),
     (registry, "MAX_REVISIONS", (3, 1000)),
     (catchup, "MAX_HITS", (4, 8192)),
-    (catchup, "PACED_BYTES", (1, 64 << 10)),
     (shares, "recent_events", (1_000, 20_000, 16 << 20)),
     (shares, "events", (300, 800, 64 << 20)),
     (shares, "lists", (300, 32 << 20)),
@@ -77,14 +76,16 @@ _FIXED: tuple[tuple[Any, str, Any], ...] = (
 
 
 @contextmanager
-def small_limits(random: Random, *, fast_syncs: bool = False, v2: bool = False) -> Iterator[None]:
-    """Sets random limits for the duration of the block. With `fast_syncs` the paths for fast disks stay enabled."""
+def small_limits(random: Random, *, fast_syncs: bool = False, v2: bool = False, paced: bool = False) -> Iterator[None]:
+    """Sets random limits for the duration of the block. With `fast_syncs` the paths for fast disks stay enabled.
+    With `paced`, each slice of a catch-up waits for its front."""
     choices = (*_CHOICES, *(_V2_CHOICES if v2 else ()))
-    originals = [(module, name, getattr(module, name)) for module, name, _ in (*choices, *_FIXED)]
+    fixed = (*_FIXED, *([(catchup, "PACED_BYTES", 1)] if paced else ()))
+    originals = [(module, name, getattr(module, name)) for module, name, _ in (*choices, *fixed)]
     try:
         for module, name, values in choices:
             setattr(module, name, random.choice(values[1:] if fast_syncs and name == "FAST_SYNC_S" else values))
-        for module, name, value in _FIXED:
+        for module, name, value in fixed:
             setattr(module, name, value)
         yield
     finally:

@@ -180,6 +180,7 @@ KVORUM_SERIES: Final = {
     "kvorum_audit_log_write_errors_total",
     *(f"kvorum_memory_{name}" for name in ("used_bytes", "share_bytes", "pressure", "rejections_total")),
     "kvorum_rejections_total",
+    "kvorum_referenced_values_total",
     "kvorum_certificate_expiry_timestamp_seconds",
     *("kvorum_join_changes_total", "kvorum_member_waiting", "kvorum_repair_needed", "kvorum_repairs_in_progress"),
     *("kvorum_cluster_secret_usable", "kvorum_force_new_cluster", "kvorum_join_missing_members"),

@@ -35,7 +35,7 @@ def responses():
 @pytest.mark.parametrize(
     "patch",
     [
-        pytest.param((Lane, "uniform_revisions", lambda _lane: 0), id="history encoded by apply"),
+        pytest.param((Lane, "is_uniform", False), id="history encoded by apply"),
         pytest.param((Groups, "deliver", Groups._deliver_many), id="single event"),
         pytest.param((ranges, "CACHED_KEY_BYTES", 0), id="cached matches"),
     ],

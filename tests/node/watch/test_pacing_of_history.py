@@ -1,5 +1,6 @@
 """A catch-up runs at the pace of its readers: nothing is read in vain, and no reader delays another."""
 
+from kvorum.node.watch import catchup
 from kvorum.node.watch.catchup import SLICE_BYTES
 from tests.node.watch.assembly import World, revisions
 
@@ -72,7 +73,8 @@ def test_watcher_becomes_live_although_each_round_trip_brings_a_large_slice():
     assert revisions(client.take()) == all_revisions(world)
 
 
-def test_watchers_far_apart_on_one_range_each_get_their_own_revisions_and_then_share_the_scan():
+def test_watchers_far_apart_on_one_range_each_get_their_own_revisions_and_then_share_the_scan(monkeypatch):
+    monkeypatch.setattr(catchup, "MAX_REVISIONS", 30)
     world = world_with_history()
     clients = {start: world.fronts[0].open(mark_bytes=1 << 30) for start in (2, 150, 155)}
     for start, client in clients.items():

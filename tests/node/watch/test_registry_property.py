@@ -43,6 +43,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "MAX_REVISIONS", 4)
     monkeypatch.setattr(catchup, "MAX_REVISIONS", 4)
     monkeypatch.setattr(catchup, "MAX_HITS", 20)
+    monkeypatch.setattr(catchup, "PACED_BYTES", 100)
 
 
 step = st.tuples(st.sampled_from(OPERATIONS), st.integers(0, 255), st.integers(0, 255), st.integers(0, 31))
