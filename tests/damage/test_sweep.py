@@ -44,7 +44,7 @@ CASES = rounds(16)
 FLAGS = {"front-workers": "1", "enable-v2": "true"}
 V2_KEYS = [f"/d{n % 5}/e{n % 3}/k{n}" for n in range(60)]
 ALL = {"key": b"\0", "range_end": b"\0"}
-LIMITS = itertools.count(100)
+LIMITS = itertools.count(1000)
 LARGE = {"key": b"z", "range_end": b"{"}
 DAMAGES = ("flip", "truncate", "delete", "EIO")
 HISTORIES = ("restored", "killed", "never flushed")
@@ -64,8 +64,9 @@ def write_test_data(server, random):
                 for n in random.sample(range(2000), 100)
             ]
             api(rpc.TxnRequest(success=[{"request_put": put} for put in puts]))
+        prefix = b"z%d/" % random.getrandbits(32)  # earlier rounds' values stay live, and are flushed
         for first in (0, 20, 40, 60) * 2:
-            puts = [{"key": b"z%02d" % n, "value": random.randbytes(4000)} for n in range(first, first + 20)]
+            puts = [{"key": prefix + b"%02d" % n, "value": random.randbytes(4000)} for n in range(first, first + 20)]
             api(rpc.TxnRequest(success=[{"request_put": put} for put in puts]))
         api(rpc.DeleteRangeRequest(key=b"k010", range_end=b"k012"))
     with V2(server.address) as v2:
@@ -157,7 +158,7 @@ def access_paths(api, revision):
         "roles": lambda: call(rpc.AuthRoleListRequest()),
         "snapshot": lambda: sha256(b"".join(part.blob for part in api.stream(rpc.SnapshotRequest()))).digest(),
         "watch": watch,
-        "referenced": lambda: by_reference(lambda: call(rpc.RangeRequest(**LARGE, limit=99))),
+        "referenced": lambda: by_reference(lambda: call(rpc.RangeRequest(**LARGE, limit=999))),
         "referenced JSON": lambda: call_json(api.address, "/v3/kv/range", large_json, 30).get("kvs"),
         "referenced watch": watch,
         "compact": lambda: range_after(rpc.CompactionRequest(revision=revision)),

@@ -178,7 +178,7 @@ class Database:
         cast(Any, self._write_options).disable_wal = True
         self._writes_blobs = False
         self._blob_check: BlobCheck | None = None
-        self.blob_index = BlobIndex(self._opened_path, lambda: listed_blob_files(self._db))
+        self.blob_index = BlobIndex(path, lambda: listed_blob_files(self._db))
         self._reader = ThreadPoolExecutor(1, "store-read")
         self._is_closing = False
         self._rewrite_lock = threading.Lock()

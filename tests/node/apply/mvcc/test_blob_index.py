@@ -1,5 +1,7 @@
 """Large values that are read directly from the blob files, and the reads that must go through RocksDB instead."""
 
+import shutil
+from contextlib import closing
 from random import Random
 from unittest.mock import Mock
 
@@ -9,6 +11,7 @@ import pytest
 from kvorum.node.apply.maintenance.blob_indexer import BlobIndexer
 from kvorum.node.apply.mvcc import blob_index
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Database
+from kvorum.node.apply.mvcc.engine import link_files
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase, prefix_of
 from kvorum.node.apply.mvcc.rows import HISTORY, encode_revision_mark
@@ -150,3 +153,18 @@ def test_deleted_files_leave_the_index_and_the_others_stay(database, tmp_path):
         for file, by_keyspace in zip(files, written, strict=True):
             for prefix, rows in zip((b"", prefix_of(7)), by_keyspace, strict=True):
                 assert index.read(list(rows), prefix) == [kv if file in listed else None for kv in rows.values()]
+
+
+def test_store_that_was_checked_through_links_as_at_a_restart_is_indexed(tmp_path):
+    path, links = tmp_path / "db", tmp_path / "links"
+    with closing(Database(str(path))) as database:
+        database.require_format(POINTERS_FORMAT)
+        rows = write(database, range(2, 50))
+        database.flush()
+    links.mkdir()
+    link_files(str(path), str(links))
+    with closing(Database(str(path), read_only=True, links=str(links))) as database:
+        database.make_writable()
+        shutil.rmtree(links)
+        flush_and_index(database)
+        assert database.blob_index.read(list(rows)) == list(rows.values())
