@@ -192,7 +192,8 @@ class SharedWatch:
                 for registration in registrations:
                     registration.next_revision = next_revision
                     registration.last_event = revision
-                unwritten = write_each([registration.wire for registration in registrations], framed, pieces)
+                wires = [registration.wire for registration in registrations]
+                unwritten = write_each(wires, framed, pieces, in_batches=False)  # they save a member nothing
                 registrations = [registrations[index] for index in unwritten]
             for registration in registrations:
                 registration.next_revision = next_revision

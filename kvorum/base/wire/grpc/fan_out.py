@@ -19,7 +19,7 @@ BATCH_CONNECTIONS: Final = 64
 """Their encrypted copies stay in the CPU's caches, and take at most 1 MiB."""
 
 
-def write_each(streams: Sequence[ReplyStream], framed: bytes, messages: int) -> list[int]:
+def write_each(streams: Sequence[ReplyStream], framed: bytes, messages: int, *, in_batches: bool = True) -> list[int]:
     """Writes length-prefixed messages directly to streams that have no other output in this event loop iteration.
 
     Returns the indexes of the skipped streams, which need the normal send path: their window is too small, or their
@@ -34,7 +34,7 @@ def write_each(streams: Sequence[ReplyStream], framed: bytes, messages: int) -> 
     first: ServerStream | None = None  # of a run of streams with one route and server, whose writes count together
     route = None
     writes = flush_count = 0
-    batch: list[SocketTransport] | None = [] if len(streams) >= MIN_BATCH_STREAMS else None
+    batch: list[SocketTransport] | None = [] if in_batches and len(streams) >= MIN_BATCH_STREAMS else None
     for index, stream in enumerate(streams):
         if type(stream) is not ServerStream:
             skipped.append(index)
