@@ -44,7 +44,8 @@ class BlobFiles:
         self._now = now
         self._descriptors: dict[int, int] = {}
         self._used: set[int] = set()  # since the last tick
-        self._unwanted: set[int] = set()
+        self._idle: set[int] = set()  # at the last tick
+        self._failed: set[int] = set()
         self._jobs: deque[_Job] = deque()  # the first is running
         self._started_at = inf
 
@@ -71,13 +72,13 @@ class BlobFiles:
     def tick(self, retained: Iterable[int], timeout_s: float) -> None:
         """Closes the files that are neither in use nor `retained`: an open file occupies the disk after its deletion.
         Gives up on all jobs if the running one has exceeded the timeout."""
-        self._unwanted |= self._descriptors.keys() - self._used - set(retained)
+        self._idle = self._descriptors.keys() - self._used - set(retained)
         self._used = set()
         if self._now() - self._started_at > timeout_s:
             jobs, self._jobs = self._jobs, deque([self._jobs[0]._replace(done=_ignore)])
             for job in jobs:
                 job.done(None)
-        elif self._unwanted and not self._jobs:
+        elif (self._idle or self._failed) and not self._jobs:
             self._add(_Job(b"", set(), _NO_REFERENCES, _ignore))
 
     def close(self) -> None:
@@ -92,8 +93,10 @@ class BlobFiles:
 
     def _start(self) -> None:
         job, self._started_at = self._jobs[0], self._now()
-        unwanted = [self._descriptors.pop(file) for file in self._unwanted & self._descriptors.keys()]
-        self._unwanted = set()
+        # A response that has arrived since the tick relies on its files being open.
+        files = ((self._idle - self._used) | self._failed) & self._descriptors.keys()
+        unwanted = [self._descriptors.pop(file) for file in files]
+        self._idle, self._failed = set(), set()
         descriptors = dict(self._descriptors)
         work = partial(_run, job.directory, job.files, job.references, descriptors, unwanted)
         self._run_in_thread(work, partial(self._on_done, descriptors))
@@ -103,7 +106,7 @@ class BlobFiles:
         self._used |= job.files
         # After a failure, the file is opened again: another one may have its name by now.
         locations = job.references.locations
-        self._unwanted |= {LOCATION.unpack_from(locations, index * LOCATION.size)[0] for index in piece.missing}
+        self._failed |= {LOCATION.unpack_from(locations, index * LOCATION.size)[0] for index in piece.missing}
         if self._jobs:
             self._start()
         job.done(piece)

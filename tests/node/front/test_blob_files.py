@@ -139,6 +139,19 @@ def test_retained_file_outlasts_its_deletion_and_an_unused_one_is_closed(disk):
     assert disk.files.open_count == 0
 
 
+def test_idle_file_stays_open_for_a_response_that_arrives_before_it_is_closed(disk):
+    directory = disk.references.directory
+    disk.read()
+    disk.tick()
+    disk.files.open(directory, {2})  # while this job runs, the next tick cannot close the idle files
+    disk.files.tick((), 7.0)
+    disk.files.open(directory, {0, 1})
+    for path in disk.paths:
+        path.unlink()
+    disk.run_jobs()
+    assert disk.read() == (WHOLE, [])
+
+
 def test_files_beyond_the_limit_are_left_to_apply(disk, monkeypatch):
     monkeypatch.setattr(blob_files, "MAX_OPEN_FILES", 1)
     assert len(disk.read().missing) == 2 and disk.files.open_count == 1
