@@ -1,7 +1,8 @@
 """Compares the CPU that lists and a watch's catch-up take in kvorum and etcd, for three sizes of objects.
 
-One member with mTLS serves etcd's Go client, in pages of 500. The last figure of each size is what it costs a Python
-process only to read the listed objects from a file, encrypt them and send them.
+Members with mTLS serve etcd's Go client, in pages of 500. Short rounds alternate between the servers, so that the
+machine's drift cancels. The last figure of each size is what it costs a Python process only to read the listed objects
+from a file, encrypt them and send them.
 """
 
 import contextlib
@@ -15,14 +16,19 @@ import time
 from collections import defaultdict
 from typing import Final
 
+from kvorum import Client
 from loadtest import options
 from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad
 from loadtest.harness import processes
 from loadtest.harness.launcher import Kind
 from loadtest.harness.secure_cluster import SecureCluster, disposable_cluster
 
-KEYS_BY_SIZE: Final = {500: 100_000, 5_600: 30_000, 24_000: 10_000}
-STEPS: Final = {"first lists": "list", "later lists": "list", "": "update", "catch-up": "replay"}
+KEYS_BY_SIZE: Final = {500: 50_000, 5_600: 12_000, 24_000: 3_000}
+EVENTS: Final = 4000
+SETTLE_S: Final = 0.1
+INDEX_S: Final = 1.5
+"""A member indexes its new files within a second of the read that has missed them."""
+
 CHUNK_BYTES: Final = 128 << 10
 
 
@@ -51,45 +57,76 @@ def transfer_cpu_s(cluster: SecureCluster, count: int, size_bytes: int) -> float
     return used_s
 
 
-def measure(size_bytes: int, keys: int, kinds: list[Kind], results: dict[tuple[str, str], list[float]]) -> None:
-    """Adds one round to the results, by step and by server or figure."""
+def compare(name: str, shape: str, loads: dict[Kind, GoLoad], rounds: int) -> None:
+    """Prints the medians of one step, and the range of its ratios."""
+    results: dict[str, list[float]] = defaultdict(list)
+    for number in range(rounds):
+        seen = {}
+        for kind, load in list(loads.items())[:: -1 if number % 2 else 1]:
+            faults = -sum(processes.page_faults(server.pid) for server in load.servers)
+            timing, cpu_s = load.measure(shape, total=EVENTS)
+            seen[kind] = {"CPU": sum(cpu_s.values()), "time": timing.seconds}
+            results[f"{kind.name.lower()} s"].append(sum(cpu_s.values()))
+            if kind is Kind.KVORUM:
+                for role in ("front", "apply", "watch"):
+                    results[f"{role} s"].append(cpu_s[role])
+                faults += sum(processes.page_faults(server.pid) for server in load.servers)
+                results["1,000 page faults"].append(faults / 1000)
+        for figure in ("CPU", "time") if len(loads) == 2 else ():
+            results[f"{figure} ratio"].append(seen[Kind.KVORUM][figure] / seen[Kind.ETCD][figure])
+    cells = [
+        f"{figure}: {statistics.median(values):.2f}"
+        + f" ({min(values):.2f} to {max(values):.2f})" * ("ratio" in figure)
+        for figure, values in results.items()
+    ]
+    print(f"  {name:24} {', '.join(cells)}", flush=True)
+
+
+def measure(size_bytes: int, keys: int, kinds: list[Kind], members: int, rounds: int) -> None:
     with contextlib.ExitStack() as stack:
-        clusters = [stack.enter_context(disposable_cluster(kind, MEMBER_FLAGS, size=1)) for kind in kinds]
-        loads = [GoLoad(cluster.members, cluster.tls, keys, size_bytes) for cluster in clusters]
-        for load in loads:
-            load.measure("fill")
-        for step, shape in STEPS.items():
-            for kind, load in zip(kinds, loads, strict=True):
-                faults = processes.page_faults(load.servers[0].pid)
-                cpu_s = load.measure(shape, total=keys // 2)[1]
-                results[step, kind.name].append(sum(cpu_s.values()))
-                if kind is Kind.KVORUM:
-                    results[step, "faults"].append(processes.page_faults(load.servers[0].pid) - faults)
-                    for role in ("front", "apply", "watch"):
-                        results[step, role].append(cpu_s[role])
-        results["transfer", ""].append(transfer_cpu_s(clusters[0], 2 * keys, size_bytes))
+        clusters = {kind: stack.enter_context(disposable_cluster(kind, MEMBER_FLAGS, size=members)) for kind in kinds}
+        loads = {kind: GoLoad(each.members, each.tls, keys, size_bytes, SETTLE_S) for kind, each in clusters.items()}
+
+        def run(shape: str) -> None:
+            for load in loads.values():
+                load.measure(shape, total=EVENTS)
+
+        def flush(shape: str) -> None:
+            """Only a defragmentation flushes on request. It rewrites all files, so a read must have them indexed."""
+            for cluster in clusters.values():
+                with Client(cluster.addresses, tls=cluster.tls, timeout=120) as client:
+                    for address in cluster.addresses:
+                        client.defragment(address)
+            for load in loads.values():
+                for server in load.servers:
+                    load._replace(servers=[server]).measure(shape, total=EVENTS)
+            time.sleep(INDEX_S)
+
+        run("fill")
+        run("update")
+        compare("first lists", "list", loads, 1)
+        time.sleep(INDEX_S)
+        compare("later lists", "list", loads, rounds)
+        compare("catch-up", "replay", loads, rounds)
+        flush("list")
+        compare("flushed lists", "list", loads, rounds)
+        compare("flushed catch-up", "replay", loads, rounds)
+        run("churn")
+        flush("catch-up")
+        compare("flushed mixed catch-up", "catch-up", loads, rounds)
+        transfer_s = transfer_cpu_s(clusters[kinds[0]], 2 * keys, size_bytes)
+        print(f"  only the transfer of both lists: {transfer_s:.2f} s", flush=True)
 
 
 def main() -> None:
     parser = options.new_parser("value-sizes", __doc__)
-    options.add_count(parser, "--rounds", 3, "rounds, of which the median is printed")
+    options.add_count(parser, "--rounds", 5, "rounds of each step, of which the median is printed")
+    options.add_count(parser, "--members", 1, "members of each cluster")
     parser.add_argument("--size", type=int, choices=KEYS_BY_SIZE, help="bytes per object (default each)")
     options.add_kind(parser, None)
     options.add_etcd(parser, "the etcd to compare with")
     args = parser.parse_args()
     kinds = [args.kind] if args.kind else list(Kind)
     for size_bytes in [args.size] if args.size else KEYS_BY_SIZE:
-        results: dict[tuple[str, str], list[float]] = defaultdict(list)
-        for _ in range(args.rounds):
-            measure(size_bytes, KEYS_BY_SIZE[size_bytes], kinds, results)
-        median = {key: statistics.median(values) for key, values in results.items()}
-        print(f"{KEYS_BY_SIZE[size_bytes]:,} objects of {size_bytes:,} bytes")
-        for step in filter(None, STEPS):
-            cells = [f"{kind.name.lower()} {median[step, kind.name]:.2f} s" for kind in kinds]
-            if len(kinds) == 2:
-                cells.append(f"ratio {median[step, 'KVORUM'] / median[step, 'ETCD']:.2f}")
-            if Kind.KVORUM in kinds:
-                cells += [f"{role} {median[step, role]:.2f} s" for role in ("front", "apply", "watch")]
-                cells.append(f"{median[step, 'faults']:,.0f} page faults")
-            print(f"  {step:12} {', '.join(cells)}")
-        print(f"  only the transfer of both lists: {median['transfer', '']:.2f} s", flush=True)
+        print(f"{KEYS_BY_SIZE[size_bytes]:,} objects of {size_bytes:,} bytes", flush=True)
+        measure(size_bytes, KEYS_BY_SIZE[size_bytes], kinds, args.members, args.rounds)

@@ -101,13 +101,19 @@ func list() {
 	}
 }
 
-// follow returns when count events from that revision on have come, in order.
+// follow returns when count updates from that revision on have come, in order.
 func follow(from int64, count int) {
+	followWith(from, count, func(event *v3.Event) bool {
+		return event.PrevKv != nil && len(event.Kv.Value) == *size && len(event.PrevKv.Value) == *size
+	})
+}
+
+func followWith(from int64, count int, isValid func(*v3.Event) bool) {
 	end := from + int64(count)
 	for reply := range db.Watch(v3.WithRequireLeader(ctx), prefix, v3.WithPrefix(), v3.WithPrevKV(), v3.WithRev(from)) {
 		for _, event := range must(reply.Events, reply.Err()) {
-			check(event.Kv.ModRevision == from && event.PrevKv != nil, "event")
-			check(len(event.Kv.Value) == *size && len(event.PrevKv.Value) == *size, "values of an event")
+			check(event.Kv.ModRevision == from, "revision of an event")
+			check(isValid(event), "values of an event")
 			from++
 		}
 		if from >= end {

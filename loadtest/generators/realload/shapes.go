@@ -20,6 +20,8 @@ var shapes = map[string]func(){
 	"mixed":     mixed,
 	"busy-list": busyList,
 	"replay":    replay,
+	"churn":     churn,
+	"catch-up":  catchUp,
 	"compact":   compact,
 	"fan-out":   fanOut,
 	"soak":      soak,
@@ -28,8 +30,10 @@ var shapes = map[string]func(){
 	"pause":     pause,
 }
 
-// update writes a key that no other client writes.
-func update(client, _ int) { write(rand.Intn(*keys / *clients)**clients + client) }
+// own picks a key that no other client writes.
+func own(client int) int { return rand.Intn(*keys / *clients)**clients + client }
+
+func update(client, _ int) { write(own(client)) }
 
 func put(_, _ int) { must(db.Put(ctx, key(rand.Intn(*keys)), value())) }
 
@@ -124,6 +128,32 @@ func busyList() {
 func replay() {
 	now := begin()
 	report(run(1, 1, 0, func(_, _ int) { follow(now+1-int64(*total), *total) }))
+}
+
+// churn writes about total revisions as a Kubernetes cluster does: of five, two update an object, one deletes it, one
+// creates it again, and one renews a small lease object.
+func churn() {
+	learnRevisions()
+	begin()
+	report(run((*total+4)/5, *clients, 0, func(client, _ int) {
+		update(client, 0)
+		i := own(client)
+		check(must(db.Delete(ctx, key(i))).Deleted == 1, "deletion")
+		revisions[i] = 0
+		write(i)
+		must(db.Put(ctx, fmt.Sprint(prefix, "lease-", client), value()[:min(*size, 400)]))
+		update(client, 0)
+	}))
+}
+
+// catchUp is replay for revisions of any kind, each with one event.
+func catchUp() {
+	now := begin()
+	report(run(1, 1, 0, func(_, _ int) {
+		followWith(now+1-int64(*total), *total, func(event *v3.Event) bool {
+			return (event.PrevKv == nil) == event.IsCreate() && (len(event.Kv.Value) == 0) == (event.Type == v3.EventTypeDelete)
+		})
+	}))
 }
 
 func compact() {
