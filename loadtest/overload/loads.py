@@ -83,6 +83,10 @@ LOADS: Final = {
         "one put of 1 MB in each of 1,000 keyspaces", (Part("puts", 1000, {"timeout": "60s"}),), tenants=1000
     ),
     "slow-lists": Load("12 lists of 300 MB, read slowly", (_SLOW_LISTS,)),
+    "small-values": Load(
+        "600 slow lists of 1.5 MB and 12 of 50 MB, with values too small to be sent by reference",
+        (Part("lists", 600, {"read-rate": 500_000}, 2000, 750), Part("lists", 12, {"read-rate": 10 * MB}, 66_000, 750)),
+    ),
     "json": Load(
         "a list of 300 MB as JSON, and 80 slow ones of 20 MB",
         (_SLOW_LISTS._replace(clients=1, flags={"json": True}), _JSON_LISTS),

@@ -80,7 +80,8 @@ NOT_LEADER: Final = 0x7F
 """Internal reply code: only the leader can serve this request."""
 
 DEFERRED: Final = 0x7E
-"""Internal reply code: the reply would be large, so the front resends the read when it has capacity."""
+"""Internal reply code: the reply would be large, so the front resends the read when it has capacity. If only other
+reads have left no memory for it, the body is its expected size, in decimal."""
 
 SHARED_BODY: Final = MORE | 1
 """Internal reply code: a body that several replies will share, with its ID as the sequence. An empty one deletes it."""

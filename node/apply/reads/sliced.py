@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -50,6 +50,9 @@ STREAM_VIEW_S: Final = 1.0
 MAX_UNSCHEDULED: Final = 4
 """With more tasks in a keyspace, a large read by reference is deferred like any other."""
 
+SHORT_REPLY_BYTES: Final = 256 << 10
+"""A read with a smaller reply is not deferred because of the larger ones that are being built."""
+
 MAX_READS: Final = 200_000
 """Waiting reads of one keyspace. Fronts admit fewer; this limits those that other members forward."""
 
@@ -77,6 +80,10 @@ class _StreamState:
     credit: int = CREDIT_WINDOW
     is_paused: bool = False
     is_cancelled: bool = False
+
+
+class _Deferred(Exception):
+    """The read has to wait in the front. The text is the body of a DEFERRED reply."""
 
 
 class SlicedReads:
@@ -109,6 +116,8 @@ class SlicedReads:
         self._defragmenting = False
         self._whole_read: SlicedRead | None = None
         """The only read that may hold much of the `whole_response` share. Others wait before they do."""
+        self._building = Counter[KeyspaceMachine]()
+        """The expected size of the replies that each keyspace's deferrable reads are building."""
 
     def close(self) -> None:
         """Releases all database views. Pending reads get no response."""
@@ -236,6 +245,9 @@ class SlicedReads:
                 return
             else:
                 pieces = [keyspace.store.header(shared.revision), *body_pieces(shared)]
+        except _Deferred as deferred:
+            self._outbox.fail(front, sequence, DEFERRED, str(deferred))
+            return
         except (ApiError, ReadFailed) as error:
             self._timer.observe_sliced_read(arrived_at, started, CompletedRead(op, body, b"", error.status.message))
             self._outbox.fail(front, sequence, *error.status)
@@ -244,18 +256,16 @@ class SlicedReads:
             self._cancellable.pop((front, sequence), None)
         if histogram is not None:
             histogram.observe(self._now() - started)
-        size_bytes = sum(map(len, pieces or ()))
-        if pieces is not None and References in map(type, pieces) and held_bytes(pieces) <= LARGE_REPLY_BYTES:
+        size_bytes = sum(map(len, pieces))
+        if References in map(type, pieces) and held_bytes(pieces) <= LARGE_REPLY_BYTES:
             completed = CompletedRead(op, body, pieces[-1], size_bytes=size_bytes)
             self._timer.observe_sliced_read(arrived_at, started, completed)
             self._outbox.reply(front, sequence, pack_pieces(filter(None, pieces)), BY_REFERENCE)
-        elif pieces is not None and (
-            (size_bytes <= LARGE_REPLY_BYTES and is_small(pieces)) or isinstance(front, bytes)
-        ):
+        elif (size_bytes <= LARGE_REPLY_BYTES and is_small(pieces)) or isinstance(front, bytes):
             reply = b"".join(pieces)
             self._timer.observe_sliced_read(arrived_at, started, CompletedRead(op, body, reply))
             self._outbox.reply(front, sequence, reply)
-        elif pieces is None or (flags & DEFERRABLE and size_bytes > LARGE_REPLY_BYTES):
+        elif flags & DEFERRABLE and size_bytes > LARGE_REPLY_BYTES:
             self._outbox.fail(front, sequence, DEFERRED, "")
         else:
             assert isinstance(front, int)
@@ -267,23 +277,26 @@ class SlicedReads:
 
     def _encode(
         self, request: ReadRequest, begin: Callable[[], bytes | SlicedRead], key: tuple[Store, ListKey] | None
-    ) -> Generator[bool, None, list[bytes] | None]:
-        """Returns the reply's pieces, or None if it is deferred. `key` is that of a range."""
-        revision = request.keyspace.store.revision
+    ) -> Generator[bool, None, list[bytes]]:
+        """Returns the reply's pieces, or raises _Deferred. `key` is that of a range."""
+        keyspace, revision, reserved_bytes = request.keyspace, request.keyspace.store.revision, 0
         read = begin()
         if isinstance(read, bytes):  # the range has shrunk meanwhile
             return [read]
         if request.flags & DEFERRABLE and (read.is_known_large or self._is_crowding(request, read)):
-            return None
+            raise _Deferred
         read.hold_at_most(self.sender.free_bytes)
         if key is not None:
             self.lists.encoding.add(key)
         try:
             rows = SAMPLE_ROWS
             while (pieces := read.step_in_pieces(rows)) is None:
-                is_large = read.expected_bytes > LARGE_REPLY_BYTES or self._is_crowding(request, read)
-                if request.flags & DEFERRABLE and is_large:
-                    return None
+                if request.flags & DEFERRABLE:
+                    if (expected_bytes := read.expected_bytes) > LARGE_REPLY_BYTES or self._is_crowding(request, read):
+                        raise _Deferred
+                    # An estimate varies a little with each slice, which must not discard a read that is half done.
+                    if expected_bytes > 1.25 * reserved_bytes:
+                        reserved_bytes = self._reserve(keyspace, reserved_bytes, expected_bytes)
                 rows = SLICE_ROWS
                 yield True
                 while read.whole_bytes > shares.whole_response // 8 and self._whole_read is not read:
@@ -293,9 +306,23 @@ class SlicedReads:
         finally:
             self._whole_read = None if self._whole_read is read else self._whole_read
             self.lists.encoding.discard(key)
+            if reserved_bytes:
+                self._building -= Counter({keyspace: reserved_bytes})
         if key is not None and Span not in map(type, pieces):
-            self.lists.add(request.keyspace, key[1], pieces, revision, self._now())
+            self.lists.add(keyspace, key[1], pieces, revision, self._now())
         return pieces
+
+    def _reserve(self, keyspace: KeyspaceMachine, reserved_bytes: int, size_bytes: int) -> int:
+        """Increases a read's reservation to `size_bytes` and returns that, or raises _Deferred.
+
+        Reads get their slices in rotation, so hundreds of unfinished replies could be in memory at once. Half of the
+        capacity is only for short replies and for a keyspace's first, so that one burst does not defer all others.
+        """
+        has_priority = size_bytes <= SHORT_REPLY_BYTES or self._building[keyspace] == reserved_bytes
+        if self._building.total() - reserved_bytes + size_bytes > shares.lists * (4 if has_priority else 2):
+            raise _Deferred(size_bytes)
+        self._building[keyspace] += size_bytes - reserved_bytes
+        return size_bytes
 
     def _is_crowding(self, request: ReadRequest, read: SlicedRead) -> bool:
         """A large reply by reference takes little memory. But many of them would delay the short lists behind them,

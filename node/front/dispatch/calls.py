@@ -10,6 +10,7 @@ from bisect import bisect_left
 from collections.abc import Callable
 from functools import partial
 from itertools import chain
+from math import inf
 
 from kvorum import errors
 from kvorum.base.timers import CallLater, CallSoon
@@ -165,7 +166,7 @@ class PendingCalls:
         if (pending := self.table.pop(sequence, None)) is None:
             return
         if code == DEFERRED:
-            self._large.defer(pending)
+            self._large.defer(pending, int(body) if body else inf)
         elif code == SHARED_REPLY:
             self._large.on_shared_reply(sequence, pending, body)
             self.slow_calls.on_reply(sequence, pending, now, self._large.resolve(body))

@@ -138,7 +138,6 @@ class SocketTransport(asyncio.Transport):
         self._queued_bytes = 0
         self._tracked_bytes = self._untracked_bytes = 0
         """What it has sent before and after the pool was last notified."""
-        """The output that the kernel has accepted: so far, and when the pool was last notified."""
         self._account = transports.pool.ledger.new_account()
         self._buffer_bytes = transports.pool.socket_bytes(MIN_SEND_BUFFER_BYTES, MAX_SEND_BUFFER_BYTES)
         self._chunk_bytes = min(CHUNK_BYTES, self._buffer_bytes)

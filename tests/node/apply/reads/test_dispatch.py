@@ -560,6 +560,44 @@ def test_range_is_deferred_only_if_reply_is_large(large_values: ReadsUnderTest) 
         assert [reply[1] for reply in large_values.take_replies()] == [code], request
 
 
+def send_lists(under_test, limits, first=0):
+    """Different limits keep the lists from being shared."""
+    reads = b"".join(
+        pack_read(Op.RANGE, FIRST_READ_SEQUENCE + number, get(b"k", b"l", limit=limit)[1], DEFERRABLE)
+        for number, limit in enumerate(limits, first)
+    )
+    under_test.reads.on_frame(unpack_frame(pack_frame(FRONT, Kind.READS, 0, reads)))
+
+
+def test_burst_of_lists_of_small_values_is_built_within_its_share(under_test, monkeypatch) -> None:
+    monkeypatch.setattr(shares, "lists", 1 << 20)
+    under_test.fill(5000, size=100)
+    size_bytes = len(under_test.machine.store.range(get(b"k", b"l")[1]))
+    fitting = 2 * shares.lists // size_bytes
+    for burst in range(2):  # the second one finds the whole share free again
+        with monkeypatch.context() as stalled_front:  # all lists have started by the time that it reads again
+            send_lists(under_test, [*range(5000 + 100 * burst, 5100 + 100 * burst), 1100 + burst])
+            under_test.reads.serve()
+            stalled_front.setattr(under_test.outbox, "has_credit", lambda _front: False)
+            under_test.run_once()
+        under_test.run_once()
+        *lists, short_list = sorted(under_test.take_replies())
+        assert [code for _, code, _ in lists] == [0] * fitting + [DEFERRED] * (100 - fitting)
+        assert int(lists[-1][2]) == pytest.approx(size_bytes, rel=0.1)
+        assert len(RangeResponse.FromString(short_list[2]).kvs) == 1100 + burst
+
+
+def test_cancelled_list_frees_its_part_of_the_share(under_test, monkeypatch) -> None:
+    monkeypatch.setattr(shares, "lists", 200_000)
+    under_test.fill(5000, size=100)
+    send_lists(under_test, [5000])
+    assert under_test.run_once(0)
+    under_test.reads.on_frame(reads_frame((Op.STREAM_CREDIT, STREAM_CREDIT.pack(FIRST_READ_SEQUENCE, 0)), first=1))
+    send_lists(under_test, [5001], first=2)
+    under_test.run_once()
+    assert [code for _, code, _ in sorted(under_test.take_replies())] == [Code.CANCELLED, 0, 0]
+
+
 def test_gets_per_iteration_are_limited_by_reply_bytes(large_values: ReadsUnderTest) -> None:
     for _ in range(2):
         large_values.reads.on_frame(reads_frame(*[get(b"k000000")] * 3))
