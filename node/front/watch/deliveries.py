@@ -364,6 +364,7 @@ class Deliveries:
                 self._registrations[handle].stream.end(Code.UNAVAILABLE, events.message)
             elif handle in self._registrations:
                 self._queue_request(encode_continue(handle))
+        self.flush()  # The apply process then reads the next slice while this one is encrypted and written.
 
     def _send_past_events(self, past: _Slice, events: bytes) -> None:
         """The header's revision is the store's (WE2)."""
