@@ -304,9 +304,12 @@ def check_put_succeeds(cluster: Cluster) -> None:
     cluster.clients_active = True
     disarmer.schedule_next()
     probe.schedule_next()
-    done = cluster.scheduler.run_until(cluster.scheduler.now_s + PROBE_TIMEOUT_S, lambda: probe.done)
+    scheduler = cluster.scheduler
+    until_s = scheduler.now_s + PROBE_TIMEOUT_S
+    while scheduler.now_s < until_s and not scheduler.run_until(min(until_s, scheduler.now_s + 1), lambda: probe.done):
+        cluster.provision_all()  # A hung disk can delay a MemberAdd until now, and the quorum may need that member.
     cluster.clients_active = False
-    if not done:
+    if not probe.done:
         raise InvariantViolation("a put does not succeed without faults")
 
 
