@@ -231,7 +231,7 @@ def test_burst_of_large_lists_is_admitted_in_turn_and_a_single_one_at_once(membe
     flush_and_index(member, api)
     monkeypatch.setattr(sliced, "LARGE_REPLY_BYTES", 200_000)
     deferred, defer = [], LargeReplies.defer
-    monkeypatch.setattr(LargeReplies, "defer", lambda *args: deferred.append(1) or defer(*args))
+    monkeypatch.setattr(LargeReplies, "defer", lambda *args, **options: deferred.append(1) or defer(*args, **options))
     expected = api(rpc.RangeRequest(**ALL))
     assert not deferred
     monkeypatch.setattr(sliced, "MAX_UNSCHEDULED", -1)

@@ -21,6 +21,9 @@ _FIRST_ROWS: Final = 10
 _MESSAGE_BYTES: Final = 4 << 20
 """A message ends early at about this size: every open stream buffers a few."""
 
+_SORTED_ROW_BYTES: Final = 130
+"""The Python objects of a row that is buffered for a sort."""
+
 
 class RangeStream:
     """A RangeStream in progress. `step` returns its messages; `done` is set after the last.
@@ -51,6 +54,7 @@ class RangeStream:
         "_source",
         "_start",
         "done",
+        "sorted_bytes",
     )
 
     def __init__(self, mvcc: MvccState, headers: HeaderEncoder, request: RangeRequest, max_request_bytes: int) -> None:
@@ -74,7 +78,25 @@ class RangeStream:
         self._sort_key = None if request.sort_target == RangeRequest.KEY else SORT_KEYS[request.sort_target]
         self._sorted_chunks: list[list[tuple[Any, bytes]]] = []
         self._sorted: Iterator[bytes] | None = None
+        self.sorted_bytes = 0
         self.done = False
+
+    @property
+    def held_bytes(self) -> int:
+        """The rows of the unfinished message, and those that are buffered for a sort."""
+        return self._chunk_bytes + self.sorted_bytes
+
+    @property
+    def is_one_message(self) -> bool:
+        return self._chunk_rows == ALL_ROWS
+
+    def cut_message(self) -> bytes | None:
+        """Completes the unfinished message early, if it has a row."""
+        if not self._chunk:
+            return None
+        if not self.is_one_message:
+            self._chunk_rows = len(self._chunk)
+        return self._take_message()
 
     def step(self, rows: int) -> bytes | None:
         """Processes up to `rows` rows; returns a RangeStreamResponse once one is complete. Raises Compacted (RS11)."""
@@ -94,9 +116,8 @@ class RangeStream:
             kv = strip_value(stored, keep_lease=keep_lease) if keys_only else stored
             self._chunk.append(kv)
             self._chunk_bytes += len(kv)
-            if self._chunk_bytes + len(kv) > _MESSAGE_BYTES and self._chunk_rows < ALL_ROWS:
-                self._chunk_rows = len(self._chunk)
-                return self._take_message()
+            if self._chunk_bytes + len(kv) > _MESSAGE_BYTES and not self.is_one_message:
+                return self.cut_message()
             slice_bytes += len(stored)
             if slice_bytes > _MESSAGE_BYTES:
                 break
@@ -113,14 +134,20 @@ class RangeStream:
         if self._remaining == 0:
             needed = 0
         needed -= sum(map(len, self._sorted_chunks))
-        kvs = list(islice(self._source, min(needed, rows)))
+        kvs, max_bytes = [], self.sorted_bytes + _MESSAGE_BYTES
+        for kv in islice(self._source, min(needed, rows)):
+            kvs.append(kv)
+            self.sorted_bytes += len(kv) + _SORTED_ROW_BYTES
+            if self.sorted_bytes > max_bytes:
+                break
         if kvs:
             self._start = key_of(kvs[-1]) + b"\0"
             sort_key = self._sort_key
             self._sorted_chunks.append(
                 sorted([(sort_key(KeyValue.FromString(kv)), kv) for kv in kvs], key=itemgetter(0))
             )
-        if needed > rows:
+        if needed > len(kvs):
+            assert kvs, "the range has fewer rows than were counted"
             return False
         self._source = None
         self._sorted = map(itemgetter(1), merge(*self._sorted_chunks, key=itemgetter(0)))
@@ -165,7 +192,7 @@ class RangeStream:
         if chunk:
             self._start = key_of(chunk[-1]) + b"\0"
         body = encode_repeated(b"\x12", chunk)
-        if self._chunk_rows < ALL_ROWS:
+        if not self.is_one_message:
             if len(body) < self._max_request_bytes // 2:
                 self._chunk_rows *= 2
             elif len(body) > self._max_request_bytes * 2:

@@ -8,7 +8,14 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from kvorum.base.runtime.memory import shares
-from kvorum.errors import NO_KEYSPACE, REQUEST_TOO_MANY_REQUESTS, ApiError, Code, undelivered_response
+from kvorum.errors import (
+    NO_KEYSPACE,
+    REQUEST_TOO_MANY_REQUESTS,
+    ApiError,
+    Code,
+    response_too_large,
+    undelivered_response,
+)
 from kvorum.node.apply.backlog import DeferredWork, Task
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
@@ -111,6 +118,8 @@ class SlicedReads:
         self.sender = PieceSender(outbox, self.backlog, now)
         self._cancellable: dict[tuple[Requester, int], Generator[bool, None, None]] = {}
         self._streams: dict[tuple[Requester, int], _StreamState] = {}
+        self._stream_bytes = 0
+        """The sum of their `held_bytes`."""
         self._unfinished: dict[KeyspaceMachine, deque[tuple[int, int, UnfinishedResponse]]] = {}
         self._defragment_requests: list[tuple[Requester, int]] = []
         self._defragmenting = False
@@ -367,7 +376,7 @@ class SlicedReads:
                     yield False
                     continue
                 _check_exists(state.request)
-                message = stream.step(SLICE_ROWS)
+                message = self._step_stream(stream)
                 if message is None:
                     yield True
                 elif stream.done:
@@ -376,10 +385,29 @@ class SlicedReads:
                     state.credit -= 1
                     self._outbox.partial_reply(front, sequence, message)
                     self._outbox.flush()
+                    del message  # Otherwise each waiting stream would retain its last one.
                     yield True
         except (ApiError, ReadFailed) as error:
             self._outbox.fail(front, sequence, *error.status)
         del self._streams[front, sequence]
+        self._stream_bytes -= state.stream.held_bytes if state.stream else 0
+
+    def _step_stream(self, stream: RangeStream) -> bytes | None:
+        """Runs one slice. While all streams together hold too much, each slice completes a message, so that none has
+        to wait for memory. A sort cannot do that, and fails before its first message. Raises as `step` does."""
+        others_bytes, sorted_bytes = self._stream_bytes - stream.held_bytes, stream.sorted_bytes
+        try:
+            message = stream.step(SLICE_ROWS)
+            total_bytes = others_bytes + stream.held_bytes
+            if stream.sorted_bytes > shares.whole_response:
+                raise ApiError(response_too_large(shares.whole_response))
+            if stream.sorted_bytes > sorted_bytes and total_bytes > shares.whole_response:
+                raise ApiError(REQUEST_TOO_MANY_REQUESTS)
+            if message is None and total_bytes > (shares.whole_response if stream.is_one_message else shares.lists):
+                return stream.cut_message()
+            return message
+        finally:
+            self._stream_bytes = others_bytes + stream.held_bytes
 
     def _defragment_task(self) -> Task:
         """Defragment: RocksDB rewrites its files in a thread while other requests continue (MA18).

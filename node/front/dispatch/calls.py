@@ -104,6 +104,7 @@ class PendingCalls:
             request_context=self.request_context,
         )
         self.leader_reads = LeaseForwarder(self, member, FORWARD.pack(member, incarnation, origin), send, call_soon)
+        self.output = output
         self._budget = ReplyBudget(call_later, output)
         self.values = ValueReader(blob_files, self.reads)
         self._transfers = Transfers(self.reads, self.values, output, call_soon, self._fail)
@@ -166,7 +167,7 @@ class PendingCalls:
         if (pending := self.table.pop(sequence, None)) is None:
             return
         if code == DEFERRED:
-            self._large.defer(pending, int(body) if body else inf)
+            self._large.defer(pending, int(body) if body else inf, needs_slot=True)
         elif code == SHARED_REPLY:
             self._large.on_shared_reply(sequence, pending, body)
             self.slow_calls.on_reply(sequence, pending, now, self._large.resolve(body))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Hashable
 from functools import partial
-from math import inf
 
 from kvorum import errors
 from kvorum.base.wire.admission.rejections import Reason, reject
@@ -96,7 +95,8 @@ class LargeReplies:
         else:
             self.defer(pending, len(body))
 
-    def defer(self, pending: Pending, dropped_bytes: float = inf) -> None:
+    def defer(self, pending: Pending, dropped_bytes: float, *, needs_slot: bool = False) -> None:
+        """With a slot, the read is no longer deferrable, so it is certain to complete."""
         client = self._client_of(pending)
 
         def resend(has_slot: bool) -> None:
@@ -104,7 +104,7 @@ class LargeReplies:
             if has_slot:
                 self.admitted[new_sequence] = client
 
-        self._wait(client, pending.call, dropped_bytes, resend)
+        self._wait(client, pending.call, dropped_bytes, resend, needs_slot=needs_slot)
 
     def _wait_if_known(self, call: ServerCall, body: bytes, flags: int, user: bytes, address: bytes) -> bool:
         """Returns whether it has taken over this Range call, which it passes to `Reads` again with a reservation."""
@@ -121,10 +121,18 @@ class LargeReplies:
         self._wait(client, call, size_bytes, read)
         return True
 
-    def _wait(self, client: Hashable, call: ServerCall, size_bytes: float, send: Callable[[bool], None]) -> None:
+    def _wait(
+        self,
+        client: Hashable,
+        call: ServerCall,
+        size_bytes: float,
+        send: Callable[[bool], None],
+        *,
+        needs_slot: bool = False,
+    ) -> None:
         key = object()
         self._deferred[key] = call
-        if not self._budget.defer(client, call, size_bytes, partial(self._start, key, send)):
+        if not self._budget.defer(client, call, size_bytes, partial(self._start, key, send), needs_slot=needs_slot):
             del self._deferred[key]
             call.fail(*reject(Reason.CALL_LIMIT))
 

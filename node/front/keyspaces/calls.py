@@ -25,6 +25,7 @@ class KeyspaceCalls:
         self.now = calls.now
         self.slow_calls = calls.slow_calls
         self.credit_stream = calls.reads.credit_stream
+        self.output = calls.output
         self.read_values = partial(calls.values.read, self._address)
         if not keyspace_id:  # there is no address or user to add, so the most frequent requests save a call
             self.read, self.propose = calls.reads.read, calls.proposals.propose  # type: ignore[method-assign]

@@ -46,7 +46,7 @@ class RangeStreamCall(StreamedCall, ServerCall):
     """One RangeStream call: a single request, then chunks from apply as fast as the client reads them."""
 
     request_type = RangeRequest
-    _sequence = _unacknowledged_chunks = 0
+    _sequence = _unacknowledged_chunks = _chunk_bytes = 0
 
     def on_request(self, request: RangeRequest) -> None:
         try:
@@ -73,12 +73,19 @@ class RangeStreamCall(StreamedCall, ServerCall):
         """Each chunk is acknowledged to apply once, with credit for another or with a cancellation."""
         while self._unacknowledged_chunks and (self._closed or self._stream.writable):
             self._unacknowledged_chunks -= 1
-            self._member.calls.credit_stream(self._sequence, keep_going=not self._closed)
+            if self._closed:
+                self._acknowledge()
+            else:  # The next chunk waits for the memory pool, like the next piece of a list.
+                self._member.calls.output.run(self._stream.account, self._chunk_bytes, self._acknowledge)
+
+    def _acknowledge(self) -> None:
+        self._member.calls.credit_stream(self._sequence, keep_going=not self._closed)
 
     def partial_reply(self, message: bytes) -> None:
         if not self._closed:
             self._stream.send(message)
         self._unacknowledged_chunks += 1
+        self._chunk_bytes = len(message)
         self.on_writable()
 
     def reply(self, message: bytes) -> None:

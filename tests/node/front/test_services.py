@@ -38,7 +38,7 @@ from kvorum.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from tests.fakes import Clock, Head, Responses, Stream
+from tests.fakes import Clock, Head, Responses, Stream, pool_on
 from tests.node.front.calls import make_calls
 from tests.node.front.services.harness import CLUSTER, MEMBER
 
@@ -446,6 +446,22 @@ def test_range_stream_cancelled_before_its_first_chunk_is_cancelled_in_apply() -
     sequence = READ.unpack_from(front.sent[-1])[4]
     call.on_cancel(None)
     assert front.sent[-1].endswith(STREAM_CREDIT.pack(sequence, False))
+
+
+def test_range_stream_gets_credit_only_while_the_pool_has_capacity() -> None:
+    clock, front, stream = Clock(), Front(), Stream()
+    pool = pool_on(clock)
+    front.member.calls.output, stream.account, stream.writable = pool.output, pool.ledger.new_account(), True
+    call = kv.RangeStreamCall.opener(front.member)(stream, Head())
+    call.on_message(RangeRequest(key=b"k").SerializeToString())
+    credits = []
+    front.member.calls.credit_stream = lambda _sequence, keep_going: credits.append(keep_going)
+    call.partial_reply(b"first")
+    pool.output.charge(stream.account, pool.ledger.max_bytes)  # until the next sweep
+    call.partial_reply(b"second")
+    assert credits == [True]
+    clock.advance(1)
+    assert credits == [True, True]
 
 
 def test_unknown_fields_are_stripped_from_time_to_live_request() -> None:

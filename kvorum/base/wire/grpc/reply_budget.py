@@ -180,7 +180,15 @@ class ReplyBudget:
         """
         return self._add(self._medium if dropped_bytes <= MEDIUM_REPLY_BYTES else self._large, client, call, start)
 
-    def defer(self, client: Hashable, call: ServerCall, size_bytes: float, start: Callable[[bool], bool]) -> bool:
+    def defer(
+        self,
+        client: Hashable,
+        call: ServerCall,
+        size_bytes: float,
+        start: Callable[[bool], bool],
+        *,
+        needs_slot: bool = False,
+    ) -> bool:
         """As `add_waiter`, for a unary call whose reply is expected to have this size. `start` gets whether it holds a
         slot. Otherwise the size is reserved until the call has its reply, is closed, or is deferred again.
 
@@ -190,7 +198,7 @@ class ReplyBudget:
             connection = call.connection
             if self.reserved_for(client, call):
                 del self._unsent[client, connection][call]
-            elif size_bytes <= MEDIUM_REPLY_BYTES:
+            elif size_bytes <= MEDIUM_REPLY_BYTES and not needs_slot:
 
                 def reserve() -> bool:
                     if not call.is_closed:

@@ -12,7 +12,7 @@ from kvorum.base.wire.grpc.reply_budget import POLL_S, ReplyBudget
 from kvorum.base.wire.http2 import frames
 from kvorum.node.apply.reads.records import iter_reads
 from kvorum.node.links.frames import Kind, Process, pack_frame
-from kvorum.node.links.requests import ADDRESS, DEFERRABLE, REPLY, Op
+from kvorum.node.links.requests import ADDRESS, DEFERRABLE, DEFERRED, READ, REPLY, Op
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.proxy.cache.invalidation import Invalidator
 from kvorum.proxy.cache.range_cache import RangeCache
@@ -100,6 +100,17 @@ def test_lists_of_a_dropped_range_wait_before_they_are_executed_until_the_pressu
     server.list(200)
     server.clock.advance(POLL_S)
     assert len(server.executing) == 200
+
+
+def test_medium_read_that_apply_has_deferred_cannot_be_deferred_again():
+    server = Server("member")
+    server.list(1)
+    (sequence,) = server.calls.table
+    server.calls.on_replies(pack_frame(Process.APPLY, Kind.REPLIES, 0, REPLY.pack(sequence, 6, DEFERRED) + b"300000"))
+    (resent,) = server.calls.table.values()
+    assert not READ.unpack_from(resent.record)[2] & DEFERRABLE
+    server.run(2)
+    assert server.route.ok == 1
 
 
 def test_member_that_stops_fails_the_lists_that_wait():

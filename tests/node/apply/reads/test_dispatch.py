@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -596,6 +597,40 @@ def test_cancelled_list_frees_its_part_of_the_share(under_test, monkeypatch) -> 
     send_lists(under_test, [5001], first=2)
     under_test.run_once()
     assert [code for _, code, _ in sorted(under_test.take_replies())] == [Code.CANCELLED, 0, 0]
+
+
+def run_streams(under_test, count, **options):
+    """Returns each stream's code, and the keys of each of its messages."""
+    replies = under_test.request(*[(Op.RANGE_STREAM, get(b"k", b"l", **options)[1])] * count)
+    codes, messages = [None] * count, [[] for _ in range(count)]
+    for number, code, body in replies:
+        codes[number] = code
+        if code in (0, MORE):
+            messages[number].append([kv.key for kv in RangeStreamResponse.FromString(body).range_response.kvs])
+    return codes, messages
+
+
+@pytest.mark.parametrize("limit", [0, -1])
+def test_RS4_streams_send_smaller_messages_only_while_they_exceed_their_share(under_test, monkeypatch, limit) -> None:
+    under_test.fill(6000, size=100)
+    _, (unlimited,) = run_streams(under_test, 1, limit=limit)
+    monkeypatch.setattr(shares, "lists", 1 << 20)
+    monkeypatch.setattr(shares, "whole_response", 1 << 20)
+    codes, burst = run_streams(under_test, 20, limit=limit)
+    assert codes == [0] * 20 and max(map(len, burst)) > len(unlimited)
+    assert all(list(chain(*messages)) == list(chain(*unlimited)) for messages in burst)
+    assert run_streams(under_test, 1, limit=limit) == ([0], [unlimited])
+
+
+def test_sorted_streams_beyond_their_share_fail_before_their_first_message(under_test, monkeypatch) -> None:
+    under_test.fill(3000, size=100)
+    monkeypatch.setattr(shares, "whole_response", 2 << 20)
+    codes, burst = run_streams(under_test, 10, sort_target="MOD")
+    outcomes = {(code, sum(map(len, messages))) for code, messages in zip(codes, burst, strict=True)}
+    assert outcomes == {(0, 3000), (errors.REQUEST_TOO_MANY_REQUESTS.code, 0)}
+    assert run_streams(under_test, 2, sort_target="MOD")[0] == [0, 0]
+    monkeypatch.setattr(shares, "whole_response", 300_000)
+    assert run_streams(under_test, 1, sort_target="MOD") == ([Code.OUT_OF_RANGE], [[]])
 
 
 def test_gets_per_iteration_are_limited_by_reply_bytes(large_values: ReadsUnderTest) -> None:
