@@ -82,9 +82,9 @@ class RangeStream:
         self.done = False
 
     @property
-    def held_bytes(self) -> int:
-        """The rows of the unfinished message, and those that are buffered for a sort."""
-        return self._chunk_bytes + self.sorted_bytes
+    def chunk_bytes(self) -> int:
+        """The size of the unfinished message."""
+        return self._chunk_bytes
 
     @property
     def is_one_message(self) -> bool:
@@ -94,8 +94,7 @@ class RangeStream:
         """Completes the unfinished message early, if it has a row."""
         if not self._chunk:
             return None
-        if not self.is_one_message:
-            self._chunk_rows = len(self._chunk)
+        self._chunk_rows = len(self._chunk)
         return self._take_message()
 
     def step(self, rows: int) -> bytes | None:
@@ -109,11 +108,10 @@ class RangeStream:
         source = self._sorted or self._source
         assert source is not None
         needed = min(self._chunk_rows, self._remaining)
-        keys_only = self._request.keys_only
-        keep_lease = self._request.sort_target == RangeRequest.VALUE
+        must_strip = self._request.keys_only and self._sorted is None
         slice_bytes = 0
         for stored in islice(source, min(needed - len(self._chunk), rows)):
-            kv = strip_value(stored, keep_lease=keep_lease) if keys_only else stored
+            kv = strip_value(stored, keep_lease=False) if must_strip else stored
             self._chunk.append(kv)
             self._chunk_bytes += len(kv)
             if self._chunk_bytes + len(kv) > _MESSAGE_BYTES and not self.is_one_message:
@@ -134,18 +132,17 @@ class RangeStream:
         if self._remaining == 0:
             needed = 0
         needed -= sum(map(len, self._sorted_chunks))
-        kvs, max_bytes = [], self.sorted_bytes + _MESSAGE_BYTES
-        for kv in islice(self._source, min(needed, rows)):
-            kvs.append(kv)
-            self.sorted_bytes += len(kv) + _SORTED_ROW_BYTES
-            if self.sorted_bytes > max_bytes:
+        by_value = self._request.sort_target == RangeRequest.VALUE
+        kvs, read_bytes = [], 0
+        for stored in islice(self._source, min(needed, rows)):
+            kv = strip_value(stored, keep_lease=by_value) if self._request.keys_only else stored
+            kvs.append((self._sort_key(KeyValue.FromString(stored)), kv))
+            self.sorted_bytes += len(kv) + len(stored) * by_value + _SORTED_ROW_BYTES  # the sort key is a copy
+            if (read_bytes := read_bytes + len(stored)) > _MESSAGE_BYTES:
                 break
         if kvs:
-            self._start = key_of(kvs[-1]) + b"\0"
-            sort_key = self._sort_key
-            self._sorted_chunks.append(
-                sorted([(sort_key(KeyValue.FromString(kv)), kv) for kv in kvs], key=itemgetter(0))
-            )
+            self._start = key_of(kvs[-1][1]) + b"\0"
+            self._sorted_chunks.append(sorted(kvs, key=itemgetter(0)))
         if needed > len(kvs):
             assert kvs, "the range has fewer rows than were counted"
             return False

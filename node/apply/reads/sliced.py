@@ -11,6 +11,7 @@ from kvorum.base.runtime.memory import shares
 from kvorum.errors import (
     NO_KEYSPACE,
     REQUEST_TOO_MANY_REQUESTS,
+    RESPONSE_NOT_READ,
     ApiError,
     Code,
     response_too_large,
@@ -58,7 +59,10 @@ MAX_UNSCHEDULED: Final = 4
 """With more tasks in a keyspace, a large read by reference is deferred like any other."""
 
 SHORT_REPLY_BYTES: Final = 256 << 10
-"""A read with a smaller reply is not deferred because of the larger ones that are being built."""
+"""A read with a smaller reply may use memory that is denied to the larger ones."""
+
+SORT_STALL_S: Final = 30.0
+"""A sorted RangeStream that is without credit for this long fails if another one needs its memory."""
 
 MAX_READS: Final = 200_000
 """Waiting reads of one keyspace. Fronts admit fewer; this limits those that other members forward."""
@@ -85,7 +89,7 @@ class _StreamState:
     request: ReadRequest
     stream: RangeStream | None = None
     credit: int = CREDIT_WINDOW
-    is_paused: bool = False
+    paused_at: float | None = None
     is_cancelled: bool = False
 
 
@@ -118,8 +122,8 @@ class SlicedReads:
         self.sender = PieceSender(outbox, self.backlog, now)
         self._cancellable: dict[tuple[Requester, int], Generator[bool, None, None]] = {}
         self._streams: dict[tuple[Requester, int], _StreamState] = {}
-        self._stream_bytes = 0
-        """The sum of their `held_bytes`."""
+        self._chunk_bytes = self._sorted_bytes = 0
+        """The sums of these sizes over all streams."""
         self._unfinished: dict[KeyspaceMachine, deque[tuple[int, int, UnfinishedResponse]]] = {}
         self._defragment_requests: list[tuple[Requester, int]] = []
         self._defragmenting = False
@@ -218,8 +222,8 @@ class SlicedReads:
         if state is not None:
             state.credit += 1
             state.is_cancelled = not keep_going
-            if state.is_paused:
-                state.is_paused = False
+            if state.paused_at is not None:
+                state.paused_at = None
                 self.backlog.add_long(state.request.keyspace, self._stream_task(state))
 
     def _request_defragment(self, request: ReadRequest) -> None:
@@ -369,7 +373,7 @@ class SlicedReads:
                     if state.credit:
                         continue
                     stream.release()
-                    state.is_paused = True
+                    state.paused_at = self._now()
                     return
                 if not self._outbox.has_credit(front):
                     stream.release()
@@ -389,25 +393,48 @@ class SlicedReads:
                     yield True
         except (ApiError, ReadFailed) as error:
             self._outbox.fail(front, sequence, *error.status)
-        del self._streams[front, sequence]
-        self._stream_bytes -= state.stream.held_bytes if state.stream else 0
+        self._remove_stream(front, sequence)
+
+    def _remove_stream(self, front: Requester, sequence: int) -> None:
+        if (stream := self._streams.pop((front, sequence)).stream) is not None:
+            self._chunk_bytes -= stream.chunk_bytes
+            self._sorted_bytes -= stream.sorted_bytes
 
     def _step_stream(self, stream: RangeStream) -> bytes | None:
-        """Runs one slice. While all streams together hold too much, each slice completes a message, so that none has
-        to wait for memory. A sort cannot do that, and fails before its first message. Raises as `step` does."""
-        others_bytes, sorted_bytes = self._stream_bytes - stream.held_bytes, stream.sorted_bytes
+        """Runs one slice. While the unfinished messages of all streams are too large, each slice completes one, so
+        that no stream has to wait for memory. Raises ApiError and ReadFailed."""
+        others_bytes, sorted_bytes = self._chunk_bytes - stream.chunk_bytes, stream.sorted_bytes
+        # A message is copied several times on its way to the front.
+        max_bytes = shares.whole_response // 4 if stream.is_one_message else shares.lists
         try:
             message = stream.step(SLICE_ROWS)
-            total_bytes = others_bytes + stream.held_bytes
-            if stream.sorted_bytes > shares.whole_response:
-                raise ApiError(response_too_large(shares.whole_response))
-            if stream.sorted_bytes > sorted_bytes and total_bytes > shares.whole_response:
-                raise ApiError(REQUEST_TOO_MANY_REQUESTS)
-            if message is None and total_bytes > (shares.whole_response if stream.is_one_message else shares.lists):
-                return stream.cut_message()
-            return message
+            if message is None and others_bytes + stream.chunk_bytes > max_bytes:
+                message = stream.cut_message()
         finally:
-            self._stream_bytes = others_bytes + stream.held_bytes
+            self._chunk_bytes = others_bytes + stream.chunk_bytes
+            self._sorted_bytes += stream.sorted_bytes - sorted_bytes
+        if stream.sorted_bytes > sorted_bytes:
+            self._check_sort_fits(stream)
+        return message
+
+    def _check_sort_fits(self, stream: RangeStream) -> None:
+        """A sort holds all its rows until its client has read them, so waiting for the others could take any time. It
+        fails instead, before its first message. Raises ApiError."""
+        if stream.sorted_bytes > shares.whole_response:
+            raise ApiError(response_too_large(shares.whole_response))
+        if stream.sorted_bytes <= SHORT_REPLY_BYTES:
+            max_bytes = shares.whole_response + shares.lists
+        else:
+            max_bytes = shares.whole_response - (self._whole_read.whole_bytes if self._whole_read else 0)
+        if self._sorted_bytes <= max_bytes:
+            return
+        cutoff = self._now() - SORT_STALL_S
+        for (front, sequence), state in list(self._streams.items()):
+            if state.paused_at is not None and state.paused_at <= cutoff and state.stream and state.stream.sorted_bytes:
+                self._remove_stream(front, sequence)
+                self._outbox.fail(front, sequence, *RESPONSE_NOT_READ)
+        if self._sorted_bytes > max_bytes:
+            raise ApiError(REQUEST_TOO_MANY_REQUESTS)
 
     def _defragment_task(self) -> Task:
         """Defragment: RocksDB rewrites its files in a thread while other requests continue (MA18).

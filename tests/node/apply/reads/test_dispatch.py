@@ -15,7 +15,7 @@ from kvorum.node.apply.backlog import MAX_TASKS
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.outbox import Outbox
 from kvorum.node.apply.reads.pieces import COMPACTION_STALL_S
-from kvorum.node.apply.reads.sliced import LARGE_REPLY_BYTES, STREAM_VIEW_S
+from kvorum.node.apply.reads.sliced import LARGE_REPLY_BYTES, SORT_STALL_S, STREAM_VIEW_S
 from kvorum.node.links.frames import HEADER_BYTES, Kind, pack_frame, unpack_frame
 from kvorum.node.links.requests import (
     CREDIT_BYTES,
@@ -615,7 +615,7 @@ def test_RS4_streams_send_smaller_messages_only_while_they_exceed_their_share(un
     under_test.fill(6000, size=100)
     _, (unlimited,) = run_streams(under_test, 1, limit=limit)
     monkeypatch.setattr(shares, "lists", 1 << 20)
-    monkeypatch.setattr(shares, "whole_response", 1 << 20)
+    monkeypatch.setattr(shares, "whole_response", 4 << 20)
     codes, burst = run_streams(under_test, 20, limit=limit)
     assert codes == [0] * 20 and max(map(len, burst)) > len(unlimited)
     assert all(list(chain(*messages)) == list(chain(*unlimited)) for messages in burst)
@@ -631,6 +631,36 @@ def test_sorted_streams_beyond_their_share_fail_before_their_first_message(under
     assert run_streams(under_test, 2, sort_target="MOD")[0] == [0, 0]
     monkeypatch.setattr(shares, "whole_response", 300_000)
     assert run_streams(under_test, 1, sort_target="MOD") == ([Code.OUT_OF_RANGE], [[]])
+
+
+def test_sorted_stream_counts_the_values_that_it_holds(under_test, monkeypatch) -> None:
+    under_test.fill(1000, size=800)
+    for share_bytes, options, code in (
+        (400_000, {"sort_target": "MOD", "keys_only": True}, 0),
+        (1_200_000, {"sort_target": "MOD"}, 0),
+        (1_200_000, {"sort_target": "VALUE"}, Code.OUT_OF_RANGE),
+    ):
+        monkeypatch.setattr(shares, "whole_response", share_bytes)
+        assert run_streams(under_test, 1, **options)[0] == [code]
+
+
+def test_stalled_sorted_stream_affects_only_large_sorts_and_then_yields_its_memory(under_test, monkeypatch) -> None:
+    under_test.fill(3000, size=100)
+    monkeypatch.setattr(shares, "whole_response", 800_000)
+    monkeypatch.setattr(shares, "lists", 500_000)
+    unsorted, request = run_streams(under_test, 1), (Op.RANGE_STREAM, get(b"k", b"l", sort_target="MOD")[1])
+    stalled = pack_read(Op.RANGE_STREAM, FIRST_READ_SEQUENCE + 9, request[1], DEFERRABLE)
+    under_test.reads.on_frame(unpack_frame(pack_frame(FRONT, Kind.READS, 0, stalled)))
+    for _ in range(2):
+        under_test.run_once()
+        under_test.clock.now_s += 2 * STREAM_VIEW_S
+    under_test.take_replies()
+    assert run_streams(under_test, 1) == unsorted
+    assert run_streams(under_test, 1, sort_target="MOD", limit=900)[0] == [0]
+    assert under_test.request(request) == [(0, *error_reply(errors.REQUEST_TOO_MANY_REQUESTS))]
+    under_test.clock.now_s += SORT_STALL_S
+    first, *_, last = under_test.request(request)
+    assert first == (9, *error_reply(errors.RESPONSE_NOT_READ)) and last[:2] == (0, 0)
 
 
 def test_gets_per_iteration_are_limited_by_reply_bytes(large_values: ReadsUnderTest) -> None:
