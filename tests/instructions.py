@@ -23,6 +23,7 @@ import uvloop
 from kvorum.base.protocol import methods
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire.http2 import frames, hpack
+from kvorum.base.wire.transport import socket_transport
 from kvorum.node.flags import parse
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest, ResponseHeader, TxnRequest, WatchRequest
 from loadtest.harness.launcher import Port
@@ -179,7 +180,8 @@ def main(names):
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["--member"]:
-        time.monotonic = time.perf_counter = clock.time
+        # On the real clock, callgrind looks like an overload, and the transport would split each batch into two reads.
+        time.monotonic = time.perf_counter = socket_transport.monotonic = clock.time
         with Port() as free_port:
             VirtualLoop().run_until_complete(run_loads(sys.argv[2], free_port.number, sys.argv[3:]))
     else:
