@@ -14,9 +14,7 @@ from kvorum.base.upstream.interfaces import SentCall, Transport
 from kvorum.base.upstream.replies import header_revision
 from kvorum.base.wire.admission.accounts import SMALL_BYTES
 from kvorum.base.wire.call import ServerCall
-from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import (
-    CANCELLED_TEXT,
     CallHandler,
     ClientCall,
     ClientStream,
@@ -29,7 +27,6 @@ from kvorum.base.wire.grpc.calls import (
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.reply_budget import MEDIUM_REPLY_BYTES
 from kvorum.base.wire.routes import UnaryHandler
-from kvorum.errors import Code
 from kvorum.proxy.cache.invalidation import ON_SUCCESS, Invalidator, is_serializable, to_linearizable
 from kvorum.proxy.cache.lists import SharedList, SharedLists, is_shareable, max_response_bytes
 from kvorum.proxy.cache.range_cache import MAX_SHARE
@@ -288,11 +285,9 @@ class _RangeCall(BudgetedCall):
             self._share([])
 
     def _on_piece(self, call: ClientCall, size_bytes: int, piece: bytes, is_last: bool) -> None:
-        """A response that may be shared or cached is collected."""
-        if size_bytes > max_response_bytes():
+        """A response that may be shared or cached is collected, which needs a slot."""
+        if size_bytes > max_response_bytes() or not self._has_slot:
             super()._on_piece(call, size_bytes, piece, is_last)
-        elif not self._has_slot:
-            raise codec.MessageError(Code.CANCELLED, CANCELLED_TEXT)
         else:
             assert self._pieces is not None
             if piece := self._pieces.filter(piece, is_last):
@@ -306,12 +301,15 @@ class _RangeCall(BudgetedCall):
         return super().receive_pieces(call, size_bytes)
 
     def _may_begin(self, first_piece: bytes) -> bool:
-        if self._has_slot and header_revision(first_piece) < self.min_revision:
+        if not self._may_pull:
+            return False
+        if header_revision(first_piece) < self.min_revision:
             self.min_revision, self._request = 0, to_linearizable(self._request)
             self._release_slot()  # it waits again
-        elif self._has_slot:
-            self.invalidator.on_unvisited(first_piece)
-        return self._has_slot
+            return False
+        self.invalidator.on_unvisited(first_piece)
+        self._share([])  # the others must not wait for this client to read
+        return True
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:
         self._sent = None  # it holds the response

@@ -3,7 +3,7 @@
 A read is forwarded immediately. If its response is large while the budget is exhausted, the proxy drops the response
 and retries the read in its client's turn. Such requests are remembered, and next time wait before they are sent. A
 tenant's Txn or DeleteRange that may return many keys always waits first, because a write cannot be retried. A response
-above `PIECEWISE_BYTES` is forwarded in pieces.
+above `PIECEWISE_BYTES` is forwarded in pieces, which the proxy pulls one stream window at a time.
 """
 
 from __future__ import annotations
@@ -101,6 +101,7 @@ class BudgetedCall(PieceReceiver):
         "_has_slot",
         "_head",
         "_held_since",
+        "_may_pull",
         "_pieces",
         "_reads",
         "_request",
@@ -129,7 +130,8 @@ class BudgetedCall(PieceReceiver):
         self._held_since = 0.0  # of its first rejection
         self._sent: SentCall | None = None
         self._pieces: FilteredPieces | None = None
-        """Set while the response arrives in pieces. `_forwarder` is set only then."""
+        """Set while the response arrives in pieces. `_forwarder` and `_may_pull` are set only then."""
+        self._may_pull: bool
         self._forwarder: Forwarder | None
 
     def cancel_if_abandoned(self) -> None:
@@ -175,7 +177,13 @@ class BudgetedCall(PieceReceiver):
 
     def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
         self._record_size(size_bytes)
-        self._has_slot = self._has_slot or self._reads.budget.acquire(self._client, self._call)
+        budget = self._reads.budget
+        self._has_slot = self._has_slot or budget.acquire(self._client, self._call)
+        # Pulling takes only a window of memory, so busy slots are no reason to make the member read everything again.
+        # A compressed response is the exception, because it is joined.
+        self._may_pull = self._has_slot or (
+            not self._head.gzip and budget.has_capacity(self._client, self._call, size_bytes)
+        )
         self._pieces, self._forwarder = FilteredPieces(self._response_filter), None
         return partial(self._on_piece, call, size_bytes)
 
@@ -193,7 +201,7 @@ class BudgetedCall(PieceReceiver):
             forwarder.send(pieces.filter(piece, is_last, keeps_size=True), is_last)
 
     def _may_begin(self, first_piece: bytes) -> bool:
-        return self._has_slot or not self._is_idempotent()
+        return self._may_pull or not self._is_idempotent()
 
     def _finish_pieces(self, code: int, text: str) -> bool:
         """Returns False if nothing was forwarded, and the outcome is to be handled like any other."""

@@ -17,6 +17,7 @@ from loadtest.harness import processes
 from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.kvorum.base.wire.peer import ServerPeer
+from tests.metrics import read_metrics
 from tests.servers import start_kvorum, start_proxy
 
 pytestmark = pytest.mark.live
@@ -80,6 +81,19 @@ def test_a_burst_of_lists_has_bounded_memory_and_fails_no_put(server: Server) ->
         while not all(item.done() for item in lists):
             quiet(PutRequest(key=b"other"))
         assert [item.result() for item in lists] == [KEYS] * 10
+
+
+def test_proxy_with_free_memory_repeats_no_list_of_a_burst(servers: dict[str, Server]) -> None:
+    def upstream_lists() -> float:
+        metrics = read_metrics(servers["member"].address)
+        return sum(count for name, count in metrics.items() if "started_total" in name and '"Range"' in name)
+
+    limits, before = range(5, 9), upstream_lists()
+    with Api(servers["proxy"].address) as api:
+        calls = [api.start_call(RangeRequest(key=b"k", range_end=b"l", limit=limit)) for limit in limits]
+        for limit, call in zip(limits, calls, strict=True):
+            assert [kv.key for kv in call.outcome().kvs if kv.value == VALUE] == KEYS[:limit]
+    assert upstream_lists() - before == len(limits)
 
 
 def test_large_transactions_and_many_large_gets_all_succeed(server: Server) -> None:
