@@ -86,7 +86,7 @@ class ListCall(Protocol):
 
     def forward(self, shared: SharedList | None = None) -> None:
         """Sends the call to the member and responds. Calls `shared.on_read` once, with the client's response, or with
-        nothing if it fails or has to wait for memory."""
+        nothing if it fails, has to wait for memory, or is forwarded without being collected."""
 
     def send_shared(self, header: bytes, body: bytes) -> bool:
         """Responds, unless the reply budget is exhausted."""

@@ -33,6 +33,7 @@ from kvorum.proxy.cache.range_cache import MAX_SHARE
 from kvorum.proxy.callers.resolver import ANONYMOUS, Caller, Callers
 from kvorum.proxy.forward import calls
 from kvorum.proxy.forward.large_reads import BudgetedCall, LargeReads
+from kvorum.proxy.forward.terms import header_field_of
 from kvorum.proxy.namespaces.response_filter import ResponseFilter
 
 _OBSERVED_STREAMS: Final = frozenset({RANGE_STREAM, LOCK, CAMPAIGN})
@@ -307,7 +308,10 @@ class _RangeCall(BudgetedCall):
             self.min_revision, self._request = 0, to_linearizable(self._request)
             self._release_slot()  # it waits again
             return False
-        self.invalidator.on_unvisited(first_piece)
+        header, now = header_field_of(first_piece), time.monotonic()
+        self.invalidator.on_range(
+            self._caller.prefix, self.message, self._request, header, b"", now, is_shareable=False
+        )
         self._share([])  # the others must not wait for this client to read
         return True
 

@@ -84,16 +84,15 @@ def test_a_burst_of_lists_has_bounded_memory_and_fails_no_put(server: Server) ->
 
 
 def test_proxy_with_free_memory_repeats_no_list_of_a_burst(servers: dict[str, Server]) -> None:
-    def upstream_lists() -> float:
-        metrics = read_metrics(servers["member"].address)
-        return sum(count for name, count in metrics.items() if "started_total" in name and '"Range"' in name)
+    def sent_bytes() -> float:
+        return read_metrics(servers["member"].address)["etcd_network_client_grpc_sent_bytes_total"]
 
-    limits, before = range(5, 9), upstream_lists()
+    limits, before = range(5, 9), sent_bytes()
     with Api(servers["proxy"].address) as api:
         calls = [api.start_call(RangeRequest(key=b"k", range_end=b"l", limit=limit)) for limit in limits]
         for limit, call in zip(limits, calls, strict=True):
             assert [kv.key for kv in call.outcome().kvs if kv.value == VALUE] == KEYS[:limit]
-    assert upstream_lists() - before == len(limits)
+    assert (sent_bytes() - before) // len(VALUE) == sum(limits)  # the rest is framing and health checks
 
 
 def test_large_transactions_and_many_large_gets_all_succeed(server: Server) -> None:
