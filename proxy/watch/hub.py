@@ -40,10 +40,6 @@ RESTORED: Final = Status(Code.UNAVAILABLE, "the cluster was restored to an earli
 MAX_SESSIONS: Final = 256
 """With so many upstream streams, as in a reconnect storm, further catch-ups share one, and so do busy watches."""
 
-POOL_BYTES_PER_CATCH_UP: Final = 16 << 20
-"""A keyspace gets one stream for a client's catch-ups per this much of the memory pool, and further ones share a
-stream. A member interleaves its streams, so each holds an unfinished response of up to 2 MiB, outside the pool."""
-
 
 class WatchHub:
     def __init__(
@@ -211,15 +207,11 @@ class WatchHub:
     # Upstream watches.
 
     def session_key(self, credentials: Fields, spec: Spec, purpose: Purpose, owner: object = None) -> SessionKey:
-        """`owner` gets a stream of its own, unless that could use up the memory, or the member's
-        --max-concurrent-streams."""
+        """`owner` gets a stream of its own, unless that could use up the member's --max-concurrent-streams."""
         key, sessions = SessionKey(credentials, spec.namespace, purpose, owner), self.sessions
         if owner is None or key in sessions:
             return key
         may_add = len(sessions) < MAX_SESSIONS and any(item.stream.has_spare_streams for item in sessions.values())
-        if may_add and purpose is Purpose.CATCH_UP:
-            count = sum(other.purpose is purpose and other.owner is not None for other in sessions)
-            may_add = count < self.pools.memory.ledger.max_bytes // POOL_BYTES_PER_CATCH_UP
         return key if may_add else key._replace(owner=None)
 
     def open_upstream(self, watch: UpstreamWatch) -> UpstreamWatch:

@@ -145,16 +145,3 @@ def test_watches_on_several_upstream_streams_get_progress_while_keys_are_written
         step(world)
 
     assert len(world.hub.sessions) == 2 and steps_until_progress(world, client, write) <= 40
-
-
-def test_catch_ups_beyond_what_the_memory_allows_share_a_stream_and_get_every_event(world, monkeypatch):
-    monkeypatch.setattr(hub, "POOL_BYTES_PER_CATCH_UP", world.pools.memory.ledger.max_bytes // 3)
-    open_watch(world, key=b"other")
-    written = {key: world.put(key) for key in (b"key %d" % number for number in range(10))}
-    world.run()
-    clients, opened = {key: world.open() for key in written}, world.upstream.opened
-    for key, client in clients.items():
-        client.create(key, start_revision=written[key])
-    world.settle()
-    assert world.upstream.opened - opened == 3 + 1
-    assert all(revisions(client.take()) == [written[key]] for key, client in clients.items())

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvorum.base.wire.grpc import codec
+from kvorum.base.wire.grpc.assembly import AssemblyQueue
 from kvorum.base.wire.grpc.calls import PIECEWISE_BYTES, ClientCall, ClientStream
 from kvorum.base.wire.grpc.codec import DEADLINE_TEXT as DEADLINE_TEXT
 from kvorum.base.wire.grpc.reply_head import ReplyHead, code_of_http, code_of_reset, parse_reply
@@ -21,6 +22,7 @@ _SPARE_STREAM_IDS: Final = 2**28  # twice the ids left when a server sends GOAWA
 
 class ClientConnection(Connection):
     __slots__ = (
+        "_assembly",
         "_held_trailers",
         "_max_calls",
         "_max_single_frame_message",
@@ -73,6 +75,10 @@ class ClientConnection(Connection):
         self._max_calls = 0
         """The concurrency limit; 0 before the server's SETTINGS and after its GOAWAY."""
         super().__init__(limits, wake, now, parse_reply)
+        self._assembly: AssemblyQueue | None = None
+        if limits.is_relay:
+            self._assembly = AssemblyQueue(self.windows, 2 * limits.throttle_bytes, limits.throttled_window_bytes)
+            self.windows.admits = self._assembly.admits
 
     # For the channel.
 
@@ -162,6 +168,8 @@ class ClientConnection(Connection):
 
     def tick(self, now: float) -> None:
         """Checks timeouts; called about once a second."""
+        if self._assembly is not None:
+            self.send_control(self._assembly.tick())
         if self._pinger is not None:
             try:
                 self._pinger.tick(self, now, bool(self.streams) or self.limits.keepalive_without_streams)
@@ -377,7 +385,7 @@ class ClientConnection(Connection):
         if stream.reader is not None:
             reader, stream.reader = stream.reader, None
             reader.consume = None
-            self.on_delivered(reader.held_bytes)
+            self._release(stream, reader.held_bytes)
 
     def on_connection_lost(self, text: str) -> None:
         self._max_calls = 0
@@ -385,6 +393,7 @@ class ClientConnection(Connection):
         # These callbacks form a reference cycle through the channel.
         self.on_ready = None
         self._on_unprocessed = None
+        self.windows.admits = None
 
     # Internals.
 
@@ -418,16 +427,21 @@ class ClientConnection(Connection):
                     reader.consume = call.offer_pieces(size_bytes)
                 before, consume = reader.held_bytes, reader.consume
                 if consume is None and (message := reader.next()) is not None:
-                    self.on_delivered(before - reader.held_bytes)
+                    self._release(call, before - reader.held_bytes)
                     call.on_message(message)
                 elif consume is not None and (piece := reader.next_piece()) is not None:
-                    self.on_delivered(before - reader.held_bytes)
+                    self._release(call, before - reader.held_bytes)
                     reader.consume = None if piece[1] else consume
                     consume(*piece)
                 else:
                     return
         except codec.MessageError as error:
             self.abort_call(call, error.code, error.text)
+
+    def _release(self, call: ClientCall, size_bytes: int) -> None:
+        if self._assembly is not None:
+            self.send_control(self._assembly.release(call))
+        self.on_delivered(size_bytes)
 
     def _on_trailers(self, call: ClientCall, head: ReplyHead) -> None:
         """Handles the final status; a paused call gets it after its remaining messages."""

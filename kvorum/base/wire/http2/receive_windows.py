@@ -7,7 +7,7 @@ above `throttle_bytes` of buffered input. The data still in flight is bounded by
 message that does not wait gets a window for the rest of its announced size.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from kvorum.base.wire.http2 import frames
@@ -29,6 +29,7 @@ class ReceiveWindows:
         "_limits",
         "_opened_at",
         "_streams",
+        "admits",
         "connection_window",
         "is_throttling",
         "max_connection_window",
@@ -58,6 +59,8 @@ class ReceiveWindows:
         self.is_throttling = False
         self.waiting: dict[int, None] = {}
         """The streams whose request waits for memory, and gets no window."""
+        self.admits: Callable[[Any], bool] | None = None
+        """Decides whether a client's stream gets more window now (`kvorum/base/wire/grpc/assembly.py`)."""
 
     def grow(self, size_bytes: int = frames.MAX_WINDOW) -> bytes:
         """Raises the window of all streams to this size, within the limit."""
@@ -88,6 +91,8 @@ class ReceiveWindows:
     def replenish(self, stream: Any) -> bytes:
         """Restores the window of an unpaused stream once half of it is used. A server first grows all windows."""
         if stream.recv_window >= self.stream_window >> 1 or stream.remote_closed or stream.id in self.waiting:
+            return b""
+        if self.admits is not None and not self.admits(stream):
             return b""
         if not self._is_client and (settings := self.grow()):
             return settings + self.replenish(stream)

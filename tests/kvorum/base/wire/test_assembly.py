@@ -1,0 +1,98 @@
+"""A proxy's connection to a server that sends one frame of each stream in turn."""
+
+from collections import Counter
+from unittest.mock import Mock
+
+import pytest
+
+from kvorum.base.wire.grpc.calls import ClientStream
+from kvorum.base.wire.http2 import frames
+from kvorum.base.wire.limits import KIB, ClientLimits
+from tests.kvorum.base.wire.peer import ClientPeer, data, message
+
+WINDOW, LARGE, FRAME = 16 * KIB, 256 * KIB, 4 * KIB
+
+
+class Server:
+    """Its client assembles two large messages at once."""
+
+    def __init__(self):
+        limits = {"stream_window_bytes": WINDOW, "throttled_window_bytes": WINDOW, "throttle_bytes": LARGE}
+        self.peer = ClientPeer(ClientLimits(is_relay=True, **limits)).started()
+        self.unsent, self.granted, self.peak_bytes = {}, Counter(), 0
+
+    def open(self, *sizes):
+        call, peer = ClientStream("/t.S/Watch", (), None, Mock()), self.peer
+        peer.core.start(call, peer.now)
+        self.feed(peer.headers(call.id, [(b":status", b"200"), (b"content-type", b"application/grpc")]))
+        self.unsent[call.id] = memoryview(b"".join(message(bytes(size)) for size in sizes))
+        return call
+
+    def feed(self, *parts):
+        for frame in self.peer.feed(*parts):
+            if frame.kind == frames.WINDOW_UPDATE:
+                self.granted[frame.stream_id] += frame.number
+        self.peak_bytes = max(self.peak_bytes, self.peer.core.windows.unfinished_bytes)
+
+    def send(self, calls, rounds=2000):
+        self.feed()
+        for _ in range(rounds):
+            for call in calls:
+                if part := bytes(self.unsent[call.id][: min(FRAME, WINDOW + self.granted[call.id])]):
+                    self.unsent[call.id] = self.unsent[call.id][len(part) :]
+                    self.granted[call.id] -= len(part)
+                    self.feed(data(call.id, part))
+
+
+def received(call):
+    return [len(item.args[0]) for item in call.handler.on_message.call_args_list]
+
+
+def test_interleaved_large_messages_all_arrive_within_the_limit():
+    server = Server()
+    calls = [server.open(LARGE, 10, LARGE) for _ in range(20)]
+    server.send(calls)
+    assert all(received(call) == [LARGE, 10, LARGE] for call in calls)
+    assert server.peak_bytes <= 2 * LARGE + 20 * 2 * WINDOW
+
+
+def test_small_messages_pass_the_waiting_ones():
+    server = Server()
+    server.send([server.open(LARGE) for _ in range(5)], rounds=8)
+    quiet = server.open(*[WINDOW] * 10)
+    server.send([quiet], rounds=60)
+    assert received(quiet) == [WINDOW] * 10
+
+
+@pytest.mark.parametrize("event", ["cancel", "pause", "stall"])
+def test_message_that_does_not_advance_loses_its_turn(event):
+    server = Server()
+    *admitted, waiting = calls = [server.open(LARGE) for _ in range(3)]
+    server.send(calls, rounds=8)
+    for _ in range(3):
+        server.peer.core.tick(server.peer.now)
+        server.send(admitted, rounds=1)
+        server.send([waiting])
+    assert not received(waiting)
+    for call in admitted:
+        {"cancel": call.cancel, "pause": call.pause_reading, "stall": Mock()}[event]()
+    for _ in range(0 if event == "cancel" else 2):
+        server.peer.core.tick(server.peer.now)
+    server.send([waiting])
+    assert received(waiting) == [LARGE]
+    for call in admitted if event != "cancel" else ():
+        call.resume_reading()
+        server.send([call])
+        assert received(call) == [LARGE]
+
+
+def test_call_that_is_paused_at_its_turn_continues_when_it_resumes():
+    server = Server()
+    calls = [server.open(LARGE) for _ in range(4)]
+    server.send(calls, rounds=8)
+    calls[2].pause_reading()
+    server.send(calls)
+    assert [len(received(call)) for call in calls] == [1, 1, 0, 1]
+    calls[2].resume_reading()
+    server.send(calls)
+    assert received(calls[2]) == [LARGE]
