@@ -124,6 +124,6 @@ def test_memory_page_matches_the_plans():
 
 
 def test_readme_ratios_match_the_speed_page():
-    results = {row[0]: row[3] for row in first_table("docs/speed.md", "## Production load")}
-    headlines = dict(first_table("README.md", "## Speed"))
+    results = {row[0]: [row[3], row[4].split()[0]] for row in first_table("docs/speed.md", "## Production load")}
+    headlines = {name: ratios for name, *ratios in first_table("README.md", "## Speed")}
     assert headlines == {name: results[name] for name in headlines}
