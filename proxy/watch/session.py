@@ -15,7 +15,7 @@ from kvorum import errors
 from kvorum.base.backoff import Backoff
 from kvorum.base.protocol.methods import WATCH
 from kvorum.base.timers import Timer
-from kvorum.base.wire.grpc.calls import Fields
+from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields
 from kvorum.errors import Code, Status
 from kvorum.proxy.callers.checks import REQUIRE_LEADER
 from kvorum.proxy.watch.upstream_stream import Purpose, SessionKey, UpstreamWatch, UpstreamWatchStream
@@ -81,7 +81,7 @@ class WatchSession:
         self.key = key
         self._closed = False
         self._timers: dict[str, Timer] = {}
-        self.stream = UpstreamWatchStream(self, lambda handler: hub.upstream.open(WATCH, handler, key.credentials))
+        self.stream = UpstreamWatchStream(self, self._open_stream)
         self._backoff_s = RETRY_BACKOFF.first_s
         self._waiting: dict[ProgressWaiter, tuple[float, int]] = {}
         """Waiters for progress: (deadline, progress requests already sent)."""
@@ -95,6 +95,11 @@ class WatchSession:
         """Recent bytes of events, by watch ID."""
         self._received_bytes = 0
         self._reopen()
+
+    def _open_stream(self, handler: CallHandler) -> ClientStream:
+        stream = self._hub.upstream.open(WATCH, handler, self.key.credentials)
+        stream.is_bulk = self.key.purpose is Purpose.CATCH_UP
+        return stream
 
     def close(self) -> None:
         self._closed = True

@@ -12,13 +12,15 @@ from kvorum.base.wire.http2.receive_windows import ReceiveWindows
 class AssemblyQueue:
     """Methods return the frames to send, which may be none."""
 
-    __slots__ = ("_admitted", "_free_bytes", "_held_at_tick", "_small_bytes", "_waiting", "_windows")
+    __slots__ = ("_admitted", "_free_bytes", "_held_at_tick", "_small_bytes", "_waiting", "_was_bulk", "_windows")
 
     def __init__(self, windows: ReceiveWindows, max_bytes: int, small_bytes: int) -> None:
         self._windows, self._free_bytes, self._small_bytes = windows, max_bytes, small_bytes
         self._admitted: dict[ClientCall, int] = {}
         """The calls that may complete their message, and the bytes that are reserved for each."""
-        self._waiting: dict[ClientCall, None] = {}
+        self._waiting: tuple[dict[ClientCall, None], ...] = ({}, {})
+        """By `is_bulk`. The two queues alternate, so that a current watcher does not wait for every catch-up."""
+        self._was_bulk = True
         self._held_at_tick: dict[ClientCall, int] = {}
 
     def admits(self, call: ClientCall) -> bool:
@@ -27,7 +29,7 @@ class AssemblyQueue:
         if reader is None or reader.consume or reader.plain_bytes <= self._small_bytes or call in self._admitted:
             return True
         if self._free_bytes <= 0:
-            self._waiting[call] = None
+            self._waiting[call.is_bulk][call] = None
             return False
         # One huge message must not occupy the whole limit for as long as it takes.
         self._admitted[call] = reserved_bytes = min(reader.plain_bytes, PIECEWISE_BYTES)
@@ -36,12 +38,13 @@ class AssemblyQueue:
 
     def release(self, call: ClientCall) -> bytes:
         """The call's message was delivered or discarded."""
-        self._waiting.pop(call, None)
+        self._waiting[call.is_bulk].pop(call, None)
         self._held_at_tick.pop(call, None)
         self._free_bytes += self._admitted.pop(call, 0)
         out = b""
-        while self._waiting and self._free_bytes > 0:
-            del self._waiting[successor := next(iter(self._waiting))]
+        while self._free_bytes > 0 and (queue := self._waiting[not self._was_bulk] or self._waiting[self._was_bulk]):
+            del queue[successor := next(iter(queue))]
+            self._was_bulk = successor.is_bulk
             if successor.reading:  # A paused call requests its window again when it resumes.
                 out += self._windows.replenish(successor)
         return out

@@ -92,6 +92,8 @@ class ClientCall(Stream):
 
     message: bytes | None = None
     """The request, if it is a single message."""
+    is_bulk = False
+    """Whether it transfers a backlog, which the large responses of other calls need not wait for."""
 
     def __init__(self, path: str, fields: Fields, deadline_at: float | None) -> None:
         super().__init__(0, 0, 0)
@@ -204,7 +206,7 @@ class UnaryClientCall(ClientCall):
 
 
 class ClientStream(ClientCall):
-    __slots__ = ("_half_closed", "_unsent", "handler", "initial_metadata")
+    __slots__ = ("_half_closed", "_unsent", "handler", "initial_metadata", "is_bulk")
 
     def __init__(self, path: str, fields: Fields, deadline_at: float | None, handler: CallHandler) -> None:
         super().__init__(path, fields, deadline_at)
@@ -212,7 +214,7 @@ class ClientStream(ClientCall):
         self.initial_metadata: codec.Metadata = codec.NO_METADATA
         """The server's headers, available after the first message or the final status."""
         self._unsent: list[bytes] = []
-        self._half_closed = False
+        self._half_closed = self.is_bulk = False
 
     @property
     def writable(self) -> bool:

@@ -259,10 +259,10 @@ class ReplyBudget:
         else:
             has_priority = True
         if has_priority:
-            is_read = connection.queued_bytes <= CLIENT_BYTES + MEDIUM_REPLY_BYTES
+            is_read = not connection.has_unread_replies(CLIENT_BYTES + MEDIUM_REPLY_BYTES)
             return is_read and self.output.fits(account, REJECT, self._all_expected_bytes)
         # A client with several reads in flight nearly always has a reply unsent, although it keeps up.
-        is_keeping_up = connection.queued_bytes + expected_bytes < MEDIUM_REPLY_BYTES
+        is_keeping_up = not connection.has_unread_replies(MEDIUM_REPLY_BYTES - expected_bytes - 1)
         return (is_keeping_up and self.output.fits(account, WAIT, self._reserved_bytes)) or self._fits(
             client, connection, account
         )

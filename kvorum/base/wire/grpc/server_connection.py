@@ -71,6 +71,9 @@ RETIRE_GRACE_S: Final = 5.0
 OpenStream = UnaryCall | ServerStream | Http2Exchange | DiscardedRequest
 """The kinds of stream that a server's connection has."""
 
+_RECOUNT_S_PER_STREAM: Final = 1e-5
+"""A count over all streams is reused for this long, so that counting takes a few percent of the time at most."""
+
 
 class ServerConnection(Connection):
     """Parses and sends. Flood budgets, window sizing, keep-alive and the header cache are objects of their own, none of
@@ -82,6 +85,7 @@ class ServerConnection(Connection):
         "_congested_bytes",
         "_head_bytes",
         "_largest_reply",
+        "_reply_backlog",
         "direct_write_flush_count",
         "fast_reply_limit",
         "gate",
@@ -110,6 +114,7 @@ class ServerConnection(Connection):
         """The unary call that had the most bytes queued when one was last written to."""
         self._congested_bytes = 0
         """Written by streams since the socket became full."""
+        self._reply_backlog = (0.0, 0)
         self.is_relay = False
         """Whether the client has announced that it is a proxy. Anyone may, so that grants nothing."""
         self._bodies = RequestBodies()
@@ -188,6 +193,18 @@ class ServerConnection(Connection):
         """Queued bytes without the largest reply: one reply of any size does not show that a client has stopped
         reading, and must not hold up its other calls."""
         return self.queued_bytes - (self._largest_reply.queued_bytes if self._largest_reply is not None else 0)
+
+    def has_unread_replies(self, max_bytes: int) -> bool:
+        """Whether more than this is queued. A proxy's watch streams do not count: the pool bounds their events, and
+        the catch-ups of some clients must not stop the calls of all others."""
+        if self.queued_bytes <= max_bytes or not self.is_relay:
+            return self.queued_bytes > max_bytes
+        valid_until, reply_bytes = self._reply_backlog
+        if (now := self.shared.clock()) >= valid_until:
+            streams = [stream for stream in self.streams.values() if isinstance(stream, ServerStream)]
+            reply_bytes = self.queued_bytes - sum(stream.queued_bytes for stream in streams if stream.route.is_endless)
+            self._reply_backlog = now + _RECOUNT_S_PER_STREAM * len(self.streams), reply_bytes
+        return reply_bytes > max_bytes
 
     def send_reply_data(self, call: Stream, data: bytes | memoryview) -> None:
         self._send(call, data)
@@ -556,7 +573,7 @@ class ServerConnection(Connection):
     def _has_too_much_unread(self) -> bool:
         """While memory is short, a client that does not read its responses gets no further ones."""
         if self.is_relay or self.gate.account.fits(WAIT):
-            return self.backlog_bytes > self.limits.queued_bytes
+            return self.has_unread_replies(self.limits.queued_bytes + self.queued_bytes - self.backlog_bytes)
         return self.backlog_bytes > self.limits.turn_bytes
 
     def _time_open_calls(self) -> None:

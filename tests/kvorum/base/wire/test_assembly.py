@@ -96,3 +96,13 @@ def test_call_that_is_paused_at_its_turn_continues_when_it_resumes():
     calls[2].resume_reading()
     server.send(calls)
     assert received(calls[2]) == [LARGE]
+
+
+@pytest.mark.parametrize("is_bulk", [False, True])
+def test_bulk_calls_and_other_calls_do_not_wait_for_each_others_whole_queue(is_bulk):
+    server = Server()
+    *many, single = calls = [server.open(LARGE) for _ in range(21)]
+    for call in calls:
+        call.is_bulk = is_bulk == (call is single)
+    server.send(calls, rounds=2 * LARGE // FRAME)
+    assert received(single) and sum(bool(received(call)) for call in many) == 3

@@ -2,9 +2,11 @@
 
 from collections.abc import Hashable
 from math import inf
+from unittest.mock import Mock
 
 import pytest
 
+from kvorum.base.protocol.methods import WATCH
 from kvorum.base.runtime.memory import shares
 from kvorum.base.wire.admission.known_sizes import FORGET_S
 from kvorum.base.wire.admission.output import FULL_STALL_S, IDLE_SWEEP_S, SHORT_SWEEP_S, STALL_S
@@ -452,3 +454,17 @@ def test_gzip_and_json_calls_need_capacity_for_their_copy_of_a_shared_body(harne
     assert harness.budget.can_share(peer.core, peer.core.streams[1], body)
     assert not harness.budget.can_share(peer.core, peer.core.streams[3], body)
     assert not harness.budget.can_share("json", on(), body)
+
+
+@pytest.mark.parametrize("is_relay", [False, True])
+@pytest.mark.parametrize("path", [WATCH, "/t.S/Stream"])
+def test_only_a_proxys_watch_backlog_leaves_its_calls_and_medium_replies_unaffected(harness, path, is_relay):
+    routes = {"unary": {"/t.S/Echo": lambda *_: None}, "streams": {path: lambda *_: Mock()}}
+    peer = ServerPeer(**routes, limits=ServerLimits(queued_bytes=CLIENT_BYTES)).started({frames.IS_RELAY: is_relay})
+    peer.feed(*(peer.headers(stream_id, request_fields(path)) for stream_id in range(1, 61, 2)))
+    for stream in peer.core.streams.values():
+        stream.send(bytes(MIB))
+    peer.feed(peer.request(61))
+    is_served = is_relay and path == WATCH
+    assert (61 in peer.core.streams) == is_served
+    assert harness.budget.has_capacity("shop", on(peer.core), MIB) == is_served
