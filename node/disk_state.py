@@ -3,7 +3,7 @@
 member/candidate       An ID under which the member has never voted. The raft process deletes the file once it has
                        created the WAL, so an identity with neither this file nor a WAL means that the WAL was lost.
 member/fence-CAUSE-ID  A `Fence`. The file is empty, so that a full disk can store it. A further suffix identifies the
-                       WAL segment that vanished, and the fence is void if that very file returns.
+                       WAL segment that vanished, and the fence is void if that file returns unchanged.
 """
 
 import os
@@ -21,6 +21,7 @@ from kvorum.node.eligibility import NO_FINDING, Action, DiskState, Fence, FenceC
 from kvorum.node.identity import InitialMember, MemberIdentity, read_identity, write_identity
 
 _FENCE: Final = re.compile(rf"fence-({'|'.join(FenceCause)})-([0-9a-f]{{1,16}})(-.+)?")
+_SEGMENT: Final = re.compile("-([0-9a-f]+)" * 3 + "(?:-([0-9a-f]+))?")
 
 
 class DirectoryChanged(Exception):
@@ -105,8 +106,10 @@ def read_fences(data_dir: str, wal_path: str) -> tuple[Fence, ...]:
     return tuple(fence for _, fence, is_void in _fence_files(data_dir, wal_path) if not is_void)
 
 
-def write_fence(data_dir: str, fence: Fence, lost_segment: os.stat_result | None = None) -> None:
-    suffix = _suffix_of(lost_segment) if lost_segment else ""
+def write_fence(data_dir: str, fence: Fence, lost: os.stat_result | None = None, synced_bytes: int = 0) -> None:
+    """`lost` is the WAL segment that vanished, and `synced_bytes` the end of its records, if that is known."""
+    numbers = (lost.st_dev, lost.st_ino, lost.st_mtime_ns, synced_bytes) if lost else ()
+    suffix = "".join(f"-{number:x}" for number in numbers)
     datadir.write_durably(Path(data_dir, "member", f"fence-{fence.cause}-{fence.member_id:x}{suffix}"), b"")
 
 
@@ -121,10 +124,24 @@ def _fence_files(data_dir: str, wal_path: str) -> Iterator[tuple[Path, Fence, bo
     for path in sorted(datadir.list_directory(f"{data_dir}/member")):
         if path.suffix != ".tmp" and (match := _FENCE.fullmatch(path.name)):
             segments = datadir.wal_segments(wal_path) if match[3] else ()
-            is_void = any(_suffix_of(segment.stat()) == match[3] for segment in segments)
+            is_void = any(_has_returned(segment, match[3]) for segment in segments)
             yield path, Fence(FenceCause(match[1]), int(match[2], 16)), is_void
 
 
-def _suffix_of(segment: os.stat_result) -> str:
-    """An old copy may get the inode number of a deleted file, but it has another modification time."""
-    return f"-{segment.st_dev:x}-{segment.st_ino:x}-{segment.st_mtime_ns:x}"
+def _has_returned(segment: Path, suffix: str) -> bool:
+    """Whether this is the segment that a fence describes. Its volume may have another device number now.
+
+    An old copy may have the same inode number, but it has another modification time. That time can be too coarse to
+    reveal a snapshot of the volume, so the last record must be there too: no record ends in a zero byte.
+    """
+    if not (match := _SEGMENT.fullmatch(suffix)):
+        return False
+    device, inode, modified_ns, synced_bytes = (int(number, 16) for number in match.groups("0"))
+    status = segment.stat()
+    if status.st_mtime_ns != modified_ns:
+        return False
+    if not synced_bytes:
+        return status.st_ino == inode
+    with segment.open("rb") as file:
+        is_complete = os.pread(file.fileno(), 1, synced_bytes - 1) not in (b"", b"\0")
+    return is_complete and (status.st_ino == inode or status.st_dev != device)

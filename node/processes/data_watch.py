@@ -128,8 +128,20 @@ class DataWatch:
         config = self._config
         datadir.prepare(config.data_dir, "", self._log)
         segment = os.fstat(self._fds[self._segment]) if self._segment and not self._was_overwritten else None
-        write_fence(config.data_dir, Fence(FenceCause.REPLACED, self._identity.member_id), segment)
+        sequence, offset = self._wal_end()
+        synced_bytes = offset if self._segment and self._segment.name.startswith(f"{sequence:016x}-") else 0
+        if segment and self._segment and self._segment.name < f"{sequence:016x}-":
+            # Raft has begun a later segment since the last check, so an old copy could have the known one unchanged.
+            segment, synced_bytes = self._stat_lost_segment(sequence), offset
+        write_fence(config.data_dir, Fence(FenceCause.REPLACED, self._identity.member_id), segment, synced_bytes)
         return True
+
+    def _stat_lost_segment(self, sequence: int) -> os.stat_result | None:
+        """The open directory still reaches a volume that was unmounted or moved."""
+        directory = self._fds[self._wal_dir]
+        with suppress(OSError), os.scandir(directory) as files:  # Without the segment, the fence is never void.
+            return next((file.stat() for file in files if file.name.startswith(f"{sequence:016x}-")), None)
+        return None
 
     def close(self) -> None:
         for path in list(self._fds):

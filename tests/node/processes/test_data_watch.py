@@ -122,6 +122,34 @@ def test_fence_is_void_if_the_same_wal_returns(tmp_path, data, settings, watch):
     assert not list(data.glob("member/fence-*"))
 
 
+@pytest.mark.parametrize("sequence", [1, 2], ids=["known segment", "segment since the last check"])
+@pytest.mark.parametrize("has_other_inode", [False, True])
+@pytest.mark.parametrize("state", ["unchanged", "older", "older with the same time", "without the segment"])
+def test_wal_on_another_device_runs_only_if_unchanged(
+    tmp_path, data, settings, watch, state, has_other_inode, sequence
+):
+    segment = data / "member/wal" / segment_name(sequence, 5 * sequence)
+    segment.write_bytes(b"data\0\0")
+    os.utime(segment, ns=(10**18, 10**18))
+    watch._wal_end = lambda: (sequence, 4)
+    segment.parent.rename(tmp_path / "outside")
+    assert watch.has_changed() and watch.fence_if_lost()
+    (tmp_path / "outside").replace(segment.parent)
+    (fence,) = data.glob("member/fence-*")
+    fence.rename(fence.with_name(fence.name.replace(f"-a-{segment.stat().st_dev:x}-", "-a-ffffff-")))
+    if has_other_inode:
+        replace_with_copy(segment, tmp_path / "copy")
+    if state == "unchanged":
+        assert evaluate(settings)[1].action is Action.RUN
+        return
+    segment.write_bytes(b"da\0\0\0\0")
+    os.utime(segment, ns=(10**18, 10**17 if state == "older" else 10**18))
+    if state == "without the segment":
+        segment.unlink()
+    with pytest.raises(DataDirError, match="deleted, replaced or mounted over"):
+        evaluate(settings)
+
+
 def test_fenced_directory_can_join_under_an_added_id(data, settings, watch):
     delete(data)
     assert watch.has_changed() and watch.fence_if_lost()
