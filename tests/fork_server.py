@@ -58,7 +58,7 @@ SCRIPTS = {
     str(Path(sys.executable).with_name("kvorumutl")): "kvorum.utl.command",
 }
 
-FORKED_HELPERS = ("kvorum-passwords", "kvorum-proxy")
+FORKED_HELPERS = ("kvorum-proxy",)
 """The children that a forked server forks too, instead of starting an interpreter. RocksDB does not survive a fork."""
 
 PR_SET_CHILD_SUBREAPER = 36

@@ -25,7 +25,6 @@ from kvorum.node.apply.host.host import ProcessHost
 from kvorum.node.apply.loop import Apply
 from kvorum.node.config import Config
 from kvorum.node.flags import Start, parse
-from kvorum.node.front.auth.passwords import PasswordQueue, _do_job
 from kvorum.node.front.process import FrontProcess
 from kvorum.node.identity import encode_bootstrap_entry
 from kvorum.node.links.frames import Frame, Process, pack_frame, unpack_frame
@@ -99,7 +98,6 @@ class Generation:
             lifeline = MemoryLifeline(partial(self._thread.ready.set_result, None))
             child = replace(child, role=Role.FRONT, listeners=tuple(bound), lifeline=lifeline)
             front = FrontProcess(child, front_links, logger)
-            front._password_process.start = lambda: InlineBcrypt(front._password_process.passwords)
             await stack.enter_async_context(driving_shell(front))
             yield
 
@@ -128,16 +126,6 @@ def _create_wal(child: ChildContext) -> WriteAheadLog:
     log = WriteAheadLog.create(directory, metadata, segment_bytes=SEGMENT_BYTES, fsync=False)
     write_bootstrap_entry(log, child.bootstrap_entry)
     return log
-
-
-class InlineBcrypt:
-    """Takes the place of the socket to the password process."""
-
-    def __init__(self, queue: PasswordQueue) -> None:
-        self._results = SimpleNamespace(send=partial(asyncio.get_running_loop().call_soon, queue.on_result))
-
-    def send(self, packet: bytes) -> None:
-        _do_job(self._results, packet)
 
 
 class MemoryLifeline(Lifeline):

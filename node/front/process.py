@@ -19,7 +19,7 @@ from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.node.corruption import PeerHash
 from kvorum.node.flags.gates import COMPACT_HASH_CHECK
-from kvorum.node.front.auth.passwords import PasswordProcess, PasswordQueue
+from kvorum.node.front.auth.passwords import PasswordThreads
 from kvorum.node.front.blob_files import BlobFiles
 from kvorum.node.front.core import Front
 from kvorum.node.front.corruption_checks import (
@@ -57,8 +57,7 @@ class FrontProcess:
         self._loop = loop = asyncio.get_running_loop()
         self._side_thread = SideThread(loop)
         self._disk_thread = SideThread(loop)  # a hung disk must not delay health checks and metrics
-        self._password_process = PasswordProcess(loop.add_reader, loop.remove_reader)
-        passwords = self._password_process.passwords = PasswordQueue(child.config.bcrypt_cost, self._password_process)
+        self._passwords = PasswordThreads(child.config.bcrypt_cost, loop)
         runtime = FrontRuntime(
             now=time.monotonic,
             loop_time=loop.time,
@@ -73,7 +72,7 @@ class FrontProcess:
             yield_cpu=os.sched_yield,
             is_cpu_short=CpuPressure(time.monotonic).is_high,
         )
-        self._front = Front(child, links, runtime, passwords, self)
+        self._front = Front(child, links, runtime, self._passwords.queue, self)
         self._features = Features(self._front)
         self._listeners = Listeners(self._front, self._features.http_for)
         self._servers = self._listeners.servers
@@ -87,10 +86,7 @@ class FrontProcess:
         self._listeners.open(for_metrics=True)
 
     def on_control(self, queued: bool) -> bool:
-        frames = self.links.receive_control(queued=queued)
-        self._front.on_control(frames)
-        if self._front.member.calls.auth_enabled and any(frame.kind == Kind.SERVING for frame in frames):
-            self._password_process.start()  # Clients log in again after a restart.
+        self._front.on_control(self.links.receive_control(queued=queued))
         return False
 
     def on_data(self, queued: bool) -> bool:
@@ -140,7 +136,7 @@ class FrontProcess:
         self._side_thread.close()
         self._disk_thread.close()
         self._front.runtime.blob_files.close()
-        self._password_process.close()
+        self._passwords.close()
 
     async def _close_streams(self) -> None:
         """Repeats until it is cancelled: a Lock call in flight may open its watch later."""

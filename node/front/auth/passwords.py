@@ -1,15 +1,13 @@
-"""bcrypt password hashing in a subprocess of the front, so that logins do not delay other requests.
+"""bcrypt password hashing in threads of the front. bcrypt releases the GIL, so logins do not delay other requests.
 
-One hash takes 50 ms of CPU by design. The subprocess has one thread per usable CPU, at normal priority: at a lower
-one, a login on a busy machine exceeds the 2 s timeout of etcd's clients. It starts on demand and exits with its front.
+One hash takes 50 ms of CPU by design. There is one thread per usable CPU, at normal priority. On a busy machine, a
+lower priority or the start of a subprocess would make a login exceed the 2 s timeout of etcd's clients.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import secrets
-import socket
 import struct
 import threading
 import weakref
@@ -21,9 +19,9 @@ from hashlib import blake2b
 from queue import SimpleQueue
 from typing import Any, Final, Protocol
 
+import bcrypt
+
 from kvorum.base.runtime.cpus import usable_cpus
-from kvorum.base.runtime.lifeline import InheritedFd, tie_to_parent
-from kvorum.base.runtime.spawn import ChildProcess
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.errors import Code, Status
 
@@ -44,12 +42,8 @@ MAX_WAITING: Final = 10_000
 
 MAX_MATCHES: Final = 4096
 
-WORKER_EXITED: Final = Status(Code.UNAVAILABLE, "the password hashing process has exited")
-
 HEAD: Final = struct.Struct("<QB")
 """Packet header: the job number and the length of the hash that precedes the password."""
-
-_PACKET_BYTES: Final = 512
 
 ResultCallback = Callable[[Any], None]
 """Gets the result, or a Status."""
@@ -150,8 +144,8 @@ class PasswordQueue:
         self._finish(job, callers, bool(matches) if job.hashed is not None else packet[HEAD.size :].decode())
         self._dispatch()
 
-    def on_worker_exit(self, status: Status = WORKER_EXITED) -> None:
-        """The worker exited or did not start, and its jobs are lost; the next job starts a new one."""
+    def on_worker_failure(self, status: Status) -> None:
+        """The worker did not start, and its jobs are lost; the next job tries again."""
         lost, self._running = self._running, {}
         for job in lost.values():
             job.is_running = False
@@ -226,7 +220,7 @@ class _SerialWorker:
 
         def on_done(result: Status | str | bool) -> None:
             if isinstance(result, Status):
-                queue.on_worker_exit(result)
+                queue.on_worker_failure(result)
             else:
                 queue.on_result(HEAD.pack(job_id, bool(result)) + (result.encode() if isinstance(result, str) else b""))
 
@@ -238,117 +232,58 @@ def cost_of(hashed: bytes) -> int:
     return int(cost) if len(hashed) in BCRYPT_SIZES and cost.isdigit() else 0
 
 
-class PasswordProcess:
-    """The Worker subprocess, started by the first job.
+class PasswordThreads:
+    """The Worker of a front's `queue`, started by the first job."""
 
-    `add_reader` and `remove_reader` come from the event loop. The creator sets `passwords`.
-    """
-
-    def __init__(
-        self, add_reader: Callable[[int, Callable[[], None]], object], remove_reader: Callable[[int], object]
-    ) -> None:
-        self._add_reader = add_reader
-        self._remove_reader = remove_reader
-        self._threads = usable_cpus()
-        self.slots = 2 * self._threads
-        self.passwords: PasswordQueue | None = None
-        self._socket: socket.socket | None = None
-        self._child: ChildProcess | None = None
-        self._is_failing = False
-
-    def start(self) -> socket.socket | None:
-        """Starts the process unless it runs; returns the socket to it.
-
-        If it cannot start, the jobs of this event loop iteration fail, and the next one tries again.
-        """
-        if self._socket is None and not self._is_failing:
-            try:
-                self._socket = self._spawn()
-            except OSError as error:  # no free descriptor, memory or process
-                self._is_failing = True
-                asyncio.get_running_loop().call_soon(self._fail_jobs, (error.strerror or str(error)).lower())
-        return self._socket
-
-    def _fail_jobs(self, reason: str) -> None:
-        assert self.passwords is not None
-        self._is_failing = False
-        self.passwords.on_worker_exit(Status(Code.UNAVAILABLE, f"cannot start the password hashing process: {reason}"))
+    def __init__(self, cost: int, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._max_threads = usable_cpus()
+        self.slots = 2 * self._max_threads
+        self.queue = PasswordQueue(cost, self)
+        self._jobs: SimpleQueue[bytes] = SimpleQueue()
+        self._threads: list[threading.Thread] = []
+        self._is_failing = self._is_closed = False
 
     def send(self, packet: bytes) -> None:
-        if (sock := self.start()) is not None:
-            with suppress(ConnectionError):  # if it just exited, the event loop will notice
-                sock.send(packet)
+        """If no thread can start, the jobs of this event loop iteration fail."""
+        if self._is_failing or self._is_closed:
+            return
+        if len(self._threads) < self._max_threads:
+            try:
+                thread = threading.Thread(target=self._do_jobs, name="passwords", daemon=True)
+                thread.start()
+                self._threads.append(thread)
+            except RuntimeError as error:  # The process has reached its limit of memory or threads.
+                if not self._threads:
+                    self._is_failing = True
+                    self._loop.call_soon(self._fail_jobs, str(error))
+                    return
+        self._jobs.put(packet)
 
     def close(self) -> None:
-        """Stops the subprocess; pending jobs get no result."""
-        if self._socket is not None:
-            self._remove_reader(self._socket.fileno())
-            self._socket.close()
-            self._socket = None
-        if self._child is not None:
-            self._child.kill()
-            self._child.join()
-            self._child.close()
-            self._child = None
+        """Does not wait for the threads, because a hash can take seconds."""
+        self._is_closed = True
+        for _ in self._threads:
+            self._jobs.put(b"")
 
-    def _spawn(self) -> socket.socket:
-        parent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with child_end:
-            arguments = (os.getpid(), InheritedFd(child_end.fileno()), self._threads)
-            child = ChildProcess(_serve, arguments, "kvorum-passwords")
-            try:
-                child.start()
-            except OSError:
-                parent_end.close()
-                raise
-        self._child = child
-        parent_end.setblocking(False)
-        self._add_reader(parent_end.fileno(), self._on_readable)
-        return parent_end
+    def _fail_jobs(self, reason: str) -> None:
+        self._is_failing = False
+        text = f"cannot start the password hashing process: {reason}"  # Released clients match this text.
+        self.queue.on_worker_failure(Status(Code.UNAVAILABLE, text))
 
-    def _on_readable(self) -> None:
-        assert self._socket is not None
-        assert self.passwords is not None
-        try:
-            packet = self._socket.recv(_PACKET_BYTES)
-        except BlockingIOError:
-            return
-        except ConnectionError:
-            packet = b""
-        if packet:
-            self.passwords.on_result(packet)
-        else:
-            self.close()
-            self.passwords.on_worker_exit()
+    def _do_jobs(self) -> None:
+        while (packet := self._jobs.get()) and not self._is_closed:
+            result = _do_job(packet)
+            with suppress(RuntimeError):  # The loop has closed meanwhile.
+                self._loop.call_soon_threadsafe(self.queue.on_result, result)
 
 
-def _serve(parent_pid: int, link: InheritedFd, threads: int) -> None:
-    """The subprocess's main loop. bcrypt releases the GIL, so its threads run in parallel."""
-    tie_to_parent(parent_pid, "kvorum-passwords")
-    jobs: SimpleQueue[bytes] = SimpleQueue()
-    with socket.socket(fileno=link.fd) as sock:
-        for _ in range(threads):
-            threading.Thread(target=_do_jobs, args=(sock, jobs), daemon=True).start()
-        while packet := sock.recv(_PACKET_BYTES):
-            jobs.put(packet)
-
-
-def _do_jobs(sock: socket.socket, jobs: SimpleQueue[bytes]) -> None:
-    while True:
-        _do_job(sock, jobs.get())
-
-
-def _do_job(sock: socket.socket, packet: bytes) -> None:
-    import bcrypt  # only the subprocess needs it
-
+def _do_job(packet: bytes) -> bytes:
     job_id, length = HEAD.unpack_from(packet)
     hashed, password = packet[HEAD.size : HEAD.size + length], packet[HEAD.size + length :]
     if length <= len(b"$2a$10$"):
-        new_hash = bcrypt.hashpw(password, bcrypt.gensalt(int(hashed[4:6]), prefix=b"2a"))
-        sock.send(HEAD.pack(job_id, 1) + new_hash)
-        return
+        return HEAD.pack(job_id, 1) + bcrypt.hashpw(password, bcrypt.gensalt(int(hashed[4:6]), prefix=b"2a"))
     try:
-        matches = bcrypt.checkpw(password, hashed)
+        return HEAD.pack(job_id, bcrypt.checkpw(password, hashed))
     except ValueError:  # an invalid stored hash matches no password
-        matches = False
-    sock.send(HEAD.pack(job_id, matches))
+        return HEAD.pack(job_id, False)

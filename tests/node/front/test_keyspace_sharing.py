@@ -5,10 +5,11 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum.base.protocol import keyspaces, methods
-from kvorum.node.front.auth.passwords import HEAD, MAX_WAITING, WORKER_EXITED, PasswordQueue
+from kvorum.node.front.auth.passwords import HEAD, MAX_WAITING, PasswordQueue
 from kvorum.pb.operator_pb2 import CreateRequest
 from kvorum.pb.rpc_pb2 import RangeRequest
 from tests.calls import OK, Api
+from tests.node.front.auth.fakes import NO_THREAD
 from tests.servers import start_kvorum_cluster
 
 pytestmark = pytest.mark.live
@@ -23,8 +24,8 @@ def test_password_queue_is_fair_across_keyspaces():
     queue.verify("operator", b"", results.append)
     for is_right in (False, True):
         queue.on_result(HEAD.pack(HEAD.unpack_from(sent[-1])[0], is_right))
-    queue.on_worker_exit()
-    assert sent[1].endswith(b"operator") and results == [False, True, WORKER_EXITED]
+    queue.on_worker_failure(NO_THREAD)
+    assert sent[1].endswith(b"operator") and results == [False, True, NO_THREAD]
     assert (busy.waiting, queue.waiting) == (MAX_WAITING - 2, 1)
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum.base.runtime import cpus
-from kvorum.node.front.auth.passwords import PasswordProcess
+from kvorum.node.front.auth.passwords import PasswordThreads
 
 V1 = "3:memory:/a\n2:cpu,cpuacct:/a\n0::/"
 
@@ -30,4 +30,4 @@ def test_usable_cpus_is_the_lowest_cgroup_quota_rounded_up(host, membership, fil
 
 def test_password_hashing_concurrency_follows_the_cgroup_cpu_quota(host):
     host("0::/", {"cpu.max": "200000 100000"})
-    assert PasswordProcess(print, print).slots == 4
+    assert PasswordThreads(4, None).slots == 4

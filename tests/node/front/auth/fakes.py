@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvorum.errors import Code, Status
 from kvorum.node.front.auth.passwords import PasswordQueue
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.links.frames import HEADER_BYTES
@@ -44,6 +45,7 @@ class FakeApply:
         self._pending.on_replies(bytes(HEADER_BYTES) + REPLY.pack(sequence, len(body), code) + body)
 
 
+NO_THREAD = Status(Code.UNAVAILABLE, "no thread can start")
 COST = 4
 
 

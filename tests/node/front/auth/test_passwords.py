@@ -1,20 +1,19 @@
-"""Password checks: queueing and deduplication with a fake worker, and the real bcrypt process."""
+"""Password checks: queueing and deduplication with a fake worker, and the real bcrypt threads."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-import signal
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from kvorum import errors
 from kvorum.node.front.auth import passwords
-from kvorum.node.front.auth.passwords import HEAD, TOO_LONG, WORKER_EXITED, PasswordProcess, PasswordQueue
-from tests.node.front.auth.fakes import COST, Worker
+from kvorum.node.front.auth.passwords import HEAD, TOO_LONG, PasswordQueue, PasswordThreads
+from tests.node.front.auth.fakes import COST, NO_THREAD, Worker
 from tests.waiting import DEADLINE_S
 
 
@@ -138,10 +137,10 @@ def test_worker_exit_fails_only_its_in_flight_checks(worker: Worker) -> None:
     for name in ("a", "b", "c"):
         worker.passwords.verify(name, b"hash", results.append)
     worker.jobs.clear()
-    worker.passwords.on_worker_exit()
-    assert results == [WORKER_EXITED] * 2
+    worker.passwords.on_worker_failure(NO_THREAD)
+    assert results == [NO_THREAD] * 2
     worker.complete(True)
-    assert results == [WORKER_EXITED] * 2 + [True]
+    assert results == [NO_THREAD] * 2 + [True]
 
 
 @pytest.mark.parametrize(
@@ -157,13 +156,13 @@ def test_a52_hash_with_excessive_bcrypt_cost_is_replaced_by_dummy_hash(
     assert job == (hashed if is_accepted else b"$2a$%d$" % own_cost + b"." * 53)
 
 
-class PasswordProcessUnderTest:
-    """The real password process, and an event loop that waits for its results."""
+class PasswordThreadsUnderTest:
+    """The real password threads, and an event loop that waits for its results."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
-        self.process = PasswordProcess(loop.add_reader, loop.remove_reader)
-        self.passwords = self.process.passwords = PasswordQueue(COST, self.process)
+        self.worker = PasswordThreads(COST, loop)
+        self.passwords = self.worker.queue
 
     def call(self, begin: Callable[[Callable[[Any], None]], object]) -> Any:
         async def wait_for_result() -> Any:
@@ -175,14 +174,14 @@ class PasswordProcessUnderTest:
 
 
 @pytest.fixture
-def running() -> Iterator[PasswordProcessUnderTest]:
+def running() -> Iterator[PasswordThreadsUnderTest]:
     with asyncio.Runner() as runner:
-        made = PasswordProcessUnderTest(runner.get_loop())
+        made = PasswordThreadsUnderTest(runner.get_loop())
         yield made
-        made.process.close()
+        made.worker.close()
 
 
-def test_bcrypt_hash_matches_only_its_password(running: PasswordProcessUnderTest) -> None:
+def test_bcrypt_hash_matches_only_its_password(running: PasswordThreadsUnderTest) -> None:
     hashed = running.call(lambda done: running.passwords.hash("pässword", done))
     assert hashed.startswith(f"$2a${COST:02}$")
     assert len(hashed) == 60
@@ -197,37 +196,34 @@ def test_bcrypt_hash_matches_only_its_password(running: PasswordProcessUnderTest
     assert is_right("", running.call(lambda done: running.passwords.hash("", done)).encode()) is True, "A9"
 
 
-def test_malformed_stored_hash_matches_nothing_and_worker_survives(running: PasswordProcessUnderTest) -> None:
+def test_malformed_stored_hash_matches_nothing_and_worker_survives(running: PasswordThreadsUnderTest) -> None:
     for stored in (b"$2a$04$", b"no", b"$2a$04$" + b"." * 300, b"\xff" * 60):
         right = running.call(lambda done, stored=stored: running.passwords.verify("a", stored, done))
         assert right is False, f"A52: {stored!r}"
-    for _ in range(running.process.slots + 1):  # all threads are there
+    for _ in range(running.worker.slots + 1):  # all threads are there
         assert running.call(lambda done: running.passwords.hash("a", done)).startswith("$2a$")
 
 
-def test_password_process_runs_at_same_priority_as_front(running: PasswordProcessUnderTest) -> None:
-    for _ in range(running.process.slots):
+def test_password_threads_run_at_same_priority_as_front(running: PasswordThreadsUnderTest) -> None:
+    for _ in range(running.worker.slots):
         running.call(lambda done: running.passwords.hash("a", done))
-    child = running.process._child
-    assert child is not None
-    threads = [int(task.name) for task in Path(f"/proc/{child.pid}/task").iterdir()]
+    threads = [thread.native_id for thread in running.worker._threads]
     assert {os.getpriority(os.PRIO_PROCESS, thread) for thread in threads} == {os.getpriority(os.PRIO_PROCESS, 0)}
 
 
-def test_password_over_72_bytes_is_rejected_on_hash_and_truncated_on_check(running: PasswordProcessUnderTest) -> None:
+def test_password_over_72_bytes_is_rejected_on_hash_and_truncated_on_check(running: PasswordThreadsUnderTest) -> None:
     assert running.call(lambda done: running.passwords.hash("a" * 73, done)) == TOO_LONG
     hashed = running.call(lambda done: running.passwords.hash("a" * 72, done)).encode()
     assert running.call(lambda done: running.passwords.verify("a" * 80, hashed, done)) is True
 
 
-def test_killed_password_process_is_replaced(running: PasswordProcessUnderTest) -> None:
-    running.call(lambda done: running.passwords.hash("a", done))
-    child = running.process._child
-    assert child is not None and child.pid is not None
+def test_job_fails_only_while_no_thread_can_start(running, monkeypatch):
+    def hash_one(*, can_start):
+        with monkeypatch.context() as patch:
+            if not can_start:
+                patch.setattr("threading.Thread.start", Mock(side_effect=RuntimeError("can't start new thread")))
+            return running.call(lambda done: running.passwords.hash("a", done))
 
-    def begin(done: Callable[[Any], None]) -> None:
-        os.kill(child.pid, signal.SIGKILL)
-        running.passwords.hash("a", done)
-
-    assert running.call(begin) == WORKER_EXITED
-    assert running.call(lambda done: running.passwords.hash("a", done)).startswith("$2a$")
+    assert hash_one(can_start=False).message.endswith("can't start new thread")
+    assert hash_one(can_start=True).startswith("$2a$")
+    assert hash_one(can_start=False).startswith("$2a$")

@@ -6,7 +6,6 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Code
-from kvorum.node.front.auth.passwords import WORKER_EXITED
 from kvorum.node.front.auth.tokens import SimpleTokenProvider
 from kvorum.node.front.member import ANONYMOUS
 from kvorum.node.front.services.auth import login_handler
@@ -14,7 +13,7 @@ from kvorum.node.links.requests import Op
 from kvorum.pb.internal_pb2 import Login
 from kvorum.pb.rpc_pb2 import AuthenticateRequest
 from tests.fakes import Responses
-from tests.node.front.auth.fakes import FakeApply, Worker
+from tests.node.front.auth.fakes import NO_THREAD, FakeApply, Worker
 
 
 class Front:
@@ -75,8 +74,8 @@ def test_login_errors_from_apply_worker_or_parsing_reach_client(front: Front) ->
     front.apply.reply(front.begin(), text.encode(), errors.AUTH_NOT_ENABLED.code)
     assert front.connection.take() == [(5, *errors.AUTH_NOT_ENABLED)]
     front.apply.reply(front.begin(), HASH)
-    front.worker.passwords.on_worker_exit()
-    assert front.connection.take() == [(5, *WORKER_EXITED)]
+    front.worker.passwords.on_worker_failure(NO_THREAD)
+    assert front.connection.take() == [(5, *NO_THREAD)]
     front.authenticate(front.connection(5), ANONYMOUS, b"\xff\xff")
     ((_, code, _),) = front.connection.take()
     assert code == Code.INTERNAL
