@@ -70,6 +70,7 @@ def run_writes(txn: WriteTxn, writes: Iterable[Write]) -> Steps[list[bytes]]:
             txn.delete_sorted(deleted)
             deleted = []
         if value is None:
+            txn.mvcc.counts.deletes += 1
             deleted.append(key)
         else:
             txn.put(key, value, lease)

@@ -174,7 +174,6 @@ class MvccState:
         self.current.delete(key)
         if sub:
             self.large_puts.discard(main)
-        self.counts.deletes += 1
         revision_mark = encode_revision_mark(main, sub)
         kv = encode_tombstone(key)
         pending = self.database.pending
@@ -197,7 +196,6 @@ class MvccState:
         self.current.delete_sorted(keys)
         if keys:
             self.large_puts.discard(main)
-        self.counts.deletes += len(keys)
         marks = encode_revision_marks(main, range(sub, sub + len(keys)))
         tombstones = encode_tombstones(keys)
         version_rows = list(map(add, versions_prefixes(keys), marks))

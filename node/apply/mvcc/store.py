@@ -203,6 +203,7 @@ class Store:
         txn = WriteTxn(self.mvcc, responds, progress)
         message = DeleteRangeRequest.FromString(request)
         if not (message.range_end or message.prev_kv or progress):
+            self.mvcc.counts.deletes += 1
             txn.delete(message.key)
             self._record_events(txn)
             return self.header() + b"\x10\x01" if txn.sub else self.header()
@@ -275,6 +276,7 @@ class Store:
         txn = WriteTxn(self.mvcc)
         for key in keys:
             txn.delete(key)
+        self.mvcc.counts.deletes += txn.sub
         self._record_events(txn)
         return bool(txn.changes)
 

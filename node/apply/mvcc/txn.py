@@ -395,6 +395,7 @@ def run_delete_range(txn: WriteTxn, request: DeleteRangeRequest) -> Steps[list[b
     start, end = key_interval(request.key, request.range_end)
     wants_previous = txn.responds and request.prev_kv
     first_sub = txn.sub
+    txn.mvcc.counts.deletes += 1
     pieces: Pieces = [b""]
     previous_bytes = 0
     pin: Pin | None = None  # set once the previous values are too large to hold
@@ -436,6 +437,7 @@ def run_delete_keys(txn: WriteTxn, unsorted: Iterable[bytes]) -> Steps[list[byte
             keys, _ = _next_keys(iter(batch), REVOKE_ROWS)
             del batch[: len(keys)]
             txn.delete_sorted(keys)
+            txn.mvcc.counts.deletes += len(keys)  # etcd deletes each key of a lease with an operation of its own.
             yield
     return []
 
