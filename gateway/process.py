@@ -17,6 +17,7 @@ from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from kvorum.base.cli.greeting import greet
 from kvorum.base.net.listeners import listen_tcp
 from kvorum.base.runtime.collector import Collector
 from kvorum.base.runtime.fd_limits import FdMonitor, raise_fd_limit
@@ -395,12 +396,14 @@ def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
 
     def on_ready() -> None:
         notify_ready(environ, log)
+        address = str(Endpoint(listen_address.address, listener.getsockname()[1]))
         log.info(
             "ready to proxy client requests",
             endpoints=[str(endpoint) for endpoint in endpoints],
-            listen_addr=str(Endpoint(listen_address.address, listener.getsockname()[1])),
+            listen_addr=address,
             connections_max=limits.connections,
         )
+        greet("gateway", address, has_console=False)
 
     on_stopping = partial(notify_stopping, environ, log)
     gateway = Gateway(

@@ -12,6 +12,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from kvorum.base.cli.greeting import greet
 from kvorum.base.runtime.children import Children
 from kvorum.base.runtime.exit import StartFailed, failure_code
 from kvorum.base.runtime.fd_limits import raise_fd_limit
@@ -363,6 +364,8 @@ class Supervisor:
             # a restart must not drop members added later
             self._config = replace(self._config, force_new_cluster=False)
             self._on_ready()
+            for url in config.advertise_client_urls[:1]:
+                greet("member", str(url), has_console=config.enable_console and not config.listen_client_http_urls)
 
     def _poll_once(self, generation: Generation, timeout_s: float) -> None:
         events = self._children.poll(timeout_s)
