@@ -95,11 +95,7 @@ def _render_export(path: str, value: object) -> Iterator[str]:
 def _render_class(cls: type) -> Iterator[str]:
     """A class with its inherited members. An exception only names its bases, whose members it would repeat."""
     is_exception = issubclass(cls, Exception)
-    members: dict[str, Definition] = {}
-    for base in (cls,) if is_exception else reversed(cls.__mro__):
-        if base.__module__.startswith("kvorum."):
-            for name, member in _definitions(_class_source(base).body, base.__module__).items():
-                members[name] = member._replace(doc=member.doc or members.get(name, member).doc)
+    members = _members((cls,) if is_exception else cls.__mro__)
     yield paragraphs(ast.get_docstring(_class_source(cls)) or "")
     bases = [base.__name__ for base in cls.__bases__ if is_exception or not base.__module__.startswith("kvorum.")]
     if bases := [name for name in bases if name not in ("object", "Generic")]:
@@ -114,11 +110,34 @@ def _render_class(cls: type) -> Iterator[str]:
         arguments = (f"{field.name}=..." if field.kw_only else field.name for field in fields(cls))
         yield f"`{cls.__name__}({', '.join(arguments)})` takes these fields:"
     public = {name: member for name, member in members.items() if not name.startswith("_")}
+    if (twin := getattr(kvorum, cls.__name__.removeprefix("Async"), cls)) is not cls:
+        blocking = _members(twin.__mro__)
+        for prefix, lead in (("async def", "Coroutines with the arguments of"), ("def", "As in")):
+            same = [name for name, member in sorted(public.items()) if _is_twin(member, blocking.get(name), prefix)]
+            if same:
+                yield f"{lead} [{twin.__name__}](#kvorum{twin.__name__.lower()}): {', '.join(map(code, same))}."
+            public = {name: member for name, member in public.items() if name not in same}
     yield "\n".join(_render_item(member) for member in public.values() if not member.is_function)
     for name, member in sorted(public.items()):
         if member.is_function:
             yield f"#### {cls.__name__}.{name}"
             yield from _render_definition(member)
+
+
+def _members(classes: Sequence[type]) -> dict[str, Definition]:
+    members: dict[str, Definition] = {}
+    for base in reversed(classes):
+        if base.__module__.startswith("kvorum."):
+            for name, member in _definitions(_class_source(base).body, base.__module__).items():
+                members[name] = member._replace(doc=member.doc or members.get(name, member).doc)
+    return members
+
+
+def _is_twin(method: Definition, blocking: Definition | None, prefix: str) -> bool:
+    """Whether a method of the asyncio API would only repeat the blocking one."""
+    if blocking is None or not method.signature.startswith(prefix + " ") or method.doc not in ("", blocking.doc):
+        return False
+    return len({re.sub(r"async def|def|Async|[\s,]", "", each.signature) for each in (method, blocking)}) == 1
 
 
 def _render_definition(definition: Definition) -> tuple[str, str]:

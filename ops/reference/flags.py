@@ -27,9 +27,9 @@ def blocks() -> Iterator[str]:
         yield f"## {tool.name}"
         yield "These flags apply to all commands. For examples, see [command-line tools](../tools.md)."
         yield _flags(tool.flags)
-        yield from _subcommands(tool, tool.name)
+        yield from _subcommands(tool, tool.name, {})
     yield from ("## kvorumctl v2", "The commands with [`ETCDCTL_API=2`](../v2.md).", _flags(CTL_V2.flags))
-    yield from _subcommands(CTL_V2, "v2")
+    yield from _subcommands(CTL_V2, "v2", {})
 
 
 def _member() -> Iterator[str]:
@@ -58,7 +58,8 @@ def _help(text: str, *, ignored: bool) -> str:
     return prose(text + _IGNORED if ignored else text)
 
 
-def _subcommands(parent: Command, prefix: str) -> Iterator[str]:
+def _subcommands(parent: Command, prefix: str, described: dict[Flag, str]) -> Iterator[str]:
+    """`described` has the flags so far, each with the command that describes it."""
     for command in parent.commands:
         if command.hidden:
             continue
@@ -68,13 +69,19 @@ def _subcommands(parent: Command, prefix: str) -> Iterator[str]:
         if command.arguments:
             yield f"Arguments: `{command.arguments}`"
         yield paragraphs(command.long_help)
-        yield _flags(command.flags)
-        yield from _subcommands(command, name)
+        by_command: dict[str, list[Flag]] = {}
+        for flag in sorted(command.flags):
+            by_command.setdefault(described.setdefault(flag, name), []).append(flag)
+        yield _flags(by_command.pop(name, ()))
+        for other, flags in by_command.items():
+            names = ", ".join(code(f"--{flag.name}") for flag in flags)
+            yield f"As for [{other.partition(' ')[2]}](#{other.replace(' ', '-')}): {names}."
+        yield from _subcommands(command, name, described)
 
 
 def _flags(flags: Iterable[Flag]) -> str:
-    rows = [(code(flag.display_name), flag.kind, code(_default(flag)), prose(flag.help)) for flag in sorted(flags)]
-    return table(("flag", "type", "default", "description"), rows)
+    rows = [(code(flag.display_name), code(_default(flag)), prose(flag.help)) for flag in sorted(flags)]
+    return table(("flag", "default", "description"), rows)
 
 
 def _default(flag: Flag) -> str:

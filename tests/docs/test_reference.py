@@ -63,6 +63,8 @@ def test_every_public_name_and_member_is_listed(module):
             bases = [value] if issubclass(value, Exception) else value.__mro__
             members = {member for base in bases if base.__module__.startswith("kvorum") for member in vars(base)}
             listed = set(re.findall(r"^(?:- `|#### \w+\.)(\w+)", text, re.MULTILINE))
+            for twin, names in re.findall(r"\[(\w+)\]\(#kvorum\w+\): (.*)", text):
+                listed |= set(re.findall(r"\w+", names)) & set(dir(getattr(module, twin)))
             assert {member for member in members if member[0] != "_"} <= listed, name
 
 
