@@ -8,6 +8,7 @@ from kvorum.base.cli.flags import INT, STRINGS, Flag, duration, number, switch, 
 from kvorum.ctl.backup_commands import BACKUP, FROM_URL, KEY_FILE, TO_REVISION, TO_TIME
 from kvorum.ctl.client_commands import CERTIFICATE, CLIENT
 from kvorum.ctl.cluster_commands import CLUSTER
+from kvorum.ctl.guide import arrange
 from kvorum.ctl.keyspace_commands import YES
 from kvorum.ctl.operator_commands import KEYSPACE, MIGRATE, REPLICA
 from kvorum.ctl.secret_commands import SECRET
@@ -195,7 +196,8 @@ ROOT: Final = Command(
     "kvorumctl",
     "Command-line client for kvorum and etcd clusters.",
     flags=GLOBAL_FLAGS,
-    commands=(
+    explain="kvorum.ctl.wrong_server:explain",
+    commands=arrange(
         GET,
         PUT,
         DEL,

@@ -41,7 +41,11 @@ def apply_environment(parsed: ParsedFlags, flags: Sequence[Flag], environment: M
         known |= {kvorum_variable, etcd_variable}
         if flag.name in from_command_line:
             if environment.get(etcd_variable):
-                raise CommandFailed(f"both --{flag.name} and the variable {etcd_variable} are set: unset one of them")
+                raise CommandFailed(
+                    f"both --{flag.name} and the variable {etcd_variable} are set: unset one of them",
+                    hint=f"The variable may come from an `env` file. For one command, omit --{flag.name} and begin the "
+                    f"line with {etcd_variable}=VALUE.",
+                )
             continue
         value = environment.get(kvorum_variable) or environment.get(etcd_variable)
         if value:

@@ -63,7 +63,8 @@ def parse(
     log = LogSettings()
     try:
         if command_line.rest:
-            raise CheckFailed(f"{quote(without_value(command_line.rest[0]))} is not a valid flag")
+            word = without_value(command_line.rest[0])
+            raise CheckFailed(f"{quote(word)} is not a valid flag{_suggest_command(word)}")
         if command_line.flags.get("version"):
             return Exit(0, stdout=version_text())
         log_records += [warning("obsolete flag is ignored", flag="--" + name) for name in command_line.ignored]
@@ -110,3 +111,13 @@ def parse(
         log_records.append(DeferredLog(Level.FATAL, "discovery failed", {"error": str(error)}))
         return Exit(1, log_records=tuple(log_records), log=log)
     return Start(config, tuple(log_records))
+
+
+def _suggest_command(word: str) -> str:
+    for topic, command in (("proxy", "grpc-proxy"), ("gateway", "gateway")):
+        if topic in word and not word.startswith("-"):
+            return f"; to start a {topic}, run `kvorum {command} start FLAGS`"
+    if word in ("start", "run", "serve", "server"):
+        return "; to start a member, run `kvorum FLAGS` without a command"
+    is_tool_command = word in ("get", "put", "watch", "cluster", "member", "secret", "keyspace", "backup", "loadtest")
+    return f"; did you mean `kvorumctl {word}`?" if is_tool_command else ""

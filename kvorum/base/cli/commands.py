@@ -18,6 +18,18 @@ EXIT_BAD_ARGUMENTS: Final = 128
 COMPLETE: Final = "__complete"
 """The hidden command that shells call with the words typed so far; the last is the one to complete."""
 
+_SYNONYMS: Final = {
+    "create": "add new init generate",
+    "delete": "remove rm drop destroy",
+    "export": "restore",
+    "follow": "start run create save",
+    "init": "create bootstrap",
+    "list": "ls status",
+    "status": "health check info show get describe",
+    "verify": "check validate test",
+}
+"""The words for which an error suggests a subcommand, although they are spelled differently."""
+
 
 class CommandFailed(Exception):
     """Exits with a code, after printing `Error: TEXT` if there is one. A hint gets its own line, since scripts match
@@ -47,6 +59,14 @@ class Command(NamedTuple):
     """Unknown flags become arguments, for the program that the command runs."""
     shortest_prefix: str = ""
     """Shorter prefixes do not select this command, because they abbreviate an older one."""
+    section: str = "Commands"
+    """The heading under which its group's help lists it."""
+    example: str | None = None
+    """Its arguments in the help's example."""
+    is_strict: bool = False
+    """Whether a group rejects an unknown subcommand. etcdctl's groups print their help instead, and exit with 0."""
+    explain: str = ""
+    """Of a root: `package.module:function`, which gets an invocation and its CommandFailed, and may set the hint."""
 
 
 class Invocation(NamedTuple):
@@ -84,8 +104,8 @@ def find_command(root: Command, arguments: Sequence[str]) -> tuple[tuple[Command
             break
         command = find_subcommand(path[-1], remaining[index])
         if command is None:
-            if len(path) == 1:
-                raise UnknownCommand(unknown_command_message(root, remaining[index]))
+            if len(path) == 1 or path[-1].is_strict:
+                raise UnknownCommand(unknown_command_message(path, remaining[index]))
             break
         path = (*path, command)
         del remaining[index]
@@ -128,17 +148,17 @@ def flags_of(path: Sequence[Command]) -> list[Flag]:
     return [flag for command in path for flag in command.flags]
 
 
-def unknown_command_message(root: Command, word: str) -> str:
-    similar = [
-        command.name
-        for command in root.commands
-        if not command.hidden
-        and (_edit_distance(word.lower(), command.name) <= 2 or command.name.startswith(word.lower()))
-    ]
-    text = f'unknown command "{word}" for "{root.name}"'
+def unknown_command_message(path: Sequence[Command], word: str) -> str:
+    group, lowered = " ".join(command.name for command in path), word.lower()
+    names = [command.name for command in path[-1].commands if not command.hidden]
+    similar = [name for name in names if _edit_distance(lowered, name) <= 2 or name.startswith(lowered)]
+    if len(path) > 1:
+        synonyms = [name for name in names if lowered in _SYNONYMS.get(name, "").split()]
+        similar = synonyms or similar or names
+    text = f'unknown command "{word}" for "{group}"'
     if similar:
         text += "\n\nDid you mean this?\n" + "".join(f"\t{name}\n" for name in similar)
-    return text
+    return f"{text}\nRun '{group} --help' for usage."
 
 
 def _edit_distance(first: str, second: str) -> int:

@@ -12,12 +12,21 @@ def help_page(path: Sequence[Command]) -> str:
     if command.long_help:
         parts.append(f"{command.long_help.strip()}\n")
     parts.append(usage(path))
+    if lines := examples(path) if len(path) > 1 else []:
+        parts.append(f"Example{'s' * (len(lines) > 1)}:\n" + "".join(f"  {line}\n" for line in lines))
     if len(path) == 1 and not command.run:
         name = path[0].name
         parts.append(f"Run `{name} COMMAND --help` for help on a command, `{name} options` for the global flags.\n")
     elif len(path) > 1 and path[0].flags:
         parts.append(f"For the global flags, run: {path[0].name} options\n")
     return "\n".join(parts)
+
+
+def examples(path: Sequence[Command]) -> list[str]:
+    """The command's example, or those of a group's commands."""
+    if (arguments := path[-1].example) is not None:
+        return [" ".join([*(command.name for command in path), arguments]).rstrip()]
+    return [line for child in path[-1].commands for line in examples((*path, child))]
 
 
 def usage(path: Sequence[Command]) -> str:
@@ -31,10 +40,10 @@ def usage(path: Sequence[Command]) -> str:
     if command.arguments:
         words.append(command.arguments)
     text = f"Usage: {' '.join(words)}\n"
-    if command.commands:
-        text += "\nCommands:\n" + align_columns(
-            (child.name, child.help) for child in command.commands if not child.hidden
-        )
+    children = [child for child in command.commands if not child.hidden]
+    for section in dict.fromkeys(child.section for child in children):
+        rows = [(child.name, child.help) for child in children if child.section == section]
+        text += f"\n{section}:\n{align_columns(rows)}"
     if own_flags:
         text += "\nFlags:\n" + format_flags(own_flags)
     return text

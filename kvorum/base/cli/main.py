@@ -6,6 +6,7 @@ import codecs
 import os
 import sys
 from collections.abc import Callable, Sequence
+from importlib import import_module
 from typing import Any, NoReturn
 
 from kvorum.base.cli.commands import (
@@ -14,6 +15,7 @@ from kvorum.base.cli.commands import (
     EXIT_FAILED,
     Command,
     CommandFailed,
+    Invocation,
     UnknownCommand,
     find_command,
     find_subcommand,
@@ -42,14 +44,14 @@ def run(root: Command, arguments: Sequence[str]) -> int:
         invocation = parse_command_line(root, arguments)
         if not invocation.command.run:
             raise HelpRequested
-        return load_handler(invocation.command)(invocation) or 0
+        return _invoke(invocation)
     except HelpRequested:
         from kvorum.base.cli.help import help_page
 
         sys.stdout.write(help_page(find_command(root, arguments)[0]))
         return 0
     except UnknownCommand as error:
-        return print_error(f"{error}\nRun '{root.name} --help' for usage.", EXIT_FAILED)
+        return print_error(str(error), EXIT_FAILED)
     except BadFlag as error:
         from kvorum.base.cli.help import usage
 
@@ -61,7 +63,18 @@ def run(root: Command, arguments: Sequence[str]) -> int:
             "names and passwords must be UTF-8; only keys and values may be any bytes", EXIT_BAD_ARGUMENTS
         )
     except CommandFailed as error:
-        return print_error(f"{error.text}\n{error.hint}".rstrip("\n"), error.code) if error.text else error.code
+        text = "\n".join(filter(None, (error.text, error.hint))).rstrip("\n")
+        return print_error(text, error.code) if text else error.code
+
+
+def _invoke(invocation: Invocation) -> int:
+    try:
+        return load_handler(invocation.command)(invocation) or 0
+    except CommandFailed as error:
+        module, _, function = invocation.path[0].explain.partition(":")
+        if module:
+            getattr(import_module(module), function)(invocation, error)
+        raise
 
 
 def main(root: Command, run_command: Callable[[Command, Sequence[str]], int] = run) -> None:
@@ -90,6 +103,8 @@ def _allow_any_text() -> None:
     for stream in streams:
         if (encoding := codecs.lookup(stream.encoding).name) != "utf-8":
             stream.reconfigure(encoding="utf-8" if encoding == "ascii" else encoding, errors="backslashreplace")
+        elif stream.errors == "strict":  # A path need not be UTF-8.
+            stream.reconfigure(errors="surrogateescape")
 
 
 def _exit_by_signal(name: str) -> NoReturn:

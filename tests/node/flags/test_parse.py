@@ -505,3 +505,16 @@ def test_logged_command_line_redacts_secrets() -> None:
     ]
     texts = ["kvorum", "--discovery-password=***", "-discovery-user", "***", "--name=a"]
     assert redact_argv(extra_flags) == [*texts, "--discovery-password", "***", "x"]
+
+
+@pytest.mark.parametrize(
+    ("line", "remedy"),
+    [
+        ("proxy start", "`kvorum grpc-proxy start FLAGS`"),
+        ("--name=a gateway start", "`kvorum gateway start FLAGS`"),
+        ("start --name=a", "`kvorum FLAGS`"),
+        ("cluster init", "`kvorumctl cluster`"),
+    ],
+)
+def test_mistaken_command_names_the_right_one(line, remedy):
+    assert remedy in error(*line.split())[1]
