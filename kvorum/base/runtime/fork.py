@@ -5,9 +5,9 @@ other threads must hold no lock that the child uses. The threads that compress l
 """
 
 import os
-import resource
 import signal
 from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from kvorum.base.runtime.pinned_code import pinned_fds
@@ -49,8 +49,15 @@ def _close_all_but(keep_fds: Iterable[int]) -> None:
         if fd > first:  # closerange(0, 0) closes all
             os.closerange(first, fd)
         first = fd + 1
-    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    os.closerange(first, limit if limit != resource.RLIM_INFINITY else 1 << 20)
+    os.closerange(first, max(first, _highest_fd()) + 1)
+
+
+def _highest_fd() -> int:
+    """Without the system call close_range, Python closes each number in turn, and the limit can be a billion."""
+    try:
+        return max(int(path.name) for path in Path("/proc/self/fd").iterdir())
+    except OSError:  # /proc is not mounted, or no descriptor is free.
+        return min(os.sysconf("SC_OPEN_MAX"), 1 << 20)
 
 
 class ForkedProcess(context.ForkProcess):

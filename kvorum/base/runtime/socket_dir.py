@@ -1,7 +1,7 @@
 """A directory for the Unix sockets between the processes of one program, which no other user can enter.
 
-A socket path is limited to 107 bytes. If the directory's path is too long, the processes reach it through an inherited
-file descriptor.
+A socket path is limited to 107 bytes. If the directory's path is too long, or is not UTF-8 as ZeroMQ's binding
+requires, the processes reach it through an inherited file descriptor.
 """
 
 import fcntl
@@ -76,7 +76,8 @@ def _create_in(parent: Path) -> SocketDir:
     with suppress(OSError):  # temporary file cleaners skip locked directories; some file systems lack locks
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     is_short = len(os.fsencode(path)) + 1 + SOCKET_NAME_MAX_BYTES <= SOCKET_PATH_MAX_BYTES
-    socket_dir = SocketDir(path, str(path) if is_short else f"/proc/self/fd/{fd}", fd)
+    is_utf8 = str(path).encode(errors="replace") == os.fsencode(path)
+    socket_dir = SocketDir(path, str(path) if is_short and is_utf8 else f"/proc/self/fd/{fd}", fd)
     try:
         _check_socket_support(f"{socket_dir.address}/try")
     except OSError:

@@ -166,8 +166,15 @@ def _fields_json(value: dict[str, object]) -> bytes:
     try:
         return orjson.dumps(value, default=str, option=orjson.OPT_NON_STR_KEYS)
     except orjson.JSONEncodeError:  # a nested value is invalid UTF-8 or too large an int
-        texts = {key: repr(item).encode("utf-8", "backslashreplace").decode() for key, item in value.items()}
-        return orjson.dumps(texts)
+        return orjson.dumps({key: _encodable(item) for key, item in value.items()})
+
+
+def _encodable(value: object) -> object:
+    """Only the offending field becomes escaped text, so that the line keeps its level, time and message."""
+    try:
+        return orjson.loads(orjson.dumps(value, default=str, option=orjson.OPT_NON_STR_KEYS))
+    except orjson.JSONEncodeError:
+        return str(value).encode("utf-8", "backslashreplace").decode()
 
 
 def _json_line(level: Level, ts: str, caller: str, msg: str, fields: dict[str, object]) -> bytes:

@@ -33,7 +33,7 @@ from rocksdict import (
 
 from kvorum.node.apply.mvcc.blob_check import BlobCheck
 from kvorum.node.apply.mvcc.blob_index import BlobIndex
-from kvorum.node.apply.mvcc.engine import MIB, check_space, listed_blob_files, margin_bytes, open_rocksdb
+from kvorum.node.apply.mvcc.engine import MIB, check_space, listed_blob_files, margin_bytes, open_rocksdb, utf8_path
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.iterators import Seeker, overlay
 from kvorum.node.apply.mvcc.rows import BASE_FORMAT, CURSOR, V2, V2_END
@@ -434,7 +434,7 @@ class Database:
 
     def checkpoint(self, path: str) -> None:
         """Flushes, then hard-links the files into `path`, which must not exist."""
-        Checkpoint(self._db).create_checkpoint(path)
+        Checkpoint(self._db).create_checkpoint(utf8_path(path))
 
     # The next three take long: call them from a thread.
 

@@ -4,6 +4,7 @@ import errno
 import os
 import re
 import shutil
+from functools import cache
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final
@@ -74,13 +75,29 @@ def link_files(path: str, links: str) -> None:
             Path(links, file.name).symlink_to(file.absolute())
 
 
+def utf8_path(path: str) -> str:
+    """rocksdict takes only UTF-8 paths. It reaches another directory through a descriptor, which then stays open."""
+    try:
+        return os.fsencode(path).decode()
+    except UnicodeDecodeError:
+        if Path(path).name.isascii():
+            return f"{utf8_path(str(Path(path).parent))}/{Path(path).name}"
+    status = Path(path).stat()
+    return f"/proc/self/fd/{_open_once(path, os.getpid(), status.st_dev, status.st_ino)}"
+
+
+@cache
+def _open_once(directory: str, *_identity: int) -> int:
+    return os.open(directory, os.O_PATH)
+
+
 def open_rocksdb(path: str, *, read_only: bool, blobs: bool = False) -> Rdict:
     """`blobs` only affects the files that are written: existing blob files are read either way."""
     options = _options(create=not database_exists(path))
     options.set_enable_blob_files(blobs)
     access = AccessType.read_only() if read_only else AccessType.read_write()
     # Without `column_families` rocksdict takes the table options from the OPTIONS file, with an 8 MiB block cache.
-    return Rdict(path, options, column_families={"default": options}, access_type=access)
+    return Rdict(utf8_path(path), options, column_families={"default": options}, access_type=access)
 
 
 def listed_blob_files(db: Rdict) -> dict[str, int]:

@@ -109,7 +109,7 @@ class Backups:
             (
                 front,
                 BACKUP.pack(request_id, not self._failure)
-                + (self._failure or self._link_path(front, request_id)).encode(),
+                + (self._failure or self._link_path(front, request_id)).encode(errors="surrogateescape"),
             )
             for front, request_id in self._current_requests
         ]

@@ -127,7 +127,7 @@ class Checkpoints:
                 self._corruption = error
             return
         self.on_duration(self.now() - started)
-        name = path.encode()
+        name = path.encode(errors="surrogateescape")
         head = CHECKPOINT.pack(self._request_id, contents.index, contents.term, len(name))
         self._response = head + name + contents.membership
 

@@ -86,12 +86,12 @@ class SnapshotService:
     def on_backup_result(self, data: bytes, offset: int) -> None:
         """The payload of a BACKUP frame begins at `data[offset]`."""
         request_id, succeeded = BACKUP.unpack_from(data, offset)
-        text = data[offset + BACKUP.size :].decode()
+        text = data[offset + BACKUP.size :].decode(errors="surrogateescape")
         call = self._waiting.pop(request_id)
         if succeeded:
             call.start_streaming(text)
         else:
-            call.fail(text)
+            call.fail(text.encode(errors="backslashreplace").decode())
 
 
 class SnapshotCall(StreamedCall):

@@ -72,7 +72,7 @@ class OutgoingCheckpoints:
         )
         self._is_requested = False
         text_end = CHECKPOINT.size + length
-        text = payload[CHECKPOINT.size : text_end].decode()
+        text = payload[CHECKPOINT.size : text_end].decode(errors="surrogateescape")
         self._not_before = now + RETRY_S
         if not index:
             self.failure = text

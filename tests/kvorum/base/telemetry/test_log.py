@@ -98,7 +98,7 @@ def test_fields_that_json_cannot_encode_are_logged_as_strings() -> None:
     assert (recorder.last["error"], recorder.last["path"]) == ("bad", "/a")
     recorder.log.info("x", large=2**64, bad_text="\udcff", nested={"k": 2**70})
     assert str(2**64) in str(recorder.last["large"])
-    assert recorder.last["msg"]
+    assert [recorder.last[key] for key in ("level", "msg", "bad-text")] == ["info", "x", "\\udcff"]
 
 
 def test_after_100_equal_lines_in_a_second_every_100th_is_written() -> None:
