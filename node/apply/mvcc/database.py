@@ -48,7 +48,8 @@ KEYSPACES_FORMAT: Final = 5
 V2_FORMAT: Final = 6
 PARKED_FORMAT: Final = 7
 IDENTITIES_FORMAT: Final = 8
-FORMAT: Final = IDENTITIES_FORMAT
+REVOKED_NAMES_FORMAT: Final = 9
+FORMAT: Final = REVOKED_NAMES_FORMAT
 """The newest supported store format. 1: keys, leases, members, alarms; 2: adds users and roles; 3: stores large values
 once, in blob files; 4: adds the catalog entry of a replicated keyspace; 5: adds named keyspaces; 6: adds the v2
 tree; 7: holds parked requests, and returns to its earlier format when they are complete.
