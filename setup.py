@@ -9,7 +9,7 @@ from pathlib import Path
 
 from setuptools import setup
 
-for name in ("gateway", "node", "proxy", "systemd"):
+for name in ("gateway", "monitoring", "node", "proxy", "systemd"):
     link = Path("kvorum", name)
     if link.is_file():
         target = link.read_text()

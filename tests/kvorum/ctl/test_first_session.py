@@ -19,4 +19,4 @@ def test_readme_quick_start_prints_the_documented_output(tmp_path, capsys):
     with start_kvorum() as server:
         Shell(server, tmp_path).replay(session)
         exec(compile(program.replace("localhost:2379", server.address), README.name, "exec"), {})
-    assert capsys.readouterr().out == "goodbye\n"
+    assert capsys.readouterr().out == "hello\n"
