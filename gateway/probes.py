@@ -16,6 +16,8 @@ from kvorum.base.net.http import Connection
 from kvorum.base.runtime.exit import PermanentFailure
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire.tls import HTTP1_ALPN, Reloadable, ReloadingContext, UnusableFile, client_context
+from kvorum.base.wire.tls.causes import CLIENT
+from kvorum.base.wire.tls.checks import warn_if_unusable
 from kvorum.errors import NOT_ACTIVE
 from kvorum.gateway.balance import Endpoint
 from kvorum.gateway.clusters import Clusters, Readiness
@@ -62,6 +64,7 @@ def probe_connections(config: GatewayConfig, endpoints: Sequence[Endpoint], log:
         load()
     except UnusableFile as error:
         raise PermanentFailure(str(error)) from None
+    warn_if_unusable(log, CLIENT, config.cert, config.key, config.cacert)
     connections: list[Connection] = []
     for text, endpoint in zip((*config.endpoints, *config.standby_endpoints), endpoints, strict=True):
         is_secure = text.startswith("https://") or (any(files) and not text.startswith("http://"))

@@ -10,6 +10,7 @@ import ssl
 from typing import Final
 
 from kvorum.base.runtime.exit import PermanentFailure
+from kvorum.base.wire.tls import UnusableFile, client_context
 from kvorum.gateway.balance import Endpoint
 from kvorum.gateway.discovery import Verify
 
@@ -21,14 +22,9 @@ def verifier(trusted_ca_file: str, domain: str) -> Verify:
     context: ssl.SSLContext | None = None
     if trusted_ca_file:
         try:
-            context = ssl.create_default_context(cafile=trusted_ca_file)
-        except ssl.SSLError:
-            raise PermanentFailure(f"cannot use {trusted_ca_file}: no certificate in it") from None
-        except OSError as error:
-            raise PermanentFailure(f"open {trusted_ca_file}: {(error.strerror or str(error)).lower()}") from None
-        # Python 3.13 and later reject certificates without a key identifier; Go and the rest of kvorum accept them.
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the file may hold only an intermediate CA
+            context = client_context(ca=trusted_ca_file, alpn=())
+        except UnusableFile as error:
+            raise PermanentFailure(str(error)) from None
 
     def verify(endpoint: Endpoint) -> None:
         with socket.create_connection((endpoint.host, endpoint.port), TIMEOUT_S) as connection:

@@ -9,6 +9,8 @@ from kvorum.base.net.urls import Url
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire import tls as wire
 from kvorum.base.wire.tls import Reloadable, ReloadingContext, UnusableFile
+from kvorum.base.wire.tls.causes import CLIENT, SERVER
+from kvorum.base.wire.tls.checks import warn_if_unusable
 from kvorum.base.wire.tls.files import check_readable, read_revoked_serials
 from kvorum.base.wire.tls.guard import PeerPolicy
 from kvorum.node.config import Config, ListenerTls, PeerTls
@@ -75,6 +77,8 @@ def prepare(config: Config, log: Logger) -> None:
             urls = (*config.listen_client_urls, *config.listen_client_http_urls, *config.listen_metrics_urls)
             _ensure_certificate(clients, urls, years, log)
         _check_listener(clients, log)
+        if not config.auto_tls:
+            warn_if_unusable(log, SERVER, clients.cert_file, clients.key_file, clients.trusted_ca_file)
     if peers.auto:
         _ensure_certificate(peers, config.listen_peer_urls, years, log)
     check_readable(peers.cert_file, peers.key_file, peers.client_cert_file, peers.client_key_file)
@@ -82,6 +86,10 @@ def prepare(config: Config, log: Logger) -> None:
         _check_listener(peers, log)
     if peers.client_cert_file or peers.trusted_ca_file:
         client_context(peers)
+    if not peers.auto:
+        warn_if_unusable(log, SERVER, peers.cert_file, peers.key_file, peers.trusted_ca_file)
+        if requires_certificates(peers):
+            warn_if_unusable(log, CLIENT, peers.client_cert_file, peers.client_key_file, peers.trusted_ca_file)
 
 
 def certificate_renewal(config: Config, log: Logger) -> Callable[[], None]:

@@ -36,6 +36,8 @@ class TLS(NamedTuple):
     def context(self) -> "ssl.SSLContext":
         """The SSL context. Raises OSError for an unusable file, and ValueError for only one of certificate and key."""
         from kvorum.base.wire.tls import Reloadable, ReloadingContext, client_context
+        from kvorum.base.wire.tls.causes import CLIENT
+        from kvorum.base.wire.tls.checks import warn_if_unusable
 
         if (self.certificate is None) != (self.key is None):
             raise ValueError("certificate and key must be given together")
@@ -45,6 +47,7 @@ class TLS(NamedTuple):
             PythonLog(),
         )
         contexts.current()
+        warn_if_unusable(PythonLog(), CLIENT, self.certificate, self.key, self.ca)
         return ReloadingContext(contexts)
 
 

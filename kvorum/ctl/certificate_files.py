@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -14,6 +13,7 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.net.certificates import marks_of
 from kvorum.base.protocol.identities import TenantMark
 from kvorum.base.wire.tls.guard import certificate_digest
+from kvorum.base.wire.tls.pem import certificates_in, load_x509, normalize
 from kvorum.pb.operator_pb2 import RevokedCertificate
 
 MAX_FILE_BYTES: Final = 1 << 20
@@ -43,11 +43,8 @@ def read_client_certificate(
 def _read_chain(path: Path) -> list[x509.Certificate]:
     with path.open("rb") as file:
         data = file.read(MAX_FILE_BYTES)
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # as Windows PowerShell redirects output
-        data = data.decode("utf-16").encode()
-    if b"-----BEGIN" not in data:
-        return [x509.load_der_x509_certificate(data)]
-    return x509.load_pem_x509_certificates(b"\n".join(filter(None, map(bytes.strip, data.splitlines()))))
+    text = b"\n".join(map(bytes.strip, normalize(data).splitlines()))
+    return list(map(load_x509, certificates_in(text) if b"-----BEGIN" in text else [data]))
 
 
 def _common_name(certificate: x509.Certificate) -> str:

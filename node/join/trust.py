@@ -4,8 +4,10 @@ Joining needs no password, and a member receives all data. So a client must not 
 """
 
 import ssl
+from pathlib import Path
 from typing import Final
 
+from kvorum.base.wire.tls.files import load_ca_bundle
 from kvorum.node.config import Config
 from kvorum.node.tls import requires_certificates
 
@@ -32,5 +34,5 @@ def trust_obstacle(config: Config) -> str:
 def _names(path: str) -> set[object]:
     """The subjects and issuers of a bundle's CAs. With the issuers, an intermediate CA is related to its root."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.load_verify_locations(path)
+    load_ca_bundle(context, Path(path))
     return {certificate[field] for certificate in context.get_ca_certs() for field in ("subject", "issuer")}

@@ -6,6 +6,9 @@ from pathlib import Path
 
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire.tls import Reloadable, ReloadingContext
+from kvorum.base.wire.tls.causes import CLIENT
+from kvorum.base.wire.tls.checks import warn_if_unusable
+from kvorum.base.wire.tls.pem import load_leaf
 from kvorum.node import tls
 from kvorum.node.config import Config, ListenerTls, PeerTls
 
@@ -28,6 +31,7 @@ def member_client_context(config: Config, log: Logger) -> ssl.SSLContext:
     # The allow-lists name peer certificates, which client URLs do not present.
     settings = replace(config.v2_proxy.tls or config.peer_tls, allowed_cns=(), allowed_hostnames=())
     context = dial_context(settings, log)
+    warn_if_unusable(log, CLIENT, settings.client_cert_file, settings.client_key_file, settings.trusted_ca_file)
     if settings.client_cert_file and (name := _common_name(settings.client_cert_file)):
         log.warn(
             "members with --client-cert-auth treat requests without credentials as the user that the proxy's "
@@ -41,7 +45,7 @@ def member_client_context(config: Config, log: Logger) -> ssl.SSLContext:
 def _common_name(cert_file: str) -> str:
     from cryptography import x509  # lazy: slow to import
 
-    subject = x509.load_pem_x509_certificate(Path(cert_file).read_bytes()).subject
+    subject = load_leaf(Path(cert_file).read_bytes()).subject
     return ",".join(str(attribute.value) for attribute in subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME))
 
 

@@ -60,6 +60,11 @@ FLAGS: Final = (
         "Directory from `kvorumctl secret issue --proxy`. The proxy then requires mTLS, serves tenants and the default "
         "keyspace, and forwards the user names of certificates.",
     ),
+    text(
+        "agent-ca-file",
+        "With --credentials, also accept clients from a CA in this PEM bundle, in the default keyspace.",
+    ),
+    text("agent-name-prefix", "Required prefix of the common names from --agent-ca-file, such as agent-."),
     Flag("endpoints", STRINGS, ("127.0.0.1:2379",), "Comma-separated client endpoints of the members."),
     duration("endpoints-auto-sync-interval", "Interval for updating the endpoints from the member list; 0 disables."),
     text("discovery-srv", "Domain for DNS SRV discovery of the members, instead of --endpoints."),
@@ -131,6 +136,7 @@ def start(call: Invocation) -> int:
         config = read_config(flags)
         check_config(config)
         from kvorum.proxy.server.supervisor import check_files, serve  # a slow import, so the flags are validated first
+        from kvorum.proxy.settings.tls import warn_of_certificates
 
         logger = Logger.open(LogSettings(level=Level.DEBUG if config.debug else Level.INFO))
         empty_variables = [name for name in (USER_VARIABLE, PASSWORD_VARIABLE) if os.environ.get(name) == ""]
@@ -139,6 +145,7 @@ def start(call: Invocation) -> int:
         if flags["validate-only"]:
             if (namespaces := check_files(config)) is not None:
                 namespaces.log_warnings(logger)
+            warn_of_certificates(config, logger)
             sys.stdout.write(f"{config.namespaces_file or 'the configuration'} is valid\n")
             return 0
         if flags["enable-pprof"] and not config.enable_pprof:
@@ -162,6 +169,7 @@ def read_config(flags: ParsedFlags) -> ProxyConfig:
 def _config_of(flags: ParsedFlags) -> ProxyConfig:
     _expand_addresses(flags)
     tenant_ca_file = _expand_credentials(flags)
+    _check_agent_flags(flags)
     dial_s, dial_timeout_s = flags["dial-keepalive-time"] / 1e9, flags["dial-keepalive-timeout"] / 1e9
     operator_user, operator_password = _operator_login(flags)
     endpoints = () if flags["discovery-srv"] else strip_items(flags["endpoints"])
@@ -271,6 +279,19 @@ def _expand_credentials(flags: ParsedFlags) -> str:
     return files.tenant_ca
 
 
+def _check_agent_flags(flags: ParsedFlags) -> None:
+    for name, needed in (
+        ("agent-ca-file", "credentials"),
+        ("agent-ca-file", "agent-name-prefix"),
+        ("agent-name-prefix", "agent-ca-file"),
+    ):
+        _reject_conflicts(flags, name, ())
+        if flags[name] and not flags[needed]:
+            raise StartFailed(f"--{name} needs --{needed}")
+    if (prefix := flags["agent-name-prefix"]) and ("*" in prefix or "root".startswith(prefix)):
+        raise StartFailed('--agent-name-prefix must have no "*" and must not match root; for example, use agent-')
+
+
 def _audit_settings(flags: ParsedFlags) -> AuditSettings | None:
     for name, needed in (
         ("audit-log-reads", "audit-log-path"),
@@ -334,6 +355,8 @@ def _listen_tls(flags: ParsedFlags, tenant_ca_file: str) -> ListenTls | None:
         min_version=min_version or TLS_VERSIONS[0],
         max_version=max_version,
         tenant_ca_file=tenant_ca_file,
+        agent_ca_file=flags["agent-ca-file"],
+        agent_name_prefix=flags["agent-name-prefix"],
     )
 
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.base.cli.commands import EXIT_FAILED
+from kvorum.base.cli.greeting import greet
 from kvorum.base.net.self_signed import CertificateFailed, ensure_certificate
 from kvorum.base.net.urls import parse_url
 from kvorum.base.runtime.children import Children
@@ -39,7 +40,7 @@ from kvorum.proxy.server.process import DRAIN_S, run
 from kvorum.proxy.server.worker_context import WorkerContext, load_namespaces_file
 from kvorum.proxy.settings.config import ProxyConfig
 from kvorum.proxy.settings.namespaces_file import NamespacesFile
-from kvorum.proxy.settings.tls import listen_context, upstream_context
+from kvorum.proxy.settings.tls import listen_context, upstream_context, warn_of_certificates
 
 READY: Final = "started gRPC proxy"
 HEARTBEAT_INTERVAL_S: Final = 1.0
@@ -62,6 +63,7 @@ def serve(config: ProxyConfig, logger: Logger) -> int:
     with signals_blocked([signal.SIGHUP]):
         if (namespaces := check_files(config)) is not None:
             namespaces.log_warnings(logger)
+        warn_of_certificates(config, logger)
         try:
             return _serve(config, namespaces, logger)
         except StartFailed as error:
@@ -164,6 +166,12 @@ def _handle_hangup(reload: Callable[[], None]) -> None:
 # Single process.
 
 
+def _announce(config: ProxyConfig, logger: Logger) -> None:
+    notify_ready(os.environ, logger)
+    scheme = "" if "://" in config.listen_addr else "https://" if config.listen_tls or config.auto_tls else "http://"
+    greet("proxy", scheme + config.listen_addr, has_console=config.enable_console)
+
+
 class _SignalControl:
     def __init__(self, worker: WorkerContext, logger: Logger) -> None:
         self._worker = worker
@@ -187,7 +195,7 @@ class _SignalControl:
     def ready(self) -> None:
         self.was_ready = True
         self._logger.info(READY, address=self._worker.config.listen_addr)
-        notify_ready(os.environ, self._logger)
+        _announce(self._worker.config, self._logger)
 
 
 def _serve_single(worker: WorkerContext, logger: Logger) -> int:
@@ -383,7 +391,7 @@ class Supervisor:
         if not self._reported_ready and all(other.ready for other in self._workers.values()):
             self._reported_ready = True
             self._logger.info(READY, address=self._config.listen_addr, workers=self._config.workers)
-            notify_ready(os.environ, self._logger)
+            _announce(self._config, self._logger)
 
     def _on_exited(self, index: int, now: float) -> bool:
         self._children.reap(index)

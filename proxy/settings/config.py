@@ -43,6 +43,8 @@ class ListenTls:
     min_version: str
     max_version: str
     tenant_ca_file: str = ""
+    agent_ca_file: str = ""
+    agent_name_prefix: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

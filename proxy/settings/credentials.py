@@ -9,6 +9,7 @@ from kvorum.base.protocol.identities import CA_FILE, TENANT_CA_FILE
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.wire.tls import UnusableFile
 from kvorum.base.wire.tls.guard import ip_in, name_matches_host
+from kvorum.base.wire.tls.pem import load_leaf
 
 _REMEDY: Final = "`kvorumctl secret issue FILE NAME --proxy --host HOST --out DIR` writes a proxy's credentials"
 
@@ -55,7 +56,7 @@ def read_credential(cert_file: str) -> Credential:
     from kvorum.base.net.certificates import marks_of
 
     try:
-        certificate = x509.load_pem_x509_certificate(Path(cert_file).read_bytes())
+        certificate = load_leaf(Path(cert_file).read_bytes())
         name, _ = marks_of(certificate)
     except (OSError, ValueError, x509.InvalidVersion, x509.DuplicateExtension) as error:
         raise UnusableFile(f"cannot use {cert_file}: {error}") from None

@@ -22,6 +22,8 @@ from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.telemetry.log_interface import Log
 from kvorum.base.upstream.endpoints import Endpoint, parse_endpoint
 from kvorum.base.wire.tls import UnusableFile
+from kvorum.base.wire.tls.causes import CLIENT
+from kvorum.base.wire.tls.checks import warn_if_unusable
 from kvorum.proxy.settings.config import UpstreamTls
 from kvorum.proxy.settings.tls import upstream_context
 
@@ -102,7 +104,9 @@ class NamespacesFile:
     operator: Account | None = None
 
     def log_warnings(self, log: Log) -> None:
-        """Logs the identities that are probably mistakes. Their clients would get the default tenant's keys."""
+        """Logs unusable certificates, and doubtful identities, whose clients would get the default tenant's keys."""
+        for tls in filter(None, (cluster.tls for cluster in self.clusters)):
+            warn_if_unusable(log, CLIENT, tls.cert_file, tls.key_file, tls.ca_file)
         for tenant in self.tenants:
             for authority in itertools.filterfalse(is_authority, tenant.authorities):
                 log.warn(

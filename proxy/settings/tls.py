@@ -9,8 +9,12 @@ from kvorum.base.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire import tls as wire
 from kvorum.base.wire.tls import Reloadable, ReloadingContext, UnusableFile
+from kvorum.base.wire.tls.causes import CLIENT, SERVER
+from kvorum.base.wire.tls.checks import warn_if_unusable
+from kvorum.base.wire.tls.contexts import AgentCa
 from kvorum.base.wire.tls.files import read_revoked_serials
 from kvorum.base.wire.tls.guard import PeerPolicy
+from kvorum.base.wire.tls.pem import load_leaf
 from kvorum.proxy.settings.config import ListenTls, ProxyConfig, UpstreamTls
 from kvorum.proxy.settings.credentials import read_credential
 
@@ -44,6 +48,7 @@ def listen_context(tls: ListenTls) -> ssl.SSLContext:
         Path(tls.key_file),
         client_ca=Path(tls.trusted_ca_file) if tls.trusted_ca_file else None,
         tenant_ca=Path(tls.tenant_ca_file) if tls.tenant_ca_file else None,
+        agent_ca=AgentCa(Path(tls.agent_ca_file), tls.agent_name_prefix) if tls.agent_ca_file else None,
         ciphers=":".join(tls.ciphers) or None,
         versions=(tls.min_version, tls.max_version or None),
         guard=PeerPolicy(revoked=revoked),
@@ -58,7 +63,7 @@ def reloading_upstream_context(tls: UpstreamTls, log: Logger, alpn: tuple[str, .
 
 def reloading_listen_context(tls: ListenTls, log: Logger) -> Reloadable[ssl.SSLContext]:
     """`listen_context`, reloaded when the files change."""
-    files = (tls.cert_file, tls.key_file, tls.trusted_ca_file, tls.tenant_ca_file, tls.crl_file)
+    files = (tls.cert_file, tls.key_file, tls.trusted_ca_file, tls.tenant_ca_file, tls.agent_ca_file, tls.crl_file)
     return Reloadable(files, lambda: listen_context(tls), log)
 
 
@@ -66,7 +71,16 @@ def certificate_files(config: ProxyConfig) -> list[tuple[str, str]]:
     """The proxy's certificate files with their keys, for `certificate_metrics`."""
     upstream, listen = config.upstream_tls, config.listen_tls
     files = [(upstream.ca_file, ""), (upstream.cert_file, upstream.key_file)]
-    return files if listen is None else [(listen.trusted_ca_file, ""), *files, (listen.cert_file, listen.key_file)]
+    if listen is None:
+        return files
+    return [(listen.trusted_ca_file, ""), (listen.agent_ca_file, ""), *files, (listen.cert_file, listen.key_file)]
+
+
+def warn_of_certificates(config: ProxyConfig, log: Logger) -> None:
+    upstream, listen = config.upstream_tls, config.listen_tls
+    warn_if_unusable(log, CLIENT, upstream.cert_file, upstream.key_file, upstream.ca_file)
+    if listen is not None and not config.auto_tls:
+        warn_if_unusable(log, SERVER, listen.cert_file, listen.key_file, listen.trusted_ca_file)
 
 
 def common_name(cert_file: str) -> str:
@@ -74,7 +88,7 @@ def common_name(cert_file: str) -> str:
     try:
         from cryptography import x509  # a large import that few proxies need
 
-        certificate = x509.load_pem_x509_certificate(Path(cert_file).read_bytes())
+        certificate = load_leaf(Path(cert_file).read_bytes())
     except (ValueError, *LOAD_ERRORS) as error:
         raise UnusableFile(f"cannot use {cert_file}: {error}") from None
     names = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)

@@ -49,6 +49,7 @@ class Peer:
         "caller",
         "certificate",
         "common_name",
+        "is_from_agent_ca",
         "not_after",
         "proxy_name",
         "session",
@@ -62,6 +63,7 @@ class Peer:
         certificate: bytes | None = None,
         *,
         is_grpc: bool = False,
+        is_from_agent_ca: bool = False,
         not_after: str = "",
         proxy_name: str = "",
         tenant: TenantMark | None = None,
@@ -74,6 +76,8 @@ class Peer:
         has none, or its anonymous clients would be that user."""
         self.certificate = certificate
         """The digest of that certificate."""
+        self.is_from_agent_ca = is_from_agent_ca
+        """Whether a proxy's --agent-ca-file has verified it. Such a client gets no tenant."""
         self.not_after = not_after
         """Its expiry, for `ssl.cert_time_to_seconds`."""
         self.auth_name = self.common_name if is_grpc else None
@@ -87,7 +91,14 @@ class Peer:
 
     def for_http(self) -> "Peer":
         """The same client, for a plain HTTP request on its gRPC connection."""
-        return Peer(self.address, self.common_name, self.certificate, tenant=self.tenant, session=self.session)
+        return Peer(
+            self.address,
+            self.common_name,
+            self.certificate,
+            is_from_agent_ca=self.is_from_agent_ca,
+            tenant=self.tenant,
+            session=self.session,
+        )
 
 
 def user_agent_of(fields: Iterable[tuple[bytes, bytes]]) -> str:

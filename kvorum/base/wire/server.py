@@ -727,6 +727,7 @@ def peer_of(transport: asyncio.BaseTransport, *, is_grpc: bool = False) -> Peer:
         guard.common_name(fields),
         guard.certificate_digest(der),
         is_grpc=is_grpc,
+        is_from_agent_ca=getattr(tls, "is_from_agent_ca", False),
         not_after=fields.get("notAfter", ""),
         proxy_name=proxy_name,
         tenant=tenant,

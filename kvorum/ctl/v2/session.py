@@ -12,6 +12,7 @@ from kvorum.base.cli.commands import EXIT_FAILED, CommandFailed, Invocation, for
 from kvorum.base.cli.flags import ParsedFlags
 from kvorum.ctl.settings import PREFIXES, Tls, User, reject_keyspace
 from kvorum.ctl.text.stdin import prompt_password
+from kvorum.ctl.tls_hints import warn_of_certificate
 from kvorum.ctl.v2.commands import DEFAULT_ENDPOINTS, FORMATS
 from kvorum.tools.v2_client.client import (
     Client,
@@ -85,6 +86,7 @@ class Session:
             endpoints = tuple(parse_url_endpoint(url, has_tls) for url in urls)
             if has_tls:
                 context()
+                warn_of_certificate(tls.ca, tls.certificate, tls.key)
         except ValueError as error:
             raise CommandFailed(str(error)) from None
         except OSError as error:

@@ -21,6 +21,7 @@ from kvorum.base.protocol.limits import V2_ANY_STATE_HEADER
 from kvorum.base.quoting import quoted
 from kvorum.base.upstream.endpoints import parse_endpoint
 from kvorum.base.wire.tls import HTTP1_ALPN, client_context
+from kvorum.base.wire.tls.causes import with_advice
 from kvorum.tools.v2_client.responses import Event, Response, V2Error
 
 RESPONSE_BYTES: Final = 2**31 - 1
@@ -304,7 +305,8 @@ def _remaining_s(deadline: float | None, max_s: float | None) -> float | None:
 def _tls_error(endpoint: Endpoint, error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"{endpoint.url}: tls: certificate verify failed: {error.verify_message}"
-    return f"{endpoint.url}: tls: {(getattr(error, 'reason', None) or str(error)).lower().replace('_', ' ')}"
+    text = (getattr(error, "reason", None) or str(error)).lower().replace("_", " ")
+    return f"{endpoint.url}: tls: {with_advice(text)}"
 
 
 def _server_error(endpoint: Endpoint, response: Response) -> str:

@@ -16,13 +16,13 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey, RSAPublicKey
 from cryptography.hazmat.primitives.serialization import load_pem_private_key, load_pem_public_key
-from cryptography.x509 import load_pem_x509_certificate
 
 from kvorum import errors
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.timers import CallLater
+from kvorum.base.wire.tls.pem import load_leaf, normalize
 from kvorum.errors import Code, Status
 from kvorum.node.config import AuthTokens
 from kvorum.node.front.auth.tokens import UserCallback, respond_with_token
@@ -88,13 +88,11 @@ def load_keys(settings: AuthTokens) -> JwtKeys:
     path = settings.private_key_file
     try:
         if pem := _read_key_file(path):
-            signing_key = load_pem_private_key(pem, None)
+            signing_key = load_pem_private_key(normalize(pem), None)
         path = settings.public_key_file
         if pem := _read_key_file(path):
-            is_certificate = b"-----BEGIN CERTIFICATE-----" in pem
-            verification_key = (
-                load_pem_x509_certificate(pem).public_key() if is_certificate else load_pem_public_key(pem)
-            )
+            is_certificate = b"-----BEGIN CERTIFICATE-----" in normalize(pem)
+            verification_key = load_leaf(pem).public_key() if is_certificate else load_pem_public_key(normalize(pem))
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise StartFailed(f"auth: cannot use {path}, a key of --auth-token: {error}") from None
     if signing_key is None and verification_key is None:

@@ -2,15 +2,25 @@
 
 import contextlib
 import os
+import socket
 import ssl
 import time
 from collections.abc import Sequence
 from os import PathLike
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
-from kvorum.base.wire.tls.files import describe_ssl_error, load_ca_bundle, load_pair
-from kvorum.base.wire.tls.guard import ALLOW_ALL, Certificate, PeerPolicy
+from kvorum.base.wire.tls.causes import with_advice
+from kvorum.base.wire.tls.der import read_fields
+from kvorum.base.wire.tls.files import UnusableFile, describe_ssl_error, load_ca_bundle, load_pair
+from kvorum.base.wire.tls.guard import (
+    ALLOW_ALL,
+    Certificate,
+    PeerPolicy,
+    agent_rejection,
+    certificate_digest,
+    host_mismatch,
+)
 
 VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 """Keyed by flag value."""
@@ -19,6 +29,25 @@ HTTP1_ALPN: Final = ("http/1.1",)
 
 OptionalFile = str | PathLike[str] | None
 """An empty path, as from an unset flag, also means no file."""
+
+_HOSTNAME_MISMATCH: Final = 62
+"""OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH."""
+
+
+class AgentCa(NamedTuple):
+    """A CA bundle that is trusted only for clients with this prefix in their common names."""
+
+    file: Path
+    name_prefix: str
+
+
+class _AgentRules(NamedTuple):
+    name_prefix: str
+    own_keys: frozenset[bytes]
+    """The public keys of the listener's other CAs."""
+    own_certificates: set[bytes]
+    """The digests of their certificates that may resume a session, which retains no chain. Agents' are not recorded,
+    since they may be renewed every few minutes."""
 
 
 class HandshakeFailed(ssl.SSLError):
@@ -29,10 +58,19 @@ class HandshakeFailed(ssl.SSLError):
         self.alert = alert
 
 
+class _HostMismatch(HandshakeFailed, ssl.SSLCertVerificationError):
+    def __init__(self, text: str) -> None:
+        super().__init__(f"certificate verify failed: {text}")
+        self.reason, self.verify_code, self.verify_message = "CERTIFICATE_VERIFY_FAILED", _HOSTNAME_MISMATCH, text
+
+
 class GuardedSession(ssl.SSLObject):
     """A TLS session for event loops, with the peer check."""
 
     outgoing: ssl.MemoryBIO
+    has_final_dot = False
+    """Whether the dialed host has one. SNI must not (RFC 6066, section 3), and Go's servers enforce that."""
+    is_from_agent_ca = False
 
     def do_handshake(self) -> None:
         """Raises HandshakeFailed if the peer is rejected."""
@@ -46,8 +84,14 @@ class GuardedSession(ssl.SSLObject):
 
 
 class GuardedSocket(ssl.SSLSocket):
+    has_final_dot = is_from_agent_ca = False
+
     def do_handshake(self, *args: Any, **kwargs: Any) -> None:
-        super().do_handshake(*args, **kwargs)  # gevent's method has no `block` argument
+        try:
+            super().do_handshake(*args, **kwargs)  # gevent's method has no `block` argument
+        except ssl.SSLCertVerificationError as error:
+            error.strerror, error.verify_message = describe_ssl_error(error), with_advice(error.verify_message)
+            raise
         _check_peer(self)
 
     def recv(self, buflen: int = 1024, flags: int = 0) -> bytes:
@@ -65,8 +109,14 @@ class GuardedSocket(ssl.SSLSocket):
 
 
 class GuardedContext(ssl.SSLContext):
-    """A context that checks each peer's certificate right after the handshake."""
+    """A context that checks each peer's certificate right after the handshake.
 
+    Call `do_handshake` before a session's first read or write, as event loops and by default `wrap_socket` do.
+    """
+
+    matches_host = False
+    """In place of `check_hostname`, with which OpenSSL rejects names that work with etcd."""
+    agent_rules: _AgentRules | None = None
     guard: PeerPolicy
     chain_expiry_s: dict[object, int]
     """For each client certificate that outlives one of its CAs, when that CA expires."""
@@ -82,16 +132,55 @@ class GuardedContext(ssl.SSLContext):
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         return context
 
-    def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **kwargs: Any) -> ssl.SSLObject:
-        session = super().wrap_bio(incoming, outgoing, *args, **kwargs)
-        assert isinstance(session, GuardedSession)
-        session.outgoing = outgoing
-        return session
+    def wrap_bio(
+        self,
+        incoming: ssl.MemoryBIO,
+        outgoing: ssl.MemoryBIO,
+        server_side: bool = False,
+        server_hostname: str | bytes | None = None,
+        session: ssl.SSLSession | None = None,
+    ) -> ssl.SSLObject:
+        name = _without_final_dot(server_hostname)
+        wrapped = super().wrap_bio(incoming, outgoing, server_side, name, session)
+        assert isinstance(wrapped, GuardedSession)
+        wrapped.outgoing = outgoing
+        if name != server_hostname:
+            wrapped.has_final_dot = True
+        return wrapped
+
+    def wrap_socket(self, sock: socket.socket, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
+        name = _without_final_dot(host := kwargs.get("server_hostname"))
+        if name == host:
+            return super().wrap_socket(sock, *args, **kwargs)
+        options: dict[str, Any] = kwargs | {"server_hostname": name, "do_handshake_on_connect": False}
+        wrapped: Any = super().wrap_socket(sock, *args, **options)
+        wrapped.has_final_dot, wrapped.do_handshake_on_connect = True, kwargs.get("do_handshake_on_connect", True)
+        try:
+            if wrapped.do_handshake_on_connect and wrapped._sslobj is not None:  # it is connected
+                wrapped.do_handshake()
+        except BaseException:
+            wrapped.close()
+            raise
+        assert isinstance(wrapped, GuardedSocket)
+        return wrapped
+
+
+def _without_final_dot(host: str | bytes | None) -> str | bytes | None:
+    return host.removesuffix(".") if isinstance(host, str) else host
 
 
 def _check_peer(session: GuardedSession | GuardedSocket) -> None:
     context = session.context
     assert isinstance(context, GuardedContext)
+    if context.matches_host:
+        # gevent does not encode an international name, and without a name nothing matches.
+        host = (session.server_hostname or "").encode("idna").decode() + "." * session.has_final_dot
+        if mismatch := host_mismatch(session.getpeercert() or {}, host):
+            raise _HostMismatch(mismatch)
+    if (rules := context.agent_rules) is not None and not _has_own_anchor(session, rules):
+        session.is_from_agent_ca = True
+        if rejection := agent_rejection(session.getpeercert() or {}, rules.name_prefix):
+            raise HandshakeFailed(rejection)
     guard = context.guard
     if any(guard):
         rejection = guard.rejection_reason(_chain(session))
@@ -99,6 +188,30 @@ def _check_peer(session: GuardedSession | GuardedSocket) -> None:
             raise HandshakeFailed(rejection)
     if session.server_side and session.version() == "TLSv1.2":  # no TLS 1.3 session is resumed
         _check_resumption(session, context)
+
+
+def _has_own_anchor(session: GuardedSession | GuardedSocket, rules: _AgentRules) -> bool:
+    """Only the key counts, because the agent CA can sign an intermediate CA of any name."""
+    digest = certificate_digest(session.getpeercert(binary_form=True) or b"")
+    if session.session_reused:
+        return digest in rules.own_certificates
+    anchor = session._sslobj.get_verified_chain()[-1]  # type: ignore[union-attr]
+    is_own = read_fields(ssl.PEM_cert_to_DER_cert(anchor.public_bytes())).public_key in rules.own_keys
+    if is_own and session.version() == "TLSv1.2":
+        rules.own_certificates.add(digest)
+    return is_own
+
+
+def _add_agent_ca(context: GuardedContext, agent_ca: AgentCa) -> None:
+    bundle = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    load_ca_bundle(bundle, agent_ca.file)
+    own, added = (list(map(read_fields, each.get_ca_certs(binary_form=True))) for each in (context, bundle))
+    if not added:
+        raise UnusableFile(f"cannot use {agent_ca.file}: there is no CA's certificate in it")
+    if any(ca.public_key == other.public_key or ca.issuer == other.subject for ca in added for other in own):
+        raise UnusableFile(f"cannot use {agent_ca.file}: an agent CA must not be a CA of the cluster, or issued by one")
+    context.agent_rules = _AgentRules(agent_ca.name_prefix, frozenset(ca.public_key for ca in own), set())
+    context.load_verify_locations(cadata=b"".join(ca.der for ca in added))
 
 
 def _check_resumption(session: GuardedSession | GuardedSocket, context: GuardedContext) -> None:
@@ -139,13 +252,15 @@ def server_context(
     *,
     client_ca: Path | None = None,
     tenant_ca: Path | None = None,
+    agent_ca: AgentCa | None = None,
     client_auth: bool = False,
     ciphers: str | None = None,
     versions: tuple[str, str | None] = ("TLS1.2", None),
     guard: PeerPolicy = ALLOW_ALL,
 ) -> ssl.SSLContext:
     """A context for a listener. `client_ca` requires client certificates from that CA; `client_auth` without it uses
-    the system CA bundle. `tenant_ca` adds CAs. `guard` then checks the certificate. `versions` is (minimum, maximum).
+    the system CA bundle. `tenant_ca` and `agent_ca` add CAs. `guard` then checks the certificate. `versions` is
+    (minimum, maximum).
 
     Raises UnusableFile, or ssl.SSLError if `ciphers` (OpenSSL syntax, TLS 1.2) selects no cipher.
     """
@@ -157,6 +272,8 @@ def server_context(
         load_ca_bundle(context, client_ca)
         if tenant_ca is not None:
             load_ca_bundle(context, tenant_ca)
+        if agent_ca is not None:
+            _add_agent_ca(context, agent_ca)
     elif client_auth:
         context.load_default_certs(ssl.Purpose.CLIENT_AUTH)
     _apply_ciphers_and_versions(context, ciphers, versions)
@@ -186,7 +303,7 @@ def _pin_chain(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
             written_bytes = pipe.write(text)
         if written_bytes == len(text):
             context.load_cert_chain(f"/proc/self/fd/{read_fd}", key, password="")
-    except OSError:  # there is no /proc, or the key has just been replaced
+    except OSError:  # there is no /proc, or the key has an unusual layout or has just been replaced
         load_pair(context, certificate, key)
     finally:
         os.close(read_fd)
@@ -217,14 +334,14 @@ def client_context(
     versions: tuple[str, str | None] = ("TLS1.2", None),
     alpn: Sequence[str] = ("h2",),
     guard: PeerPolicy = ALLOW_ALL,
-) -> ssl.SSLContext:
+) -> GuardedContext:
     """A context for a channel. `ca` defaults to the system CA bundle; without `verify`, any certificate is accepted.
 
     Raises the same errors as `server_context`.
     """
     context = GuardedContext(ssl.PROTOCOL_TLS_CLIENT, guard)
+    context.check_hostname, context.matches_host = False, verify
     if not verify:
-        context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
     elif ca:
         load_ca_bundle(context, Path(ca))

@@ -3,11 +3,14 @@
 import ssl
 import time
 from collections.abc import Iterable
+from datetime import datetime
 from pathlib import Path
 from typing import Final
 
 from kvorum.base.telemetry.series import MetricValues
-from kvorum.base.wire.tls.files import load_pair
+from kvorum.base.wire.tls.der import read_fields
+from kvorum.base.wire.tls.files import load_ca_bundle, load_pair
+from kvorum.base.wire.tls.pem import certificates_in
 
 CLUSTER_SECRET: Final = "\0"
 """In place of a key file's name, this marks a cluster secret."""
@@ -45,12 +48,13 @@ def _is_usable_secret(path: Path) -> bool:
 
 def _expiry_s(path: str, key: str) -> float:
     """The earliest expiry in the file, or 0 if the server cannot use it and so keeps an older certificate."""
-    from cryptography import x509  # a large import, which a server without TLS does not need
-
     try:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         if key:
-            load_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), Path(path), Path(key))
-        certificates = x509.load_pem_x509_certificates(Path(path).read_bytes())
-        return min(certificate.not_valid_after_utc.timestamp() for certificate in certificates)
-    except (OSError, ValueError, x509.InvalidVersion):
+            load_pair(context, Path(path), Path(key))
+        else:
+            load_ca_bundle(context, Path(path))
+        certificates = map(read_fields, certificates_in(Path(path).read_bytes()))
+        return min(datetime.fromisoformat(certificate.not_after).timestamp() for certificate in certificates)
+    except (OSError, ValueError):
         return 0

@@ -1,9 +1,16 @@
 """Loads certificates, keys, CA bundles and CRLs, with errors that name the file and the cause."""
 
+import contextlib
+import os
 import re
 import ssl
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final, Never
+
+from kvorum.base.wire.tls.causes import advice_for, with_advice
+from kvorum.base.wire.tls.pem import normalize
 
 _LABEL: Final = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----")
 _REVOCATION_LIST: Final = re.compile(rb"-----BEGIN X509 CRL-----.+?-----END X509 CRL-----", re.DOTALL)
@@ -37,18 +44,20 @@ def check_readable(*paths: str) -> None:
 def load_pair(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
     """Loads the context's certificate and key. Raises UnusableFile, and never prompts for a passphrase."""
     for path, expected, other in ((certificate, _CERTIFICATE, _PRIVATE_KEY), (key, _PRIVATE_KEY, _CERTIFICATE)):
-        labels = [label.decode() for label in _LABEL.findall(_read(path))]
+        labels = [label.decode() for label in _LABEL.findall(normalize(_read(path)))]
         if not any(label.endswith(expected) for label in labels):
             instead = f", but a {other.lower()}" if any(label.endswith(other) for label in labels) else ""
             raise UnusableFile(f"cannot use {path}: there is no {expected.lower()} in it (PEM){instead}")
     try:
-        context.load_cert_chain(certificate, key, password=_no_pass_phrase)
+        _load_pem(partial(context.load_cert_chain, password=_no_pass_phrase), certificate, key)
     except _Encrypted:
         raise UnusableFile(f"cannot use {key}: the private key is encrypted") from None
     except ssl.SSLError as error:
         if error.reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH"):
             text = f"cannot use {key}: the private key does not match the certificate in {certificate}"
             raise UnusableFile(text) from None
+        if advice_for(str(error)):
+            raise UnusableFile(f"cannot use {certificate}: {describe_ssl_error(error)}") from None
         _load_verify_locations(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), certificate)  # finds out which file is bad
         raise UnusableFile(f"cannot use {key}: {describe_ssl_error(error)}") from None
     except OSError as error:
@@ -69,7 +78,7 @@ def read_revoked_serials(path: Path) -> frozenset[int]:
     from cryptography import x509  # a large import, and CRLs are rare
 
     data = _read(path)
-    texts = _REVOCATION_LIST.findall(data)
+    texts = _REVOCATION_LIST.findall(normalize(data))
     try:
         lists = [x509.load_pem_x509_crl(text) for text in texts] or [x509.load_der_x509_crl(data)]
         return frozenset(entry.serial_number for crl in lists for entry in crl)
@@ -78,11 +87,11 @@ def read_revoked_serials(path: Path) -> frozenset[int]:
 
 
 def describe_ssl_error(error: ssl.SSLError) -> str:
-    """OpenSSL's error text, without the source location."""
+    """OpenSSL's error text, without the source location, and with advice for a rejected certificate."""
     if error.reason in _NOT_TLS_REASONS:
         return "the peer does not use TLS"
     text = _SOURCE_LOCATION.sub("", str(error))
-    return "it is corrupt or truncated" if text == _DAMAGED else text
+    return "it is corrupt or truncated" if text == _DAMAGED else with_advice(text)
 
 
 def _no_pass_phrase() -> Never:
@@ -91,12 +100,41 @@ def _no_pass_phrase() -> Never:
 
 def _load_verify_locations(context: ssl.SSLContext, path: Path) -> None:
     try:
-        context.load_verify_locations(path)
+        _load_pem(context.load_verify_locations, path)
     except ssl.SSLError as error:
         text = _NO_CERTIFICATE if error.reason == "NO_CERTIFICATE_OR_CRL_FOUND" else describe_ssl_error(error)
         raise UnusableFile(f"cannot use {path}: {text}") from None
     except OSError as error:
         raise _unreadable_error(path, error) from None
+
+
+def _load_pem(load: Callable[..., None], *paths: Path) -> None:
+    """Calls `load` with the files, and if OpenSSL rejects them, with copies in the layout that it requires."""
+    try:
+        load(*paths)
+    except ssl.SSLError:
+        if not all(path.is_file() for path in paths):  # opening a pipe again would block
+            raise
+        with contextlib.ExitStack() as stack:
+            load(*[stack.enter_context(_normalized_file(path)) for path in paths])
+
+
+@contextlib.contextmanager
+def _normalized_file(path: Path) -> Iterator[Path]:
+    """Python loads keys only from paths. On Linux the copy stays in memory, and elsewhere in a private directory."""
+    original = path.read_bytes()
+    data = normalize(original)
+    with contextlib.ExitStack() as stack:
+        if data.splitlines() != original.replace(b"\r\n", b"\n").removesuffix(b"\n").split(b"\n"):
+            if (memfd_create := getattr(os, "memfd_create", None)) and Path("/proc/self/fd").is_dir():
+                stack.callback(os.close, fd := memfd_create("pem"))
+                path = Path(f"/proc/self/fd/{fd}")
+            else:
+                import tempfile  # a slow import
+
+                path = Path(stack.enter_context(tempfile.TemporaryDirectory()), "pem")
+            path.write_bytes(data)
+        yield path
 
 
 def _read(path: Path) -> bytes:

@@ -1,12 +1,17 @@
-"""Checks a CA-verified peer certificate against the allowed common names and hostnames, and against the CRL."""
+"""Checks a CA-verified peer certificate against the dialed host, the allowed names and the CRL."""
 
 import hashlib
 import ipaddress
+import re
 from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple
 
+from kvorum.base.wire.tls.der import contents_span
+
 Certificate = dict[str, Any]
 """The result of `getpeercert`; empty for an unverified certificate."""
+
+_HOST_NAME: Final = re.compile(r"([\w-]+)((?:\.[\w-]+)*)\.?", re.ASCII)
 
 
 class PeerPolicy(NamedTuple):
@@ -44,25 +49,60 @@ ALLOW_ALL: Final = PeerPolicy()
 
 def common_name(certificate: Certificate) -> str | None:
     """The subject's common name. If there are several, the last one is used, as in etcd."""
-    names = [
-        value for relative_name in certificate.get("subject", ()) for key, value in relative_name if key == "commonName"
-    ]
-    return str(names[-1]) if names else None
+    names = _common_names(certificate)
+    return names[-1] if names else None
+
+
+def _common_names(certificate: Certificate) -> list[str]:
+    return [value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"]
+
+
+def agent_rejection(certificate: Certificate, name_prefix: str) -> str | None:
+    """The reason to reject a certificate from a proxy's agent CA, which may name only agents, or None."""
+    if any(uri.lower().startswith("urn:kvorum:") for uri in alternative_names(certificate, "URI")):
+        return "a certificate from --agent-ca-file must have no urn:kvorum: URI, which marks proxies and tenants"
+    if not (name := common_name(certificate) or "").startswith(name_prefix):
+        return f"the common name {name[:64]!r} of a certificate from --agent-ca-file lacks the prefix {name_prefix!r}"
+    return None
+
+
+def host_mismatch(certificate: Certificate, host: str) -> str | None:
+    """Why a server's certificate is not valid for the dialed host, or None. It accepts what Go or OpenSSL accepts."""
+    names, addresses = alternative_names(certificate, "DNS"), alternative_names(certificate, "IP Address")
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        # Without DNS names OpenSSL uses the common names, where a wildcard needs two more labels.
+        patterns = names or [name for name in _common_names(certificate) if "*" not in name or name.count(".") > 1]
+        kind, is_local = "Hostname", host == "localhost"
+        is_valid = any(_matches_dialed_name(pattern, host) for pattern in patterns)
+    else:
+        ipv4 = address.ipv4_mapped if isinstance(address, ipaddress.IPv6Address) else address
+        kind, is_local = "IP address", address.is_loopback
+        is_valid = any(ip_in(form, addresses) for form in ((str(ipv4), f"::ffff:{ipv4}") if ipv4 else (host,)))
+    if is_valid:
+        return None
+    listed = ascii(", ".join(names + addresses)[:256])[1:-1] or "no host"
+    gateway = ", as a gateway on the client's machine requires" if is_local else ""
+    return (
+        f"{kind} mismatch, certificate is not valid for {host!r} (it names {listed}; reissue it with this "
+        f"host{gateway}: with a cluster secret, add `--host {host}` to a proxy's `secret issue`, or use a member's "
+        "--certificate-hosts)"
+    )
+
+
+def _matches_dialed_name(pattern: str, host: str) -> bool:
+    if not (host and pattern.isascii()):  # `lower` maps some other letters to ASCII
+        return False
+    pattern, host = pattern.lower(), host.lower()
+    name = _HOST_NAME.fullmatch(host)
+    return pattern == host or bool(name and (pattern == name[1] + name[2] or (name[2] and pattern == f"*{name[2]}")))
 
 
 def certificate_digest(der: bytes) -> bytes:
     """SHA-256 of a valid certificate's signed part, the first element of its outer sequence (RFC 5280, section 4.1)."""
-    start, _ = _der_contents(der, 0)
-    return hashlib.sha256(der[start : _der_contents(der, start)[1]]).digest()
-
-
-def _der_contents(der: bytes, offset: int) -> tuple[int, int]:
-    """The start and end of the contents of the element at `offset`."""
-    start, length = offset + 2, der[offset + 1]
-    if length & 0x80:
-        start += length & 0x7F
-        length = int.from_bytes(der[offset + 2 : start])
-    return start, start + length
+    start, _ = contents_span(der, 0)
+    return hashlib.sha256(der[start : contents_span(der, start)[1]]).digest()
 
 
 def alternative_names(certificate: Certificate, kind: str) -> list[str]:

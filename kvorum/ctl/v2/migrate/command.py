@@ -16,7 +16,7 @@ from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.ctl.session import Session, argument_bytes, to_command_error
 from kvorum.ctl.settings import Tls, User, parse_user
 from kvorum.ctl.signals import Stopped, raise_on_signal
-from kvorum.ctl.tls_hints import tls_hint
+from kvorum.ctl.tls_hints import tls_hint, warn_of_certificate
 from kvorum.ctl.v2.migrate.accounts import differences, read_accounts
 from kvorum.ctl.v2.migrate.plan import Item, Outcome, Reason, plan
 from kvorum.ctl.v2.migrate.report import Report
@@ -78,6 +78,8 @@ def _validate_flags(session: Session) -> None:
 
 def _v2_access(session: Session, urls: Iterable[str], tls: Tls | None, user: User | None) -> ClientSettings:
     context = cache(partial(tls_context, tls))
+    if tls is not None:
+        warn_of_certificate(tls.ca, tls.certificate, tls.key)
     try:
         endpoints = tuple(parse_url_endpoint(url.strip(), tls is not None) for url in urls if url.strip())
         if any(parsed.secure for parsed in endpoints):
