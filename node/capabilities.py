@@ -57,10 +57,11 @@ ORIGIN: Final = _capability("origin")
 """No operation needs it: the member stores the origin ID that members propose when they publish their attributes."""
 
 IDENTITIES: Final = _capability("identities", HAS_FORWARDED_USER, store_format=8)
+REVOKED_NAMES: Final = _capability("revoked-names", store_format=9)
 
 CAPABILITIES: Final = (
     *(AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS, REPLICATION, KEYSPACES),
-    *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE, TENANTS, PARKING, JOIN, ORIGIN, IDENTITIES),
+    *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE, TENANTS, PARKING, JOIN, ORIGIN, IDENTITIES, REVOKED_NAMES),
 )
 
 

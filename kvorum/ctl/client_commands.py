@@ -3,12 +3,13 @@
 from typing import Final
 
 from kvorum.base.cli.commands import Command
-from kvorum.base.cli.flags import number, switch, text
+from kvorum.base.cli.flags import REPEATED, UINT, Flag, number, switch, text
+from kvorum.ctl.certificate_check_command import CHECK
 
 _CLIENTS: Final = "kvorum.ctl.subcommands.cluster.clients"
 _CERTIFICATES: Final = "kvorum.ctl.subcommands.cluster.certificates"
 _FORMATS: Final = ("simple", "json", "table")
-_ORDERS: Final = ("calls", "bytes", "lag", "unsent", "watches", "leases", "expiry")
+_ORDERS: Final = ("calls", "bytes", "lag", "unsent", "watches", "leases", "expiry", "ping")
 
 CLIENT: Final = Command(
     "client",
@@ -50,19 +51,38 @@ CLIENT: Final = Command(
 
 CERTIFICATE: Final = Command(
     "certificate",
-    "Revoke the certificates of clients, tenants and proxies.",
+    "Check TLS files, and revoke the certificates of clients, tenants and proxies.",
     commands=(
+        CHECK,
         Command(
             "revoke",
-            "Reject a certificate from now on, and close its open streams.",
+            "Reject a certificate, or all with one name, and close their open streams.",
             f"{_CERTIFICATES}:revoke",
-            "FILE",
-            long_help="Needs the root role. FILE is the certificate, as PEM or DER. The entry lasts until it expires.",
+            "[FILE]",
+            (Flag("name", REPEATED, (), "Revoke all certificates with exactly this common name; repeatable."),),
+            long_help=(
+                "Needs the root role. FILE is the certificate, as PEM or DER, and its entry lasts until it expires. A "
+                "name stays revoked until `certificate unrevoke`, in the default keyspace or in --keyspace."
+            ),
+            formats=("simple", "json"),
+        ),
+        Command(
+            "unrevoke",
+            "Lift revocations, which also makes room in a full list.",
+            f"{_CERTIFICATES}:unrevoke",
+            "",
+            (
+                Flag("name", REPEATED, (), "Lift the revocation of this common name; repeatable."),
+                Flag("serial", REPEATED, (), "Lift that of the certificate with this serial number; repeatable."),
+                Flag("oldest", UINT, 0, "Lift this many of the earliest revocations of certificates."),
+                switch("yes", "Do not ask to confirm --oldest."),
+            ),
+            long_help="Needs the root role. --keyspace selects a tenant's list.",
             formats=("simple", "json"),
         ),
         Command(
             "list",
-            "List the revoked certificates that have not expired.",
+            "List the revoked names, and the revoked certificates that have not expired.",
             f"{_CERTIFICATES}:list_revoked",
             formats=_FORMATS,
         ),

@@ -22,10 +22,12 @@ SECRET: Final = Command(
             "issue",
             "Issue the certificate of a client, a proxy or a tenant from a cluster secret.",
             f"{_MODULE}:issue",
-            "FILE NAME",
+            "FILE NAME...",
             (
                 text("out", "Directory for ca.pem, NAME.pem, NAME.key and env (required)."),
                 text("validity", "Period for which the certificate is valid, such as 12h or 30d.", "365d"),
+                text("spread", "Spread the expiry dates over this last part of the validity, such as 60d."),
+                text("names-file", 'Issue a certificate for each line of this file; "-" is standard input.'),
                 Flag("host", STRINGS, (), "Issue a proxy's certificate for this host name or IP address; repeatable."),
                 switch("proxy", "With --host, issue the credential for a proxy's --credentials."),
                 text("tenant", "Issue a certificate that works only at proxies, and only in this keyspace."),
@@ -36,7 +38,8 @@ SECRET: Final = Command(
                 "certificate has none, and is also valid for a server. `. DIR/env` makes kvorumctl and etcdctl use "
                 "the certificate, and the --endpoints of this command. Files of an earlier run are replaced. The "
                 "holder of a --proxy credential can act as any tenant and any user but root. --tenant reads the "
-                "keyspace from the cluster, as its operator."
+                "keyspace from the cluster, as its operator. With several names or --names-file, each gets the "
+                "directory DIR/NAME."
             ),
         ),
         Command(

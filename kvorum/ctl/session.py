@@ -250,6 +250,10 @@ def client_kwargs(
 
     if all(endpoint.startswith("http:") for endpoint in endpoints):
         tls = None  # the URL schemes decide
+    if tls is not None:
+        from kvorum.ctl.tls_hints import warn_of_certificate
+
+        warn_of_certificate(tls.ca, tls.certificate, tls.key)
     return {
         "endpoints": endpoints,
         "tls": TLS(tls.ca or None, tls.certificate or None, tls.key or None, verify=tls.verify) if tls else None,

@@ -58,7 +58,7 @@ class CatalogEntry(_message.Message):
     def __init__(self, id: _Optional[int] = ..., lineage: _Optional[int] = ..., state: _Optional[_Union[CatalogEntry.State, str]] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., attempt: _Optional[_Union[Attempt, _Mapping[str, object]]] = ..., replicator: _Optional[str] = ..., progress: _Optional[_Union[Progress, _Mapping[str, object]]] = ..., name: _Optional[str] = ..., settings: _Optional[_Union[Settings, _Mapping[str, object]]] = ..., imported_row: _Optional[bytes] = ..., restored: _Optional[_Union[CatalogEntry.Restored, _Mapping[str, object]]] = ...) -> None: ...
 
 class Settings(_message.Message):
-    __slots__ = ("quota_bytes", "retention_seconds", "retention_revisions", "weight", "common_names", "authorities", "revoked_certificates", "requests_per_second", "write_bytes_per_second", "read_bytes_per_second", "watches")
+    __slots__ = ("quota_bytes", "retention_seconds", "retention_revisions", "weight", "common_names", "authorities", "revoked_certificates", "requests_per_second", "write_bytes_per_second", "read_bytes_per_second", "watches", "revoked_names")
     QUOTA_BYTES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
     RETENTION_REVISIONS_FIELD_NUMBER: _ClassVar[int]
@@ -70,6 +70,7 @@ class Settings(_message.Message):
     WRITE_BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     READ_BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     WATCHES_FIELD_NUMBER: _ClassVar[int]
+    REVOKED_NAMES_FIELD_NUMBER: _ClassVar[int]
     quota_bytes: int
     retention_seconds: int
     retention_revisions: int
@@ -81,7 +82,8 @@ class Settings(_message.Message):
     write_bytes_per_second: int
     read_bytes_per_second: int
     watches: int
-    def __init__(self, quota_bytes: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., retention_revisions: _Optional[int] = ..., weight: _Optional[int] = ..., common_names: _Optional[_Iterable[str]] = ..., authorities: _Optional[_Iterable[str]] = ..., revoked_certificates: _Optional[_Iterable[_Union[RevokedCertificate, _Mapping[str, object]]]] = ..., requests_per_second: _Optional[float] = ..., write_bytes_per_second: _Optional[int] = ..., read_bytes_per_second: _Optional[int] = ..., watches: _Optional[int] = ...) -> None: ...
+    revoked_names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, quota_bytes: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., retention_revisions: _Optional[int] = ..., weight: _Optional[int] = ..., common_names: _Optional[_Iterable[str]] = ..., authorities: _Optional[_Iterable[str]] = ..., revoked_certificates: _Optional[_Iterable[_Union[RevokedCertificate, _Mapping[str, object]]]] = ..., requests_per_second: _Optional[float] = ..., write_bytes_per_second: _Optional[int] = ..., read_bytes_per_second: _Optional[int] = ..., watches: _Optional[int] = ..., revoked_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RevokedCertificate(_message.Message):
     __slots__ = ("digest", "serial_number", "expires_s", "name")
@@ -103,7 +105,21 @@ class RevokeRequest(_message.Message):
     now_s: int
     def __init__(self, certificates: _Optional[_Iterable[_Union[RevokedCertificate, _Mapping[str, object]]]] = ..., now_s: _Optional[int] = ...) -> None: ...
 
+class EditRevocationsRequest(_message.Message):
+    __slots__ = ("revoke_names", "unrevoke_names", "unrevoke_digests")
+    REVOKE_NAMES_FIELD_NUMBER: _ClassVar[int]
+    UNREVOKE_NAMES_FIELD_NUMBER: _ClassVar[int]
+    UNREVOKE_DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    revoke_names: _containers.RepeatedScalarFieldContainer[str]
+    unrevoke_names: _containers.RepeatedScalarFieldContainer[str]
+    unrevoke_digests: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, revoke_names: _Optional[_Iterable[str]] = ..., unrevoke_names: _Optional[_Iterable[str]] = ..., unrevoke_digests: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
 class EnableIdentitiesRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class EnableRevokedNamesRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
@@ -114,12 +130,14 @@ class IdentitiesResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ...) -> None: ...
 
 class Identities(_message.Message):
-    __slots__ = ("enabled", "revoked_certificates")
+    __slots__ = ("enabled", "revoked_certificates", "revoked_names")
     ENABLED_FIELD_NUMBER: _ClassVar[int]
     REVOKED_CERTIFICATES_FIELD_NUMBER: _ClassVar[int]
+    REVOKED_NAMES_FIELD_NUMBER: _ClassVar[int]
     enabled: bool
     revoked_certificates: _containers.RepeatedCompositeFieldContainer[RevokedCertificate]
-    def __init__(self, enabled: _Optional[bool] = ..., revoked_certificates: _Optional[_Iterable[_Union[RevokedCertificate, _Mapping[str, object]]]] = ...) -> None: ...
+    revoked_names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, enabled: _Optional[bool] = ..., revoked_certificates: _Optional[_Iterable[_Union[RevokedCertificate, _Mapping[str, object]]]] = ..., revoked_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RateReport(_message.Message):
     __slots__ = ("keyspace_id", "rate", "used", "demand", "rejected_calls", "current_share")

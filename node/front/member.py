@@ -131,6 +131,8 @@ class Member:
     members: frozenset[int] = frozenset()
     """The IDs of all members, as of the applied index."""
     voters: frozenset[int] = frozenset()
+    revoked_names: frozenset[bytes] = frozenset()
+    """A proxy that is outdated, or has not read them yet, may still forward these."""
     lacking_join: frozenset[int] = frozenset()
     """The members whose release cannot record the cause of a membership change."""
     tokens: TokenResolver = field(default_factory=RejectAllTokens)
@@ -303,6 +305,11 @@ _OWN_CALLS: Final = (methods.OPERATOR_LIST, methods.OPERATOR_SHARE_RATES, method
 """The unary methods that a proxy may call as itself."""
 
 
+def set_revoked_names(member: Member, names: frozenset[bytes]) -> None:
+    member.revoked_names = names
+    member.metadata_cache.clear()
+
+
 def is_proxy(member: Member, peer: Peer) -> bool:
     return bool(peer.proxy_name) and member.accepts_proxies
 
@@ -336,6 +343,9 @@ def cached_user_of(member: Member, caller: Caller) -> bytes | None:
     if name and member.client_cert_auth and len(name.encode()) <= MAX_NAME_BYTES:
         return pack_user(name, 0, AuthMethod.CERTIFICATE)
     if 0 < len(caller.forwarded_name) <= MAX_NAME_BYTES:
+        if caller.forwarded_name in member.revoked_names:
+            # Proxies of all releases take this error to concern one client, as when its user is deleted.
+            return pack_rejected_user(*errors.PERMISSION_DENIED)
         # A tenant's root is a user like any other there: a proxy can reach its keyspace anyway.
         method = AuthMethod.CERTIFICATE if member.calls.keyspace_id else AuthMethod.FORWARDED
         with suppress(UnicodeDecodeError):

@@ -1,4 +1,4 @@
-"""A front's copy of the revoked certificates, which it reads from apply at its start and after each change."""
+"""A front's copy of the revoked certificates and names, which it reads from apply at its start and after changes."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from kvorum.base.wire.server import Server
 from kvorum.errors import Status
 from kvorum.node.front.core import Front
 from kvorum.node.front.dispatch.notices import Access
+from kvorum.node.front.member import set_revoked_names
 from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.pb.operator_pb2 import Catalog, ListRequest
 from kvorum.server.clients.denials import DenialLog
@@ -27,6 +28,8 @@ class Revocations:
     def __init__(self, front: Front, servers: Sequence[Server], denials: DenialLog) -> None:
         self._calls, self._call_later, self._servers = front.member.calls, front.runtime.call_later, servers
         self._revoked: frozenset[bytes] = frozenset()
+        self._names: frozenset[str] = frozenset()
+        self._member = front.member
         self._digest = 0
         self._has_started = False
         for server in servers:
@@ -41,7 +44,8 @@ class Revocations:
     def _denial_of(self, peer: Peer) -> Status | None:
         if peer.tenant is not None:
             return errors.TENANT_AT_MEMBER
-        return errors.CERTIFICATE_REVOKED if peer.certificate in self._revoked else None
+        is_revoked = peer.certificate in self._revoked or peer.common_name in self._names
+        return errors.CERTIFICATE_REVOKED if is_revoked else None
 
     def _on_access(self, access: Access) -> None:
         self._notify_scopes(access)
@@ -55,6 +59,8 @@ class Revocations:
             catalog = Catalog.FromString(response)
             if catalog.HasField("identities"):
                 self._revoked = frozenset(entry.digest for entry in catalog.identities.revoked_certificates)
+                self._names = frozenset(catalog.identities.revoked_names)
+                set_revoked_names(self._member, frozenset(map(str.encode, self._names)))
                 self._digest = catalog.identities_digest
                 for server in self._servers:
                     server.check_clients()

@@ -67,8 +67,8 @@ def _user_change(number: int, rpc: str, etcd_name: str, traits: int = 0, *, hold
     return OpSpec(number, CHANGES_USERS | IMPORTED | traits, rpc, etcd_name, "auth", AUTH_REVISION | holds)
 
 
-def _identity_change(number: int, rpc: str, traits: int = 0, *, holds: int = 0) -> OpSpec:
-    return OpSpec(number, CHANGES_USERS | traits, rpc, "", "identities", AUTH_REVISION | holds)
+def _identity_change(number: int, rpc: str, traits: int = 0, *, holds: int = 0, needs: str = "identities") -> OpSpec:
+    return OpSpec(number, CHANGES_USERS | traits, rpc, "", needs, AUTH_REVISION | holds)
 
 
 def _member_change(number: int, rpc: str = "", etcd_name: str = "") -> OpSpec:
@@ -142,6 +142,8 @@ class Op(IntEnum):
     ROLE_REVOKE_PER_USER = _identity_change(54, methods.ROLE_REVOKE_PER_USER)
     REVOKE_CERTIFICATES = _identity_change(55, methods.OPERATOR_REVOKE)
     ENABLE_IDENTITIES = _identity_change(56, methods.OPERATOR_ENABLE_IDENTITIES, ANY_STATE)
+    EDIT_REVOCATIONS = _identity_change(57, methods.OPERATOR_EDIT_REVOCATIONS, needs="revoked-names")
+    ENABLE_REVOKED_NAMES = _identity_change(58, methods.OPERATOR_ENABLE_REVOKED_NAMES, ANY_STATE, needs="revoked-names")
 
     # served by apply, never logged
     RANGE = OpSpec(64, NO_TIMEOUT, methods.RANGE, "Range")
@@ -171,7 +173,7 @@ class Op(IntEnum):
     DESCRIBE = OpSpec(91, ANY_STATE | MONITORING, methods.OPERATOR_DESCRIBE)
     LEADER_BARRIER = OpSpec(92, ANY_STATE | FORWARDABLE)  # an empty linearizable read that only the leader serves
     KEYSPACE_LIST = OpSpec(93, ANY_STATE | CLUSTER_ONLY, methods.OPERATOR_LIST, waits_for=CALLER)
-    ACCESS = OpSpec(94, ANY_STATE, waits_for=CALLER)  # reply: ACCESS, then the keyspace's name
+    ACCESS = OpSpec(94, ANY_STATE, waits_for=CALLER)  # reply: ACCESS, the keyspace's name, its revoked names
     # reply: a JSON list of [hash, previous compact revision, revision], the newest last
     COMPACTION_HASHES = OpSpec(95, ANY_STATE | MONITORING)
     V2_READ = OpSpec(96, ANY_STATE | CLUSTER_ONLY | NO_TIMEOUT)  # `V2Machine.read` checks the state

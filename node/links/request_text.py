@@ -12,7 +12,12 @@ from google.protobuf.text_encoding import CEscape
 from kvorum.node.links.requests import Op
 from kvorum.pb import rpc_pb2
 from kvorum.pb.identity_pb2 import AddPatternRequest, GrantPerUserRequest, RevokePerUserRequest
-from kvorum.pb.operator_pb2 import EnableIdentitiesRequest, RevokeRequest
+from kvorum.pb.operator_pb2 import (
+    EditRevocationsRequest,
+    EnableIdentitiesRequest,
+    EnableRevokedNamesRequest,
+    RevokeRequest,
+)
 from kvorum.pb.pool import is_repeated
 from kvorum.pb.varint import read_varint
 
@@ -28,6 +33,8 @@ _OWN_REQUESTS: Final[dict[Op, type[Message]]] = {
     Op.ROLE_REVOKE_PER_USER: RevokePerUserRequest,
     Op.REVOKE_CERTIFICATES: RevokeRequest,
     Op.ENABLE_IDENTITIES: EnableIdentitiesRequest,
+    Op.EDIT_REVOCATIONS: EditRevocationsRequest,
+    Op.ENABLE_REVOKED_NAMES: EnableRevokedNamesRequest,
 }
 
 

@@ -120,7 +120,7 @@ USER: Final = struct.Struct("<BQ")
 
 ACCESS_SEQUENCE: Final = 0
 """The sequence of apply's unsolicited partial reply to a front, whose body is an ACCESS. For a named keyspace,
-its ADDRESS follows."""
+its ADDRESS follows, and then its revoked names, each after a newline."""
 
 V2_EVENTS_SEQUENCE: Final = (1 << 64) - 1
 """The sequence of the unsolicited partial replies that carry v2 events."""

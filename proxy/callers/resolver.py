@@ -45,6 +45,9 @@ MAX_AUTHORITY_CHARS: Final = 512
 TOO_MANY_AUTHORITIES: Final = Status(Code.UNAVAILABLE, "kvorum: too many or too long authorities on this connection")
 OTHER_KEYSPACE: Final = Status(Code.PERMISSION_DENIED, "kvorum: the caller now belongs to another keyspace")
 """Final, or the client would resume its watches there, at revisions of the previous keyspace."""
+AGENT_SELECTS_TENANT: Final = Status(
+    Code.PERMISSION_DENIED, "kvorum: a certificate from --agent-ca-file cannot select a tenant"
+)
 
 
 class CredentialKind(Enum):
@@ -115,6 +118,13 @@ class _CachedCaller:
     authority: str
     generation: int
     caller: Caller
+
+
+def _allowed_tenant(peer: Peer, tenant: Tenant | None) -> Tenant | None:
+    """Raises ApiError. The agent CA is trusted only for users of the default keyspace."""
+    if tenant is not None and peer.is_from_agent_ca:
+        raise ApiError(AGENT_SELECTS_TENANT)
+    return tenant
 
 
 class Callers:
@@ -232,7 +242,8 @@ class Callers:
                 if (tenant := self._select(peer, None)) is not None and tenant.keyspace:
                     self._assign(peer, None, tenant)
             except ApiError as error:
-                if error.status in (CERTIFICATE_REVOKED, OTHER_LINEAGE):  # other errors may end without a renewal
+                # Other errors may end without a renewal.
+                if error.status in (CERTIFICATE_REVOKED, OTHER_LINEAGE, AGENT_SELECTS_TENANT):
                     return error.status
         elif session.assignments:
             for authority, old in list(session.assignments.items()):
@@ -291,7 +302,8 @@ class Callers:
         """The tenant of an assigned connection's calls without a token. Raises ApiError."""
         tenants, name = self._tenants, peer.common_name
         owner = tenants.find_keyspace_tenant(peer, authority, is_assigned=True)
-        return owner or tenants.find(name if self._has_credentials else None, name, authority, is_assigned=True)
+        tenant = owner or tenants.find(name if self._has_credentials else None, name, authority, is_assigned=True)
+        return _allowed_tenant(peer, tenant)
 
     # Calls.
 
@@ -323,6 +335,7 @@ class Callers:
                 raise ApiError(NOT_LOADED)
             if tenant is None and not self._serves_unknown_clients:
                 raise ApiError(NO_TENANT)
+        tenant = _allowed_tenant(peer, tenant)
         namespace = self._namespace if tenant is None else tenant.namespace
         if name:
             fields += encode_metadata({FORWARDED_USER: name.encode()})

@@ -139,6 +139,7 @@ class Cluster:
         self._no_login_text = _NO_SUPPORT if config.has_credentials else _NO_OPERATOR
         self.revoked: frozenset[bytes] = frozenset()
         """The digests of the certificates that the cluster has revoked."""
+        self.revoked_names: frozenset[str] = frozenset()
         self._identities_digest = 0
         self._on_revoked = on_revoked
         self._digest: int | None = None
@@ -278,6 +279,7 @@ class Cluster:
         self.id = first.header.cluster_id
         if first.HasField("identities"):
             self.revoked = frozenset(entry.digest for entry in first.identities.revoked_certificates)
+            self.revoked_names = frozenset(first.identities.revoked_names)
             self._identities_digest = first.identities_digest
             self._on_revoked()
         if not names and first.digest == self._digest:

@@ -179,8 +179,8 @@ class KeyspaceService:
 
     def _on_revoked(self) -> None:
         revoked = frozenset[bytes]().union(*(cluster.revoked for cluster in self._all_clusters))
-        if revoked != self._callers.revoked:
-            self._callers.revoked = revoked
+        if revoked != self._callers.revoked or self._home.revoked_names != self._tenants.revoked_names:
+            self._callers.revoked, self._tenants.revoked_names = revoked, self._home.revoked_names
             self._callers.invalidate()
 
     def apply(self, file: NamespacesFile) -> None:

@@ -18,6 +18,7 @@ class Listing(NamedTuple):
     settings: Settings
     identities: frozenset[Identity]
     revoked: frozenset[bytes]
+    revoked_names: frozenset[str]
     is_serving: bool
     """Otherwise its identities yield to those of a keyspace that is: a standby or a retired copy may be outdated."""
     is_ambiguous: bool
@@ -35,6 +36,7 @@ def _listing_of(name: str, copies: Sequence[Copy]) -> Listing:
         claims[0],
         frozenset(identity for settings in claims for identity in identities_of(settings)),
         frozenset(revoked.digest for settings in claims for revoked in settings.revoked_certificates),
+        frozenset(name for settings in claims for name in settings.revoked_names),
         bool(serving),
         is_ambiguous,
     )

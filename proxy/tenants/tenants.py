@@ -50,6 +50,8 @@ class Tenants:
         self.serves_catalog: Final = serves_catalog
         self.directory = Directory()
         """Its revocations also apply to the file's tenants, and without `serves_catalog`."""
+        self.revoked_names: frozenset[str] = frozenset()
+        """Those of the default keyspace."""
         self.share_pools: Mapping[str, SharePool] = {}
         """By cluster."""
         self.is_loaded = not serves_catalog
@@ -178,9 +180,12 @@ class Tenants:
         name, mark = peer.common_name, peer.tenant
         tenant = self._find_marked(mark) if mark else self.find(None, name, authority, is_assigned=is_assigned)
         if tenant is None or not tenant.keyspace:
+            # A call's authority, or a catalog that is still unread, may yet select another keyspace.
+            if name in self.revoked_names and authority is not None:
+                raise ApiError(CERTIFICATE_REVOKED if self.is_loaded or is_assigned else NOT_LOADED)
             return None
         listing = self.directory.listings.get(tenant.keyspace)
-        if listing is not None and peer.certificate in listing.revoked:
+        if listing is not None and (peer.certificate in listing.revoked or name in listing.revoked_names):
             raise ApiError(CERTIFICATE_REVOKED)
         return tenant
 

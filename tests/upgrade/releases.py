@@ -20,6 +20,9 @@ WITH_PARKING = "b92d90c"
 WITH_JOIN = "746a44b"
 """Release 0.16.2."""
 
+WITH_IDENTITIES = "1387344d"
+"""Release 0.25.0."""
+
 
 def export_source_tree(commit: str, directory: Path) -> Path:
     """The source tree of a commit. Skips the test in a checkout without that history."""

@@ -22,9 +22,9 @@ def test_status_names_keyspaces_that_an_earlier_recovery_has_retired_but_not_mov
 
         use_source_tree(server, export_source_tree(WITH_JOIN, tmp_path))
         server.start()
-        run("keyspace create local")
+        run("keyspace create local --auto-compaction-retention=1h")
         for name, source, target in (("left", server, other), ("arrived", other, server)):
-            run(f"keyspace create {name}", source)
+            run(f"keyspace create {name} --auto-compaction-retention=1h", source)
             run(f"keyspace move {name} --to={target.address} --keep-source", source)
         flags = server.flags
         for extra in ({"force-new-cluster": "true"}, {}):

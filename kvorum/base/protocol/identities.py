@@ -20,7 +20,7 @@ forwards either field from a client."""
 USER_VARIABLE: Final = b"{user}"
 
 MAX_REVOKED: Final = 10_000
-"""In a cluster. It decides the result of a logged request, so a change needs a capability."""
+"""Certificates in a cluster, and names. It decides the result of a logged request, so a change needs a capability."""
 
 EXPIRY_MARGIN_S: Final = 86400
 """A revocation outlasts its certificate by this long, because a server with a slow clock still accepts that."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
 from kvorum.pb.operator_pb2 import RateReport, Settings
@@ -83,7 +83,7 @@ def rate_limit(settings: Settings, rate: int) -> float | None:
 def has_tenant_settings(settings: Settings) -> bool:
     """Whether any field is set that releases before 0.11.0 do not know."""
     lists = settings.common_names or settings.authorities or settings.revoked_certificates
-    return bool(lists or settings.weight or settings.watches or has_rate_limit(settings))
+    return bool(lists or settings.revoked_names or settings.weight or settings.watches or has_rate_limit(settings))
 
 
 def settings_error(settings: Settings) -> str | None:
@@ -100,11 +100,28 @@ def settings_error(settings: Settings) -> str | None:
     if max(len(settings.common_names), len(settings.authorities)) > MAX_IDENTITIES:
         return f"a keyspace has at most {MAX_IDENTITIES} common names and {MAX_IDENTITIES} authorities"
     if len(settings.revoked_certificates) > MAX_REVOKED:
-        return f"a keyspace has at most {MAX_REVOKED} revoked certificates"
+        return full_list_error("keyspace", MAX_REVOKED)
     for revoked in settings.revoked_certificates:
         if len(revoked.digest) != 32 or not _SERIAL_NUMBER.fullmatch(revoked.serial_number):
             return "a revoked certificate needs a SHA-256 digest and a hexadecimal serial number"
     return next(filter(None, map(_identity_error, identities_of(settings))), None)
+
+
+def full_list_error(owner: str, max_count: int) -> str:
+    flag = " --keyspace=NAME" if owner == "keyspace" else ""
+    return (
+        f"a {owner} has at most {max_count} revoked certificates. Revoke this one by --name. Or rotate the cluster "
+        f"secret or the CA, and then make room with `kvorumctl certificate unrevoke --oldest=COUNT{flag}`"
+    )
+
+
+def revoked_names_error(names: Collection[str], max_count: int = MAX_REVOKED) -> str | None:
+    """It is not part of `settings_error`, whose verdict on a logged request must equal that of earlier releases."""
+    if len(names) > max_count:
+        return f"this keyspace has at most {max_count} revoked names; `kvorumctl certificate unrevoke --name` lifts one"
+    if "root" in names:
+        return "the name root cannot be revoked; revoke its certificate's file"
+    return next(filter(None, (_identity_error(Identity(COMMON_NAME, name)) for name in names)), None)
 
 
 def _identity_error(identity: Identity) -> str | None:
@@ -118,7 +135,7 @@ def _identity_error(identity: Identity) -> str | None:
 
 def settings_text(settings: Settings) -> str:
     """For logs."""
-    if (error := settings_error(settings)) is not None:  # which bounds the size
+    if error := settings_error(settings) or revoked_names_error(settings.revoked_names):  # which bounds the size
         return f"invalid: {error}"
     values = {field.name: value for field, value in settings.ListFields()}
     if settings.revoked_certificates:

@@ -431,6 +431,13 @@ _DESCRIBERS: Final[dict[str, tuple[Any, _Describer]]] = {
         operator_pb2.RevokeRequest,
         _details(name=lambda request: ",".join(f"{item.name}:{item.serial_number}" for item in request.certificates)),
     ),
+    methods.OPERATOR_EDIT_REVOCATIONS: (
+        operator_pb2.EditRevocationsRequest,
+        _details(
+            name=lambda request: ",".join(request.revoke_names),
+            lifted=lambda request: ",".join([*request.unrevoke_names, *map(bytes.hex, request.unrevoke_digests)]),
+        ),
+    ),
     methods.MEMBER_ADD: (rpc.MemberAddRequest, _details(peer_urls=lambda request: ",".join(request.peerURLs))),
     methods.MEMBER_UPDATE: (
         rpc.MemberUpdateRequest,

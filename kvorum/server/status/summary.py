@@ -63,6 +63,11 @@ _CONDITIONS: Final = {
         "Find them with `kvorumctl keyspace list`, and run `kvorumctl keyspace update NAME --quota=SIZE`. "
         "Or the tenant deletes keys, compacts and disarms the alarm.",
     ),
+    "no_retention": (
+        "not compacted automatically, whatever the members' flags",
+        "Unless its clients compact, as Kubernetes does, its history grows until writes fail. "
+        "Run `kvorumctl keyspace update NAME --auto-compaction-retention=1h`.",
+    ),
     "incomplete": (
         "not completely imported or replicated yet",
         "If its command is no longer running, repeat it. `kvorumctl keyspace list` shows the states.",
@@ -72,7 +77,7 @@ _CONDITIONS: Final = {
 
 NOTICES: Final = frozenset(
     {"keyspaces_no_space", "keyspaces_incomplete", "keyspaces_retired", "even_voters", "mixed_releases"}
-    | {"proxy", "no_auth"}
+    | {"proxy", "no_auth", "keyspaces_no_retention"}
 )
 """The kinds that are shown, but leave the cluster healthy: they are a tenant's doing, or may be intended."""
 

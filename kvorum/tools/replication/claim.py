@@ -147,6 +147,8 @@ class Claim:
             raise ReplicationError(f"the user and role names of a keyspace are limited to {MAX_NAME_BYTES} bytes")
         if changes.users.identities.enabled:
             await self.target.enable_identities()
+        if changes.users.identities.revoked_names:
+            await self.target.enable_revoked_names()
         await self.write(changes.SerializeToString())
 
     async def write(self, data: bytes, last: int = 0, previous: Awaitable[None] | None = None) -> None:

@@ -92,6 +92,9 @@ def _settings_leftovers(source: Settings, replica: Settings) -> list[Leftover]:
         text = "The quota, auto-compaction, identities or limits, which differ at the target: see `keyspace status`"
         leftovers.append(Leftover(text))
     known = {revoked.digest for revoked in replica.revoked_certificates}
+    if names := [name for name in source.revoked_names if name not in replica.revoked_names]:
+        text = f"The revocation of names that would be valid again: {list_names(names)}. See `certificate revoke`"
+        leftovers.append(Leftover(text, needs_consent=True))
     if serials := [revoked.serial_number for revoked in source.revoked_certificates if revoked.digest not in known]:
         text = f"The revocation of certificates that would be valid again: {list_names(serials)}. See `keyspace update`"
         leftovers.append(Leftover(text, needs_consent=True))

@@ -112,6 +112,8 @@ class CatalogClient:
         nonce = self._host.new_id() >> 32
         request = CreateRequest(name=name, nonce=nonce, lineage=lineage, settings=settings, importing=importing)
         method = PROVISION if tenant_settings.has_tenant_settings(settings) else CREATE
+        if settings.revoked_names:
+            await OperatorClient(self.connection).enable_revoked_names()
         try:
             return await with_retries(lambda: self.connection.call(method, request))
         except ReplicationError as error:

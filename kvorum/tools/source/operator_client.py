@@ -25,7 +25,9 @@ from kvorum.pb.operator_pb2 import (
     ChangeRequest,
     DescribeRequest,
     Description,
+    EditRevocationsRequest,
     EnableIdentitiesRequest,
+    EnableRevokedNamesRequest,
     IdentitiesResponse,
     ReplicateRequest,
     Users,
@@ -37,6 +39,8 @@ from kvorum.tools.source.interfaces import Connection, Fenced, Host, Replication
 DESCRIBE: Final = Method(methods.OPERATOR_DESCRIBE, DescribeRequest, Description)
 CHANGE: Final = Method(methods.OPERATOR_CHANGE, ChangeRequest, Description)
 ENABLE_IDENTITIES: Final = Method(methods.OPERATOR_ENABLE_IDENTITIES, EnableIdentitiesRequest, IdentitiesResponse)
+EDIT_REVOCATIONS: Final = Method(methods.OPERATOR_EDIT_REVOCATIONS, EditRevocationsRequest, IdentitiesResponse)
+ENABLE_NAMES: Final = Method(methods.OPERATOR_ENABLE_REVOKED_NAMES, EnableRevokedNamesRequest, IdentitiesResponse)
 CONFIGURE: Final = Method(methods.OPERATOR_CONFIGURE, ChangeRequest, Description)
 REPLICATE: Final = Method(methods.OPERATOR_REPLICATE, ReplicateRequest, Description)
 HASH_KV: Final = Method(methods.OPERATOR_HASH_KV, HashKVRequest, HashKVResponse)
@@ -123,6 +127,8 @@ class OperatorClient:
         """
         request = ChangeRequest(action=action, id=entry.id, version=entry.version, **fields)
         method = CONFIGURE if has_tenant_settings(request.settings) else CHANGE
+        if request.settings.revoked_names and not entry.settings.revoked_names:
+            await self.enable_revoked_names()
         try:
             return await with_retries(lambda: self._connection.call(method, request))
         except ReplicationError as error:
@@ -137,13 +143,25 @@ class OperatorClient:
 
     async def enable_identities(self) -> None:
         """Fails unless every member supports user patterns, per-user permissions and revocations."""
+        text = "user patterns, per-user permissions and revoked certificates require release 0.21.0 at the target"
+        await self._call_if_supported(ENABLE_IDENTITIES, EnableIdentitiesRequest(), text)
+
+    async def enable_revoked_names(self) -> None:
+        """Fails unless every member enforces revoked names."""
+        text = "revoked names require members of release 0.26.0 or later"
+        await self._call_if_supported(ENABLE_NAMES, EnableRevokedNamesRequest(), text)
+
+    async def edit_revocations(self, request: EditRevocationsRequest) -> None:
+        text = "revoking names and lifting revocations require members of release 0.26.0 or later"
+        await self._call_if_supported(EDIT_REVOCATIONS, request, text)
+
+    async def _call_if_supported(self, method: Method[Any, Any], request: Any, unsupported_text: str) -> None:
         try:
-            await with_retries(lambda: self._connection.call(ENABLE_IDENTITIES, EnableIdentitiesRequest()))
+            await with_retries(lambda: self._connection.call(method, request))
         except ReplicationError as error:
             if error.status is None or error.status.code != errors.Code.UNIMPLEMENTED:
                 raise
-            text = "user patterns, per-user permissions and revoked certificates require release 0.21.0 at the target"
-            raise ReplicationError(text, error.status) from None
+            raise ReplicationError(unsupported_text, error.status) from None
 
     async def replicate(self, request: ReplicateRequest) -> Description:
         return await self._connection.call(REPLICATE, request)

@@ -104,6 +104,12 @@ def _conditions(keyspaces: Collection[NamedKeyspace]) -> dict[str, list[str]]:
         "retired": [entry for entry in retired if entry.name not in explained],
         "frozen": [entry for entry in entries if entry.state == CatalogEntry.FROZEN],
         "no_space": [entry for entry in full if entry.state != CatalogEntry.RETIRED],
+        "no_retention": [
+            entry
+            for entry in entries
+            if entry.state == CatalogEntry.ACTIVE
+            and not (entry.settings.retention_seconds or entry.settings.retention_revisions)
+        ],
         "replica_stopped": [entry for entry in replicas if entry.progress.error]
         + [entry for entry in retired if state_before_restore(entry) == CatalogEntry.REPLICA],
         "incomplete": [entry for entry in inactive if entry.state == CatalogEntry.IMPORTING]

@@ -20,7 +20,7 @@ from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, CHECKPOINT_TABLE, L
 from kvorum.node.apply.machine.parking import WriteQueue
 from kvorum.node.apply.machine.replica import Replica
 from kvorum.node.apply.mvcc import steps
-from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, IDENTITIES_FORMAT, USERS_FORMAT
+from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, IDENTITIES_FORMAT, REVOKED_NAMES_FORMAT, USERS_FORMAT
 from kvorum.node.apply.mvcc.steps import Reply
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.mvcc.txn import REVOKE_ROWS
@@ -39,7 +39,7 @@ from kvorum.node.links.requests import (
 )
 from kvorum.pb.identity_pb2 import UserDeleteResponse
 from kvorum.pb.internal_pb2 import Login
-from kvorum.pb.operator_pb2 import Description
+from kvorum.pb.operator_pb2 import Description, EditRevocationsRequest, EnableRevokedNamesRequest
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
@@ -89,7 +89,7 @@ class KeyspaceMachine(Account):
         self.users = AuthStore(table(auth_rows.TABLE))
         self.writes = self.reads = 0
         self.replica = Replica(store, lessor, self.users, self.alarms)
-        self._notified = self.access, self.users.identities_digest
+        self._notified = self.access, self.users.identities_digest, self.packed_revoked_names
         self._permissions_for = self.users.permissions_for
         self.may_grow: Callable[[TxnRequest], bool] = has_put
         """Whether NOSPACE rejects a transaction. A replay of etcd's WAL replaces this and `authorizer`."""
@@ -121,6 +121,11 @@ class KeyspaceMachine(Account):
     @property
     def access(self) -> tuple[bool, int]:
         return self.users.enabled, self.replica.entry.state
+
+    @property
+    def packed_revoked_names(self) -> bytes:
+        """Those of a named keyspace, each after a newline."""
+        return "".join(f"\n{name}" for name in self.replica.entry.settings.revoked_names).encode()
 
     def usage(self, quota_bytes: int, /) -> Description:
         """The size and quota. `quota_bytes` is the member's, which applies to the default keyspace."""
@@ -258,6 +263,8 @@ class KeyspaceMachine(Account):
         parsed = request.FromString(body)
         self.add_rows(self.users.execute(parsed))
         self._context.require_format(IDENTITIES_FORMAT if self.users.identities.enabled else USERS_FORMAT)
+        if request in (EditRevocationsRequest, EnableRevokedNamesRequest):
+            self._context.require_format(REVOKED_NAMES_FORMAT)
         self._notify_access_change()
         if isinstance(parsed, AuthUserDeleteRequest) and not parsed.name.endswith("*"):
             return (
@@ -278,9 +285,9 @@ class KeyspaceMachine(Account):
 
     def _notify_access_change(self) -> None:
         """A notice also makes the fronts read the revoked certificates."""
-        if self._notified != (current := (self.access, self.users.identities_digest)):
+        if self._notified != (current := (self.access, self.users.identities_digest, self.packed_revoked_names)):
             self._notified = current
-            self._context.notify_fronts(ACCESS.pack(*self.access) + self.address)
+            self._context.notify_fronts(ACCESS.pack(*self.access) + self.address + self.packed_revoked_names)
 
     def _authenticate(self, body: bytes) -> bytes:
         """Issues a token after a verified login; its suffix is the entry's index (A10)."""

@@ -59,4 +59,5 @@ def compaction_hashes(read: ReadRequest) -> bytes:
 
 
 def access(read: ReadRequest) -> bytes:
-    return ACCESS.pack(*read.keyspace.access) + read.keyspace.replica.entry.name.encode()
+    keyspace = read.keyspace
+    return ACCESS.pack(*keyspace.access) + keyspace.replica.entry.name.encode() + keyspace.packed_revoked_names

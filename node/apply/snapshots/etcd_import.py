@@ -33,6 +33,7 @@ from kvorum.node.apply.mvcc.database import (
     IDENTITIES_FORMAT,
     KEYSPACES_FORMAT,
     POINTERS_FORMAT,
+    REVOKED_NAMES_FORMAT,
     Cursor,
     Database,
     Position,
@@ -54,7 +55,7 @@ from kvorum.node.apply.mvcc.rows import (
 )
 from kvorum.node.apply.v2.restore import restore_tree
 from kvorum.pb.etcd_log_pb2 import StoredLease
-from kvorum.pb.operator_pb2 import CatalogEntry, Origin
+from kvorum.pb.operator_pb2 import CatalogEntry, Identities, Origin
 from kvorum.pb.rpc_pb2 import AlarmMember, AlarmRequest
 
 Row = tuple[bytes, bytes | None]
@@ -160,6 +161,9 @@ class EtcdImport:
         pending.update(self._read_users())
         if auth_rows.IDENTITIES in pending:
             database.require_format(IDENTITIES_FORMAT)
+        identities = Identities.FromString(pending.get(auth_rows.IDENTITIES) or b"")
+        if identities.revoked_names or entry.settings.revoked_names:
+            database.require_format(REVOKED_NAMES_FORMAT)
         pending.update(extra_rows)
         database.commit(Position(cursor, self._revision, self._row_bytes))
 

@@ -19,6 +19,8 @@ class Access(NamedTuple):
     state: int
     keyspace_id: int = 0
     epoch: int = 0
+    revoked_names: frozenset[bytes] = frozenset()
+    """Only for a named keyspace."""
 
 
 class Notices:
@@ -32,7 +34,8 @@ class Notices:
             self.on_v2_event(body)
             return
         address = ADDRESS.unpack_from(body, ACCESS.size) if len(body) > ACCESS.size else ()
-        access = Access(*ACCESS.unpack_from(body), *address)
+        names = frozenset(body[ACCESS.size + ADDRESS.size :].split(b"\n")[1:])
+        access = Access(*ACCESS.unpack_from(body), *address)._replace(revoked_names=names)
         self._has_default_access |= not access.keyspace_id
         self.on_access(access)
 

@@ -15,7 +15,7 @@ from kvorum.node.front.auth.passwords import PasswordQueue
 from kvorum.node.front.auth.tokens import Tokens
 from kvorum.node.front.dispatch.notices import Access
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
-from kvorum.node.front.member import Member
+from kvorum.node.front.member import Member, set_revoked_names
 from kvorum.node.front.runtime import FrontRuntime
 from kvorum.node.front.services.locks import LockService
 from kvorum.node.front.services.snapshots import SnapshotService
@@ -31,6 +31,7 @@ OPERATOR_UNARY: Final = (
     methods.OPERATOR_REPLICATE,
     methods.OPERATOR_HASH_KV,
     methods.OPERATOR_ENABLE_IDENTITIES,
+    methods.OPERATOR_ENABLE_REVOKED_NAMES,
     methods.USER_CHANGE_PASSWORD,
     methods.USAGE,
     methods.RANGE,
@@ -103,6 +104,8 @@ class Scope:
     def set_access(self, access: Access) -> None:
         self.member.calls.auth_enabled = access.auth_enabled or self.is_operator
         self.member.calls.rejection = REJECTIONS.get(access.state)
+        if self.keyspace_id:
+            set_revoked_names(self.member, access.revoked_names)
 
     def sync_cluster_state(self, member: Member) -> None:
         scoped = self.member

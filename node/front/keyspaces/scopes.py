@@ -99,10 +99,11 @@ class Scopes:
         if isinstance(reply, Status):
             result = reply
         else:
-            access = notice or Access(*ACCESS.unpack_from(reply))
+            name, *revoked = reply[ACCESS.size :].split(b"\n")
+            access = notice or Access(*ACCESS.unpack_from(reply))._replace(revoked_names=frozenset(revoked))
             result = _closing_error(address[1], access.state) or self._add(address, access)
             if isinstance(result, Scope):
-                result.name = reply[ACCESS.size :].decode()
+                result.name = name.decode()
         if isinstance(result, Status) and not flags:
             self._look_up(address, LINEARIZABLE)
             return
@@ -126,7 +127,7 @@ class Scopes:
         return scope
 
     def _on_access_notice(self, notice: Access) -> None:
-        _, state, keyspace_id, epoch = notice
+        _, state, keyspace_id, epoch, _ = notice
         for address in ((keyspace_id, epoch), (keyspace_id, ANY_EPOCH)):
             if address in self._opening:
                 self._notices[address] = notice

@@ -50,7 +50,7 @@ READ_METHODS: Final[dict[Op, tuple[Any, int]]] = {
     Op.ROLE_LIST: (AuthRoleListRequest, LINEARIZABLE),
 }
 
-_OPERATOR_OPS: Final = (Op.REVOKE_CERTIFICATES, Op.ENABLE_IDENTITIES)
+_OPERATOR_OPS: Final = (Op.REVOKE_CERTIFICATES, Op.ENABLE_IDENTITIES, Op.EDIT_REVOCATIONS, Op.ENABLE_REVOKED_NAMES)
 
 
 def _cost_of(text: str) -> int:

@@ -8,18 +8,20 @@ from typing import Any, Final
 
 from kvorum import errors
 from kvorum.base.protocol import methods
-from kvorum.base.tenancy.tenant_settings import has_tenant_settings
+from kvorum.base.tenancy.tenant_settings import has_tenant_settings, revoked_names_error
 from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.errors import Status
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Caller, Member, UnaryHandler, is_too_large, with_admission
 from kvorum.node.front.services.kv import parsing
-from kvorum.node.links.requests import LINEARIZABLE, NOT_LEADER, Op
+from kvorum.node.links.requests import LINEARIZABLE, NOT_LEADER, USER, Op
 from kvorum.pb.operator_pb2 import (
     ChangeRequest,
     CreateRequest,
     DescribeRequest,
+    EditRevocationsRequest,
     EnableIdentitiesRequest,
+    EnableRevokedNamesRequest,
     ListRequest,
     ReplicateRequest,
     ReportBackupRequest,
@@ -31,6 +33,9 @@ from kvorum.pb.rpc_pb2 import HashKVRequest
 _OWN_CERTIFICATE: Final = Status(
     errors.Code.FAILED_PRECONDITION, "kvorum: this is the caller's own certificate; revoke it with another one"
 )
+_OWN_NAME: Final = Status(
+    errors.Code.FAILED_PRECONDITION, "kvorum: this is the caller's own name; revoke it as another user"
+)
 
 
 def unary_handlers(member: Member, unix_s: Callable[[], float]) -> dict[str, UnaryHandler]:
@@ -39,7 +44,12 @@ def unary_handlers(member: Member, unix_s: Callable[[], float]) -> dict[str, Una
 
     def propose(op: Op, call: ServerCall, caller: Caller, message: bytes, request: Any) -> None:
         op = _logged_op(op, request, is_named=calls.keyspace_id != 0)
-        if calls.keyspace_id and op in (Op.KEYSPACE_REPLACE, Op.KEYSPACE_CONFIGURE):
+        has_settings = isinstance(request, CreateRequest | ChangeRequest)
+        if has_settings and (error := revoked_names_error(request.settings.revoked_names)):
+            call.fail(errors.Code.INVALID_ARGUMENT, f"kvorum: {error}")
+        elif op == Op.EDIT_REVOCATIONS and _names_of(call, caller).intersection(request.revoke_names):
+            call.fail(*_OWN_NAME)
+        elif calls.keyspace_id and op in (Op.KEYSPACE_REPLACE, Op.KEYSPACE_CONFIGURE):
             calls.propose_addressed(call, op, message)
         else:
             calls.propose(call, op, message, caller.user)
@@ -79,8 +89,15 @@ def unary_handlers(member: Member, unix_s: Callable[[], float]) -> dict[str, Una
         methods.OPERATOR_REPORT_BACKUP: (ReportBackupRequest, Op.REPORT_BACKUP),
         methods.OPERATOR_REVOKE: (RevokeRequest, Op.REVOKE_CERTIFICATES),
         methods.OPERATOR_ENABLE_IDENTITIES: (EnableIdentitiesRequest, Op.ENABLE_IDENTITIES),
+        methods.OPERATOR_EDIT_REVOCATIONS: (EditRevocationsRequest, Op.EDIT_REVOCATIONS),
+        methods.OPERATOR_ENABLE_REVOKED_NAMES: (EnableRevokedNamesRequest, Op.ENABLE_REVOKED_NAMES),
     }
     return {path: with_admission(member, parsing(kind, partial(handle, op))) for path, (kind, op) in table.items()}
+
+
+def _names_of(call: ServerCall, caller: Caller) -> set[str]:
+    """The name in the caller's certificate, and that of its login."""
+    return set(filter(None, (call.peer.common_name, caller.user[USER.size :].decode())))
 
 
 def share_rates(calls: KeyspaceCalls, call: ServerCall, message: bytes, user: bytes) -> None:

@@ -142,6 +142,15 @@ def test_format_8_data_has_its_patterns_and_revocations(tmp_path: Path) -> None:
             assert f"(prefix /{name}/{{user}}/) (per user)" in ctl(member, f"role get {name}").out
 
 
+def test_format_9_data_has_its_revoked_names(tmp_path: Path) -> None:
+    """The format 3 data, by 0.26.0. The member was killed right after it had revoked the name "logged"."""
+    unpack(FORMAT_1.with_name("format_9.tar.xz"), tmp_path)
+    with Server(Kind.KVORUM, tmp_path) as member:
+        assert hash_kv(member.address) == (1977286950, 57, 25)
+        expected = [f"{name}, {keyspace}, *, " for keyspace in ("", "shop") for name in ("logged", "stored")]
+        assert ctl(member, "certificate list").out.splitlines() == expected
+
+
 @pytest.mark.parametrize("number", [1, 2, 3, 4])
 def test_data_of_older_format_becomes_default_keyspace(tmp_path: Path, number: int) -> None:
     unpack(FORMAT_1.with_name(f"format_{number}.tar.xz"), tmp_path)

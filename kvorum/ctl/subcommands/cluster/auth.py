@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from typing import Any, Final
 
+from kvorum import EtcdError
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.identities import pattern_error, template_error
@@ -27,6 +28,7 @@ from kvorum.pb.identity_pb2 import (
 from kvorum.pb.rpc_pb2 import (
     AuthDisableRequest,
     AuthEnableRequest,
+    AuthenticateRequest,
     AuthRoleAddRequest,
     AuthRoleDeleteRequest,
     AuthRoleGetRequest,
@@ -122,7 +124,7 @@ def user_delete(invocation: Invocation) -> None:
     reply = _send_and_print(invocation, AuthUserDeleteRequest(name=name), f"User {name} deleted")
     if pattern := UserDeleteResponse.FromString(reply.SerializeToString()).pattern:
         text = f"the pattern {quoted(pattern)} still admits a certificate with the name {quoted(name)}"
-        print(f"Warning: {text}. To cut it off, run `kvorumctl certificate revoke`.", file=sys.stderr)
+        print(f"Warning: {text}. To cut it off, run `kvorumctl certificate revoke --name`.", file=sys.stderr)
 
 
 def user_password(invocation: Invocation) -> None:
@@ -138,6 +140,29 @@ def user_password(invocation: Invocation) -> None:
 
         reply = change_password(session, session.keyspace, request)
     session.show(reply, lambda: "Password updated\n")
+    if _is_passwordless(session, request):
+        remedy = "For a login, add another user with a password, and grant it the same roles"
+        text = f"the user {quoted(name)} was added with --no-password, so it still has no password and cannot log in"
+        print(f"Warning: {text}. {remedy}.", file=sys.stderr)
+
+
+def _is_passwordless(session: Session, change: AuthUserChangePasswordRequest) -> bool:
+    """As in etcd, the change succeeds without effect for such a user, and its response does not show that."""
+    from kvorum.ctl.subcommands.tenants.as_operator import read_users
+
+    settings = session.client_kwargs
+    if change.name == settings["keyspace_user" if session.keyspace else "user"]:  # It has just logged in.
+        return False
+    try:
+        return any(user.options.no_password for user in read_users(session).users if user.name == change.name.encode())
+    except EtcdError:  # Proxies and etcd lack that call, so only a login can show it there.
+        try:
+            session.unauthenticated_client.call(
+                api.AUTHENTICATE, AuthenticateRequest(name=change.name, password=change.password)
+            )
+        except EtcdError as error:
+            return "no password user" in error.message
+        return False
 
 
 def user_grant(invocation: Invocation) -> None:

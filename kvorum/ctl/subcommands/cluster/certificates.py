@@ -1,50 +1,66 @@
-"""`kvorumctl certificate`: revokes a certificate in the cluster, or a tenant's in its keyspace, with which it moves."""
+"""`kvorumctl certificate`: revokes certificates and names. A tenant's entries belong to its keyspace."""
 
 from __future__ import annotations
 
+import asyncio
 import json
+import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
-from kvorum.base.cli.commands import CommandFailed, Invocation
+from kvorum import Client
+from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.base.escapes import escape
 from kvorum.base.protocol import methods
-from kvorum.base.protocol.identities import EXPIRY_MARGIN_S, TenantMark
-from kvorum.base.tenancy.tenant_settings import settings_error
+from kvorum.base.protocol.identities import EXPIRY_MARGIN_S, MAX_REVOKED, TenantMark
+from kvorum.base.quoting import quoted
+from kvorum.base.tenancy.tenant_settings import revoked_names_error, settings_error
 from kvorum.client import api
 from kvorum.client.keyspace import LIST
 from kvorum.ctl.certificate_files import read_client_certificate
-from kvorum.ctl.session import Session
+from kvorum.ctl.session import Session, create_client
 from kvorum.ctl.settings import reject_keyspace
 from kvorum.ctl.subcommands.cluster.status import format_time_left
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, operator_command
+from kvorum.ctl.subcommands.tenants.certificates import running_proxies
+from kvorum.ctl.subcommands.tenants.keyspaces import edit_settings
 from kvorum.pb.operator_pb2 import (
     Catalog,
     CatalogEntry,
-    ChangeRequest,
+    EditRevocationsRequest,
+    Identities,
     IdentitiesResponse,
     ListRequest,
     RevokedCertificate,
     RevokeRequest,
     Settings,
 )
+from kvorum.tools.source.interfaces import with_retries
+from kvorum.tools.source.operator_client import OperatorClient
 
 REVOKE: Final = api.Method(methods.OPERATOR_REVOKE, RevokeRequest, IdentitiesResponse)
 
 HEADINGS: Final = ("name", "keyspace", "serial number", "expires")
 
 _SERVING: Final = (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)
+_NAMES_RELEASE: Final = (0, 26)
+"""The first whose proxies enforce revoked names."""
+_NOT_ACTIVE_HINT: Final = "Run this in the cluster that serves the keyspace, after any move has finished."
 
 
 def revoke(invocation: Invocation) -> None:
-    (path,) = invocation.require_arguments(1, "certificate revoke needs one argument: FILE")
+    if "name" in invocation.flags.changed:
+        invocation.require_arguments(0, "certificate revoke takes either FILE or --name")
+        operator_command(_revoke_names)(invocation)
+        return
+    (path,) = invocation.require_arguments(1, "certificate revoke needs one argument: FILE, or --name")
     reject_keyspace(invocation.flags)
     entry, mark = read_client_certificate(path)
     if mark is None:
         session = Session(invocation)
-        session.call(RevokeRequest(certificates=[entry], now_s=int(time.time())), method=REVOKE)
+        session.call(RevokeRequest(certificates=[_lasting(entry)], now_s=int(time.time())), method=REVOKE)
         # A keyspace that its common name selects needs the entry too, or it would admit it again after a move.
         serving = (one for page in _catalog_pages(session) for one in page.keyspaces if one.entry.state in _SERVING)
         owner = next((one.entry for one in serving if entry.name in one.entry.settings.common_names), None)
@@ -53,6 +69,14 @@ def revoke(invocation: Invocation) -> None:
             return
         mark = TenantMark(owner.name, owner.lineage)
     operator_command(partial(_revoke_in_keyspace, certificate=entry, mark=mark))(invocation)
+
+
+def _lasting(certificate: RevokedCertificate) -> RevokedCertificate:
+    """A connection outlives its certificate, so an expired one's entry must last until all servers have read it."""
+    entry = RevokedCertificate()
+    entry.CopyFrom(certificate)
+    entry.expires_s = max(entry.expires_s, int(time.time()))
+    return entry
 
 
 def _catalog_pages(session: Session) -> Iterator[Catalog]:
@@ -68,18 +92,113 @@ async def _revoke_in_keyspace(context: OperatorContext, certificate: RevokedCert
     copies = await context.keyspaces.copies(mark.keyspace, *_SERVING)
     entry = next((copy for copy in copies if copy.lineage == mark.lineage), None)
     if entry is None or entry.state == CatalogEntry.FROZEN:
-        hint = "Revoke it in the cluster that serves the keyspace, after any move has finished."
-        raise CommandFailed(f'the keyspace "{mark.keyspace}" of this certificate is not active here', hint=hint)
-    settings, cutoff_s = Settings(), time.time() - EXPIRY_MARGIN_S
-    settings.CopyFrom(entry.settings)
-    others = [item for item in entry.settings.revoked_certificates if item.digest != certificate.digest]
-    del settings.revoked_certificates[:]
-    settings.revoked_certificates.extend([*(item for item in others if not 0 < item.expires_s < cutoff_s), certificate])
-    if (error := settings_error(settings)) is not None:
-        raise CommandFailed(error)
-    keyspace = context.keyspaces.open(entry)
-    await keyspace.change(entry, ChangeRequest.UPDATE, lambda current: current.settings == settings, settings=settings)
+        text = f'the keyspace "{mark.keyspace}" of this certificate is not active here'
+        raise CommandFailed(text, hint=_NOT_ACTIVE_HINT)
+
+    def edit(settings: Settings) -> None:
+        cutoff_s, revoked = time.time() - EXPIRY_MARGIN_S, settings.revoked_certificates
+        others = [item for item in revoked if item.digest != certificate.digest and not 0 < item.expires_s < cutoff_s]
+        del revoked[:]
+        revoked.extend([*others, _lasting(certificate)])
+        if (error := settings_error(settings)) is not None:
+            raise CommandFailed(error)
+
+    await edit_settings(context, entry, edit)
     context.show(_revoked_text(certificate), _fields(certificate, mark.keyspace))
+
+
+async def _selected_keyspace(context: OperatorContext) -> CatalogEntry | None:
+    """The entry of --keyspace, or None for the default keyspace."""
+    if (name := context.session.keyspace) is None:
+        return None
+    entry = (await context.keyspaces.find(name)).entry
+    if entry.state not in (CatalogEntry.ACTIVE, CatalogEntry.REPLICA):
+        raise CommandFailed(f'the keyspace "{name}" is not active here', hint=_NOT_ACTIVE_HINT)
+    if entry.state == CatalogEntry.REPLICA:
+        context.host.log(f"Warning: this changes only a replica. {_NOT_ACTIVE_HINT}")
+    return entry
+
+
+async def _apply(context: OperatorContext, entry: CatalogEntry | None, request: EditRevocationsRequest) -> None:
+    def edit(settings: Settings) -> None:
+        names = sorted({*settings.revoked_names, *request.revoke_names}.difference(request.unrevoke_names))
+        if error := revoked_names_error(names):
+            raise CommandFailed(error)
+        settings.revoked_names[:] = names
+        for item in [item for item in settings.revoked_certificates if item.digest in request.unrevoke_digests]:
+            settings.revoked_certificates.remove(item)
+
+    if entry is None:
+        await OperatorClient(context.keyspaces.connection).edit_revocations(request)
+    else:
+        await edit_settings(context, entry, edit)
+
+
+async def _revoke_names(context: OperatorContext) -> None:
+    names, log = list(dict.fromkeys(context.flags["name"] or [""])), context.host.log
+    if error := revoked_names_error(names, MAX_REVOKED):
+        raise CommandFailed(f"--name: {error}", EXIT_BAD_ARGUMENTS)
+    entry = await _selected_keyspace(context)
+    keyspace = "" if entry is None else entry.name
+    for other in (item.entry for item in (await context.keyspaces.catalog()).keyspaces if item.entry.name != keyspace):
+        for name in set(names).intersection(other.settings.common_names).difference(other.settings.revoked_names):
+            log(f"Warning: at proxies, {quoted(name)} selects another keyspace. Repeat with --keyspace={other.name}.")
+    for name in (name for name in names if "*" in name):
+        log(f"Warning: {quoted(name)} is revoked as an exact name, not as a pattern.")
+    await _apply(context, entry, EditRevocationsRequest(revoke_names=names))
+    outdated = await asyncio.to_thread(_check_proxies, context, names)
+    place = f"keyspace {keyspace}" if keyspace else "the default keyspace"
+    text = "".join(f"Revoked the name {quoted(name)} in {place}\n" for name in names)
+    context.show(text, {"names": names, "keyspace": keyspace, "outdated_proxies": outdated})
+
+
+def _check_proxies(context: OperatorContext, names: Sequence[str]) -> list[dict[str, str]]:
+    """Warns of the proxies that are too old to enforce revoked names, and returns them."""
+    with create_client(Client, context.session.cluster_client_kwargs) as client:
+        workers = running_proxies(client, "cannot check the release of")
+    outdated = []
+    for name, address, release in sorted({(worker.name, worker.address, worker.release) for worker in workers}):
+        label = escape(f"the proxy {name} at {address} (release {release})".encode())
+        if name in names:
+            context.host.log(f"Warning: {label} keeps working, because only its certificate's file can revoke it.")
+        if tuple(map(int, re.findall("[0-9]+", release)[:2])) < _NAMES_RELEASE:
+            outdated.append({"name": name, "address": address, "release": release})
+            context.host.log(
+                f"Warning: {label} is too old to enforce revoked names: upgrade it. Until then, open watches and "
+                "password logins keep working there, and so does everything in a keyspace without authentication."
+            )
+    return outdated
+
+
+@operator_command
+async def unrevoke(context: OperatorContext) -> None:
+    entry, flags = await _selected_keyspace(context), context.flags
+    if not (flags["name"] or flags["serial"] or flags["oldest"]):
+        raise CommandFailed("certificate unrevoke needs --name, --serial or --oldest", EXIT_BAD_ARGUMENTS)
+    read = partial(context.keyspaces.connection.call, LIST, ListRequest(names=[""], known_identities=0))
+    lists: Identities | Settings = (await with_retries(read)).identities if entry is None else entry.settings
+    hint = "`kvorumctl certificate list` shows each entry's keyspace, for --keyspace."
+    names = list(dict.fromkeys(flags["name"]))
+    if unknown := [name for name in names if name not in lists.revoked_names]:
+        raise CommandFailed(f"the name {quoted(unknown[0])} is not revoked in this keyspace", hint=hint)
+    lifted = {item.digest: item for item in list(lists.revoked_certificates)[: flags["oldest"]]}
+    for serial in flags["serial"]:
+        number = serial.upper().replace(":", "").lstrip("0")
+        found = {item.digest: item for item in lists.revoked_certificates if item.serial_number.lstrip("0") == number}
+        if not (found and serial):
+            raise CommandFailed(f"this list has no certificate with the serial number {quoted(serial)}", hint=hint)
+        lifted |= found
+    if not (names or lifted):
+        raise CommandFailed("this list has no certificates", hint=hint)
+    if flags["oldest"]:
+        await context.confirm(
+            f"{len(lifted)} of {len(lists.revoked_certificates)} revoked certificates will be VALID again, unless they "
+            "have expired, their name is revoked, or their CA is no longer trusted."
+        )
+    await _apply(context, entry, EditRevocationsRequest(unrevoke_names=names, unrevoke_digests=list(lifted)))
+    serials = [item.serial_number for item in lifted.values()]
+    text = "".join(f"Lifted the revocation of {quoted(subject)}\n" for subject in (*names, *serials))
+    context.show(text, {"names": names, "serial_numbers": serials, "keyspace": context.session.keyspace or ""})
 
 
 def _revoked_text(entry: RevokedCertificate) -> str:
@@ -96,15 +215,21 @@ def _fields(entry: RevokedCertificate, keyspace: str) -> dict[str, Any]:
     }
 
 
+def _entries(lists: Identities | Settings) -> list[RevokedCertificate]:
+    """A revoked name covers every serial number."""
+    names = (RevokedCertificate(name=name, serial_number="*") for name in lists.revoked_names)
+    return [*lists.revoked_certificates, *names]
+
+
 def list_revoked(invocation: Invocation) -> None:
     invocation.require_arguments(0, "certificate list takes no arguments")
     reject_keyspace(invocation.flags)
     session = Session(invocation)
     entries = []
     for page in _catalog_pages(session):
-        entries += [_fields(entry, "") for entry in page.identities.revoked_certificates]
+        entries += [_fields(entry, "") for entry in _entries(page.identities)]
         for keyspace in (item.entry for item in page.keyspaces):
-            entries += [_fields(entry, keyspace.name) for entry in keyspace.settings.revoked_certificates]
+            entries += [_fields(entry, keyspace.name) for entry in _entries(keyspace.settings)]
     entries = [entry for entry in entries if not 0 < (entry["expires_at"] or 0) < time.time()]
     rows = [
         [

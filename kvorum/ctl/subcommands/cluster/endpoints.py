@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from kvorum.base.cli.commands import EXIT_FAILED, CommandFailed, Invocation
+from kvorum.base.cli.commands import CommandFailed, Invocation
 from kvorum.base.cli.tables import format_size
 from kvorum.base.durations import format_duration
 from kvorum.base.quoting import quoted
@@ -159,7 +159,9 @@ def status(invocation: Invocation) -> int:
         fields=lambda: "".join(_status_fields(session, endpoint, reply) for endpoint, reply in results),
         json=[{"Endpoint": endpoint, "Status": reply} for endpoint, reply in results] or None,
     )
-    return EXIT_FAILED if last_error else 0
+    if last_error:
+        raise CommandFailed("")  # The errors are printed, and a hint may follow.
+    return 0
 
 
 def _status_row(endpoint: str, reply: StatusResponse) -> tuple[str, ...]:

@@ -3,14 +3,17 @@
 Only a tenant's certificate needs the cluster.
 """
 
+import codecs
 import hashlib
 import os
+import random
 import shlex
+import sys
 import time
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple, Self
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -18,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, format_os_error
 from kvorum.base.cli.flags import ParsedFlags
 from kvorum.base.net import cluster_secret
-from kvorum.base.net.certificates import is_valid_host
+from kvorum.base.net.certificates import KeyPair, is_valid_host
 from kvorum.base.net.cluster_secret import BadSecret, ClusterSecret
 from kvorum.base.net.urls import is_mistyped_ip
 from kvorum.base.protocol.identities import CA_FILE, TENANT_CA_FILE, proxy_mark
@@ -29,6 +32,7 @@ from kvorum.ctl.settings import reject_keyspace
 
 SECRET_MAX_BYTES: Final = 64 * 1024
 COMMON_NAME_MAX_BYTES: Final = 64
+NAMES_MAX_BYTES: Final = 16 << 20
 
 _CA_NAMES: Final = (Path(CA_FILE).stem, Path(TENANT_CA_FILE).stem)
 
@@ -55,62 +59,125 @@ def create(invocation: Invocation) -> None:
 
 
 def issue(invocation: Invocation) -> None:
-    file, name = invocation.require_arguments(2, "secret issue needs two arguments: FILE NAME")
-    flags, path = invocation.flags, Path(file)
-    hosts = tuple(dict.fromkeys(flags["host"]))
-    _check_request(name, hosts, flags["out"])
+    flags = invocation.flags
+    is_list = "names-file" in flags.changed or len(flags.arguments) > 2
+    if not (is_list and flags.arguments):
+        invocation.require_arguments(2, "secret issue needs two arguments: FILE NAME, or FILE and --names-file")
+    path, names, hosts = Path(flags.arguments[0]), _names(flags), tuple(dict.fromkeys(flags["host"]))
+    for name in names:
+        _check_request(name, hosts, flags["out"])
     _check_kind(flags, hosts)
+    if is_list and hosts:
+        raise CommandFailed("--host is for one proxy, so it takes one NAME", EXIT_BAD_ARGUMENTS)
     reject_keyspace(flags, "only --tenant confines a certificate to a keyspace")
-    validity_s = _parse_validity_s(flags["validity"])
-    # Members would authenticate all clients of a proxy as the user that its certificate names.
-    common_name = "" if hosts or flags["no-common-name"] else name
+    validity_s = _parse_period_s(flags, "validity")
+    spread_s = _parse_period_s(flags, "spread") if "spread" in flags.changed else 0
+    if spread_s >= validity_s:
+        raise CommandFailed("--spread must be shorter than --validity", EXIT_BAD_ARGUMENTS)
     endpoints = flags["endpoints"] if "endpoints" in flags.changed else ()
+    out = Path(flags["out"]).resolve()
+    targets = {name: _Files.at(out / name if is_list else out, name) for name in names}
     with _clear_errors(path):
         secret = _read_secret(path)
-        signers, mark = secret.client_cas, proxy_mark(name) if flags["proxy"] else ""
+        signers, mark = secret.client_cas, proxy_mark(names[0]) if flags["proxy"] else ""
         if flags["tenant"]:
             from kvorum.ctl.subcommands.tenants.certificates import find_tenant  # it loads the client
 
             tenant, endpoints = find_tenant(invocation)
             signers, mark = secret.tenant_cas, tenant.uri
-        pair = cluster_secret.issue(signers, common_name, hosts, time.time(), validity_s, mark)
-        directory = Path(flags["out"]).resolve()
-        ca, certificate, key, env = (directory / each for each in (CA_FILE, f"{name}.pem", f"{name}.key", "env"))
-        files = {ca: cluster_secret.ca_bundle(secret.client_cas), key: pair.key_pem, certificate: pair.certificate_pem}
-        if flags["proxy"]:
-            files[directory / TENANT_CA_FILE] = cluster_secret.ca_bundle(secret.tenant_cas)
-        else:
-            variables = {"CACERT": str(ca), "CERT": str(certificate), "KEY": str(key), "ENDPOINTS": ",".join(endpoints)}
-            files[env] = "".join(
-                f"export ETCDCTL_{each}={shlex.quote(text)}\n" for each, text in variables.items() if text
-            )
-        _check_directory(directory, files, path, key if flags["proxy"] or flags["tenant"] else None)
-        make_directories(directory)
-        previous = _keep_previous(certificate)
-        for target, text in files.items():
-            _replace(target, text, 0o600 if target == key else 0o644)
-    print(f"Issued {certificate}, valid until {pair.certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC.")
-    if previous is not None:
-        print(f"The previous certificate stays valid. To revoke it, use its copy {previous}.")
+        for files in targets.values():  # A mistake must not leave half of a list issued.
+            _check_directory(files.ca.parent, files, path, files.key if mark else None)
+        # No certificate outlasts its CA, whose last day must not become that of all.
+        longest_s = min(validity_s, signers[0].expiry_s - time.time())
+        expiries, copies = [], []
+        for index, (name, files) in enumerate(targets.items()):
+            share = 1 - spread_s / validity_s * (index + random.random()) / len(names)
+            # Members would authenticate all clients of a proxy as the user that its certificate names.
+            common_name = "" if hosts or flags["no-common-name"] else name
+            pair = cluster_secret.issue(signers, common_name, hosts, time.time(), longest_s * share, mark)
+            make_directories(files.ca.parent)
+            if (previous := _keep_previous(files.certificate)) is not None:
+                copies.append(previous)
+            _write(files, pair, secret, endpoints, is_proxy=flags["proxy"])
+            expiries.append(f"{pair.certificate.not_valid_after_utc:%Y-%m-%d %H:%M}")
+    until = " to ".join(dict.fromkeys((min(expiries), max(expiries))))
+    if is_list:
+        print(f"Issued {len(names)} certificates, each in {out / 'NAME'}, valid until {until} UTC.")
+        if copies:
+            print(f"{len(copies)} previous certificates are not revoked. Their copies are named NAME.pem.SERIAL.")
+    else:
+        print(f"Issued {files.certificate}, valid until {until} UTC.")
+        if copies:
+            print(f"The previous certificate is not revoked. To revoke it, use its copy {copies[0]}.")
+        _print_usage(files, flags)
+    if flags["tenant"] and not endpoints:
+        print("No proxy reports to the cluster yet, so also set ETCDCTL_ENDPOINTS to the proxies.")
+
+
+class _Files(NamedTuple):
+    """Those of one certificate. A proxy's credential has `tenant_ca` instead of `env`."""
+
+    ca: Path
+    certificate: Path
+    key: Path
+    env: Path
+    tenant_ca: Path
+
+    @classmethod
+    def at(cls, directory: Path, name: str) -> Self:
+        return cls(*(directory / each for each in (CA_FILE, f"{name}.pem", f"{name}.key", "env", TENANT_CA_FILE)))
+
+
+def _names(flags: ParsedFlags) -> list[str]:
+    names, file = list(flags.arguments[1:]), flags["names-file"]
+    if "names-file" in flags.changed:
+        try:
+            with nullcontext(sys.stdin.buffer) if file == "-" else Path(file).open("rb") as source:
+                data = source.read(NAMES_MAX_BYTES + 1)
+            text = data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+        except (OSError, UnicodeDecodeError) as error:
+            problem = format_os_error(error) if isinstance(error, OSError) else "it is not UTF-8 or UTF-16 text"
+            raise CommandFailed(f"--names-file: {problem}", EXIT_BAD_ARGUMENTS) from None
+        names += [line for line in map(str.strip, text.splitlines()) if line and not line.startswith("#")]
+        if not names or len(data) > NAMES_MAX_BYTES:
+            raise CommandFailed("--names-file must have a name per line, and at most 16 MiB", EXIT_BAD_ARGUMENTS)
+    unique: dict[str, str] = {}
+    for name in names:
+        if (other := unique.setdefault(name.casefold(), name)) != name:
+            text = f"{other!r} and {name!r} would share a directory on some systems: issue them separately"
+            raise CommandFailed(text, EXIT_BAD_ARGUMENTS)
+    return list(unique.values())
+
+
+def _write(files: _Files, pair: KeyPair, secret: ClusterSecret, endpoints: Sequence[str], *, is_proxy: bool) -> None:
+    _replace(files.ca, cluster_secret.ca_bundle(secret.client_cas), 0o644)
+    _replace(files.key, pair.key_pem, 0o600)
+    _replace(files.certificate, pair.certificate_pem, 0o644)
+    if is_proxy:
+        _replace(files.tenant_ca, cluster_secret.ca_bundle(secret.tenant_cas), 0o644)
+    else:
+        variables = {"CACERT": files.ca, "CERT": files.certificate, "KEY": files.key, "ENDPOINTS": ",".join(endpoints)}
+        lines = (f"export ETCDCTL_{each}={shlex.quote(str(value))}\n" for each, value in variables.items() if value)
+        _replace(files.env, "".join(lines), 0o644)
+
+
+def _print_usage(files: _Files, flags: ParsedFlags) -> None:
+    ca, certificate, key, env, _ = files
     if flags["proxy"]:
-        print(f"Copy {directory} to the proxy, for its --credentials.")
+        print(f"Copy {ca.parent} to the proxy, for its --credentials.")
         print("Its holder can act as any tenant, and as any user but root.")
-    elif hosts:
+    elif flags["host"]:
         print(f"Give the proxy --cacert={ca} --cert={certificate} --key={key} for its connections to members,")
         print("and the same files as --trusted-ca-file, --cert-file and --key-file for its clients.")
     else:
         print(f"To use it in this shell: . {shlex.quote(str(env))}")
-        if flags["tenant"] and not endpoints:
-            print("No proxy reports to the cluster yet, so also set ETCDCTL_ENDPOINTS to the proxies.")
 
 
 def _keep_previous(path: Path) -> Path | None:
-    """Copies an unexpired certificate that is about to be replaced, because only its file can revoke it."""
+    """Copies a certificate that is about to be replaced, so that it can be revoked. Connections outlast its expiry."""
     try:
         previous = x509.load_pem_x509_certificate(path.read_bytes())
     except (FileNotFoundError, ValueError, x509.InvalidVersion):
-        return None
-    if previous.not_valid_after_utc.timestamp() < time.time():
         return None
     copy = path.with_name(f"{path.name}.{previous.serial_number:X}")
     _replace(copy, previous.public_bytes(Encoding.PEM).decode(), 0o644)
@@ -134,7 +201,7 @@ def _check_directory(directory: Path, files: Iterable[Path], secret_file: Path, 
         raise CommandFailed(f"{directory} holds another CA, which would be overwritten: choose another --out")
     if only_key is not None:
         others = [file for file in sorted(directory.glob("*.key")) if file != only_key]
-        if others or secret_file.resolve().parent == directory:
+        if others or secret_file.resolve().parent == directory.resolve():
             held = others[0].name if others else "the cluster secret"
             raise CommandFailed(
                 f"{directory} holds {held}, which must not be handed over with it: choose another --out"
@@ -178,14 +245,14 @@ def _check_request(name: str, hosts: tuple[str, ...], out: str) -> None:
             raise CommandFailed(f"--host {host!r} is not a host name or IP address without a port", EXIT_BAD_ARGUMENTS)
 
 
-def _parse_validity_s(text: str) -> float:
+def _parse_period_s(flags: ParsedFlags, flag: str) -> float:
     try:
-        validity_s = parse_period_ns(text) / 1e9
+        period_s = parse_period_ns(flags[flag]) / 1e9
     except ValueError:
-        validity_s = 0
-    if validity_s < 1:
-        raise CommandFailed(f"--validity {text!r} is not a period such as 12h or 30d", EXIT_BAD_ARGUMENTS)
-    return validity_s
+        period_s = 0
+    if period_s < 1:
+        raise CommandFailed(f"--{flag} {flags[flag]!r} is not a period such as 12h or 30d", EXIT_BAD_ARGUMENTS)
+    return period_s
 
 
 @contextmanager

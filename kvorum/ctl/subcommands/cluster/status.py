@@ -74,7 +74,11 @@ def format_summary(summary: dict[str, Any], width: int, session: Session) -> str
     is_partial = any(fact.startswith(MISSING_METRICS) for fact in summary["missing"])
     verdict = "The available facts show no problem." if is_partial else "All is well."
     lines += [f"Not available: {fact}" for fact in summary["missing"]]
-    return "\n".join([table, *lines, _format_problems(summary) or f"\n{verdict}\n"])
+    # A keyspace whose clients compact has this notice for good, so it does not replace the verdict.
+    is_well = all(
+        one["kind"] == "keyspaces_no_retention" for one in (*summary["problems"], *summary.get("notices", ()))
+    )
+    return "\n".join([table, *lines, (f"\n{verdict}\n" if is_well else "") + _format_problems(summary)])
 
 
 def _row(member: dict[str, Any]) -> tuple[str, ...]:

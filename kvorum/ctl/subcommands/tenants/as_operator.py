@@ -12,7 +12,7 @@ from kvorum.client import api
 from kvorum.client.api import Q, R
 from kvorum.client.keyspace import LIST
 from kvorum.ctl.session import Session, create_client, to_command_error
-from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ListRequest
+from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, DescribeRequest, Description, ListRequest, Users
 from kvorum.pb.rpc_pb2 import AuthUserChangePasswordRequest, SnapshotRequest, SnapshotResponse
 
 
@@ -41,6 +41,15 @@ async def snapshot_method(
     return api.StreamingMethod(
         _path_prefix_of(catalog, name) + methods.OPERATOR_SNAPSHOT, SnapshotRequest, SnapshotResponse
     )
+
+
+def read_users(session: Session) -> Users:
+    """Those of the session's keyspace, with their options. Raises EtcdError."""
+    with create_client(Client, session.cluster_client_kwargs) as client:
+        name = session.keyspace
+        prefix = _path_prefix_of(client.call(LIST, ListRequest(names=[name])), name) if name else ""
+        method = api.Method(prefix + methods.OPERATOR_DESCRIBE, DescribeRequest, Description)
+        return client.call(method, DescribeRequest(users=True)).users
 
 
 def change_password(session: Session, name: str, request: AuthUserChangePasswordRequest) -> Any:

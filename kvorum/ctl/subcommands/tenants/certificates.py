@@ -1,16 +1,16 @@
-"""Reads from the cluster what `kvorumctl secret issue --tenant` needs."""
+"""Reads from the cluster what `kvorumctl secret issue --tenant` and `certificate revoke --name` need."""
 
 from __future__ import annotations
 
 import sys
 from typing import Final
 
-from kvorum import EtcdError
+from kvorum import Client, EtcdError
 from kvorum.base.cli.commands import CommandFailed, Invocation
 from kvorum.base.protocol.identities import TenantMark
 from kvorum.client import api
 from kvorum.client.keyspace import LIST
-from kvorum.ctl.session import Session
+from kvorum.ctl.session import Session, as_command_errors
 from kvorum.ctl.subcommands.cluster.survey import LIST_CLIENTS
 from kvorum.pb.clients_pb2 import ClientQuery, ServerProcess
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ListRequest
@@ -29,16 +29,23 @@ def find_tenant(invocation: Invocation) -> tuple[TenantMark, list[str]]:
     if not serving:
         problem = "is not active here" if entries else "does not exist"
         raise CommandFailed(f'kvorum: keyspace "{name}" {problem}')
+    urls = {process.client_url for process in running_proxies(session.client, "the endpoints lack")}
+    return TenantMark(name, serving[0].lineage), sorted(filter(None, urls))
+
+
+def running_proxies(client: Client, consequence: str) -> list[ServerProcess]:
+    """The workers that report to any member. It warns of a member that does not respond. Raises CommandFailed."""
+    with as_command_errors():
+        members = client.call(api.MEMBER_LIST, MemberListRequest()).members
     processes: list[ServerProcess] = []
-    for member in session.call(MemberListRequest(), method=api.MEMBER_LIST).members:
+    for member in members:
         for url in member.clientURLs[:1]:
             try:
                 query = ClientQuery(servers_only=True)
-                processes += session.client.call(LIST_CLIENTS, query, endpoint=url, timeout=PROXY_TIMEOUT_S).servers
+                processes += client.call(LIST_CLIENTS, query, endpoint=url, timeout=PROXY_TIMEOUT_S).servers
             except (EtcdError, ValueError) as error:
-                print(f"Warning: the endpoints lack the proxies that use {url}: {error}", file=sys.stderr)
+                print(f"Warning: {consequence} the proxies that use {url}: {error}", file=sys.stderr)
     running = {
         (proxy["name"], proxy["address"]) for proxy in summarize_proxies(processes) if proxy["health"] != UNREACHABLE
     }
-    urls = {process.client_url for process in processes if (process.name, process.address) in running}
-    return TenantMark(name, serving[0].lineage), sorted(filter(None, urls))
+    return [process for process in processes if (process.name, process.address) in running]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
-from collections.abc import Iterable, Iterator
+import random
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -19,15 +21,19 @@ from kvorum.ctl.subcommands.copying.operator import OperatorContext, operator_co
 from kvorum.ctl.subcommands.copying.replica_shell import command_line
 from kvorum.ctl.subcommands.tenants.tenant_flags import LIMITS, settings_from_flags, tenant_fields
 from kvorum.ctl.text.replica_status import format_status, status_of
-from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Description
+from kvorum.pb.operator_pb2 import CatalogEntry, Description, Settings
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.tools.replication.move import Move
+from kvorum.tools.replication.settings import update_settings
 from kvorum.tools.replication.standby.switch import with_shared_progress
 from kvorum.tools.source.catalog import SERVING, CatalogClient
+from kvorum.tools.source.interfaces import Fenced
 from kvorum.tools.source.operator_client import state_name
 from kvorum.tools.source.snapshot_file import SnapshotFile, snapshot_errors
 
 MAX_BUMP: Final = 1 << 61
+MAX_EDIT_ATTEMPTS: Final = 100
+EDIT_BACKOFF_S: Final = 0.02
 
 _COLUMNS: Final = ("name", "state", "epoch", "revision", "keys", "size", "quota", "alarms", "id")
 
@@ -64,7 +70,7 @@ def _humanize(fields: dict[str, Any]) -> dict[str, Any]:
     readable["auto-compaction"] = (
         f"{revisions} revisions" if revisions else format_duration(seconds * 10**9) if seconds else "off"
     )
-    for name in ("common_names", "authorities"):  # a common name may contain a comma, or be "none"
+    for name in ("common_names", "authorities", "revoked_names"):  # a common name may contain a comma, or be "none"
         readable[name] = ", ".join(map(quoted, fields[name])) or "none"
     readable["revoked_certificates"] = ", ".join(fields["revoked_certificates"]) or "none"
     for name in LIMITS:
@@ -80,11 +86,22 @@ def _format_size(size_bytes: int) -> str:
     return f"{round(size_bytes / 1024**power, 1):g} {('B', 'KiB', 'MiB', 'GiB', 'TiB')[power]}"
 
 
+def _warn_without_retention(context: OperatorContext, entry: CatalogEntry) -> None:
+    has_retention = entry.settings.retention_seconds or entry.settings.retention_revisions
+    if not has_retention and "auto-compaction-retention" not in context.flags.changed:
+        context.host.log(
+            "Warning: the keyspace is not compacted automatically, whatever the members' flags. Unless its clients "
+            "compact, its history grows until writes fail (NOSPACE): run "
+            f"`kvorumctl keyspace update {entry.name} --auto-compaction-retention=1h`."
+        )
+
+
 @operator_command
 async def create(context: OperatorContext) -> None:
     created = await context.keyspaces.create(
         _name_argument(context), settings_from_flags(context), context.host.new_id()
     )
+    _warn_without_retention(context, created.entry)
     context.show(f"Keyspace {created.entry.name} created\n", _fields(context, created))
 
 
@@ -110,16 +127,32 @@ def _require_unfrozen(entry: CatalogEntry) -> None:
         raise CommandFailed("the keyspace is frozen: finish or abort its move first")
 
 
+async def edit_settings(context: OperatorContext, entry: CatalogEntry, edit: Callable[[Settings], None]) -> Settings:
+    """Stores the settings as `edit` changes them. After a concurrent change, it edits the new ones."""
+    keyspace, state = context.keyspaces.open(entry), entry.state
+    for attempt in range(1, MAX_EDIT_ATTEMPTS + 1):
+        _require_unfrozen(entry)
+        if entry.state != state:
+            raise CommandFailed(f"the keyspace has become {state_name(entry)} meanwhile")
+        settings = Settings()
+        settings.CopyFrom(entry.settings)
+        edit(settings)
+        try:
+            return (await update_settings(keyspace, entry, settings)).settings
+        except Fenced:
+            await asyncio.sleep(random.uniform(0, attempt * EDIT_BACKOFF_S))
+            entry = (await keyspace.peek()).entry
+    raise CommandFailed("other commands keep changing the keyspace: try again")
+
+
 @operator_command
 async def update(context: OperatorContext) -> None:
     if not any(flag.name in context.flags.changed for flag in (*SETTINGS, *TENANT_SETTINGS, *REMOVALS)):
         raise CommandFailed("specify --quota or another setting to change", EXIT_BAD_ARGUMENTS)
     entry = (await context.keyspaces.find(_name_argument(context))).entry
-    _require_unfrozen(entry)
-    keyspace, settings = context.keyspaces.open(entry), settings_from_flags(context, entry.settings)
-    await keyspace.change(entry, ChangeRequest.UPDATE, lambda current: current.settings == settings, settings=settings)
+    settings = await edit_settings(context, entry, lambda old: old.CopyFrom(settings_from_flags(context, old)))
     _warn_released(context, [name for name in entry.settings.common_names if name not in settings.common_names])
-    context.show(f"Keyspace {entry.name} updated\n", _fields(context, await keyspace.peek()))
+    context.show(f"Keyspace {entry.name} updated\n", _fields(context, await context.keyspaces.open(entry).peek()))
 
 
 @operator_command
@@ -183,6 +216,12 @@ async def import_(context: OperatorContext) -> None:
             settings = settings_from_flags(context, await importer.inherited_settings(file.original))
         await importer.prepare(file.size_bytes, as_replica=False)
         result = await importer.load(file, settings, context.host.new_id(), as_replica=False, bump_revision=bump)
+        if file.original is not None:
+            context.host.log(
+                "Warning: this is a new keyspace, which rejects the original's --tenant certificates. They must be "
+                f"issued again: run `kvorumctl secret issue --tenant={importer.name}` for each."
+            )
+    _warn_without_retention(context, result.entry)
     if not bump:
         context.host.log(
             "Warning: the keyspace has the snapshot's revision. A client that has seen a later one misses events: "
@@ -212,7 +251,11 @@ async def restore(context: OperatorContext) -> None:
         revoked = file.original.settings.revoked_certificates if file.original is not None else ()
         if valid := [one.serial_number for one in revoked if one not in old.entry.settings.revoked_certificates]:
             warning += f" Certificates that only the snapshot revokes remain VALID: {', '.join(valid)}."
-        await context.confirm(warning.format(**_humanize(_fields(context, old))))
+        warning = warning.format(**_humanize(_fields(context, old)))
+        names = file.original.settings.revoked_names if file.original is not None else ()
+        if valid := [quoted(name) for name in names if name not in old.entry.settings.revoked_names]:
+            warning += f" Names that only the snapshot revokes remain VALID: {', '.join(valid)}."
+        await context.confirm(warning)
         result = await importer.restore(file, old.entry)
     text = f"Keyspace {importer.name} restored at revision {result.header.revision}, with {result.keys} keys\n"
     context.show(text, _fields(context, result))

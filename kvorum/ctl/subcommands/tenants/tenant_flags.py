@@ -96,5 +96,6 @@ def tenant_fields(settings: Settings) -> dict[str, Any]:
         "common_names": list(settings.common_names),
         "authorities": list(settings.authorities),
         "revoked_certificates": [item.serial_number for item in settings.revoked_certificates],
+        "revoked_names": list(settings.revoked_names),
         **{name: getattr(settings, name) for name in LIMITS},
     }

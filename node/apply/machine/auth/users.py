@@ -19,7 +19,7 @@ from kvorum.base.protocol.identities import pattern_error, template_error
 from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.errors import ApiError, Status
 from kvorum.node.apply.machine.auth.permissions import Permissions, PermissionsCache
-from kvorum.node.apply.machine.auth.revocations import with_revocations
+from kvorum.node.apply.machine.auth.revocations import with_edits, with_revocations
 from kvorum.node.apply.machine.auth.rows import IDENTITIES, ROLES, STATE, STATE_ROW, USERS, VALID_SINCE
 from kvorum.node.links.requests import MAX_NAME_BYTES, USER, AuthMethod
 from kvorum.pb.auth_pb2 import Permission, Role, User
@@ -32,7 +32,14 @@ from kvorum.pb.identity_pb2 import (
     StoredUser,
     UserGetResponse,
 )
-from kvorum.pb.operator_pb2 import EnableIdentitiesRequest, Identities, RevokeRequest, Users
+from kvorum.pb.operator_pb2 import (
+    EditRevocationsRequest,
+    EnableIdentitiesRequest,
+    EnableRevokedNamesRequest,
+    Identities,
+    RevokeRequest,
+    Users,
+)
 from kvorum.pb.rpc_pb2 import (
     AuthDisableRequest,
     AuthEnableRequest,
@@ -121,7 +128,9 @@ class AuthStore:
             AddPatternRequest: self._add_pattern,
             GrantPerUserRequest: self._grant_per_user,
             RevokePerUserRequest: self._revoke_per_user,
-            RevokeRequest: self._revoke_certificates,
+            RevokeRequest: lambda request: self._store_revocations(with_revocations(self.identities, request)),
+            EditRevocationsRequest: lambda request: self._store_revocations(with_edits(self.identities, request)),
+            EnableRevokedNamesRequest: lambda _request: [],  # It only raises the store format.
             EnableIdentitiesRequest: lambda _request: self._enable_identities(),
         }
 
@@ -425,9 +434,8 @@ class AuthStore:
         changed = StoredRole(name=role.name, keyPermission=role.keyPermission, per_user=per_user)
         return self._enable_identities() + self._store_role(changed)
 
-    def _revoke_certificates(self, request: RevokeRequest) -> list[Change]:
+    def _store_revocations(self, after: Identities) -> list[Change]:
         """Replicators and backups copy the list when they see a new auth revision."""
-        after = with_revocations(self.identities, request)
         return [] if after == self.identities else self._bump_revision(self._store_identities(after))
 
     def _enable_identities(self) -> list[Change]:

@@ -70,6 +70,7 @@ def test_deleted_keyspace_returns_with_its_settings_except_identities_that_anoth
 
     result = run(source, f"keyspace import {name} {tmp_path}/one.db --bump-revision=1000 --mark-compacted -w json")
     imported = json.loads(result.stdout)
+    assert "--tenant certificates. They must be issued again" in result.stderr
     for field in ("quota_bytes", "weight", "watches", "revoked_certificates", "keys"):
         assert imported[field] == (created[field] or 1)
     assert (imported["common_names"], imported["authorities"]) == ([f"{name}-app"], [])

@@ -1,0 +1,48 @@
+"""kvorumctl names the cause and the remedy when an identity cannot work, and keeps etcd's error texts."""
+
+import pytest
+
+from kvorum.ctl.wrong_server import OPERATOR_AT_PROXY, ROOT_AT_PROXY, TENANT_AT_MEMBER
+from tests.identities.site import Site
+from tests.kvorum.ctl.in_process import ctl
+
+pytestmark = pytest.mark.live
+
+DENIED = "Error: etcdserver: permission denied\n"
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with Site(tmp_path_factory.mktemp("site")) as site:
+        site.start_cluster()
+        for line in ("keyspace create shop", "user add admin:pw", "user grant-role admin root", "user add alice:pw"):
+            site.ctl(line)
+        site.proxy = site.start_proxy()
+        yield site
+
+
+def test_root_at_a_proxy_is_sent_to_a_member(site):
+    for name in ("root", "admin"):
+        assert site.run("put k v", site.proxy, site.issue(name)).errors == f"{DENIED}{ROOT_AT_PROXY}\n"
+    for line in ("user list", "watch k", f"snapshot save {site.directory}/all.db"):
+        assert ROOT_AT_PROXY in site.run(line, site.proxy).errors
+    for line in ("keyspace list", "certificate list", "--keyspace=shop get k"):
+        assert OPERATOR_AT_PROXY in site.run(line, site.proxy).errors
+    site.ctl("put k v --user=admin:pw", site.proxy)
+
+
+def test_other_denials_get_no_hint(site):
+    assert site.run("put k v", site.proxy, site.issue("alice")).errors == DENIED
+    assert site.run("put k v --user=alice:pw", site.proxy).errors == DENIED
+
+
+@pytest.mark.parametrize("line", ["get k --command-timeout=3s", "endpoint health", "endpoint status"])
+def test_tenant_at_a_member_is_sent_to_a_proxy(site, line):
+    result = site.run(line, tls=site.issue("app", "--tenant shop"))
+    assert result.status == 1 and TENANT_AT_MEMBER in result.errors
+
+
+@pytest.mark.parametrize("name", ["root", "alice", "admin"])
+def test_password_change_through_a_proxy_warns_only_for_a_user_without_a_password(site, name):
+    result = ctl(*site.arguments(f"user passwd {name} --interactive=false --user=admin:pw", site.proxy), lambda: "pw")
+    assert result[:2] == (0, "Password updated\n") and ("has no password" in result.errors) == (name == "root")
