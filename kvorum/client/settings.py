@@ -41,7 +41,7 @@ class TLS(NamedTuple):
 
         if (self.certificate is None) != (self.key is None):
             raise ValueError("certificate and key must be given together")
-        contexts = Reloadable(
+        contexts: Reloadable[ssl.SSLContext] = Reloadable(
             [os.fspath(file) for file in (self.ca, self.certificate, self.key) if file],
             lambda: client_context(ca=self.ca, certificate=self.certificate, key=self.key, verify=self.verify),
             PythonLog(),

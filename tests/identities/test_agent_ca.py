@@ -6,31 +6,18 @@ import ssl
 import pytest
 from cryptography import x509
 
-from kvorum import TLS
 from kvorum.base.protocol import methods
 from kvorum.base.wire.tls import UnusableFile, client_context
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.proxy.settings.tls import certificate_files, listen_context, upstream_context
-from tests.identities.site import OK, Site, grpc_call, grpc_channel, http_call
-from tests.kvorum.base.wire.tls.matrix import IS_CA, Case, sign
-from tests.kvorum.base.wire.tls.test_matrix import handshake
+from tests.identities.agent_site import AgentSite
+from tests.identities.site import OK, grpc_call, grpc_channel, http_call
+from tests.kvorum.base.wire.tls.matrix import IS_CA, handshake, sign
 from tests.proxy.command_line import config_of, start, started_configs
 from tests.waiting import wait_for
 
 __all__ = ["started_configs"]  # fixtures
-
-
-class AgentSite(Site):
-    def replace_ca(self):
-        self.ca, self.ca_file = sign(None, "agents", IS_CA), self.directory / "agent-ca.pem"
-        self.ca_file.write_text(self.ca.certificate_pem)
-        self.flags = {"agent-ca-file": str(self.ca_file), "agent-name-prefix": "agent-"}
-
-    def agent(self, name, *extensions, uris=(), chain=()):
-        leaf = sign((*chain, self.ca)[0], name, *extensions, hosts=uris)
-        certificate, key, _ = Case([leaf, *chain], []).write(self.directory / str(leaf.certificate.serial_number))
-        return TLS(self.tls("root").ca, certificate, key)
 
 
 @pytest.fixture
@@ -143,6 +130,6 @@ def test_agent_is_its_user_only_at_the_proxy_and_never_a_tenant(site):
     assert put_once(address, agent).code == Code.UNAVAILABLE and put_once(address, site.agent("agent-1")) == OK
 
     file = site.directory / "tenants.yaml"
-    file.write_text(json.dumps({"tenants": [{"name": "a", "prefix": "/a/", "users": ["agent-1"]}]}))
+    file.write_text(json.dumps({"tenants": [{"name": "a", "namespace": "/a/", "users": ["agent-1"]}]}))
     other = site.start_proxy("proxy1", flags=site.flags | {"namespaces-file": str(file)})
     assert "cannot select a tenant" in put_once(other.address, site.agent("agent-1")).message

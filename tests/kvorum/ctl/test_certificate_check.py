@@ -5,11 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvorum import TLS
 from kvorum.base.wire.tls.checks import UNUSABLE_CERTIFICATE
+from kvorum.tools.scrape import http_context, read_metrics
 from tests.identities.site import Site
 from tests.kvorum.base.wire.tls.matrix import cases
 from tests.kvorum.ctl.in_process import ctl
-from tests.waiting import wait_for
+from tests.waiting import DEADLINE_S, wait_for
 
 SERVER = "--cert-file={0} --key-file={1} --trusted-ca-file={2}"
 PEER = "--peer-cert-file={0} --peer-key-file={1} --peer-trusted-ca-file={2}"
@@ -53,7 +55,9 @@ def test_member_starts_with_a_warning_and_both_sides_explain_the_rejection(tmp_p
     flags = dict(flag[2:].split("=") for flag in f"{SERVER} {PEER}".format(*files).split())
     with Site(tmp_path) as site:
         (member,) = site.start_cluster(flags=flags).members
-        result = ctl(member, CLIENT.format(*files) + " get a")
+        result = ctl(member, CLIENT.format(*files) + " --dial-timeout=10ms --command-timeout=10ms get a")
         assert result.status and "Warning: kvorum's servers reject" in result.errors
+        with pytest.raises(OSError):
+            read_metrics(member.address, http_context(TLS(files[2], *files[:2])), DEADLINE_S)
         wait_for(lambda: "certificate purpose (reissue" in member.log_path.read_text())
         assert member.log_path.read_text().count(UNUSABLE_CERTIFICATE) == 1

@@ -49,6 +49,7 @@ _ADVICE: Final = {
     "unable to get local issuer": _NO_ISSUER,
     "signed certificate": f"add it to the CA file, or if a CA of the same subject has signed it, {_WITH_OWN_SUBJECT}",
     "alert unknown ca": f"the other side cannot find the issuer: run `kvorumctl certificate check`; {_TENANT}",
+    "alert certificate expired": "renew the certificate, or check the clocks",
     "key too small": "reissue the certificate with an EC key, or an RSA key of at least 2048 bits",
     "key too weak": "reissue the certificate with an EC key, or an RSA key of at least 2048 bits",
     "too weak": "reissue the certificate with a SHA-256 signature",

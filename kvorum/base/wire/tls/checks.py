@@ -50,7 +50,8 @@ def known_problem(purpose: Purpose, certificate: OptionalFile, key: OptionalFile
 
     Other failures would mean nothing: `ca` verifies the other side, which may itself trust another file.
     """
-    if not (certificate and key and all(map(os.path.isfile, filter(None, (certificate, key, ca))))):
+    paths = [os.fspath(file) for file in (certificate, key, ca) if file]
+    if not (certificate and key and all(map(os.path.isfile, paths))):
         return ""
     chain, cas = _read(certificate), _read(ca)
     if not (causes := _causes(purpose, chain, cas)) and not has_name_constraints([*chain, *cas]):

@@ -1,10 +1,12 @@
 """Generates good and bad certificates as other tools make them, each with the verdicts of kvorum and of Go."""
 
 import codecs
+import contextlib
 import datetime
 import functools
 import ipaddress
 import itertools
+import ssl
 import warnings
 from typing import NamedTuple
 
@@ -55,6 +57,17 @@ def sign(issuer, name, *extensions, hosts=("localhost", "127.0.0.1"), key=None, 
         builder = builder.add_extension(extension, critical=extension in critical)
     with warnings.catch_warnings(action="ignore"):  # of the serial number 0
         return KeyPair(builder.sign(issuer.key if issuer else key, hashes.SHA256()), key)
+
+
+def handshake(listener, dialer, host="localhost", session=None):
+    """Returns the server's and the client's session."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = dialer.wrap_bio(to_client, to_server, server_hostname=host, session=session)
+    server = listener.wrap_bio(to_server, to_client, server_side=True)
+    for side in (client, server) * 3:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    return server, client
 
 
 def _alternative_name(host):

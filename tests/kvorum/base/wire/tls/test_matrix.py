@@ -1,10 +1,8 @@
 """Our verdicts on certificates, their explanations, and their differences from those of Go's crypto/tls."""
 
-import contextlib
 import json
 import os
 import shutil
-import ssl
 from pathlib import Path
 
 import pytest
@@ -15,7 +13,7 @@ from kvorum.base.wire.tls.checks import find_problems, known_problem
 from kvorum.base.wire.tls.expiry import certificate_metrics
 from kvorum.proxy.settings.tls import common_name
 from tests.commands import output
-from tests.kvorum.base.wire.tls.matrix import LAYOUTS, cases
+from tests.kvorum.base.wire.tls.matrix import LAYOUTS, cases, handshake
 from tests.node.members import ROOT
 
 
@@ -23,17 +21,6 @@ from tests.node.members import ROOT
 def files(tmp_path_factory):
     directory = tmp_path_factory.mktemp("matrix")
     return {name: case.write(directory / str(index)) for index, (name, case) in enumerate(cases().items())}
-
-
-def handshake(listener, dialer, host="localhost", session=None):
-    """Returns the server's and the client's session."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = dialer.wrap_bio(to_client, to_server, server_hostname=host, session=session)
-    server = listener.wrap_bio(to_server, to_client, server_side=True)
-    for side in (client, server) * 3:
-        with contextlib.suppress(ssl.SSLWantReadError):
-            side.do_handshake()
-    return server, client
 
 
 def handshake_error(purpose, tested, plain, host):
