@@ -13,7 +13,7 @@ from kvorum.node.apply.mvcc.database import REVOKED_NAMES_FORMAT, Database
 from kvorum.pb.rpc_pb2 import PutRequest
 from tests import commands
 from tests.identities.site import OK, Site, grpc_call, grpc_channel, http_call
-from tests.identities.test_revocation import KEY, open_streams, other_cluster_flags, put, restore
+from tests.identities.steps import KEY, open_streams, other_cluster_flags, put, restore
 from tests.servers import FAST_ELECTIONS
 from tests.upgrade.releases import WITH_IDENTITIES, export_source_tree, use_source_tree
 from tests.waiting import wait_for

@@ -10,7 +10,7 @@ from tests.servers import start_in_process
 
 COMMANDS = {" ".join(command.name for command in path[1:]): path[-1] for path in all_command_paths() if path[-1].run}
 
-NO_DATA = {"version", "options", "completion", "snapshot status", "snapshot restore"}
+NO_DATA = {"certificate check", "version", "options", "completion", "snapshot status", "snapshot restore"}
 """They describe the program, or name the command to use instead."""
 
 TESTED_WITH_THEIR_DATA = {"audit", "backup list", "backup verify", "backup export", "loadtest", "replica follow"}

@@ -14,7 +14,6 @@ from kvorum.base.cli.commands import (
     CommandFailed,
     Invocation,
     format_os_error,
-    print_error,
 )
 from kvorum.base.cli.flags import BadFlag, HelpRequested, ParsedFlags, parse
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
@@ -83,7 +82,9 @@ def watch(invocation: Invocation) -> int:
         return _Interactive(session).run()
     spec = parse_watch_spec(invocation.flags, os.environ)
     code = _Watch(session, spec, threading.Lock()).run()
-    return print_error("watch is canceled by the server", code) if code == EXIT_CANCELED else code
+    if code == EXIT_CANCELED:
+        raise CommandFailed("watch is canceled by the server", code)
+    return code
 
 
 def reply_json(reply: WatchResponse, cancel_reason: str = "") -> dict[str, Any]:

@@ -620,7 +620,7 @@ def test_notices_keep_their_order_among_replies() -> None:
         h.calls.proposals.propose(h.sink(token), Op.PUT, b"")
     h.run_once()
     h.reply((1, 0, b"a"), (ACCESS_SEQUENCE, MORE, ACCESS.pack(True, 0)), (2, 0, b"b"), (V2_EVENTS_SEQUENCE, MORE, b"e"))
-    assert h.sink.responses == [(1, b"a"), (True, 0, 0, 0), (2, b"b"), b"e"]
+    assert h.sink.responses == [(1, b"a"), (True, 0, 0, 0, frozenset()), (2, b"b"), b"e"]
 
 
 def random_run(seed: int, *, has_fast_path: bool):
