@@ -37,7 +37,6 @@ PRELOADED = {
         "kvorum.node.front.v2.routes",
         "kvorum.node.apply.v2.machine",
         "encodings.idna",
-        "bcrypt",
     ),
     "tests.node.member": ("kvorum.node.__main__", "kvorum.node.processes.shared_code", "tests.node.children"),
     "kvorum.proxy": ("kvorum.proxy.server.command", "kvorum.proxy.server.supervisor", "kvorum.proxy.server.process"),

@@ -25,6 +25,7 @@ EXAMPLES: Final = {
     "secret rotate": "cluster.pem",
     "certificate revoke": "agent-7/agent-7.pem",
     "certificate unrevoke": "--name=agent-7",
+    "certificate check": "--cert-file=server.pem --key-file=server.key --trusted-ca-file=ca.pem",
     "certificate list": "-w json",
     "keyspace create": "shop --quota=2GiB --auto-compaction-retention=8h",
     "keyspace list": "-w table",

@@ -16,10 +16,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
+from importlib import import_module
 from queue import SimpleQueue
 from typing import Any, Final, Protocol
-
-import bcrypt
 
 from kvorum.base.runtime.cpus import usable_cpus
 from kvorum.base.wire.admission.rejections import Reason, reject
@@ -250,13 +249,14 @@ class PasswordThreads:
             return
         if len(self._threads) < self._max_threads:
             try:
+                import_module("bcrypt")
                 thread = threading.Thread(target=self._do_jobs, name="passwords", daemon=True)
                 thread.start()
                 self._threads.append(thread)
-            except RuntimeError as error:  # The process has reached its limit of memory or threads.
+            except (OSError, ImportError, RuntimeError) as error:  # no free descriptor, memory or thread
                 if not self._threads:
                     self._is_failing = True
-                    self._loop.call_soon(self._fail_jobs, str(error))
+                    self._loop.call_soon(self._fail_jobs, (getattr(error, "strerror", "") or str(error)).lower())
                     return
         self._jobs.put(packet)
 
@@ -279,6 +279,8 @@ class PasswordThreads:
 
 
 def _do_job(packet: bytes) -> bytes:
+    import bcrypt  # lazy: many members never check a password
+
     job_id, length = HEAD.unpack_from(packet)
     hashed, password = packet[HEAD.size : HEAD.size + length], packet[HEAD.size + length :]
     if length <= len(b"$2a$10$"):

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum import Client
+from kvorum import Client, EtcdError
 from kvorum.embed.ports import Port
 from loadtest.harness import processes
 from loadtest.harness.launcher import server_environment, wait_until
@@ -81,13 +81,15 @@ def front_pids(member):
     return found
 
 
-def test_fd_exhaustion_does_not_affect_password_hashing(member):
+def test_fd_exhaustion_fails_password_hashing_without_crashing_the_member(member):
     pids = front_pids(member)
     with Client([member.address], timeout=DEADLINE_S) as db:
         db.put("k", "v")
         with without_descriptors(pids):
-            db.add_user("alice", "secret")
+            with pytest.raises(EtcdError, match="cannot start the password hashing process: too many open files"):
+                db.add_user("alice", "secret")
             db.put("k", "v")
+        db.add_user("alice", "secret")
     assert front_pids(member) == pids
 
 
