@@ -36,7 +36,7 @@ from kvorum.client.exceptions import (
     needs_failover,
 )
 from kvorum.client.exceptions import Timeout as TimedOut
-from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, Deadline, Timeout
+from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, Deadline, EventObserver, Timeout
 from kvorum.client.retry import CALL_BACKOFF, KVORUM_PROBE, MAX_LOGINS, PROBE_TIMEOUT_S, Action, classify
 from kvorum.client.settings import PythonLog, Settings
 from kvorum.errors import NO_SPACE, NOT_ACTIVE_MESSAGES, REQUEST_TOO_MANY_REQUESTS, Code
@@ -48,6 +48,7 @@ _SHED_TEXT = REQUEST_TOO_MANY_REQUESTS.message
 class Core:
     retries_calls = True
     """Whether `call` retries after a transient error."""
+    event_observer: EventObserver | None = None
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings

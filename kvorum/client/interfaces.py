@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import EllipsisType
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
@@ -20,6 +20,9 @@ if TYPE_CHECKING:
 
 Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
+
+EventObserver = Callable[[int, int], None]
+"""Gets the revision and value size of each watch event, at the moment when the watch's reader gets the event."""
 
 Timeout = float | EllipsisType | None
 """A timeout in seconds; `...` is the client's default, and None is no timeout."""
@@ -116,6 +119,9 @@ class OpenCall(Protocol):
 
 class StreamingCore(Protocol):
     """The part of `Core` that watches use."""
+
+    @property
+    def event_observer(self) -> EventObserver | None: ...
 
     @property
     def timeout_s(self) -> float | None: ...

@@ -41,7 +41,7 @@ from kvorum.errors import CODE_NAMES, NOT_ACTIVE_MESSAGES, Code
 from kvorum.pb import rpc_pb2 as rpc
 
 if TYPE_CHECKING:
-    from kvorum.client.interfaces import OpenCall, StreamingCore
+    from kvorum.client.interfaces import EventObserver, OpenCall, StreamingCore
 
 T = TypeVar("T")
 
@@ -174,6 +174,9 @@ class AsyncWatchReplies:
                 if not events:
                     continue
                 self.next_revision = events[-1].kv.mod_revision + 1
+                if (observe := self._core.event_observer) is not None:
+                    for event in events:
+                        observe(event.kv.mod_revision, len(event.kv.value))
             return reply
 
     async def within(self, wanted: Callable[[], Coroutine[Any, Any, T]], timeout: float | None) -> T:
@@ -440,6 +443,20 @@ def parse_cancel_reason(reason: str) -> tuple[int, str]:
     return _CODES.get(head.rpartition(" ")[2], Code.UNKNOWN), text
 
 
+class _ObservedChanges(deque[Change]):
+    """Reports each change when it is taken, which for a slow reader is long after its batch was decoded."""
+
+    def __init__(self, observe: EventObserver) -> None:
+        super().__init__()
+        self._observe = observe
+
+    def popleft(self) -> Change:
+        change = super().popleft()
+        for event in change.events:
+            self._observe(change.revision, len(event.item.value))
+        return change
+
+
 class AsyncWatch:
     """A watch that yields one revision at a time: `async for change in watch`.
 
@@ -448,7 +465,7 @@ class AsyncWatch:
 
     def __init__(self, core: StreamingCore, request: rpc.WatchCreateRequest, *, seen: int = 0) -> None:
         self.replies = AsyncWatchReplies(core, request, seen=seen)
-        self.ready: deque[Change] = deque()
+        self.ready: deque[Change] = deque() if core.event_observer is None else _ObservedChanges(core.event_observer)
         """Changes that have arrived but were not yet delivered."""
 
     @property

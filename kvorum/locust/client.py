@@ -176,6 +176,7 @@ class ReportingCore(PrefixedCore):
         super().__init__(connection.core, connection.run.prefix)
         self.connection = connection
         self.run = connection.run
+        self.event_observer = self.run.on_event_read
         self.leases: set[int] = set()
         """The leases that this user may still hold. They are revoked when it stops."""
 
@@ -238,7 +239,6 @@ class ReportingCore(PrefixedCore):
         return reply  # type: ignore[no-any-return]
 
     def rewrite_watch_response(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
-        self.run.on_events("Watch event", reply.events)
         if reply.compact_revision:
             self.run.reporter.record(STREAM, "Watch", None, error=Compacted())
         return self.strip_prefix(reply)

@@ -193,6 +193,11 @@ class Run:
             self._progress += 1
             self._delays.on_event(name, event.kv.mod_revision, now, len(event.kv.value))
 
+    def on_event_read(self, revision: int, size_bytes: int) -> None:
+        """Times an event that a user's code has taken from a watch of its client."""
+        self._progress += 1
+        self._delays.on_event("Watch event", revision, self.clock.now(), size_bytes)
+
     def measure_saturation(self) -> None:
         """Samples whether this process lacks CPU, until the load stops."""
         wall, cpu = time.perf_counter(), time.process_time()

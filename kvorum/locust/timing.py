@@ -51,17 +51,20 @@ class EventDelays:
         as for an expired lease or another program's write."""
         self._report = report
         self._sent_at: OrderedDict[int, float] = OrderedDict()
+        self._last_dropped = (0, 0.0)
         self._waiting: OrderedDict[int, list[tuple[str, float, int]]] = OrderedDict()
 
     def on_write(self, revision: int, sent_at: float) -> None:
         self._sent_at[revision] = sent_at
         if len(self._sent_at) > self.MAX_WRITES:
-            self._sent_at.popitem(last=False)
+            self._last_dropped = max(self._last_dropped, self._sent_at.popitem(last=False))
         for name, arrived_at, size_bytes in self._waiting.pop(revision, ()):
             self.on_event(name, revision, arrived_at, size_bytes)
 
     def on_event(self, name: str, revision: int, now: float, size_bytes: int) -> None:
         sent_at = self._sent_at.get(revision)
+        if sent_at is None and revision <= self._last_dropped[0]:
+            sent_at = self._last_dropped[1]  # a lower bound of the delay: the latest events must not escape --max-p99
         if sent_at is not None:
             self._report(name, max(0.0, now - sent_at), size_bytes)  # the clock's error may exceed a short delay
         else:

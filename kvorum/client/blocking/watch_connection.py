@@ -102,6 +102,8 @@ class WatchConnections(forks.Checked):
 class BlockingStreams:
     """The `StreamingCore` of one watch. It also runs the watch's coroutines in the waiting thread."""
 
+    event_observer = None
+
     def __init__(self, connections: WatchConnections) -> None:
         self._connections = connections
         self._settings = connections.settings

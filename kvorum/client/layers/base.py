@@ -20,6 +20,7 @@ class CoreLayer(Core):
     def __init__(self, wrapped: Core) -> None:
         self._wrapped = wrapped
         self.timeout_s = wrapped.timeout_s
+        self.event_observer = wrapped.event_observer
 
     @property
     def endpoints(self) -> tuple[str, ...]:

@@ -69,6 +69,52 @@ def test_unknown_options_are_passed_to_locust_in_order(locust_start):
     assert {"--host=a:1", "--users=7", "--run-time=60s", f"--prefix={catalog.DEFAULT_PREFIX}"} <= set(arguments)
 
 
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    return tmp_path
+
+
+@pytest.mark.parametrize("source", ["locust.conf", ".locust.conf", "pyproject.toml", "other.conf", "variables"])
+def test_locusts_configuration_replaces_defaults_and_yields_to_flags(source, folder, locust_start, monkeypatch):
+    values = {"users": "3", "run-time": "4s", "host": "a:1", "html": "mine.html"}
+    lines = [f'{name} = "{value}"' for name, value in values.items()]
+    (folder / source).write_text("\r\n".join(["[tool.locust]", *lines]))
+    for name, value in values.items() if source == "variables" else ():
+        monkeypatch.setenv(f"LOCUST_{name.upper().replace('-', '_')}", value)
+    line = "loadtest fleet" + " --config other.conf" * (source == "other.conf")
+    arguments, _ = locust_start(line)
+    assert {"--spawn-rate=3", "--html=mine.html"} <= set(arguments)
+    assert not [one for one in arguments if one.startswith(("--users", "--run-time", "--host"))]
+    arguments, _ = locust_start(f"--endpoints=b:1 {line} --users=20 --duration=0 --html=b.html")
+    assert {"--host=b:1", "--users=20", "--run-time=0", "--html=b.html"} <= set(arguments)
+
+
+@pytest.mark.parametrize(
+    ("text", "flags", "present", "absent"),
+    [
+        ("max-p99=1s\nprefix=p/\nspawn-rate=1", "", "--users=20", ("--max-p99", "--prefix", "--spawn-rate")),
+        ("headless=false", "", "--web-host=127.0.0.1", "--headless"),
+        ("headless=true", "--web", "--headful", "--headless"),
+        ("master=true", "", "--headless", "--master-bind"),
+        ("master=false", "", "--master-bind-host=127.0.0.1", "--worker"),
+        ("worker", "", "--worker", "--users"),
+    ],
+)
+def test_configuration_file_sets_limits_and_modes(text, flags, present, absent, folder, locust_start):
+    (folder / "locust.conf").write_text(text)
+    arguments, _ = locust_start(f"loadtest fleet {flags}")
+    assert present in arguments and not [one for one in arguments if one.startswith(absent)]
+
+
+@pytest.mark.parametrize("content", [b"users=x", b"users=0", *map("users=3".encode, ("utf-16", "utf-8-sig"))])
+def test_invalid_configuration_file_is_rejected(content, folder, capsys, locust_start):
+    (folder / "locust.conf").write_bytes(content)
+    assert run(ROOT, ["loadtest", "fleet"]) == 128
+    assert "locust's configuration" in capsys.readouterr().err
+
+
 def test_credentials_reach_locust_only_in_the_environment(locust_start, monkeypatch):
     monkeypatch.setenv("ETCDCTL_CACERT", "ca.pem")
     arguments, environment = locust_start("--user=a:secret loadtest fleet --keyspace=k --keyspace-user b:secret2")
@@ -125,7 +171,7 @@ def test_scenario_option_accepts_zero(spec, name):
 def test_command_without_locust_names_the_extra(monkeypatch, capsys):
     monkeypatch.setattr(loadtest, "find_spec", lambda _: None)
     assert run(ROOT, ["loadtest", "fleet"]) == 1
-    assert "pip install 'kvorum[loadtest]'" in capsys.readouterr().err
+    assert "pip install './kvorum[loadtest]'" in capsys.readouterr().err
 
 
 def test_other_commands_import_no_load_test_and_user_without_locust_names_the_extra():
@@ -136,4 +182,4 @@ def test_other_commands_import_no_load_test_and_user_without_locust_names_the_ex
         "from kvorum.locust import User"
     )
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert result.stderr.endswith("pip install 'kvorum[loadtest]'\n")
+    assert result.stderr.endswith("pip install './kvorum[loadtest]'\n")

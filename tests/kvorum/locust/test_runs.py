@@ -487,3 +487,35 @@ def test_web_ui_changes_users_and_repeats_runs_but_cannot_reveal_the_password(se
         wait_until(lambda: "cannot change the host" in test.output, "the rejection", TIMEOUT_S)
         test.process.terminate()
         test.expect_status(1)
+
+
+SLOW_SUBSCRIBER = """
+import time
+from locust import task
+from kvorum.locust import User
+
+class Subscriber(User):
+    @task
+    def read_one_batch_slowly(self):
+        db, options = self.client, self.environment.parsed_options
+        print("configured", options.num_users, options.run_time)
+        start = min(db.put("jobs/a", "v").revision for _ in range(5)) - 1
+        for changes in (
+            db.watch("jobs/a", after=start),
+            db.namespace("jobs/").watch("a", after=start),
+            db.mirror("jobs/", revision=start).changes(),
+        ):
+            next(changes)
+            time.sleep(0.5)
+            next(changes)
+        self.environment.runner.quit()
+"""
+
+
+def test_events_are_timed_when_the_code_gets_them_with_the_settings_of_locust_conf(endpoints, tmp_path):
+    (tmp_path / "slow.py").write_text(SLOW_SUBSCRIBER)
+    (tmp_path / "locust.conf").write_text("users = 1\nrun-time = 1h\nmax-p99 = 1400ms\nfigures = results.json\n")
+    with command(tmp_path, "slow.py", endpoints) as test:
+        test.expect_status(1)
+    assert "configured 1 3600" in test.output and "the p99 of Watch event" in test.errors
+    assert test.rows["Watch event"]["count"] == 6 and test.rows["Watch event"]["max"] >= 1500

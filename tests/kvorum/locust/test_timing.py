@@ -67,13 +67,13 @@ def test_event_of_unknown_write_is_reported_without_delay_after_a_timeout(delays
     assert reported == [("first", None), ("second", None)]
 
 
-def test_oldest_write_times_are_dropped_at_the_limit(delays, reported, monkeypatch):
+def test_event_of_a_dropped_write_gets_a_lower_bound_of_its_delay(delays, reported, monkeypatch):
     monkeypatch.setattr(EventDelays, "MAX_WRITES", 2)
+    for revision in (1, 2, 3, 4):
+        delays.on_write(revision, float(revision))
     for revision in (1, 2, 3):
-        delays.on_write(revision, 0.0)
-    for revision in (1, 2):
-        delays.on_event(revision, revision, 1.0, 0)
-    assert reported == [(2, 1.0)]
+        delays.on_event(revision, revision, 10.0, 0)
+    assert reported == [(1, 8.0), (2, 8.0), (3, 7.0)]
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from kvorum.base.cli.help import align_columns, help_page
 from kvorum.ctl.commands import GLOBAL_FLAGS
 from kvorum.ctl.session import Session
 from kvorum.ctl.settings import PREFIXES, env_variable, format_flag_value
+from kvorum.ctl.subcommands.load.locust_config import configured_options, is_enabled
 from kvorum.locust import catalog
 
 _MAX_SPAWN_RATE: Final = 100
@@ -49,7 +50,11 @@ def loadtest(invocation: Invocation) -> int:
         raise CommandFailed(catalog.MISSING_EXTRA)
     session = Session(invocation)
     session.check_format()
-    defaults = _worker_options(session) if "--worker" in options else _run_options(session, locustfile.stem, options)
+    configured = configured_options(options)
+    if is_enabled(configured, "worker"):
+        defaults = ["--worker", *_worker_options(session)]
+    else:
+        defaults = _run_options(session, locustfile.stem, configured)
     # -P: a file such as locust.py in the working directory must not replace the package.
     command = [sys.executable, "-P", "-m", "locust", "-f", str(locustfile), *defaults, *options]
     environment = _environment(session)
@@ -92,8 +97,8 @@ def _worker_options(session: Session) -> list[str]:
     return [f"--host={','.join(session.endpoints)}"] if flags.changed & {"endpoints", "discovery-srv"} else []
 
 
-def _run_options(session: Session, name: str, options: list[str]) -> list[str]:
-    """Locust's options for this command's flags. `options` follow them, and so override them."""
+def _run_options(session: Session, name: str, configured: dict[str, str]) -> list[str]:
+    """Locust's options for this command's flags. A default applies only if its option is not `configured`."""
     flags = session.flags
     seconds, fraction = divmod(flags["duration"], _SECOND_NS)
     for is_invalid, text in (
@@ -104,19 +109,37 @@ def _run_options(session: Session, name: str, options: list[str]) -> list[str]:
     ):
         if is_invalid:
             raise CommandFailed(text, EXIT_BAD_ARGUMENTS)
-    report = flags["html"] or f"loadtest-{name}-{time.strftime('%Y%m%d-%H%M%S')}.html"
+    report = flags["html"] or configured.get("html") or f"loadtest-{name}-{time.strftime('%Y%m%d-%H%M%S')}.html"
     if not is_writable(report):
         raise CommandFailed(f"cannot write the report {report}: set --html", EXIT_BAD_ARGUMENTS)
-    result = [f"--host={','.join(session.endpoints)}", f"--prefix={flags['prefix']}", f"--html={report}"]
-    result += [f"--users={flags['users']}", f"--spawn-rate={min(flags['users'], _MAX_SPAWN_RATE)}"]
-    result += [f"--max-p99={flags['max-p99']}ns"]
-    result += [f"--run-time={seconds}s"] if seconds else []
+    changed = flags.changed
+    from_flags = (
+        ("host", ",".join(session.endpoints), "endpoints" in changed or "discovery-srv" in changed),
+        ("prefix", flags["prefix"], "prefix" in changed),
+        ("html", report, True),
+        ("users", flags["users"], "users" in changed),
+        ("max-p99", f"{flags['max-p99']}ns", "max-p99" in changed),
+        ("run-time", f"{seconds}s" if seconds else "0", "duration" in changed),
+    )
+    values = {option: value for option, value, is_explicit in from_flags if is_explicit or option not in configured}
+    if not seconds and "run-time" not in configured:
+        del values["run-time"]
+    users = str(values.get("users") or configured["users"])
+    if not users.isdecimal() or not int(users):
+        raise CommandFailed(f"users must be at least 1 in locust's configuration, not {users!r}", EXIT_BAD_ARGUMENTS)
     # Locust listens on all interfaces by default, and anyone who reaches it could use this user's credentials.
-    result += ["--web-host=127.0.0.1"] if flags["web"] else ["--headless", "--only-summary"]
-    if not any(option.startswith("--master") for option in options):  # for --processes
-        port = _free_port()
-        result += ["--master-bind-host=127.0.0.1", f"--master-bind-port={port}", f"--master-port={port}"]
-    return result
+    defaults = {"spawn-rate": min(int(users), _MAX_SPAWN_RATE), "web-host": "127.0.0.1"}
+    if not is_enabled(configured, "master") and "master-host" not in configured:  # for --processes
+        port = configured.get("master-bind-port") or configured.get("master-port") or _free_port()
+        defaults |= {"master-bind-host": "127.0.0.1", "master-bind-port": port, "master-port": port}
+    values |= {option: value for option, value in defaults.items() if option not in configured}
+    result = [f"--{option}={value}" for option, value in values.items()]
+    has_web = (
+        flags["web"] if "web" in flags.changed else "headless" in configured and not is_enabled(configured, "headless")
+    )
+    if has_web:
+        return [*result, "--headful"]
+    return [*result, "--headless", *([] if "only-summary" in configured else ["--only-summary"])]
 
 
 def is_writable(file: str) -> bool:
