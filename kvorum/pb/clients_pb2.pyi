@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ClientQuery(_message.Message):
-    __slots__ = ("id", "order", "limit", "servers_only", "details", "address", "user", "keyspace", "server", "watched_key", "lease", "expires_before_s", "with_proxies")
+    __slots__ = ("id", "order", "limit", "servers_only", "details", "address", "user", "keyspace", "server", "watched_key", "lease", "expires_before_s", "with_proxies", "more_leases", "console")
     class Order(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         CALLS: _ClassVar[ClientQuery.Order]
@@ -18,6 +18,7 @@ class ClientQuery(_message.Message):
         WATCHES: _ClassVar[ClientQuery.Order]
         LEASES: _ClassVar[ClientQuery.Order]
         EXPIRY: _ClassVar[ClientQuery.Order]
+        PING: _ClassVar[ClientQuery.Order]
     CALLS: ClientQuery.Order
     BYTES: ClientQuery.Order
     LAG: ClientQuery.Order
@@ -25,6 +26,7 @@ class ClientQuery(_message.Message):
     WATCHES: ClientQuery.Order
     LEASES: ClientQuery.Order
     EXPIRY: ClientQuery.Order
+    PING: ClientQuery.Order
     ID_FIELD_NUMBER: _ClassVar[int]
     ORDER_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
@@ -38,6 +40,8 @@ class ClientQuery(_message.Message):
     LEASE_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_BEFORE_S_FIELD_NUMBER: _ClassVar[int]
     WITH_PROXIES_FIELD_NUMBER: _ClassVar[int]
+    MORE_LEASES_FIELD_NUMBER: _ClassVar[int]
+    CONSOLE_FIELD_NUMBER: _ClassVar[int]
     id: int
     order: ClientQuery.Order
     limit: int
@@ -51,7 +55,19 @@ class ClientQuery(_message.Message):
     lease: int
     expires_before_s: int
     with_proxies: bool
-    def __init__(self, id: _Optional[int] = ..., order: _Optional[_Union[ClientQuery.Order, str]] = ..., limit: _Optional[int] = ..., servers_only: _Optional[bool] = ..., details: _Optional[bool] = ..., address: _Optional[str] = ..., user: _Optional[str] = ..., keyspace: _Optional[str] = ..., server: _Optional[str] = ..., watched_key: _Optional[bytes] = ..., lease: _Optional[int] = ..., expires_before_s: _Optional[int] = ..., with_proxies: _Optional[bool] = ...) -> None: ...
+    more_leases: _containers.RepeatedScalarFieldContainer[int]
+    console: ConsoleConnections
+    def __init__(self, id: _Optional[int] = ..., order: _Optional[_Union[ClientQuery.Order, str]] = ..., limit: _Optional[int] = ..., servers_only: _Optional[bool] = ..., details: _Optional[bool] = ..., address: _Optional[str] = ..., user: _Optional[str] = ..., keyspace: _Optional[str] = ..., server: _Optional[str] = ..., watched_key: _Optional[bytes] = ..., lease: _Optional[int] = ..., expires_before_s: _Optional[int] = ..., with_proxies: _Optional[bool] = ..., more_leases: _Optional[_Iterable[int]] = ..., console: _Optional[_Union[ConsoleConnections, _Mapping[str, object]]] = ...) -> None: ...
+
+class ConsoleConnections(_message.Message):
+    __slots__ = ("browser_host", "browser_user_agent", "caller_address")
+    BROWSER_HOST_FIELD_NUMBER: _ClassVar[int]
+    BROWSER_USER_AGENT_FIELD_NUMBER: _ClassVar[int]
+    CALLER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    browser_host: str
+    browser_user_agent: str
+    caller_address: str
+    def __init__(self, browser_host: _Optional[str] = ..., browser_user_agent: _Optional[str] = ..., caller_address: _Optional[str] = ...) -> None: ...
 
 class ClientList(_message.Message):
     __slots__ = ("servers", "clients")
@@ -94,7 +110,7 @@ class ServerProcess(_message.Message):
     def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., index: _Optional[int] = ..., count: _Optional[int] = ..., release: _Optional[str] = ..., connections: _Optional[int] = ..., matches: _Optional[int] = ..., certificate_expires_s: _Optional[int] = ..., problem: _Optional[str] = ..., error: _Optional[str] = ..., report_age_s: _Optional[float] = ..., has_stopped: _Optional[bool] = ..., client_url: _Optional[str] = ..., lacks_auth: _Optional[bool] = ...) -> None: ...
 
 class ClientInfo(_message.Message):
-    __slots__ = ("server", "server_address", "address", "user", "keyspace", "user_agent", "proxy", "certificate_expires_s", "calls_per_second", "bytes_per_second", "watches", "leases", "unsent_bytes", "lag", "watch_details", "lease_ids")
+    __slots__ = ("server", "server_address", "address", "user", "keyspace", "user_agent", "proxy", "certificate_expires_s", "calls_per_second", "bytes_per_second", "watches", "leases", "unsent_bytes", "lag", "watch_details", "lease_ids", "unanswered_ping_s", "matched_leases")
     SERVER_FIELD_NUMBER: _ClassVar[int]
     SERVER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -111,6 +127,8 @@ class ClientInfo(_message.Message):
     LAG_FIELD_NUMBER: _ClassVar[int]
     WATCH_DETAILS_FIELD_NUMBER: _ClassVar[int]
     LEASE_IDS_FIELD_NUMBER: _ClassVar[int]
+    UNANSWERED_PING_S_FIELD_NUMBER: _ClassVar[int]
+    MATCHED_LEASES_FIELD_NUMBER: _ClassVar[int]
     server: str
     server_address: str
     address: str
@@ -127,7 +145,9 @@ class ClientInfo(_message.Message):
     lag: int
     watch_details: _containers.RepeatedCompositeFieldContainer[WatchInfo]
     lease_ids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, server: _Optional[str] = ..., server_address: _Optional[str] = ..., address: _Optional[str] = ..., user: _Optional[str] = ..., keyspace: _Optional[str] = ..., user_agent: _Optional[str] = ..., proxy: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., calls_per_second: _Optional[float] = ..., bytes_per_second: _Optional[float] = ..., watches: _Optional[int] = ..., leases: _Optional[int] = ..., unsent_bytes: _Optional[int] = ..., lag: _Optional[int] = ..., watch_details: _Optional[_Iterable[_Union[WatchInfo, _Mapping[str, object]]]] = ..., lease_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    unanswered_ping_s: float
+    matched_leases: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, server: _Optional[str] = ..., server_address: _Optional[str] = ..., address: _Optional[str] = ..., user: _Optional[str] = ..., keyspace: _Optional[str] = ..., user_agent: _Optional[str] = ..., proxy: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., calls_per_second: _Optional[float] = ..., bytes_per_second: _Optional[float] = ..., watches: _Optional[int] = ..., leases: _Optional[int] = ..., unsent_bytes: _Optional[int] = ..., lag: _Optional[int] = ..., watch_details: _Optional[_Iterable[_Union[WatchInfo, _Mapping[str, object]]]] = ..., lease_ids: _Optional[_Iterable[int]] = ..., unanswered_ping_s: _Optional[float] = ..., matched_leases: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class WatchInfo(_message.Message):
     __slots__ = ("keyspace", "key", "range_end", "count", "lag")

@@ -47,6 +47,8 @@ class ClientsService:
         member = self._front.member
 
         def handle(call: ServerCall, caller: Caller, _message: bytes, query: ClientQuery) -> None:
+            if query.HasField("console"):
+                query.console.caller_address = call.peer.address
             authorize_unary(member, caller, Op.IS_ROOT, call, partial(self.query, query, call))
 
         return with_admission(member, parsing(ClientQuery, handle), learner_serves=lambda _message: True)

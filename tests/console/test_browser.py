@@ -429,6 +429,14 @@ def serve_cluster(page, own_id, members):
     page.route("**/console/api/cluster?*", lambda route: route.fulfill(json=cluster))
 
 
+@pytest.mark.full
+def test_history_of_a_member_that_responds_late_is_requested_from_its_start(page):
+    serve_cluster(page, "a", [member("a", samples=[{"at": 1000}]), member("b", None)])
+    page.goto("#/cluster")
+    page.get_by_text("querying …", exact=True).wait_for()
+    assert page.wait_for_event("request", lambda request: "since=" in request.url).url.endswith("since=0")
+
+
 @pytest.mark.parametrize(
     ("members", "leader", "headline", "problems"),
     [

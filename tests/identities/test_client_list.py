@@ -11,6 +11,7 @@ import pytest
 from kvorum.base.protocol import methods
 from kvorum.pb import rpc_pb2 as rpc
 from tests.identities.site import HOST, Site, grpc_call, grpc_channel, http_call, watching
+from tests.servers import start_gateway
 from tests.waiting import wait_for
 
 pytestmark = pytest.mark.live
@@ -57,6 +58,21 @@ def test_list_finds_the_watchers_of_a_key_and_their_lag_at_members_and_proxies(s
         (shown,) = [client for client in same_address if client["server"] == clients[0]["server"]]
         assert [(watch["key"], watch["range_end"]) for watch in shown["watch_details"]] == [("/config/", "/config0")]
         assert shown["watch_details"][0]["lag_revisions"] >= clients[0]["lag_revisions"]
+
+
+def test_list_shows_an_unanswered_ping_only_for_watchers_that_do_not_read_also_behind_a_gateway(site):
+    def pings():
+        clients = site.json("client list --sort=ping --watching=/config/small")["clients"]
+        return [(one["user"], one["unanswered_ping_seconds"] and True) for one in clients]
+
+    root, stopped = site.client(site.members[0], site.tls("root")), site.issue("agent-stopped")
+    with start_gateway([site.proxy.address]) as gateway, contextlib.ExitStack() as stack:
+        for server in (site.members[1], site.proxy, gateway):  # a blocking watch reads only while it is iterated
+            stack.enter_context(site.client(server, stopped).watch("/config/small"))
+        stack.enter_context(watching(gateway, site.issue("agent-healthy"), b"/config/"))
+        root.put("/config/small", "v")
+        wait_for(lambda: pings() == [("agent-stopped", True)] * 3 + [("agent-healthy", 0)])
+        assert site.ctl("client list --name=agent-stopped").count("unanswered for ") == 3
 
 
 @pytest.mark.parametrize("keyspace", ["", "shop"])
@@ -126,6 +142,25 @@ def test_console_lists_the_proxies_and_the_clients_of_all_members_for_a_root_tok
     assert [(client["server"], client["watches"]) for client in page["clients"]] == [("m3", 1)]
     assert [proxy["name"] for proxy in page["proxies"]] == ["proxy0"] and not page["unreachable"]
     assert http_call(address, site.tls("root"), "/console/api/clients")[0] == 400  # its certificate is no login
+
+
+def test_console_hides_its_own_connections_and_finds_the_holders_of_several_leases(site):
+    for line in ("user add viewer:secret", "user grant-role viewer root"):
+        site.ctl(line)
+    browser, address = site.issue("viewer"), site.members[0].address
+    login = http_call(address, browser, "/console/api/v3/auth/authenticate", {"name": "viewer", "password": "secret"})
+
+    def get(query):
+        headers = {"Authorization": json.loads(login[1])["token"]}
+        return http_call(address, browser, f"/console/api/clients?{query}", None, headers)
+
+    assert json.loads(get("user=viewer")[1])["matches"] == 0
+    leases = {name: site.client(site.proxy, site.issue(name)).grant_lease(600) for name in ("agent-a", "agent-b")}
+    query = "&".join(f"lease={lease}" for lease in leases.values())
+    found = {one["user"]: one["matched_leases"] for one in json.loads(get(query)[1])["clients"]}
+    assert found == {name: [f"{lease:016x}"] for name, lease in leases.items()}
+    assert not json.loads(get(f"{query}&keyspace=shop")[1])["clients"]
+    assert {get(bad)[0] for bad in ("lease=x", "lease=0", f"lease={1 << 63}", "sort=x")} == {400}
 
 
 @pytest.mark.full

@@ -24,14 +24,24 @@ UNREACHABLE: Final = "unreachable"
 
 
 def rank(
-    order: int, calls: float, size: float, unsent: int, lag: int, watches: int, leases: int, expiry_s: int
-) -> tuple[float, float]:
+    order: int,
+    calls: float,
+    size: float,
+    unsent: int,
+    ping_s: float | None,
+    lag: int,
+    watches: int,
+    leases: int,
+    expiry_s: int,
+) -> tuple[float, ...]:
     """The client with the highest rank comes first."""
     match order:
         case ClientQuery.BYTES:
             return size, calls
         case ClientQuery.LAG:
-            return lag, unsent
+            return lag, ping_s or 0, unsent
+        case ClientQuery.PING:
+            return ping_s or 0, lag, unsent
         case ClientQuery.UNSENT:
             return unsent, lag
         case ClientQuery.WATCHES:
@@ -51,8 +61,8 @@ def merge(query: ClientQuery, by_member: Mapping[str, ClientList | str]) -> dict
     fronts = [process for process in processes if not process.address]
     proxies = summarize_proxies(processes)
 
-    def rank_of(client: ClientInfo) -> tuple[float, float]:
-        load = client.calls_per_second, client.bytes_per_second, client.unsent_bytes
+    def rank_of(client: ClientInfo) -> tuple[float, ...]:
+        load = client.calls_per_second, client.bytes_per_second, client.unsent_bytes, client.unanswered_ping_s
         return rank(query.order, *load, client.lag, client.watches, client.leases, client.certificate_expires_s)
 
     clients = sorted((client for item in lists for client in item.clients), key=rank_of, reverse=True)
@@ -111,7 +121,7 @@ def _proxy_json(workers: Sequence[ServerProcess]) -> dict[str, Any]:
 
 
 def _client_json(client: ClientInfo, has_details: bool) -> dict[str, Any]:
-    fields = {
+    fields: dict[str, Any] = {
         "server": client.server,
         "server_address": client.server_address,
         "address": client.address,
@@ -126,7 +136,10 @@ def _client_json(client: ClientInfo, has_details: bool) -> dict[str, Any]:
         "leases": client.leases,
         "unsent_bytes": client.unsent_bytes,
         "lag_revisions": client.lag,
+        "unanswered_ping_seconds": round(client.unanswered_ping_s, 1) if client.HasField("unanswered_ping_s") else None,
     }
+    if client.matched_leases:
+        fields["matched_leases"] = [f"{lease:016x}" for lease in client.matched_leases]
     if not has_details:
         return fields
     watches = [

@@ -15,14 +15,17 @@ from typing import Final, NamedTuple, Protocol
 
 from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.base.wire.peer import Peer, Session
-from kvorum.base.wire.server import ClientProtocol, Server
-from kvorum.base.wire.transport.linger import undelivered_bytes
+from kvorum.base.wire.server import ClientProtocol, GrpcProtocol, Server
+from kvorum.base.wire.transport.linger import undelivered_bytes, unread_bytes
 from kvorum.pb.clients_pb2 import ClientInfo, ClientQuery, ProxyReport, ServerProcess, WatchInfo
 from kvorum.server.clients.merge import MAX_LIMIT, rank
 from kvorum.server.clients.renewals import Renewals
 
 WINDOW_S: Final = 1.0
-"""Rates are measured over this time."""
+"""Rates are measured over this time, and a client has as long to acknowledge a PING."""
+
+MAX_PROBING_S: Final = 0.5
+"""A scan sends PINGs for at most this long, so that a process with very many clients still responds in time."""
 
 SLICE_S: Final = 0.002
 MAX_SCANS: Final = 4
@@ -35,6 +38,10 @@ TOO_MANY_SCANS: Final = f"it runs at most {MAX_SCANS} queries at a time"
 
 _TCP_BYTES: Final = Struct("=120xQQ")
 """tcpi_bytes_acked and tcpi_bytes_received of `struct tcp_info`, which Linux has had since 4.1."""
+
+_PING_BYTES: Final = 17
+_TLS_RECORD_BYTES: Final = 29
+"""The overhead of a record in TLS 1.2 with AES-GCM. TLS 1.3 has 7 bytes less."""
 
 _expiry_s: Final = lru_cache(1024)(ssl.cert_time_to_seconds)
 
@@ -66,7 +73,7 @@ class _Holdings:
     leases: int = 0
     lag: int = 0
     has_key: bool = False
-    has_lease: bool = False
+    matched_leases: tuple[int, ...] = ()
     details: list[Watches] = field(default_factory=list)
     lease_ids: list[int] = field(default_factory=list)
 
@@ -110,7 +117,7 @@ class ClientScanner:
         scan, source = _Scan(query, report), self._new_source()
         await _run(source.prepare())
         await _run(scan.sample(self._clients()))
-        await asyncio.sleep(scan.started_at + WINDOW_S - time.monotonic())
+        await asyncio.sleep(scan.last_probe_at + WINDOW_S - time.monotonic())
         await _run(scan.add_watches(source.watches()))
         await _run(scan.add_leases(self._renewals.current()))
         await _run(scan.select(self._clients()))
@@ -131,16 +138,33 @@ async def _run(steps: Iterable[None]) -> None:
 
 class _Scan:
     def __init__(self, query: ClientQuery, report: ProxyReport) -> None:
-        self.started_at = time.monotonic()
+        self.started_at = self.last_probe_at = time.monotonic()
+        self._leases = {query.lease, *query.more_leases}
         self._query, self._report = query, report
         self._samples: dict[Session, tuple[float, int, int]] = {}
         self._holdings: dict[Session, _Holdings] = {}
-        self._top: list[tuple[tuple[float, ...], int, Peer, tuple[float, float, int]]] = []  # a heap
+        self._top: list[tuple[tuple[float, ...], int, Peer, tuple[float, float, int, float | None]]] = []  # a heap
 
     def sample(self, clients: Iterable[ClientProtocol]) -> Iterator[None]:
-        for client in clients:
-            self._samples[client.peer.session] = time.monotonic(), client.calls, _transferred_bytes(client)
+        """Takes the first sample of the rates, and probes the clients: first those that the last scan has left out."""
+        for client in sorted(clients, key=_probed_at):
+            now, size_bytes = time.monotonic(), _transferred_bytes(client)
+            if now < self.started_at + MAX_PROBING_S and self._matches_peer(client.peer):
+                size_bytes += _probe(client, now)
+                self.last_probe_at = now
+            self._samples[client.peer.session] = now, client.calls, size_bytes
             yield
+
+    def _unanswered_ping_s(self, client: ClientProtocol) -> float | None:
+        if not isinstance(client, GrpcProtocol) or not client.connection.streams:
+            return None
+        keepalive = client.connection.keepalive
+        if not keepalive.is_probe_pending:
+            return 0.0 if client.connection.now >= self.started_at and keepalive.probed_at else None
+        # The PING of a later scan is not due yet, and an ACK that this server has not read is not the client's fault.
+        if keepalive.probed_at > self.last_probe_at or unread_bytes(client.transport):
+            return None
+        return time.monotonic() - keepalive.probed_at
 
     def _holdings_of(self, session: Session) -> _Holdings:
         return self._holdings.get(session) or self._holdings.setdefault(session, _Holdings())
@@ -161,7 +185,8 @@ class _Scan:
         for session, lease_id in leases:
             held = self._holdings_of(session)
             held.leases += 1
-            held.has_lease = held.has_lease or lease_id == self._query.lease
+            if lease_id in self._leases:
+                held.matched_leases += (lease_id,)
             if self._query.details and len(held.lease_ids) < MAX_DETAILS:
                 held.lease_ids.append(lease_id)
             yield
@@ -179,6 +204,7 @@ class _Scan:
                     (client.calls - calls) / elapsed_s,
                     max(0, _transferred_bytes(client) - size_bytes) / elapsed_s,
                     client.unsent_bytes + undelivered_bytes(client.transport),
+                    self._unanswered_ping_s(client),
                 )
                 expiry_s = _expiry_s(peer.not_after) if order == ClientQuery.EXPIRY and peer.not_after else 0
                 row = (rank(order, *load, held.lag, held.watches, held.leases, expiry_s), number, peer, load)
@@ -187,13 +213,24 @@ class _Scan:
 
     def _matches(self, peer: Peer, held: _Holdings) -> bool:
         query = self._query
-        if peer.proxy_name and not query.with_proxies:
-            return False
-        if query.lease and not held.has_lease and query.lease not in peer.session.granted_leases:
+        if query.lease and not held.matched_leases and self._leases.isdisjoint(peer.session.granted_leases):
             return False
         if query.HasField("watched_key") and not held.has_key:
             return False
-        if query.address and query.address not in (peer.address, peer.address.rpartition(":")[0].strip("[]")):
+        return self._matches_peer(peer)
+
+    def _is_console(self, peer: Peer) -> bool:
+        console, is_member = self._query.console, not self._report.status.address
+        if is_member and console.caller_address and peer.address == console.caller_address:
+            return True
+        user_agent = peer.session.user_agent
+        return bool(user_agent) and user_agent == console.browser_user_agent and host_of(peer) == console.browser_host
+
+    def _matches_peer(self, peer: Peer) -> bool:
+        query = self._query
+        if (peer.proxy_name and not query.with_proxies) or (query.HasField("console") and self._is_console(peer)):
+            return False
+        if query.address and query.address not in (peer.address, host_of(peer)):
             return False
         if query.HasField("keyspace") and query.keyspace != _keyspace_of(peer) and not query.HasField("watched_key"):
             return False
@@ -204,7 +241,7 @@ class _Scan:
 
     def fill_report(self) -> Iterator[None]:
         report, size_bytes = self._report, 0
-        for _, _, peer, (calls, transferred, unsent) in sorted(self._top, reverse=True):
+        for _, _, peer, (calls, transferred, unsent, ping_s) in sorted(self._top, reverse=True):
             held = self._holdings.get(peer.session, _NOTHING)
             client = ClientInfo(
                 server=report.status.name,
@@ -222,6 +259,8 @@ class _Scan:
                 unsent_bytes=unsent,
                 lag=held.lag,
                 lease_ids=held.lease_ids,
+                unanswered_ping_s=ping_s,
+                matched_leases=self._leases & {*held.matched_leases, *peer.session.granted_leases},
             )
             size_bytes += client.ByteSize()
             if size_bytes > MAX_REPORT_BYTES:
@@ -236,6 +275,27 @@ class _Scan:
                     client.watch_details.append(detail)
             report.clients.append(client)
             yield
+
+
+def _probed_at(client: ClientProtocol) -> float:
+    return client.connection.keepalive.probed_at if isinstance(client, GrpcProtocol) else 0.0
+
+
+def _probe(client: ClientProtocol, now: float) -> int:
+    """Returns the bytes of the PING and its ACK, which are not the client's load.
+
+    A connection without a call gets none: grpcio and the blocking Python client do not read it, though healthy.
+    """
+    if not isinstance(client, GrpcProtocol) or not client.connection.streams:
+        return 0
+    if not client.connection.keepalive.probe(client.connection, now):
+        return 0
+    client.write()  # within this slice
+    return 2 * (_PING_BYTES + (_TLS_RECORD_BYTES if client.transport.get_extra_info("ssl_object") else 0))
+
+
+def host_of(peer: Peer) -> str:
+    return peer.address.rpartition(":")[0].strip("[]")
 
 
 def _user_of(peer: Peer) -> str:

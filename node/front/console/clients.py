@@ -20,9 +20,28 @@ from kvorum.node.links.requests import Op
 from kvorum.pb.clients_pb2 import ClientList, ClientQuery
 from kvorum.pb.rpc_pb2 import Member as MemberMessage
 from kvorum.server.clients.merge import ORDERS, QUERY_TIMEOUT_S, merge
+from kvorum.server.clients.scan import host_of
 from kvorum.server.console.files import NO_STORE, SECURITY_HEADERS
 
 ROWS: Final = 100
+
+
+def _parse_query(request: Request) -> ClientQuery:
+    """With `address`, it also requests the details. `lease` may be repeated, and refers to `keyspace`."""
+    sort, user, key, server, address, keyspace = (
+        request.query.get(name, [""])[0] for name in ("sort", "user", "key", "server", "address", "keyspace")
+    )
+    leases = [int(lease) for lease in request.query.get("lease", ())]
+    if (sort and sort not in ORDERS) or not all(leases):
+        raise ValueError
+    query = ClientQuery(order=sort.upper() or None, user=user, watched_key=key.encode() or None, more_leases=leases[1:])
+    query.server, query.address, query.details, query.limit = server, address, bool(address), ROWS + len(leases)
+    if leases:
+        query.lease, query.keyspace = leases[0], keyspace
+    peer, console = request.exchange.peer, query.console
+    console.browser_host, console.browser_user_agent = host_of(peer), peer.session.user_agent
+    console.caller_address = peer.address
+    return query
 
 
 class ClientsPage:
@@ -30,12 +49,12 @@ class ClientsPage:
         self._member, self._clients, self._console = member, clients, console
 
     def serve(self, request: Request) -> None:
-        """Takes the parameters `sort`, `user` and `key`. Only a token with the root role authorizes it."""
-        sort, user, key = (request.query.get(name, [""])[0] for name in ("sort", "user", "key"))
-        if sort and sort not in ORDERS:
-            request.text(400, f"sort must be one of {', '.join(ORDERS)}\n")
+        """Only a token with the root role authorizes it."""
+        try:
+            query = _parse_query(request)
+        except ValueError:
+            request.text(400, f"sort must be one of {', '.join(ORDERS)}, and each lease a decimal ID other than 0\n")
             return
-        query = ClientQuery(order=sort.upper() or None, limit=ROWS, user=user, watched_key=key.encode() or None)
         token = request.header(b"authorization") or ""
         on_allowed = partial(self._console.list_members, partial(self._query, request, query, token))
         self._console.authorize(request, Op.IS_ROOT, on_allowed)

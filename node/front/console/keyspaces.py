@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from functools import partial
 from itertools import zip_longest
-from typing import Any
+from typing import Any, Final
 
 import orjson
 
@@ -21,6 +21,8 @@ from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, Description, ListReque
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.server.console.files import NO_STORE, SECURITY_HEADERS
 from kvorum.server.json_api.call import respond_with_error
+
+_LIMITS: Final = ("requests_per_second", "write_bytes_per_second", "read_bytes_per_second", "watches")
 
 
 def serve_keyspaces(member: Member, view: MemberView, request: Request) -> None:
@@ -78,6 +80,9 @@ def _keyspace_json(keyspace: Description) -> dict[str, Any]:
         ),
         **{name: getattr(keyspace, name) for name in ("keys", "used_bytes", "quota_bytes", "writes", "reads")},
         "weight": entry.settings.weight or 1,
+        "limits": {name: getattr(entry.settings, name) for name in _LIMITS},
+        "retention_seconds": entry.settings.retention_seconds,
+        "retention_revisions": entry.settings.retention_revisions,
         "identities": [identity.value for identity in identities_of(entry.settings)],
         "busy_seconds": keyspace.busy_seconds,
         "parked": keyspace.parked_requests,

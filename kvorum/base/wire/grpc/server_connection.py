@@ -34,7 +34,7 @@ from kvorum.base.wire.http2.connection import Connection
 from kvorum.base.wire.http2.exchange import DiscardedRequest, Http2Exchange, RequestBodies
 from kvorum.base.wire.http2.flow import Stream
 from kvorum.base.wire.http2.frames import ErrorCode, ProtocolViolation
-from kvorum.base.wire.http2.keepalive import Keepalive
+from kvorum.base.wire.http2.keepalive import PROBE_PING, Keepalive
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.peer import NO_PEER, Peer
 from kvorum.base.wire.routes import (
@@ -434,6 +434,8 @@ class ServerConnection(Connection):
     def _on_pong(self, payload: bytes) -> None:
         if self.keepalive.is_drain_ack(payload):
             self.finish_drain(self.now)
+        elif payload == PROBE_PING:
+            self.keepalive.is_probe_pending = False
         elif payload == DELAY_PING and self.gate.input is not None:
             self.gate.input.on_ack()
 

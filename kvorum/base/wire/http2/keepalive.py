@@ -15,6 +15,7 @@ _DRAIN_IDLE_TIMEOUT_S: Final = 0.5  # an idle client may not read until its next
 _DRAIN_PING: Final = b"kv-drain"
 _DRAIN_AT_STREAM_ID: Final = frames.MAX_STREAM_ID - 2**27  # the other 67 million calls last for minutes at any speed
 _ALIVE_PING: Final = b"kv-alive"
+PROBE_PING: Final = b"kv-probe"
 
 QUIET_TICK_S: Final = 30.0
 """The tick interval of a connection that starts no calls. A tick per second would cost more than its lease renewals."""
@@ -75,6 +76,8 @@ class Keepalive:
         "_strikes",
         "drain_started_at",
         "final_stream_id",
+        "is_probe_pending",
+        "probed_at",
         "retire_at",
     )
 
@@ -94,6 +97,19 @@ class Keepalive:
         self.drain_started_at: float | None = None
         self.final_stream_id: int | None = None
         """The last stream that is served, once the second GOAWAY has named it."""
+        self.probed_at = 0.0
+        self.is_probe_pending = False
+
+    def probe(self, connection: ConnectionView, now: float) -> bool:
+        """Sends a PING whose ACK shows that the client has read all earlier output, wherever that was buffered.
+
+        It has no timeout, so it cannot harm a slow client. Returns False instead if the previous one is still pending.
+        """
+        if self.is_probe_pending:
+            return False
+        self.probed_at, self.is_probe_pending = now, True
+        connection.send_control(frames.ping(PROBE_PING, ack=False))
+        return True
 
     def tick(self, connection: ConnectionView, now: float) -> None:
         limits = self._limits

@@ -30,7 +30,7 @@ from kvorum.server.clients.merge import MAX_LIMIT, ORDERS, QUERY_TIMEOUT_S, merg
 
 HEADINGS: Final = (
     *("server", "address", "user", "keyspace", "calls/s", "bytes/s", "watches", "leases", "unsent", "lag"),
-    *("certificate expires", "user agent"),
+    *("ping", "certificate expires", "user agent"),
 )
 WATCH_HEADINGS: Final = ("keyspace", "key", "range end", "watches", "lag")
 
@@ -181,11 +181,13 @@ def _columns(session: Session, headings: Sequence[str], rows: Sequence[Sequence[
 def _row(client: dict[str, Any]) -> list[str]:
     """A client chooses its user agent, and possibly its name, so they must not control the terminal."""
     expires_at = client["certificate_expires_at"]
+    ping_s = client["unanswered_ping_seconds"]
+    ping = "" if ping_s is None else f"unanswered for {ping_s:.0f} s" if ping_s else "ok"
     cells = (
         *(client["server"], client["address"], f"(proxy {client['proxy']})" if client["proxy"] else client["user"]),
         *(client["keyspace"], f"{client['calls_per_second']:.0f}", format_size(int(client["bytes_per_second"]))),
         *(str(client["watches"]), str(client["leases"]), format_size(client["unsent_bytes"])),
-        *(str(client["lag_revisions"]), format_time_left(expires_at) if expires_at else "", client["user_agent"]),
+        *(str(client["lag_revisions"]), ping, format_time_left(expires_at) if expires_at else "", client["user_agent"]),
     )
     return [escape(cell.encode()) for cell in cells]
 

@@ -40,7 +40,9 @@ export function leaveKeyspace() {
 
 /** Whether the pages show a whole keyspace. A prefix tenant cannot list leases or users. */
 export async function hasOwnKeyspace(signal) {
-  return document.documentElement.dataset.served !== "tenants" || !!(await get("use", signal)).keyspace;
+  if (document.documentElement.dataset.served !== "tenants") return true;
+  const use = await get("use", signal);
+  return use.tenant === null || !!use.keyspace;
 }
 
 /** The error of a rejected call that was made with `token`. */
@@ -72,10 +74,10 @@ function checkLogin(error, token) {
 }
 
 /** Returns a successful response, or throws an ApiError. */
-async function ask(path, options) {
-  const token = sessionStorage.getItem(tokenKey());
+async function ask(path, options, isInKeyspace = !!keyspace()) {
+  const token = sessionStorage.getItem(isInKeyspace ? tokenKey() : OPERATOR_TOKEN);
   const headers = { "Content-Type": "application/json", ...(token && { Authorization: token }) };
-  if (keyspace()) {
+  if (isInKeyspace) {
     const operatorToken = sessionStorage.getItem(OPERATOR_TOKEN);
     path = `/console/api/keyspace${path}`;
     headers["Grpc-Metadata-Kvorum-Keyspace"] = keyspace().prefix;
@@ -114,9 +116,9 @@ export async function call(path, request = {}, signal = undefined) {
   return (await send(path, request, signal)).json();
 }
 
-/** Fetches one of the console's own endpoints. */
+/** Fetches one of the console's own endpoints. They belong to no keyspace. */
 export async function get(path, signal = undefined) {
-  return (await ask(`/console/api/${path}`, { signal })).json();
+  return (await ask(`/console/api/${path}`, { signal }, false)).json();
 }
 
 export async function signIn(name, password) {
@@ -124,6 +126,8 @@ export async function signIn(name, password) {
   sessionStorage.setItem(tokenKey(), token);
   sessionStorage.setItem(userKey(), name);
 }
+
+export const lacksPassword = (error) => /no password user/.test(error.message);
 
 export function signOut() {
   sessionStorage.removeItem(tokenKey());

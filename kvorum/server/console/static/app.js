@@ -70,6 +70,17 @@ async function route() {
   }
 }
 
+/** As in etcd, a user who was created without a password cannot be given one. */
+function noPassword(name) {
+  const ctl = api.keyspace() ? `kvorumctl --keyspace=${api.keyspace().name}` : "kvorumctl";
+  const other = name === "admin" ? "console" : "admin";
+  return [
+    `The user ${name} has no password, and "user passwd" cannot add one. A certificate does not log in here. Create a user with a password:`,
+    h("code", {}, `${ctl} user add ${other}`),
+    h("code", {}, `${ctl} user grant-role ${other} ${name === "root" ? "root" : "ROLE"}`),
+  ];
+}
+
 /** Shows the login form. `reason` explains why the previous login is no longer valid. */
 function signIn(reason = "") {
   if (!reason && main.querySelector(".login")) return; // several concurrent calls were rejected
@@ -89,7 +100,7 @@ function signIn(reason = "") {
           await api.signIn(name.value, password.value);
           route();
         } catch (error) {
-          fill(problem, error.message);
+          fill(problem, api.lacksPassword(error) ? noPassword(name.value) : error.message);
           password.select();
         } finally {
           go.disabled = false;

@@ -36,8 +36,8 @@ export async function open(main, signal) {
     const found = [...keyspaces.values()].filter((one) => `${one.name} ${one.identities} ${one.state} ${one.alarms}`.toLowerCase().includes(wanted));
     const shown = found.sort(ORDERS[order.value]).slice(0, MAX_ROWS);
     const busy = [...keyspaces.values()].reduce((sum, one) => sum + one.busy, 0);
-    const list = table(["Name", "State", "Size", "Quota", "Keys", "Revision", "Writes/s", "Reads/s", "Share of time", "Throttled/s"], shown.map((one) => row(one, busy)));
-    list.classList.remove("narrow");
+    const list = table(["Name", "State", "Size", "Quota", "Limits", "Retention", "Keys", "Revision", "Writes/s", "Reads/s", "Share of time", "Throttled/s"], shown.map((one) => row(one, busy)));
+    list.classList.replace("narrow", "dense");
     fill(place, list, h("p", { className: "empty" }, `Showing ${count(shown.length)} of ${count(keyspaces.size)}. Reads, time and parked requests are those of this member. A share is of the time spent on all named keyspaces, which is ${percent(busy)} of this member's. Select a name to switch into the keyspace.`));
   }
 
@@ -76,6 +76,18 @@ async function load(before, signal) {
 
 const percent = (part) => `${(100 * part).toFixed(part > 0 && part < 0.1 ? 1 : 0)} %`;
 
+function limits({ requests_per_second: requests, write_bytes_per_second: written, read_bytes_per_second: read, watches }) {
+  const lines = [requests && `${count(requests)} requests/s`, written && `${size(written)}/s written`, read && `${size(read)}/s read`, watches && `${count(watches)} watches per proxy`].filter(Boolean);
+  return lines.length ? lines.map((line) => h("div", {}, line)) : "none";
+}
+
+function retention({ retention_seconds: seconds, retention_revisions: revisions }) {
+  if (revisions) return `${count(revisions)} revisions`;
+  if (!seconds) return ["unlimited", h("small", { className: "id" }, "no auto-compaction")];
+  const [unit, length] = [["h", 3600], ["min", 60], ["s", 1]].find(([, length]) => seconds % length === 0);
+  return `${count(seconds / length)} ${unit}`;
+}
+
 function row(one, busy) {
   const number = (...content) => h("td", { className: "number" }, content);
   return h(
@@ -85,6 +97,8 @@ function row(one, busy) {
     h("td", {}, one.state, one.alarms.map((alarm) => h("strong", { className: "problem" }, ` ${alarm}`)), h("small", { className: "id" }, `epoch ${one.epoch}`)),
     number(size(one.used_bytes)),
     number(one.quota_bytes ? [size(one.quota_bytes), gauge(one.name, one.used_bytes, one.quota_bytes)] : "none"),
+    number(limits(one.limits)),
+    number(retention(one)),
     [one.keys, one.revision].map((value) => number(count(value))),
     [one.writeRate, one.readRate].map((value) => number(value === null ? "" : rate(value))),
     number(one.busy !== null && percent(busy ? one.busy / busy : 0), h("small", { className: "id" }, `weight ${one.weight}`)),

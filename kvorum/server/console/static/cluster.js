@@ -9,6 +9,7 @@ import { plot } from "/console/plots.js";
 const EVERY_MS = 5000;
 const SOON_MS = 1000; // until every member has responded or failed once
 const KEPT = 180;
+const SKEW_ENTRIES = 100; // members report at different moments, so even the leader may seem to be behind
 const SEVERE = ["no_leader", "alarm", "storage", "state"]; // the problems that make client calls fail
 
 export async function open(main, signal) {
@@ -23,10 +24,11 @@ export async function open(main, signal) {
     for (const member of cluster.members) {
       const known = samples.get(member.id) ?? [];
       const last = known.at(-1)?.at ?? 0;
-      samples.set(member.id, known.concat(member.samples.filter((one) => one.at > last)).slice(-KEPT));
+      // A member that has responded later than the others stays empty, so that the next request gets its whole history.
+      samples.set(member.id, since && !last ? [] : known.concat(member.samples.filter((one) => one.at > last)).slice(-KEPT));
     }
     // Member clocks differ, so some samples arrive twice.
-    since = Math.max(0, Math.min(...cluster.members.filter((one) => one.error === "").map((one) => samples.get(one.id).at(-1)?.at ?? 0)));
+    since = Math.max(0, Math.min(...cluster.members.filter((one) => !one.error).map((one) => samples.get(one.id).at(-1)?.at ?? 0)));
     if (!Number.isFinite(since)) since = 0;
     draw(cluster);
     return cluster.members.every((one) => one.error !== null);
@@ -93,7 +95,7 @@ export async function open(main, signal) {
       h("td", {}, member.release ? `${member.release} (API ${member.version})` : member.version ? `API ${member.version}` : ""),
       h("td", { className: "number" }, trip === undefined ? "" : `${trip.toFixed(1)} ms`),
       h("td", { className: "number" }, judged.fsync_ms === null ? "" : `${judged.fsync_ms.toFixed(1)} ms`),
-      h("td", { className: "number" }, member.applied === undefined ? "" : count(member.applied), judged.lag_entries > 0 && h("small", { className: "id" }, `${count(judged.lag_entries)} behind`)),
+      h("td", { className: "number" }, member.applied === undefined ? "" : count(member.applied), judged.lag_entries > (isLeader ? SKEW_ENTRIES : 0) && h("small", { className: "id" }, `${count(judged.lag_entries)} behind`)),
       h("td", { className: "number" }, member.db_in_use === undefined ? "" : size(member.db_in_use), member.quota > 0 && h("meter", { min: 0, max: 1, low: 0.8, high: 0.95, optimum: 0, value: full, "aria-label": `${Math.round(full * 100)} % of the quota`, title: `${Math.round(full * 100)} % of ${size(member.quota)}` }), member.db_size > 0 && h("small", { className: "id" }, `${size(member.db_size)} on disk`)),
       h("td", { className: "number" }, last.watchers === undefined ? "" : count(last.watchers)),
       h("td", { className: "number" }, last.requests === undefined ? "" : rate(last.requests)),

@@ -37,7 +37,7 @@ export function banner(members) {
 /** The age of the newest restorable moment, from the latest report to any member. Members age a report as they hold it. */
 export function backupBanner(members) {
   const [backup] = members.flatMap((one) => one.backup ?? []).sort((one, other) => one.reported_s_ago - other.reported_s_ago);
-  if (!backup) return members.length > 0 && h("p", { className: "notice" }, "No continuous backup has reported to the responding members since they started.");
+  if (!backup) return members.length > 0 && h("p", { className: "empty" }, "No continuous backup has reported to the responding members since they started.");
   return h(
     "div",
     { className: "notice" },

@@ -1,7 +1,8 @@
 // The Leases page: leases with their keys, locks and elections.
 
 import * as api from "/console/api.js";
-import { count, fromBase64, lasting, show } from "/console/bytes.js";
+import { count, encode, fromBase64, lasting, show } from "/console/bytes.js";
+import { clientLink } from "/console/clients.js";
 import { ask, button, fill, h, say } from "/console/dom.js";
 import { link } from "/console/keys.js";
 
@@ -115,7 +116,7 @@ async function showContests(place, claims, signal) {
   const contests = await inParallel(names, async (name) => {
     const { kvs, count: all, revision } = await api.range(`${name}/`, `${name}0`, { sort_target: "CREATE", sort_order: "ASCEND", limit: 20 }, signal);
     const claimants = kvs.filter((kv) => kv.lease && kv.key === `${name}/${hex(kv.lease)}`);
-    return { name, claimants, waiting: all - (kvs.length - claimants.length) - 1, revision, duration: h("td", {}, "…") };
+    return { name, claimants, waiting: all - (kvs.length - claimants.length) - 1, revision, duration: h("td", {}, "…"), client: h("div", {}) };
   });
   const held = contests.filter((one) => one?.claimants.length);
   fill(
@@ -130,12 +131,12 @@ async function showContests(place, claims, signal) {
         h(
           "tbody",
           {},
-          held.map(({ name, claimants: [holder, ...next], waiting, duration }) =>
+          held.map(({ name, claimants: [holder, ...next], waiting, duration, client }) =>
             h(
               "tr",
               {},
               h("th", { scope: "row" }, h("bdi", {}, show(name))),
-              h("td", {}, h("a", { href: link(holder.key) }, hex(holder.lease))),
+              h("td", {}, client, h("small", {}, "lease ", h("a", { href: link(holder.key) }, hex(holder.lease)))),
               h("td", {}, h("bdi", {}, show(holder.value.slice(0, 100)))),
               duration,
               h(
@@ -151,12 +152,29 @@ async function showContests(place, claims, signal) {
       ),
     ),
   );
+  if (held.length && document.documentElement.dataset.served === "member") showHolders(place, held, signal);
   const sampling = sampled(signal).catch(() => []); // without samples, the revision is shown
   await inParallel(held, async ({ name, claimants: [holder], revision, duration }) => {
     const since = await heldSince(name, holder, revision, signal);
     duration.title = `since revision ${since.revision}`;
     fill(duration, heldFor(since, await sampling));
   });
+}
+
+/** Names the clients that hold the leases. Only members list clients, and only for root. */
+async function showHolders(place, held, signal) {
+  const query = new URLSearchParams([["keyspace", api.keyspace()?.name ?? ""], ...held.map((one) => ["lease", one.claimants[0].lease])]);
+  try {
+    const { clients, unreachable } = await api.get(`clients?${query}`, signal);
+    for (const { claimants: [{ lease }], client } of held) {
+      const isLease = (id) => BigInt(`0x${id.replace("-", "")}`) * (id[0] === "-" ? -1n : 1n) === BigInt(lease);
+      const holders = clients.filter((one) => one.matched_leases?.some(isLease));
+      const line = (one) => h("div", {}, h("a", { href: clientLink(one) }, one.user && `${show(encode(one.user))} at `, one.address), one.unanswered_ping_seconds > 0 && [" ", h("span", { className: "state bad" }, "unanswered PING")]);
+      fill(client, holders.length ? holders.map(line) : unreachable.length ? `unknown: the clients of ${unreachable[0].server} are missing` : "no connection found");
+    }
+  } catch (error) {
+    if (!signal.aborted) place.append(h("p", { className: "empty" }, `The clients that hold them are not shown: ${error.code === PERMISSION_DENIED ? "that requires the root role." : error.message}`));
+  }
 }
 
 /**

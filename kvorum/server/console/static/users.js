@@ -8,6 +8,15 @@ import { described, kindOf } from "/console/rights.js";
 const ROOT = "root";
 const KINDS = ["READWRITE", "READ", "WRITE"];
 
+/** As in etcd, the change also succeeds for a user who cannot have a password. Only a login shows that. */
+async function changePassword(name, password) {
+  const reply = await api.call("auth/user/changepw", { name, password });
+  if (name !== api.user() && (await api.call("auth/authenticate", { name, password }).then(() => false, api.lacksPassword))) {
+    throw new Error(`${name} was created without a password, and cannot get one. Create another user.`);
+  }
+  return reply;
+}
+
 export async function open(main) {
   const place = h("div", {});
   main.append(h("h1", {}, "Users and roles"), place);
@@ -89,7 +98,7 @@ export async function open(main) {
                 return api.call("auth/user/grant", { user: name, role });
               });
             }),
-            change("Change password", () => asked(`New password for ${name}`, [{ name: "password", label: "Password", type: "password", required: true, autocomplete: "new-password" }], "Change", ({ password }) => api.call("auth/user/changepw", { name, password }))),
+            change("Change password", () => asked(`New password for ${name}`, [{ name: "password", label: "Password", type: "password", required: true, autocomplete: "new-password" }], "Change", ({ password }) => changePassword(name, password))),
             change("Delete", () => sure(`Delete user ${name}?`, () => api.call("auth/user/delete", { name })), { className: "danger" }),
           ),
         ),

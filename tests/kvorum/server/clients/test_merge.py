@@ -32,6 +32,8 @@ def test_health_of_a_proxy_follows_the_newest_report_of_each_worker(workers, exp
         ("CALLS", "calls_per_second", (9, 5, 0)),
         ("BYTES", "bytes_per_second", (9, 5, 0)),
         ("LAG", "lag", (9, 5, 0)),
+        ("LAG", "unanswered_ping_s", (9, 5, 0)),
+        ("PING", "unanswered_ping_s", (9, 5, None)),
         ("UNSENT", "unsent_bytes", (9, 5, 0)),
         ("WATCHES", "watches", (9, 5, 0)),
         ("LEASES", "leases", (9, 5, 0)),
