@@ -5,7 +5,7 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from os import PathLike
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
@@ -70,7 +70,7 @@ class GuardedSession(ssl.SSLObject):
     outgoing: ssl.MemoryBIO
     has_final_dot = False
     """Whether the dialed host has one. SNI must not (RFC 6066, section 3), and Go's servers enforce that."""
-    is_from_agent_ca = False
+    is_from_agent_ca = has_checked_host = False
 
     def do_handshake(self) -> None:
         """Raises HandshakeFailed if the peer is rejected."""
@@ -84,7 +84,7 @@ class GuardedSession(ssl.SSLObject):
 
 
 class GuardedSocket(ssl.SSLSocket):
-    has_final_dot = is_from_agent_ca = False
+    has_final_dot = is_from_agent_ca = has_checked_host = False
 
     def do_handshake(self, *args: Any, **kwargs: Any) -> None:
         try:
@@ -108,11 +108,28 @@ class GuardedSocket(ssl.SSLSocket):
             raise
 
 
-class GuardedContext(ssl.SSLContext):
-    """A context that checks each peer's certificate right after the handshake.
+def _after_handshake(method: Callable[..., Any]) -> Callable[..., Any]:
+    """OpenSSL performs a missing handshake within a read or write, which would skip the check of the host."""
 
-    Call `do_handshake` before a session's first read or write, as event loops and by default `wrap_socket` do.
-    """
+    def checked(session: GuardedSession | GuardedSocket, *args: Any, **kwargs: Any) -> Any:
+        if not session.has_checked_host:
+            session.do_handshake()
+        return method(session, *args, **kwargs)
+
+    return checked
+
+
+class _DialingSession(GuardedSession):
+    read, write = _after_handshake(GuardedSession.read), _after_handshake(GuardedSession.write)
+
+
+class _DialingSocket(GuardedSocket):
+    read, write = _after_handshake(GuardedSocket.read), _after_handshake(GuardedSocket.write)
+    send = _after_handshake(GuardedSocket.send)
+
+
+class GuardedContext(ssl.SSLContext):
+    """A context that checks each peer's certificate right after the handshake."""
 
     matches_host = False
     """In place of `check_hostname`, with which OpenSSL rejects names that work with etcd."""
@@ -177,6 +194,8 @@ def _check_peer(session: GuardedSession | GuardedSocket) -> None:
         host = (session.server_hostname or "").encode("idna").decode() + "." * session.has_final_dot
         if mismatch := host_mismatch(session.getpeercert() or {}, host):
             raise _HostMismatch(mismatch)
+    if not session.server_side:
+        session.has_checked_host = True
     if (rules := context.agent_rules) is not None and not _has_own_anchor(session, rules):
         session.is_from_agent_ca = True
         if rejection := agent_rejection(session.getpeercert() or {}, rules.name_prefix):
@@ -341,6 +360,7 @@ def client_context(
     """
     context = GuardedContext(ssl.PROTOCOL_TLS_CLIENT, guard)
     context.check_hostname, context.matches_host = False, verify
+    context.sslobject_class, context.sslsocket_class = _DialingSession, _DialingSocket
     if not verify:
         context.verify_mode = ssl.CERT_NONE
     elif ca:

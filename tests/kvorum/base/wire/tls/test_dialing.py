@@ -70,11 +70,19 @@ def by_late_handshake(address, ca, host):
         secure.do_handshake()
 
 
+def by_first_write(address, ca, host):
+    sock = socket.create_connection(address)
+    with TLS(ca).context().wrap_socket(sock, server_hostname=host, do_handshake_on_connect=False) as secure:
+        secure.sendall(b"x")
+
+
 def by_discovery(address, ca, host):
     verifier(ca, host)(Endpoint(*address))
 
 
-@pytest.mark.parametrize("dial", [by_asyncio, by_uvloop, by_http, by_late_connect, by_late_handshake, by_discovery])
+@pytest.mark.parametrize(
+    "dial", [by_asyncio, by_uvloop, by_http, by_late_connect, by_late_handshake, by_first_write, by_discovery]
+)
 def test_dialer_accepts_only_a_matching_host(server, dial):
     for host in GOOD:
         dial(*server, host)
