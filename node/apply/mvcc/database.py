@@ -52,7 +52,8 @@ REVOKED_NAMES_FORMAT: Final = 9
 FORMAT: Final = REVOKED_NAMES_FORMAT
 """The newest supported store format. 1: keys, leases, members, alarms; 2: adds users and roles; 3: stores large values
 once, in blob files; 4: adds the catalog entry of a replicated keyspace; 5: adds named keyspaces; 6: adds the v2
-tree; 7: holds parked requests, and returns to its earlier format when they are complete.
+tree; 7: holds parked requests, and returns to its earlier format when they are complete; 8: adds user patterns
+and revoked certificates; 9: adds revoked names.
 
 A store records the lowest format that covers its contents. So mixed-version clusters and rollbacks work until a feature
 is used that the older release lacks.
