@@ -54,7 +54,7 @@ LIMITS = {
     "member: simple tokens of one tenant: a named keyspace, or a user of the default keyspace": (
         tokens.MAX_TENANT_TOKENS
     ),
-    "member: simple tokens of a tenant, times the number of tenants with at least as many": tokens.MAX_TOKENS,
+    "member: simple tokens that the busiest tenants share": tokens.MAX_TOKENS,
     "member: logins that wait for a password check, per front and keyspace": passwords.MAX_WAITING,
     "member: lists that are retained for identical requests": shared_lists.MAX_LISTS,
     "member: open blob files, per front": references.MAX_OPEN_FILES,
