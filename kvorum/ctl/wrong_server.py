@@ -3,6 +3,7 @@
 The servers cannot: etcd's clients match the text "permission denied", and a TLS alert has no text.
 """
 
+import os
 from contextlib import suppress
 from typing import Final
 
@@ -19,6 +20,11 @@ TENANT_AT_MEMBER: Final = (
     "If it is a proxy, issue this certificate and its --credentials from the current cluster secret."
 )
 OPERATOR_AT_PROXY: Final = "Proxies do not serve an operator's commands: use a kvorum member as the endpoint."
+KEYSPACE_NEEDS_USER: Final = (
+    "A keyspace with authentication needs one of its own users: add --keyspace-user, or use a --tenant certificate "
+    "at a proxy instead of --keyspace."
+)
+MOVED_FILES: Final = "If you have moved an issued directory, correct the paths in its file env, and load that again."
 
 _NO_OPERATOR_SERVICE: Final = ("unknown service kvorum.Operator", "not etcd or a proxy")
 _TENANT_REJECTED: Final = ("unknown ca", "valid only at a proxy")
@@ -31,6 +37,10 @@ def explain(invocation: Invocation, error: CommandFailed) -> None:
     has_symptom = any(part in text for part in _SYMPTOMS) or invocation.path[-2].name == "endpoint"
     if any(part in text for part in _NO_OPERATOR_SERVICE):
         error.hint = error.hint or OPERATOR_AT_PROXY
+    elif "user name is empty" in text and flags["keyspace"] and (flags["cert"] or flags["user"]):
+        error.hint = error.hint or KEYSPACE_NEEDS_USER
+    elif (ca := os.environ.get("ETCDCTL_CACERT")) and f"{ca}: no such file" in text:
+        error.hint = error.hint or MOVED_FILES
     elif has_symptom and flags["cert"]:
         with suppress(CommandFailed):  # Without a diagnosis, the command's own error stands.
             error.hint = _diagnose(invocation) or error.hint

@@ -1,4 +1,4 @@
-"""Runs the commands of the deployment page and the fleet's first agent as written, on loopback addresses of its own."""
+"""Runs the deployment page, and the first steps for fleets and tenants, as written, on loopback addresses."""
 
 import json
 import os
@@ -53,15 +53,15 @@ def run_commands(stack, shell, script):
 @pytest.mark.skipif(not (shutil.which("openssl") and shutil.which("setsid")), reason="needs openssl and setsid")
 def test_deployment_ends_with_metrics_a_console_login_and_a_connected_agent(tmp_path):
     network = f"127.{100 + os.getpid() // 256 % 100}.{os.getpid() % 256}."
-    page, fleets = (
+    page, fleets, tenants = (
         re.sub(r"\b(10|127)\.0\.0\.", network, Path(ROOT, "docs", name).read_text())
-        for name in ("operations/deployment.md", "fleets.md")
+        for name in ("operations/deployment.md", "fleets.md", "keyspaces.md")
     )
     agent = fleets.partition("## Sizing")[0]
     shell = Shell(SimpleNamespace(address=""), tmp_path)
     shell.add_program("kvorum", f'exec "{tool_path("kvorum")}" "$@"')
     with ExitStack() as stack:
-        run_commands(stack, shell, blocks(page + agent, "sh"))
+        run_commands(stack, shell, blocks(page + agent + tenants.partition("## Remove a tenant")[0], "sh"))
 
         jobs = yaml.safe_load((ROOT / "kvorum/monitoring/prometheus.yml").read_text())["scrape_configs"]
         paths = {job["job_name"]: job.get("metrics_path", "/metrics") for job in jobs}
@@ -79,7 +79,7 @@ def test_deployment_ends_with_metrics_a_console_login_and_a_connected_agent(tmp_
 
         browser = ssl.create_default_context(cafile=tmp_path / "browser/ca.pem")
         browser.load_cert_chain(tmp_path / "browser/browser.pem", tmp_path / "browser/browser.key")
-        api = re.search("Open `(.*?)`", page)[1] + "console/api"
+        api = re.search("Open `(.*?)`", page)[1] + "api"
         login = json.dumps({"name": "admin", "password": PASSWORD}).encode()
         with urlopen(f"{api}/v3/auth/authenticate", login, context=browser) as response:
             token = json.load(response)["token"]

@@ -2,7 +2,8 @@
 
 import pytest
 
-from kvorum.ctl.wrong_server import OPERATOR_AT_PROXY, ROOT_AT_PROXY, TENANT_AT_MEMBER
+from kvorum.ctl.wrong_server import KEYSPACE_NEEDS_USER, MOVED_FILES, OPERATOR_AT_PROXY, ROOT_AT_PROXY, TENANT_AT_MEMBER
+from tests.commands import kvorumctl_command, run
 from tests.identities.site import Site
 from tests.kvorum.ctl.in_process import ctl
 
@@ -46,3 +47,14 @@ def test_tenant_at_a_member_is_sent_to_a_proxy(site, line):
 def test_password_change_through_a_proxy_warns_only_for_a_user_without_a_password(site, name):
     result = ctl(*site.arguments(f"user passwd {name} --interactive=false --user=admin:pw", site.proxy), lambda: "pw")
     assert result[:2] == (0, "Password updated\n") and ("has no password" in result.errors) == (name == "root")
+
+
+def test_operator_in_a_keyspace_with_authentication_is_sent_to_its_users(site):
+    for line in ("keyspace create bank", "--keyspace=bank user add root --no-password", "--keyspace=bank auth enable"):
+        site.ctl(line)
+    assert KEYSPACE_NEEDS_USER in site.run("--keyspace=bank user list").errors
+
+
+def test_moved_directory_is_explained(site, monkeypatch, tmp_path):
+    monkeypatch.setenv("ETCDCTL_CACERT", str(tmp_path / "ca.pem"))
+    assert MOVED_FILES in run(kvorumctl_command(site.proxy, "get k"), status=128).stderr

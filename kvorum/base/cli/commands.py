@@ -24,6 +24,7 @@ _SYNONYMS: Final = {
     "export": "restore",
     "follow": "start run create save",
     "init": "create bootstrap",
+    "keyspace": "tenant tenants namespace",
     "list": "ls status",
     "status": "health check info show get describe",
     "verify": "check validate test",
@@ -152,9 +153,8 @@ def unknown_command_message(path: Sequence[Command], word: str) -> str:
     group, lowered = " ".join(command.name for command in path), word.lower()
     names = [command.name for command in path[-1].commands if not command.hidden]
     similar = [name for name in names if _edit_distance(lowered, name) <= 2 or name.startswith(lowered)]
-    if len(path) > 1:
-        synonyms = [name for name in names if lowered in _SYNONYMS.get(name, "").split()]
-        similar = synonyms or similar or names
+    synonyms = [name for name in names if lowered in _SYNONYMS.get(name, "").split()]
+    similar = synonyms or similar or (names if len(path) > 1 else [])
     text = f'unknown command "{word}" for "{group}"'
     if similar:
         text += "\n\nDid you mean this?\n" + "".join(f"\t{name}\n" for name in similar)

@@ -41,6 +41,7 @@ def test_own_group_has_examples_and_rejects_an_unknown_subcommand(group, capsys)
 @pytest.mark.parametrize(
     ("line", "suggestion"),
     [
+        ("tenant add shop", "keyspace"),
         ("cluster health", "status"),
         ("keyspace remove shop --yes", "delete"),
         ("backup check --from x", "verify"),
