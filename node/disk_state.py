@@ -10,7 +10,7 @@ import os
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import orjson
 
@@ -21,7 +21,18 @@ from kvorum.node.eligibility import NO_FINDING, Action, DiskState, Fence, FenceC
 from kvorum.node.identity import InitialMember, MemberIdentity, read_identity, write_identity
 
 _FENCE: Final = re.compile(rf"fence-({'|'.join(FenceCause)})-([0-9a-f]{{1,16}})(-.+)?")
-_SEGMENT: Final = re.compile("-([0-9a-f]+)" * 3 + "(?:-([0-9a-f]+))?")
+_SEGMENT: Final = re.compile("-([0-9a-f]+)" * 3 + "(?:-([0-9a-f]+)-([0-9a-f]+))?")
+
+
+class LostSegment(NamedTuple):
+    """The suffix of a fence. Releases before 0.26.0 write only the first three numbers."""
+
+    device: int
+    inode: int
+    modified_ns: int
+    end_bytes: int
+    """The end of its records, or 0 if that is unknown."""
+    sequence: int
 
 
 class DirectoryChanged(Exception):
@@ -106,10 +117,8 @@ def read_fences(data_dir: str, wal_path: str) -> tuple[Fence, ...]:
     return tuple(fence for _, fence, is_void in _fence_files(data_dir, wal_path) if not is_void)
 
 
-def write_fence(data_dir: str, fence: Fence, lost: os.stat_result | None = None, synced_bytes: int = 0) -> None:
-    """`lost` is the WAL segment that vanished, and `synced_bytes` the end of its records, if that is known."""
-    numbers = (lost.st_dev, lost.st_ino, lost.st_mtime_ns, synced_bytes) if lost else ()
-    suffix = "".join(f"-{number:x}" for number in numbers)
+def write_fence(data_dir: str, fence: Fence, lost: LostSegment | None = None) -> None:
+    suffix = "".join(f"-{number:x}" for number in lost or ())
     datadir.write_durably(Path(data_dir, "member", f"fence-{fence.cause}-{fence.member_id:x}{suffix}"), b"")
 
 
@@ -136,12 +145,14 @@ def _has_returned(segment: Path, suffix: str) -> bool:
     """
     if not (match := _SEGMENT.fullmatch(suffix)):
         return False
-    device, inode, modified_ns, synced_bytes = (int(number, 16) for number in match.groups("0"))
+    device, inode, modified_ns, end_bytes, sequence = (int(number, 16) for number in match.groups("0"))
     status = segment.stat()
     if status.st_mtime_ns != modified_ns:
         return False
-    if not synced_bytes:
+    if not end_bytes:
         return status.st_ino == inode
+    if not segment.name.startswith(f"{sequence:016x}-"):
+        return False
     with segment.open("rb") as file:
-        is_complete = os.pread(file.fileno(), 1, synced_bytes - 1) not in (b"", b"\0")
+        is_complete = os.pread(file.fileno(), 1, end_bytes - 1) not in (b"", b"\0")
     return is_complete and (status.st_ino == inode or status.st_dev != device)

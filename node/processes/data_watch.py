@@ -5,6 +5,7 @@ therefore keeps some of those files open too, which reserves their inode numbers
 """
 
 import os
+import re
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -15,7 +16,7 @@ from kvorum.base.telemetry.log import Logger
 from kvorum.node import datadir
 from kvorum.node.config import Config
 from kvorum.node.datadir import CANDIDATE, DataDirError
-from kvorum.node.disk_state import write_fence
+from kvorum.node.disk_state import LostSegment, write_fence
 from kvorum.node.eligibility import Fence, FenceCause
 from kvorum.node.identity import MemberIdentity, read_identity
 
@@ -23,6 +24,9 @@ CHECK_INTERVAL_S: Final = 0.5
 
 SETTLE_S: Final = 1.0
 MAX_SETTLE_ROUNDS: Final = 60
+
+_READ_BYTES: Final = 1 << 20
+_SEGMENT_NAME: Final = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}\.wal")
 
 
 class DataWatch:
@@ -127,21 +131,32 @@ class DataWatch:
             return False
         config = self._config
         datadir.prepare(config.data_dir, "", self._log)
-        segment = os.fstat(self._fds[self._segment]) if self._segment and not self._was_overwritten else None
-        sequence, offset = self._wal_end()
-        synced_bytes = offset if self._segment and self._segment.name.startswith(f"{sequence:016x}-") else 0
-        if segment and self._segment and self._segment.name < f"{sequence:016x}-":
-            # Raft has begun a later segment since the last check, so an old copy could have the known one unchanged.
-            segment, synced_bytes = self._stat_lost_segment(sequence), offset
-        write_fence(config.data_dir, Fence(FenceCause.REPLACED, self._identity.member_id), segment, synced_bytes)
+        write_fence(config.data_dir, Fence(FenceCause.REPLACED, self._identity.member_id), self._lost_segment())
         return True
 
-    def _stat_lost_segment(self, sequence: int) -> os.stat_result | None:
-        """The open directory still reaches a volume that was unmounted or moved."""
-        directory = self._fds[self._wal_dir]
-        with suppress(OSError), os.scandir(directory) as files:  # Without the segment, the fence is never void.
-            return next((file.stat() for file in files if file.name.startswith(f"{sequence:016x}-")), None)
-        return None
+    def _lost_segment(self) -> LostSegment | None:
+        """The last one that raft has written. Without it, the fence is never void.
+
+        Raft reports the WAL's end only at its ticks. The open files show later writes, also on an unmounted volume.
+        """
+        if (path := self._segment) is None or self._was_overwritten or not _SEGMENT_NAME.fullmatch(path.name):
+            return None
+        with suppress(OSError):  # A failed volume leaves only raft's report.
+            if (directory := self._fds.get(self._wal_dir)) is not None and not self._is_same(self._wal_dir):
+                newest = max(filter(_SEGMENT_NAME.fullmatch, os.listdir(directory)), default="")  # noqa: PTH208
+                if newest > path.name:
+                    path = self._wal_dir / newest
+                    self._fds[path] = os.open(newest, os.O_RDONLY, dir_fd=directory)
+        sequence, (reported, offset) = int(path.name[:16], 16), self._wal_end()
+        if sequence < reported or (fd := self._fds.get(path)) is None:
+            return None
+        status = os.fstat(fd)
+        end_bytes = offset if sequence == reported else 0
+        with suppress(OSError):
+            for start in range(end_bytes, status.st_size, _READ_BYTES):
+                if records := os.pread(fd, _READ_BYTES, start).rstrip(b"\0"):
+                    end_bytes = start + len(records)
+        return LostSegment(status.st_dev, status.st_ino, status.st_mtime_ns, end_bytes, sequence)
 
     def close(self) -> None:
         for path in list(self._fds):

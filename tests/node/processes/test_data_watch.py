@@ -123,15 +123,17 @@ def test_fence_is_void_if_the_same_wal_returns(tmp_path, data, settings, watch):
 
 
 @pytest.mark.parametrize("sequence", [1, 2], ids=["known segment", "segment since the last check"])
+@pytest.mark.parametrize("is_reported", [True, False], ids=["reported", "written since raft's last tick"])
 @pytest.mark.parametrize("has_other_inode", [False, True])
 @pytest.mark.parametrize("state", ["unchanged", "older", "older with the same time", "without the segment"])
 def test_wal_on_another_device_runs_only_if_unchanged(
-    tmp_path, data, settings, watch, state, has_other_inode, sequence
+    tmp_path, data, settings, watch, state, has_other_inode, is_reported, sequence
 ):
     segment = data / "member/wal" / segment_name(sequence, 5 * sequence)
     segment.write_bytes(b"data\0\0")
-    os.utime(segment, ns=(10**18, 10**18))
-    watch._wal_end = lambda: (sequence, 4)
+    for path in segment.parent.iterdir():  # With a coarse clock, the previous segment can have the same time.
+        os.utime(path, ns=(10**18, 10**18))
+    watch._wal_end = lambda: (sequence, 4) if is_reported else (1, 2)
     segment.parent.rename(tmp_path / "outside")
     assert watch.has_changed() and watch.fence_if_lost()
     (tmp_path / "outside").replace(segment.parent)
