@@ -133,7 +133,11 @@ def _fence_files(data_dir: str, wal_path: str) -> Iterator[tuple[Path, Fence, bo
     for path in sorted(datadir.list_directory(f"{data_dir}/member")):
         if path.suffix != ".tmp" and (match := _FENCE.fullmatch(path.name)):
             segments = datadir.wal_segments(wal_path) if match[3] else ()
-            is_void = any(_has_returned(segment, match[3]) for segment in segments)
+            try:
+                is_void = any(_has_returned(segment, match[3]) for segment in segments)
+            except OSError as error:
+                text = datadir.format_syscall_error("read", Path(error.filename or wal_path), error)
+                raise DataDirError(f"cannot access the WAL: {text}") from None
             yield path, Fence(FenceCause(match[1]), int(match[2], 16)), is_void
 
 
@@ -147,10 +151,11 @@ def _has_returned(segment: Path, suffix: str) -> bool:
         return False
     device, inode, modified_ns, end_bytes, sequence = (int(number, 16) for number in match.groups("0"))
     status = segment.stat()
-    if status.st_mtime_ns != modified_ns:
+    is_known = bool(inode)  # Of a volume that had failed, the fence has only the end that raft had reported.
+    if is_known and status.st_mtime_ns != modified_ns:
         return False
     if not end_bytes:
-        return status.st_ino == inode
+        return status.st_ino == inode or not is_known
     if not segment.name.startswith(f"{sequence:016x}-"):
         return False
     with segment.open("rb") as file:

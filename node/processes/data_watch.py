@@ -45,6 +45,8 @@ class DataWatch:
         self._log = log
         self._wal_dir, self._store_lock = Path(config.wal_path), Path(config.db_path, "LOCK")
         self._fds = {Path(config.data_dir, "member", "lock"): os.dup(lock_fd)}
+        self._opened = {path: os.fstat(fd) for path, fd in self._fds.items()}
+        """Their identities, which a failed volume no longer reveals."""
         self._segment: Path | None = None  # the newest one of the WAL
         self._wal_end = wal_end
         self._checked_end = (0, 0)
@@ -116,11 +118,15 @@ class DataWatch:
         the later records were. Raft may have appended since then, so the previous check's end is read too."""
         if self._segment is not None and not self._was_overwritten:
             end = self._wal_end()
-            self._was_overwritten = any(
-                os.pread(self._fds[self._segment], 1, offset - 1) in (b"", b"\0")
-                for sequence, offset in (self._checked_end, end)
-                if offset and self._segment.name.startswith(f"{sequence:016x}-")
-            )
+            try:
+                self._was_overwritten = any(
+                    os.pread(self._fds[self._segment], 1, offset - 1) in (b"", b"\0")
+                    for sequence, offset in (self._checked_end, end)
+                    if offset and self._segment.name.startswith(f"{sequence:016x}-")
+                )
+            except OSError:
+                if self._is_same(self._segment):  # Otherwise its volume has gone, which the caller then finds.
+                    raise
             self._checked_end = max(self._checked_end, end)
         return self._was_overwritten
 
@@ -131,7 +137,12 @@ class DataWatch:
             return False
         config = self._config
         datadir.prepare(config.data_dir, "", self._log)
-        write_fence(config.data_dir, Fence(FenceCause.REPLACED, self._identity.member_id), self._lost_segment())
+        try:
+            lost = self._lost_segment()
+        except OSError:  # A failed volume leaves only raft's last report.
+            sequence, end_bytes = max(self._checked_end, self._wal_end())
+            lost = LostSegment(0, 0, 0, end_bytes, sequence)
+        write_fence(config.data_dir, Fence(FenceCause.REPLACED, self._identity.member_id), lost)
         return True
 
     def _lost_segment(self) -> LostSegment | None:
@@ -141,21 +152,21 @@ class DataWatch:
         """
         if (path := self._segment) is None or self._was_overwritten or not _SEGMENT_NAME.fullmatch(path.name):
             return None
-        with suppress(OSError):  # A failed volume leaves only raft's report.
-            if (directory := self._fds.get(self._wal_dir)) is not None and not self._is_same(self._wal_dir):
-                newest = max(filter(_SEGMENT_NAME.fullmatch, os.listdir(directory)), default="")  # noqa: PTH208
-                if newest > path.name:
-                    path = self._wal_dir / newest
-                    self._fds[path] = os.open(newest, os.O_RDONLY, dir_fd=directory)
+        if (directory := self._fds.get(self._wal_dir)) is not None and not self._is_same(self._wal_dir):
+            newest = max(filter(_SEGMENT_NAME.fullmatch, os.listdir(directory)), default="")  # noqa: PTH208
+            if newest < path.name:  # The files were deleted, so only a copy can return.
+                return None
+            if newest > path.name:
+                path = self._wal_dir / newest
+                self._fds[path] = os.open(newest, os.O_RDONLY, dir_fd=directory)
         sequence, (reported, offset) = int(path.name[:16], 16), self._wal_end()
         if sequence < reported or (fd := self._fds.get(path)) is None:
             return None
         status = os.fstat(fd)
         end_bytes = offset if sequence == reported else 0
-        with suppress(OSError):
-            for start in range(end_bytes, status.st_size, _READ_BYTES):
-                if records := os.pread(fd, _READ_BYTES, start).rstrip(b"\0"):
-                    end_bytes = start + len(records)
+        for start in range(end_bytes, status.st_size, _READ_BYTES):
+            if records := os.pread(fd, _READ_BYTES, start).rstrip(b"\0"):
+                end_bytes = start + len(records)
         return LostSegment(status.st_dev, status.st_ino, status.st_mtime_ns, end_bytes, sequence)
 
     def close(self) -> None:
@@ -166,15 +177,20 @@ class DataWatch:
         if path not in self._fds:
             with suppress(FileNotFoundError):
                 self._fds[path] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        if path in self._fds and path not in self._opened:
+            self._opened[path] = os.fstat(self._fds[path])
         return path in self._fds
 
     def _close(self, path: Path | None) -> None:
         if path in self._fds:
+            self._opened.pop(path, None)
             os.close(self._fds.pop(path))
 
     def _is_same(self, path: Path) -> bool:
         try:
-            return path in self._fds and os.path.samestat(path.stat(), os.fstat(self._fds[path]))
+            return path in self._fds and os.path.samestat(
+                path.stat(), self._opened.get(path) or os.fstat(self._fds[path])
+            )
         except (FileNotFoundError, NotADirectoryError):
             return False
 

@@ -152,6 +152,27 @@ def test_wal_on_another_device_runs_only_if_unchanged(
         evaluate(settings)
 
 
+@pytest.mark.parametrize("call", ["pread", "fstat", "listdir"])
+def test_volume_that_fails_and_vanishes_is_fenced_until_its_records_return(
+    tmp_path, data, settings, watch, monkeypatch, call
+):
+    def fail_on_descriptors(target, *arguments):
+        if target in watch._fds.values():
+            raise OSError(errno.EIO, "Input/output error")
+        return real(target, *arguments)
+
+    real, watch._wal_end = getattr(os, call), lambda: (1, 4)
+    (data / "member/wal").rename(tmp_path / "outside")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, call, fail_on_descriptors)
+        assert watch.has_changed() and watch.fence_if_lost()
+    (tmp_path / "outside").replace(data / "member/wal")
+    assert evaluate(settings)[1].action is Action.RUN
+    (data / NEWEST).write_bytes(b"da\0\0")
+    with pytest.raises(DataDirError, match="deleted, replaced or mounted over"):
+        evaluate(settings)
+
+
 def test_fenced_directory_can_join_under_an_added_id(data, settings, watch):
     delete(data)
     assert watch.has_changed() and watch.fence_if_lost()
