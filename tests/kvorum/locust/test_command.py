@@ -99,6 +99,10 @@ def test_locusts_configuration_replaces_defaults_and_yields_to_flags(source, fol
         ("headless=true", "--web", "--headful", "--headless"),
         ("master=true", "", "--headless", "--master-bind"),
         ("master=false", "", "--master-bind-host=127.0.0.1", "--worker"),
+        ("", "--master-bind-host=0.0.0.0", "--headless", "--master-bind-port"),
+        ("master-bind-port=5557", "", "--headless", "--master-bind-host"),
+        ("master-host=a", "", "--master-bind-host=127.0.0.1", "--worker"),
+        ("host=https://shop.example", "", "--host=127.0.0.1:2379", "--worker"),
         ("worker", "", "--worker", "--users"),
     ],
 )

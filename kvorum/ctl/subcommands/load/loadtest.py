@@ -1,6 +1,7 @@
 """`kvorumctl loadtest`: replaces this process with locust, and passes the connection settings in the environment."""
 
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -113,8 +114,12 @@ def _run_options(session: Session, name: str, configured: dict[str, str]) -> lis
     if not is_writable(report):
         raise CommandFailed(f"cannot write the report {report}: set --html", EXIT_BAD_ARGUMENTS)
     changed = flags.changed
+    # A URL without a port is the site of another project's load test, which must not get this user's credentials.
+    ignores_host = bool(re.fullmatch(r"https?://[^:]*", configured.get("host", "")))
+    if ignores_host and "endpoints" not in changed:
+        sys.stderr.write("Warning: a host in locust's configuration is used only if its URL has a port\n")
     from_flags = (
-        ("host", ",".join(session.endpoints), "endpoints" in changed or "discovery-srv" in changed),
+        ("host", ",".join(session.endpoints), "endpoints" in changed or "discovery-srv" in changed or ignores_host),
         ("prefix", flags["prefix"], "prefix" in changed),
         ("html", report, True),
         ("users", flags["users"], "users" in changed),
@@ -129,9 +134,11 @@ def _run_options(session: Session, name: str, configured: dict[str, str]) -> lis
         raise CommandFailed(f"users must be at least 1 in locust's configuration, not {users!r}", EXIT_BAD_ARGUMENTS)
     # Locust listens on all interfaces by default, and anyone who reaches it could use this user's credentials.
     defaults = {"spawn-rate": min(int(users), _MAX_SPAWN_RATE), "web-host": "127.0.0.1"}
-    if not is_enabled(configured, "master") and "master-host" not in configured:  # for --processes
-        port = configured.get("master-bind-port") or configured.get("master-port") or _free_port()
+    accepts_workers = is_enabled(configured, "master") or configured.keys() & {"master-bind-host", "master-bind-port"}
+    if not accepts_workers:  # for --processes
+        port = configured.get("master-port") or _free_port()
         defaults |= {"master-bind-host": "127.0.0.1", "master-bind-port": port, "master-port": port}
+        values["master-host"] = "127.0.0.1"
     values |= {option: value for option, value in defaults.items() if option not in configured}
     result = [f"--{option}={value}" for option, value in values.items()]
     has_web = (
