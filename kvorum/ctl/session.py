@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -60,14 +60,16 @@ class LoginRejected(CommandFailed):
 class Session:
     """The context of one running command. It sends no request before `client` is used."""
 
-    def __init__(self, invocation: Invocation, *, no_default_timeout: bool = False) -> None:
+    def __init__(
+        self, invocation: Invocation, *, no_default_timeout: bool = False, environ: Mapping[str, str] | None = None
+    ) -> None:
         """`no_default_timeout` disables the timeout unless --command-timeout is set explicitly."""
         self.flags = invocation.flags
         self.command = invocation.command
         env_flags = flags_of(invocation.path[:-1]) + [
             flag for flag in OTHER_CLUSTER if invocation.flags.definitions.get(flag.name) == flag
         ]
-        for warning in apply_environment(self.flags, env_flags, os.environ):
+        for warning in apply_environment(self.flags, env_flags, os.environ if environ is None else environ):
             sys.stderr.write(f"Warning: {warning}\n")
         self.format: str = self.flags["write-out"]
         values_only = "print-value-only" in self.flags.definitions and self.flags["print-value-only"]

@@ -33,20 +33,20 @@ _SYMPTOMS: Final = (*_TENANT_REJECTED, "permission denied", "watch is canceled")
 
 def explain(invocation: Invocation, error: CommandFailed) -> None:
     """Sets the hint of a failed command, if its cause is one of these."""
-    text, flags = f"{error.text} {error.hint}", invocation.flags
-    has_symptom = any(part in text for part in _SYMPTOMS) or invocation.path[-2].name == "endpoint"
+    text, flags = f"{error.text} {error.hint} {error.__cause__}", invocation.flags
+    has_symptom = any(part in text for part in _SYMPTOMS)
     if any(part in text for part in _NO_OPERATOR_SERVICE):
         error.hint = error.hint or OPERATOR_AT_PROXY
     elif "user name is empty" in text and flags["keyspace"] and (flags["cert"] or flags["user"]):
         error.hint = error.hint or KEYSPACE_NEEDS_USER
     elif (ca := os.environ.get("ETCDCTL_CACERT")) and f"{ca}: no such file" in text:
         error.hint = error.hint or MOVED_FILES
-    elif has_symptom and flags["cert"]:
+    elif (has_symptom or invocation.path[-2].name == "endpoint") and flags["cert"]:
         with suppress(CommandFailed):  # Without a diagnosis, the command's own error stands.
-            error.hint = _diagnose(invocation) or error.hint
+            error.hint = _diagnose(invocation, has_symptom) or error.hint
 
 
-def _diagnose(invocation: Invocation) -> str:
+def _diagnose(invocation: Invocation, has_symptom: bool) -> str:
     """Queries the first endpoint with only the certificate. Raises CommandFailed."""
     from kvorum import Client, EtcdError, errors
     from kvorum.base.wire.limits import ClientLimits
@@ -60,7 +60,7 @@ def _diagnose(invocation: Invocation) -> str:
     certificate, tenant = read_client_certificate(flags["cert"])
     endpoint = next(iter(flags["endpoints"]), "").strip()
     has_login = flags["user"] or flags["auth-jwt-token"]
-    if not endpoint or flags["discovery-srv"] or (has_login and not tenant):
+    if not endpoint or flags["discovery-srv"] or (not tenant and (has_login or not has_symptom)):
         return ""
     settings = client_kwargs((endpoint,), tls_of(flags), None, PROBE_TIMEOUT_S, ClientLimits())
     with create_client(Client, settings) as client:

@@ -7,7 +7,7 @@ import pytest
 from kvorum import TLS, AsyncClient, Client, NoSpace, Timeout, errors
 from kvorum.client import api
 from kvorum.client.retry import Action, classify
-from kvorum.node.front.auth.passwords import TOO_LONG, WORKER_EXITED
+from kvorum.node.front.auth.passwords import TOO_LONG
 from kvorum.node.front.services.maintenance import UNKNOWN_METHOD
 from kvorum.pb.rpc_pb2 import AlarmRequest
 from kvorum.proxy.keyspaces.service import ROUTE_CHANGED
@@ -34,7 +34,7 @@ def test_nospace_error_is_marked_maybe_applied():
     "status",
     [
         TOO_LONG,
-        WORKER_EXITED,
+        errors.Status(errors.Code.UNAVAILABLE, "the password hashing process has exited"),  # before 0.26
         UNKNOWN_METHOD,
         ROUTE_CHANGED,
         NOT_LOADED,

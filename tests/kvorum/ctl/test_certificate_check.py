@@ -61,3 +61,9 @@ def test_member_starts_with_a_warning_and_both_sides_explain_the_rejection(tmp_p
             read_metrics(member.address, http_context(TLS(files[2], *files[:2])), DEADLINE_S)
         wait_for(lambda: "certificate purpose (reissue" in member.log_path.read_text())
         assert member.log_path.read_text().count(UNUSABLE_CERTIFICATE) == 1
+
+
+def test_variables_of_another_cluster_are_ignored(tmp_path, monkeypatch):
+    for name in ("CACERT", "CERT", "KEY"):
+        monkeypatch.setenv(f"ETCDCTL_{name}", "/another/cluster.pem")
+    assert check(tmp_path, "plain", SERVER).status == check(tmp_path, "plain", CLIENT).status == 0

@@ -116,7 +116,7 @@ class ServerConnection(Connection):
         """Written by streams since the socket became full."""
         self._reply_backlog = (0.0, 0)
         self.is_relay = False
-        """Whether the client has announced that it is a proxy. Anyone may, so that grants nothing."""
+        """Whether the client has announced that it is a proxy. Anyone may, so the memory pool still bounds it."""
         self._bodies = RequestBodies()
         self.keepalive = Keepalive(shared.limits, now)
         self.gate = Gate(peer.session.account)

@@ -18,7 +18,8 @@ _BLOCK: Final = re.compile(rb"^-----BEGIN ([A-Z0-9 ]+)-----([A-Za-z0-9+/=\s]*+)-
 
 def normalize(data: bytes) -> bytes:
     """The text with its blocks in the strict layout of RFC 7468. Damaged and encrypted ones stay as they are."""
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # as Windows PowerShell redirects output
+    # Windows PowerShell redirects output as UTF-16. Decoding a file with mixed encodings would lose blocks.
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and b"-----BEGIN" not in data:
         data = data.decode("utf-16", errors="replace").encode()
     data = b"\n".join(data.replace(codecs.BOM_UTF8, b"").splitlines())
     return _BLOCK.sub(_rewrap, _JOINED_END.sub(rb"\1\n", data))
@@ -32,8 +33,14 @@ def _rewrap(block: re.Match[bytes]) -> bytes:
 def certificates_in(data: bytes) -> list[bytes]:
     """The DER of each certificate, and at least one. Raises ValueError."""
     bodies = [body for label, body in _BLOCK.findall(normalize(data)) if label.endswith(b"CERTIFICATE")]
-    if not bodies:
-        raise ValueError("there is no certificate in it (PEM)")
+    if not bodies:  # The library also reads indented blocks, and those with headers.
+        from cryptography import x509
+        from cryptography.hazmat.primitives.serialization import Encoding
+
+        try:
+            return [each.public_bytes(Encoding.DER) for each in x509.load_pem_x509_certificates(data)]
+        except (ValueError, x509.InvalidVersion):
+            raise ValueError("there is no certificate in it (PEM)") from None
     return list(map(binascii.a2b_base64, bodies))
 
 

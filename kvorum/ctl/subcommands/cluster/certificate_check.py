@@ -21,7 +21,8 @@ _USAGE: Final = "certificate check needs --cert-file, --peer-cert-file or --cert
 
 def check(invocation: Invocation) -> None:
     invocation.require_arguments(0, _USAGE)
-    session = Session(invocation)
+    # The variables may name the files of another cluster, such as a migration's target.
+    session = Session(invocation, environ={} if invocation.flags.changed & _PAIRS.keys() else None)
     session.check_format()
     flags = session.flags
     if error := _flag_error(flags):

@@ -160,7 +160,7 @@ def status(invocation: Invocation) -> int:
         json=[{"Endpoint": endpoint, "Status": reply} for endpoint, reply in results] or None,
     )
     if last_error:
-        raise CommandFailed("")  # The errors are printed, and a hint may follow.
+        raise CommandFailed("") from CommandFailed(last_error)  # It is printed, and a hint may follow.
     return 0
 
 

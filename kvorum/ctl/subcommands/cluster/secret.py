@@ -112,7 +112,7 @@ def issue(invocation: Invocation) -> None:
         _print_usage(files, flags)
     if flags["tenant"] and not endpoints:
         print("No proxy reports to the cluster yet, so also set ETCDCTL_ENDPOINTS to the proxies.")
-    elif not (endpoints or hosts):
+    elif not (endpoints or hosts or flags["no-common-name"]):
         print("The file env names no endpoints: set ETCDCTL_ENDPOINTS too, or issue with --endpoints.")
 
 
