@@ -45,10 +45,10 @@ def generate_certificate(out):
 
 def use_secret(out):
     class Flags(dict):
-        changed = ()
+        changed, arguments = (), (f"{out}/secret", "root")
 
     flags = Flags({"host": [], "out": f"{out}/a/b", "validity": "1d", "no-common-name": False})
-    flags |= {"tenant": "", "proxy": False}
+    flags |= {"tenant": "", "proxy": False, "names-file": ""}
     invocation = Mock(flags=flags, require_arguments=lambda count, _: [f"{out}/secret", "root"][:count])
     for command in (secret.create, secret.rotate, secret.issue):
         command(invocation)

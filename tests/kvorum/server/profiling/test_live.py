@@ -8,6 +8,7 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 from collections import Counter
 from pathlib import Path
 
@@ -16,6 +17,7 @@ import pytest
 from kvorum.embed.server import Server
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.profile_pb2 import Profile
+from kvorum.server.profiling.threads import ThreadTimes
 from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import Proxy
 from tests.calls import Api
@@ -71,7 +73,20 @@ def cpu_by_process(profile):
     return totals
 
 
-def test_profile_at_shutdown_has_all_processes_their_functions_and_helpers():
+@pytest.mark.real_exec
+def test_cpu_time_of_a_helper_process_appears_under_its_name():
+    program = (
+        "import pathlib, time\npathlib.Path('/proc/self/comm').write_text('kvorum-backup')\n"
+        "while time.process_time() < 0.1: pass\nprint(flush=True)\nopen(0).read()"
+    )
+    times = ThreadTimes("apply", None)
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as helper:
+        helper.stdout.readline()
+        times.poll()
+    assert ("backup", "main") in {(used.process, used.thread) for used in times.used()}
+
+
+def test_profile_at_shutdown_has_all_processes_their_functions_and_threads():
     flags = {"enable-pprof": "true", "bcrypt-cost": "10"}  # a second front could exit before it has responded
     with start_kvorum(flags) as server, Api(server.address) as api, profile_in_progress(server, 300) as connection:
         api(rpc.AuthUserAddRequest(name="ann", password="ann"))
@@ -79,7 +94,8 @@ def test_profile_at_shutdown_has_all_processes_their_functions_and_helpers():
             api(rpc.PutRequest(key=b"k"))
         os.kill(server.pid, signal.SIGTERM)
         profile = decode(connection.getresponse().read())
-    assert set(+cpu_by_process(profile)) >= {"front0", "raft", "apply", "watch", "password"}
+    assert set(+cpu_by_process(profile)) >= {"front0", "raft", "apply", "watch"}
+    assert "passwords" in profile.string_table
     assert {"node.apply.main.main", "node.raft.process.main", "node.front.process.main"} <= set(profile.string_table)
     assert not profile.comment
 
