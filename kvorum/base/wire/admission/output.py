@@ -74,7 +74,7 @@ class Output:
         self._is_limited = is_limited
         self._charges: Counter[Account] = Counter()
         """As of the last sweep, plus the estimates since then."""
-        self._unmeasured_bytes = self._peak_bytes = 0
+        self._unmeasured_bytes = self._peak_bytes = self._untrimmed_bytes = 0
         self._holders: dict[Holder, None] = {}
         self._buffers: dict[int, object] = {}
         """The large buffers that are charged, by `id`. Each is referenced, so that no other gets its `id`."""
@@ -159,6 +159,7 @@ class Output:
             self._timer, self._interval_s = self._call_later(interval_s, self._sweep), interval_s
 
     def _sweep(self) -> None:
+        self._untrimmed_bytes += self._unmeasured_bytes
         self._timer, self._interval_s, self._unmeasured_bytes = None, inf, 0
         started = self._now()
         by_holder = {holder: backlogs for holder in self._holders if (backlogs := list(holder.backlogs()))}
@@ -167,9 +168,12 @@ class Output:
         self._note_progress(started)
         self._relieve(self._measure())
         self._peak_bytes = max(self._peak_bytes, used_bytes := self.ledger.used_bytes)
-        if self._peak_bytes - used_bytes > self.ledger.max_bytes // 3:
-            # The holes that the freed buffers have left may be too small for the next ones.
-            self._peak_bytes = used_bytes
+        max_bytes = self.ledger.max_bytes
+        is_churning = used_bytes > max_bytes // 2 and self._untrimmed_bytes > max_bytes // 16
+        if is_churning or self._peak_bytes - used_bytes > max_bytes // 3:
+            # The holes that the freed buffers have left may be too small for the next ones. They also form while the
+            # pool stays full, as when responses take the place of requests.
+            self._peak_bytes, self._untrimmed_bytes = used_bytes, 0
             release_free_memory()
         self._sweep_s = self._now() - started
         if self._holders:

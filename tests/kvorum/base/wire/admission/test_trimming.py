@@ -1,0 +1,20 @@
+"""When a server returns the holes in its heap to the system."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from kvorum.base.wire.admission import output
+from kvorum.base.wire.admission.accounts import INPUT
+from tests.fakes import Clock, pool_on
+
+
+@pytest.mark.parametrize(("fill", "written", "trims"), [(0.8, 0.025, 3), (0.8, 0.001, 0), (0.2, 0.1, 0)])
+def test_heap_is_trimmed_only_while_a_full_pool_passes_much_output(monkeypatch, fill, written, trims):
+    monkeypatch.setattr(output, "release_free_memory", trim := Mock())
+    pool = pool_on(clock := Clock())
+    pool.account.charge(int(fill * pool.ledger.max_bytes), INPUT)
+    for _ in range(9):
+        pool.output.charge(pool.account, int(written * pool.ledger.max_bytes))
+        clock.advance(output.IDLE_SWEEP_S)
+    assert trim.call_count == trims
