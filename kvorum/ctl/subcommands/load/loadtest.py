@@ -134,9 +134,10 @@ def _run_options(session: Session, name: str, configured: dict[str, str]) -> lis
         raise CommandFailed(f"users must be at least 1 in locust's configuration, not {users!r}", EXIT_BAD_ARGUMENTS)
     # Locust listens on all interfaces by default, and anyone who reaches it could use this user's credentials.
     defaults = {"spawn-rate": min(int(users), _MAX_SPAWN_RATE), "web-host": "127.0.0.1"}
-    accepts_workers = is_enabled(configured, "master") or configured.keys() & {"master-bind-host", "master-bind-port"}
+    has_bind_option = any(word.startswith("--master-bind") for word in flags.arguments)
+    accepts_workers = is_enabled(configured, "master") or "master-bind-host" in configured or has_bind_option
     if not accepts_workers:  # for --processes
-        port = configured.get("master-port") or _free_port()
+        port = configured.get("master-bind-port") or configured.get("master-port") or _free_port()
         defaults |= {"master-bind-host": "127.0.0.1", "master-bind-port": port, "master-port": port}
         values["master-host"] = "127.0.0.1"
     values |= {option: value for option, value in defaults.items() if option not in configured}
