@@ -25,6 +25,5 @@ CHECK: Final = Command(
         "Pass a member's TLS flags, a client's --cacert, --cert and --key, or both. Each certificate makes a handshake "
         "in memory. If one is rejected, the command prints the cause and the remedy, and exits with 1."
     ),
-    example="--peer-cert-file=peer.crt --peer-key-file=peer.key --peer-trusted-ca-file=ca.crt",
     formats=("simple", "json"),
 )

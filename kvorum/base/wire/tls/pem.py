@@ -55,4 +55,5 @@ def load_x509(der: bytes) -> x509.Certificate:
 
 def load_leaf(data: bytes) -> x509.Certificate:
     """The first certificate of a PEM file. Raises as `load_x509`."""
-    return load_x509(certificates_in(data)[0])
+    unindented = b"\n".join(map(bytes.strip, normalize(data).splitlines()))  # Otherwise a later CA could come first.
+    return load_x509(certificates_in(unindented)[0])
