@@ -27,6 +27,9 @@ NO_METADATA: Final[Metadata] = MappingProxyType({})
 MAX_TIMEOUT_S: Final = 99_999_999 * 3600.0
 
 MIN_PIECE_BYTES: Final = 64 << 10
+MAX_PIECE_BYTES: Final = 1 << 20
+"""A paused call may have buffered a whole window, which is large on a long link. Its consumer copies each piece, and
+must be able to pause again while the rest still counts as the connection's input."""
 
 PieceConsumer = Callable[[bytes, bool], None]
 """Gets each piece of a message, and whether it is the last. It can fail the call by raising MessageError."""
@@ -164,9 +167,9 @@ class MessageReader:
         return 0 if flag or size > self._limit else int(size)
 
     def next_piece(self) -> tuple[bytes, bool] | None:
-        """The buffered part of a plain message, unless that is little, and whether it is the last."""
+        """The next part of a plain message, unless little is buffered, and whether it is the last."""
         buffer, size = self._buffer, self.plain_bytes
-        end = min(len(buffer), PREFIX_SIZE + size)
+        end = min(len(buffer), PREFIX_SIZE + size, MAX_PIECE_BYTES)
         remaining_bytes = PREFIX_SIZE + size - end
         if remaining_bytes and end < MIN_PIECE_BYTES:
             return None

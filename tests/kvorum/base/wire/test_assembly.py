@@ -1,11 +1,13 @@
 """A proxy's connection to a server that sends one frame of each stream in turn."""
 
+import random
 from collections import Counter
 from unittest.mock import Mock
 
 import pytest
 
-from kvorum.base.wire.grpc.calls import ClientStream
+from kvorum.base.wire.grpc.calls import ClientStream, PieceReceiver
+from kvorum.base.wire.grpc.codec import MAX_PIECE_BYTES
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import KIB, ClientLimits
 from tests.kvorum.base.wire.peer import ClientPeer, data, message
@@ -106,3 +108,24 @@ def test_bulk_calls_and_other_calls_do_not_wait_for_each_others_whole_queue(is_b
         call.is_bulk = is_bulk == (call is single)
     server.send(calls, rounds=2 * LARGE // FRAME)
     assert received(single) and sum(bool(received(call)) for call in many) == 3
+
+
+def test_call_that_resumes_with_a_large_window_buffered_gets_it_in_bounded_pieces():
+    pieces, body = [], random.Random(1).randbytes(5 * MAX_PIECE_BYTES)
+
+    class SlowReceiver(PieceReceiver):
+        on_writable = Mock()
+
+        def receive_pieces(self, call, _size_bytes):
+            return lambda *piece: (pieces.append(piece), call.pause_reading())
+
+    peer = ClientPeer(ClientLimits(is_relay=True, stream_window_bytes=2 * len(body))).started()
+    peer.core.start(call := ClientStream("/t.S/Watch", (), None, SlowReceiver()), peer.now)
+    peer.feed(peer.headers(call.id, [(b":status", b"200"), (b"content-type", b"application/grpc")]))
+    framed = message(body)
+    peer.feed(*(data(call.id, framed[start : start + WINDOW]) for start in range(0, len(framed), WINDOW)))
+    for _ in range(5):
+        assert peer.core.windows.unfinished_bytes == len(framed) - sum(len(piece) for piece, _ in pieces)
+        call.resume_reading()
+    assert [is_last for _, is_last in pieces] == [False] * 5 + [True]
+    assert b"".join(piece for piece, _ in pieces) == body
