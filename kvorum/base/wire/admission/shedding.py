@@ -25,6 +25,9 @@ SLOW: Final = 0.4
 QUICK: Final = 0.1
 """While calls complete within it, their number does not matter."""
 
+MIN_SERVED: Final = 0.25
+"""At least this part of the calls ahead counts as served, because a server that has too many may complete none."""
+
 FIRST_LOAD: Final = 0.5
 RAMP_S: Final = 10.0
 LAST_LOAD: Final = 1.5
@@ -48,6 +51,7 @@ class Progress:
 
     last_at: float
     steady_since: float
+    last_wait_s: float = 0.0
 
 
 class CallQueue:
@@ -57,6 +61,7 @@ class CallQueue:
         "_fatal_length",
         "_last_wait_s",
         "_missed_at",
+        "_misses_in_a_row",
         "_progress",
         "_ramp_s",
         "length",
@@ -64,7 +69,7 @@ class CallQueue:
     )
 
     def __init__(self, now: float, progress: Progress | None = None) -> None:
-        self.length = 0
+        self.length = self._misses_in_a_row = 0
         self.progress_at = now
         self._progress = progress or Progress(now, now)
         self._missed_at, self._ramp_s = -inf, RAMP_S
@@ -86,7 +91,8 @@ class CallQueue:
 
     def on_progress(self, wait_s: float, timeout_s: float, now: float) -> None:
         """The server has completed a call, even if too late."""
-        self._last_wait_s, progress = wait_s, self._progress
+        self._misses_in_a_row, progress = 0, self._progress
+        self._last_wait_s = progress.last_wait_s = wait_s
         if now - progress.last_at > STALL * timeout_s:
             progress.steady_since = now
         self.progress_at = progress.last_at = now
@@ -97,13 +103,20 @@ class CallQueue:
         """`delay_s` is that of the connection's input now. A server that cannot keep up with it is not stalled."""
         self.length -= 1
         wait_s = now - started_at
-        is_late = wait_s > (timeout_s if is_complete else CANCELLED_MISS * timeout_s)
-        is_steady = self._progress.steady_since <= started_at and now - self._progress.last_at <= STALL * timeout_s
-        if is_late and self._last_wait_s + delay_s > SLOW * timeout_s and (is_steady or delay_s > QUICK * timeout_s):
+        if wait_s <= (timeout_s if is_complete else CANCELLED_MISS * timeout_s):
+            return
+        progress = self._progress
+        is_steady = progress.steady_since <= started_at and now - progress.last_at <= STALL * timeout_s
+        # In a deep overload, a connection may have completed nothing since the server was still quick.
+        last_wait_s = self._last_wait_s if now - self.progress_at <= STALL * timeout_s else progress.last_wait_s
+        if last_wait_s + delay_s > SLOW * timeout_s and (is_steady or delay_s > QUICK * timeout_s):
+            self._last_wait_s = last_wait_s
             self.on_miss(int(ahead * min(1.0, timeout_s / wait_s)), timeout_s, now, RAMP_S * max(1.0, timeout_s))
 
     def on_miss(self, ahead: int, timeout_s: float, now: float, ramp_s: float = RELAYED_RAMP_S) -> None:
-        self._ramp_s = ramp_s
+        # The calls ahead that have missed too were not served, so they do not show the server's capacity.
+        ahead = max(ahead - self._misses_in_a_row, int(MIN_SERVED * ahead))
+        self._ramp_s, self._misses_in_a_row = ramp_s, self._misses_in_a_row + 1
         is_same_series = now - self._missed_at < timeout_s
         self._missed_at, self._fatal_length = now, min(self._fatal_length, ahead) if is_same_series else ahead
 

@@ -111,6 +111,29 @@ def test_connection_that_completes_few_calls_is_stalled_only_if_the_others_are(o
     assert queue.admits(1.0, 0.0, 1.1) != others_complete
 
 
+@pytest.mark.parametrize(("others_wait_s", "is_shed"), [(0.05, False), (0.9, True)])
+def test_connection_without_a_recent_completion_is_judged_by_the_waits_of_the_others(others_wait_s, is_shed):
+    progress = Progress(0.0, 0.0)
+    queue, other = CallQueue(0.0, progress), CallQueue(0.0, progress)
+    queue.length = 100
+    queue.on_progress(0.01, 1.0, 0.1)
+    for step in range(2, 12):
+        other.on_progress(others_wait_s, 1.0, step / 10)
+    queue.on_end(50, 0.1, 1.0, 1.1, is_complete=False)
+    assert queue.admits(1.0, 0.0, 1.1) != is_shed
+
+
+@pytest.mark.parametrize(("misses_in_a_row", "max_open"), [(1, 41), (21, 31), (100, 11)])
+def test_calls_ahead_that_have_missed_too_lower_the_limit_within_a_bound(misses_in_a_row, max_open):
+    queue = CallQueue(0.0)
+    for number in range(200):
+        if number % misses_in_a_row == 0:
+            queue.on_progress(0.9, 1.0, 1.0)
+        queue.on_miss(80, 1.0, 1.0)
+    for queue.length in (max_open, max_open + 1):
+        assert queue.admits(1.0, 0.0, 1.0) == (queue.length == max_open)
+
+
 @pytest.mark.parametrize("options", [{"path": LEASE_REVOKE}, {"settings": {frames.IS_RELAY: 1}}], ids=str)
 def test_revocations_and_a_proxys_calls_are_not_shed(options):
     assert run([(3, 3000, 1000)], **options)[0][1] == 0
