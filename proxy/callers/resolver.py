@@ -176,6 +176,14 @@ class Callers:
         session = peer.session
         if denial := session.denial or session.denied_authorities.get(head.authority):
             raise ApiError(denial)
+        # A client that alternates between methods has a head for each. Only a public method changes its caller.
+        if (
+            cached is not None
+            and (cached.generation, cached.authority) == (self._generation, head.authority)
+            and cached.metadata == head.metadata
+            and head.path not in PUBLIC_METHODS
+        ):
+            return cast(Caller, cached.caller)
         try:
             caller = self._find(peer, head)
             if peer is NO_PEER or (caller.tenant is None and head.path in PUBLIC_METHODS):

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from kvorum import errors
-from kvorum.base.protocol.methods import AUTH_STATUS, RANGE, USER_GET
+from kvorum.base.protocol.methods import AUTH_STATUS, AUTHENTICATE, PUT, RANGE, USER_GET
 from kvorum.base.wire.peer import Peer
 from kvorum.errors import ApiError, Status
 from kvorum.pb.rpc_pb2 import AuthStatusResponse, AuthUserGetResponse
@@ -189,3 +189,16 @@ def test_reload_keeps_the_connection_of_a_listed_user_whose_tenant_is_no_longer_
     harness.apply(FILE)
     assert harness.callers.denial_of(peer) is None
     assert harness.tenant(token="t", connection=peer) == "by-user"
+
+
+def test_caller_is_reused_across_methods_only_while_nothing_else_differs() -> None:
+    harness, connection = CallersHarness(FILE + DEFAULT), Peer("")
+    harness.tokens.remember("t", "alice")
+    first = harness.caller(connection=connection)
+    assert harness.caller(connection=connection, path=PUT) is first
+    assert harness.caller(connection=connection, path=AUTHENTICATE).tenant is None
+    assert harness.tenant(connection=connection, authority="proxy.test") == "by-authority"
+    assert harness.tenant(connection=connection) == "rest"
+    assert harness.tenant(connection=connection, token="t") == "by-user"
+    harness.apply(FILE.replace("alice", "bob") + DEFAULT)
+    assert harness.tenant(connection=connection, token="t") == "rest"
