@@ -37,8 +37,6 @@ def dial_options(
         max_stream_window_bytes=SHARED_WINDOW_BYTES if is_shared else max_window_bytes,
         message_window_bytes=SHARED_WINDOW_BYTES if is_shared else WINDOW_BYTES,
         throttle_bytes=shares.upstream_input // 2,
-        # Each of a keyspace's 256 watch streams can hold one such window while its response waits for its turn.
-        throttled_window_bytes=min(ClientLimits.throttled_window_bytes, max(32 << 10, shares.upstream_input // 256)),
         is_relay=True,
     )
     tls = reloading_upstream_context(files, logger)

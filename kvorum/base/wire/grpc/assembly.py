@@ -12,10 +12,10 @@ from kvorum.base.wire.http2.receive_windows import ReceiveWindows
 class AssemblyQueue:
     """Methods return the frames to send, which may be none."""
 
-    __slots__ = ("_admitted", "_free_bytes", "_held_at_tick", "_small_bytes", "_waiting", "_was_bulk", "_windows")
+    __slots__ = ("_admitted", "_free_bytes", "_held_at_tick", "_waiting", "_was_bulk", "_windows")
 
-    def __init__(self, windows: ReceiveWindows, max_bytes: int, small_bytes: int) -> None:
-        self._windows, self._free_bytes, self._small_bytes = windows, max_bytes, small_bytes
+    def __init__(self, windows: ReceiveWindows, max_bytes: int) -> None:
+        self._windows, self._free_bytes = windows, max_bytes
         self._admitted: dict[ClientCall, int] = {}
         """The calls that may complete their message, and the bytes that are reserved for each."""
         self._waiting: tuple[dict[ClientCall, None], ...] = ({}, {})
@@ -25,8 +25,8 @@ class AssemblyQueue:
 
     def admits(self, call: ClientCall) -> bool:
         """Whether the call may get more window now. Otherwise it gets that when its turn comes."""
-        reader = call.reader
-        if reader is None or reader.consume or reader.plain_bytes <= self._small_bytes or call in self._admitted:
+        reader, small_bytes = call.reader, self._windows.throttled_window
+        if reader is None or reader.consume or reader.plain_bytes <= small_bytes or call in self._admitted:
             return True
         if self._free_bytes <= 0:
             self._waiting[call.is_bulk][call] = None

@@ -77,7 +77,7 @@ class ClientConnection(Connection):
         super().__init__(limits, wake, now, parse_reply)
         self._assembly: AssemblyQueue | None = None
         if limits.is_relay:
-            self._assembly = AssemblyQueue(self.windows, 2 * limits.throttle_bytes, limits.throttled_window_bytes)
+            self._assembly = AssemblyQueue(self.windows, 2 * limits.throttle_bytes)
             self.windows.admits = self._assembly.admits
 
     # For the channel.

@@ -19,6 +19,10 @@ _LARGEST_GRANT: Final = frames.MAX_WINDOW >> 1  # a message's window and a later
 _BYTES_PER_S: Final = 512 << 20
 """A client's windows are sized for this throughput, which is above what it can process."""
 
+_MIN_RELAY_WINDOW: Final = 32 << 10
+_MAX_RELAY_STREAMS: Final = 256
+"""A keyspace has at most this many watch streams at a member. Further streams are mostly those of small calls."""
+
 
 class ReceiveWindows:
     """The windows of one connection and its open `streams`. Methods return the frames to send, which may be none."""
@@ -111,13 +115,23 @@ class ReceiveWindows:
     def should_throttle(self) -> bool:
         return bool(self.waiting) or self.unfinished_bytes > self._limits.throttle_bytes >> self.is_throttling
 
+    @property
+    def throttled_window(self) -> int:
+        """Each stream of a proxy can hold this much while its response waits for its turn. It is smaller only while
+        there are many, because it limits what a watch receives per round trip."""
+        window = self._limits.throttled_window_bytes
+        if self.admits is not None:
+            streams = min(len(self._streams), _MAX_RELAY_STREAMS)
+            while window > _MIN_RELAY_WINDOW and streams * window > 2 * self._limits.throttle_bytes:
+                window >>= 1
+        return window
+
     def regulate(self) -> bytes:
-        """Starts or stops throttling."""
-        if (should_throttle := self.should_throttle) == self.is_throttling:
-            return b""
-        self.is_throttling = should_throttle
-        throttled_window = min(self._limits.throttled_window_bytes, self._full_window)
-        return self._advertise(throttled_window if should_throttle else self._full_window)
+        """Starts, tightens or stops throttling."""
+        was_throttling, self.is_throttling = self.is_throttling, self.should_throttle
+        if self.is_throttling:
+            return self._advertise(min(self.throttled_window, self.stream_window))
+        return self._advertise(self._full_window) if was_throttling else b""
 
     def _advertise(self, window: int) -> bytes:
         """Changes INITIAL_WINDOW_SIZE, which also moves the windows of open streams (RFC 9113, section 6.9.2)."""

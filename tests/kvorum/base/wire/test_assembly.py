@@ -129,3 +129,18 @@ def test_call_that_resumes_with_a_large_window_buffered_gets_it_in_bounded_piece
         call.resume_reading()
     assert [is_last for _, is_last in pieces] == [False] * 5 + [True]
     assert b"".join(piece for piece, _ in pieces) == body
+
+
+@pytest.mark.parametrize("is_relay", [False, True])
+def test_throttled_windows_of_a_proxy_shrink_further_only_with_many_streams(is_relay):
+    peer = ClientPeer(ClientLimits(is_relay=is_relay, throttle_bytes=4096 * KIB)).started()
+    windows = peer.core.windows
+    windows.unfinished_bytes = 5000 * KIB
+    for streams, window_kib in ((32, 256), (33, 128), (256, 32), (600, 32)):
+        while len(peer.core.streams) < streams:
+            assert peer.core.start(ClientStream("/t.S/Watch", (), None, Mock()), peer.now)
+        windows.regulate()
+        assert windows.stream_window == (window_kib if is_relay else 256) * KIB
+        assert not windows.regulate()
+    assert windows.on_delivered(5000 * KIB) or not is_relay
+    assert windows.stream_window == 256 * KIB
