@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from kvorum.base.protocol import methods
 from kvorum.base.tenancy.time_slices import TimeSlices
+from kvorum.base.wire.admission.pacer import Pacer
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.errors import Status
 from kvorum.node.config import Config
@@ -99,7 +100,12 @@ class Scope:
 
     @cached_property
     def locks(self) -> LockService:
-        return LockService(self.member, self.watches, self.shared.random_lease_id)
+        return LockService(
+            self.member,
+            self.watches,
+            self.shared.random_lease_id,
+            Pacer(self.shared.runtime.call_soon, self.shared.runtime.now),
+        )
 
     def set_access(self, access: Access) -> None:
         self.member.calls.auth_enabled = access.auth_enabled or self.is_operator

@@ -7,6 +7,7 @@ an internal watch stream, so a blocked call costs as much as a client's watch an
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final, Protocol
 
 from google.protobuf.message import Message
@@ -15,6 +16,7 @@ from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.wire.admission.accounts import CALLS, Account, Charge
+from kvorum.base.wire.admission.pacer import Pacer
 from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.peer import NO_PEER
@@ -55,6 +57,8 @@ from kvorum.pb.rpc_pb2 import (
 
 RECIPE_BYTES: Final = 8 << 10
 """The memory of a running recipe, with its request in flight."""
+
+ATTEMPTS: Final = (methods.LOCK, methods.CAMPAIGN)
 
 REQUESTS: Final[dict[type[Any], tuple[str, type[Message]]]] = {
     TxnRequest: (methods.TXN, TxnResponse),
@@ -330,13 +334,34 @@ class ObserveStream(StreamedCall):
 class LockService:
     """The Lock and Election services. `random_lease_id` returns 63 random bits for a lease ID."""
 
-    def __init__(self, member: Member, watches: WatchService, random_lease_id: Callable[[], int]) -> None:
+    def __init__(self, member: Member, watches: WatchService, random_lease_id: Callable[[], int], pacer: Pacer) -> None:
+        self._pacer = pacer
         self.member = member
         self.watches = watches
         self.handlers: Mapping[str, Handler] = {**kv.handlers(member), **lease.handlers(member, random_lease_id)}
 
     def unary_handlers(self) -> dict[str, UnaryHandler]:
-        return {path: with_admission(self.member, self._recipe_handler(*recipe)) for path, recipe in RECIPES.items()}
+        return {
+            path: with_admission(self.member, partial(self._pace, path in ATTEMPTS, self._recipe_handler(*recipe)))
+            for path, recipe in RECIPES.items()
+        }
+
+    def _pace(self, is_attempt: bool, handler: Handler, call: ServerCall, caller: Caller, message: bytes) -> None:
+        self._pacer.calls += 1
+        if not is_attempt:
+            handler(call, caller, message)
+            return
+        # Without this, a whole burst would be admitted before the first of its recipes is charged.
+        reservation = Charge(call.account, CALLS, RECIPE_BYTES)
+
+        def start() -> None:
+            reservation.resize(0)
+            if call.is_closed:
+                call.fail(*errors.CANCELED)
+            else:
+                handler(call, caller, message)
+
+        self._pacer.run(start)
 
     def _recipe_handler(self, request_type: Any, recipe: Callable[[Any], Recipe]) -> Handler:
         def handle(call: ServerCall, caller: Caller, _message: bytes, request: Message) -> None:

@@ -13,10 +13,11 @@ from google.protobuf.message import Message
 
 from kvorum import errors
 from kvorum.base.protocol import methods
+from kvorum.base.wire.admission.pacer import MIN_STARTS, Pacer
 from kvorum.base.wire.call import ServerCall
 from kvorum.errors import Code
 from kvorum.node.front.grpc_latency import GrpcLatency
-from kvorum.node.front.services.locks import LockService, ObserveStream
+from kvorum.node.front.services.locks import RECIPE_BYTES, LockService, ObserveStream
 from kvorum.pb.election_pb2 import LeaderRequest, LeaderResponse
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest
 from kvorum.pb.mvcc_pb2 import KeyValue
@@ -29,7 +30,7 @@ from kvorum.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from tests.fakes import Head, Stream
+from tests.fakes import Clock, Head, Stream, pool_on
 from tests.node.watch.assembly import World
 
 OWN, OLDER = b"n/1f", b"n/a"
@@ -37,6 +38,8 @@ OWN, OLDER = b"n/1f", b"n/a"
 
 class Caller(ServerCall):
     """A unary call and its responses."""
+
+    is_closed = False
 
     def __init__(self) -> None:
         self.disconnect: Callable[[], None] = lambda: None
@@ -60,7 +63,8 @@ class Front:
         front = self.world.fronts[0]
         self.service = front.service
         self.member = front.member
-        self.locks = LockService(front.member, front.service, lambda: 0x1F)
+        self.soon: list[Callable[[], None]] = []
+        self.locks = LockService(front.member, front.service, lambda: 0x1F, Pacer(self.soon.append, float))
         self.requests: list[tuple[ServerCall, int, Message]] = []
         for path, kind in (
             (methods.TXN, TxnRequest),
@@ -326,3 +330,35 @@ def test_lock_call_reports_when_it_begins_to_wait_for_the_holder(front: Front, m
     on_blocked.assert_called_once()
     front.lock()
     on_blocked.assert_called_once()
+
+
+def test_burst_of_attempts_starts_in_order_without_waiting_for_any_response(front: Front) -> None:
+    leases = list(range(1, 3 * MIN_STARTS))
+    for lease in leases:
+        front.unary[methods.LOCK](Caller(), Head(), LockRequest(name=b"n", lease=lease).SerializeToString())
+    for iteration in (1, 2):
+        assert len(front.requests) == iteration * MIN_STARTS
+        front.soon.pop()()
+    assert [request.success[0].request_put.lease for _, request in front.requests] == leases
+    assert not front.soon
+
+
+def test_unlock_overtakes_waiting_attempts_and_abandoned_ones_write_nothing(front: Front) -> None:
+    *abandoned, _ = [front.lock() for _ in range(3 * MIN_STARTS)][MIN_STARTS:]
+    front.requests.clear()
+    for caller in abandoned:
+        caller.is_closed = True
+    front.unary[methods.UNLOCK](Caller(), Head(), UnlockRequest(key=OLDER).SerializeToString())
+    for _ in range(2):
+        front.soon.pop()()
+    assert [type(request) for _, request in front.requests] == [DeleteRangeRequest, TxnRequest]
+    assert all(caller.responses == [errors.CANCELED] for caller in abandoned)
+
+
+def test_waiting_attempt_is_charged_as_much_as_a_running_one(front: Front, monkeypatch) -> None:
+    monkeypatch.setattr(Caller, "account", account := pool_on(Clock()).account)
+    for _ in range(2 * MIN_STARTS):
+        front.lock()
+    assert account.size_bytes == 2 * MIN_STARTS * RECIPE_BYTES
+    front.soon.pop()()
+    assert account.size_bytes == 2 * MIN_STARTS * RECIPE_BYTES

@@ -1,0 +1,58 @@
+"""Limits how many lock attempts start in one iteration of the event loop.
+
+An attempt that has started costs further writes if its client gives up, and a server never rejects those. A busy server
+must therefore read cancellations and releases before it starts more attempts, or it soon does nothing but clean up.
+The number in flight has no limit, so a slow disk or a distant leader does not lower the rate. Nor must other load,
+which makes iterations long: the starts get as much time as that load has taken.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from kvorum.base.timers import CallSoon
+
+MIN_STARTS: Final = 64
+"""This many may start in any iteration of the loop."""
+
+
+class Pacer:
+    def __init__(self, call_soon: CallSoon, now: Callable[[], float]) -> None:
+        self._call_soon, self._now = call_soon, now
+        self._waiting: deque[Callable[[], None]] = deque()
+        self._started = 0
+        """It is reset only after it has reached `MIN_STARTS`, which saves a quiet server a callback for each start."""
+        self._paused_at: float | None = None
+        self.calls = 0
+        """The attempts and releases that have arrived since the pause. Each takes about as long as a start, and that
+        time is not other load. The owner counts them."""
+
+    def run(self, start: Callable[[], None]) -> None:
+        """Calls `start` now or later, in the order of arrival."""
+        if self._paused_at is None and self._started < MIN_STARTS:
+            self._started += 1
+            start()
+            return
+        self._waiting.append(start)
+        if self._paused_at is None:
+            self._pause()
+
+    def _pause(self) -> None:
+        self._paused_at, self.calls = self._now(), 0
+        self._call_soon(self._resume)
+
+    def _resume(self) -> None:
+        assert self._paused_at is not None
+        resumed_at = self._now()
+        self._started, pause_s = 0, resumed_at - self._paused_at
+        try:
+            while self._waiting:
+                self._started += 1
+                self._waiting.popleft()()
+                start_s = (self._now() - resumed_at) / self._started
+                if self._started >= MIN_STARTS and (self._started + self.calls) * start_s >= pause_s:
+                    break
+        finally:
+            self._paused_at = None
+            if self._waiting:
+                self._pause()
