@@ -183,6 +183,7 @@ class Callers:
             and cached.metadata == head.metadata
             and head.path not in PUBLIC_METHODS
         ):
+            cached.metadata, cached.authority = head.metadata, head.authority
             return cast(Caller, cached.caller)
         try:
             caller = self._find(peer, head)

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from kvorum.base.protocol import methods
 from kvorum.base.tenancy.time_slices import TimeSlices
-from kvorum.base.wire.admission.pacer import Pacer
+from kvorum.base.wire.admission.pacer import LockPacer
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.errors import Status
 from kvorum.node.config import Config
@@ -104,7 +104,7 @@ class Scope:
             self.member,
             self.watches,
             self.shared.random_lease_id,
-            Pacer(self.shared.runtime.call_soon, self.shared.runtime.now),
+            LockPacer(self.shared.runtime.call_soon, self.shared.runtime.now),
         )
 
     def set_access(self, access: Access) -> None:

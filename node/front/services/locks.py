@@ -16,7 +16,7 @@ from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.wire.admission.accounts import CALLS, Account, Charge
-from kvorum.base.wire.admission.pacer import Pacer
+from kvorum.base.wire.admission.pacer import LockPacer
 from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.peer import NO_PEER
@@ -334,7 +334,9 @@ class ObserveStream(StreamedCall):
 class LockService:
     """The Lock and Election services. `random_lease_id` returns 63 random bits for a lease ID."""
 
-    def __init__(self, member: Member, watches: WatchService, random_lease_id: Callable[[], int], pacer: Pacer) -> None:
+    def __init__(
+        self, member: Member, watches: WatchService, random_lease_id: Callable[[], int], pacer: LockPacer
+    ) -> None:
         self._pacer = pacer
         self.member = member
         self.watches = watches
@@ -348,7 +350,8 @@ class LockService:
 
     def _pace(self, is_attempt: bool, handler: Handler, call: ServerCall, caller: Caller, message: bytes) -> None:
         self._pacer.calls += 1
-        if not is_attempt:
+        # Among several keyspaces, their time shares pace the transactions, and must be charged for all work.
+        if not is_attempt or self.member.time_share is not None:
             handler(call, caller, message)
             return
         # Without this, a whole burst would be admitted before the first of its recipes is charged.

@@ -16,7 +16,7 @@ MIN_STARTS: Final = 64
 """This many may start in any iteration of the loop."""
 
 
-class Pacer:
+class LockPacer:
     def __init__(self, call_soon: CallSoon, now: Callable[[], float]) -> None:
         self._call_soon, self._now = call_soon, now
         self._waiting: deque[Callable[[], None]] = deque()

@@ -84,7 +84,7 @@ class CallQueue:
             return True
         load = FIRST_LOAD + (LAST_LOAD - FIRST_LOAD) * (now - self._missed_at) / self._ramp_s
         if load >= LAST_LOAD:
-            self._fatal_length = inf
+            self._fatal_length, self._misses_in_a_row = inf, 0
             return True
         is_quick = self._last_wait_s < QUICK * timeout_s
         return delay_s <= load * timeout_s / 2 and (is_quick or self.length <= load * self._fatal_length + 1)

@@ -127,10 +127,12 @@ class ReceiveWindows:
         return window
 
     def regulate(self) -> bytes:
-        """Starts, tightens or stops throttling."""
+        """Starts, adjusts or stops throttling."""
         was_throttling, self.is_throttling = self.is_throttling, self.should_throttle
         if self.is_throttling:
-            return self._advertise(min(self.throttled_window, self.stream_window))
+            window = min(self.throttled_window, self._full_window)
+            # A number of streams that varies around a threshold must not cause a SETTINGS frame each time.
+            return b"" if window == 2 * self.stream_window else self._advertise(window)
         return self._advertise(self._full_window) if was_throttling else b""
 
     def _advertise(self, window: int) -> bytes:

@@ -142,5 +142,8 @@ def test_throttled_windows_of_a_proxy_shrink_further_only_with_many_streams(is_r
         windows.regulate()
         assert windows.stream_window == (window_kib if is_relay else 256) * KIB
         assert not windows.regulate()
-    assert windows.on_delivered(5000 * KIB) or not is_relay
-    assert windows.stream_window == 256 * KIB
+    for streams, window_kib in ((128, 32), (32, 256)):
+        for call in list(peer.core.streams.values())[streams:]:
+            call.cancel()
+        windows.regulate()
+        assert windows.stream_window == (window_kib if is_relay else 256) * KIB

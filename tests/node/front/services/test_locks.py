@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 
 from kvorum import errors
 from kvorum.base.protocol import methods
-from kvorum.base.wire.admission.pacer import MIN_STARTS, Pacer
+from kvorum.base.wire.admission.pacer import MIN_STARTS, LockPacer
 from kvorum.base.wire.call import ServerCall
 from kvorum.errors import Code
 from kvorum.node.front.grpc_latency import GrpcLatency
@@ -64,7 +64,7 @@ class Front:
         self.service = front.service
         self.member = front.member
         self.soon: list[Callable[[], None]] = []
-        self.locks = LockService(front.member, front.service, lambda: 0x1F, Pacer(self.soon.append, float))
+        self.locks = LockService(front.member, front.service, lambda: 0x1F, LockPacer(self.soon.append, float))
         self.requests: list[tuple[ServerCall, int, Message]] = []
         for path, kind in (
             (methods.TXN, TxnRequest),
@@ -362,3 +362,10 @@ def test_waiting_attempt_is_charged_as_much_as_a_running_one(front: Front, monke
     assert account.size_bytes == 2 * MIN_STARTS * RECIPE_BYTES
     front.soon.pop()()
     assert account.size_bytes == 2 * MIN_STARTS * RECIPE_BYTES
+
+
+def test_attempts_of_a_keyspace_with_a_time_share_are_not_paced_twice(front: Front) -> None:
+    front.member.time_share = Mock()
+    for _ in range(2 * MIN_STARTS):
+        front.lock()
+    assert (len(front.requests), front.soon) == (2 * MIN_STARTS, [])

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.base.wire.admission.pacer import MIN_STARTS, Pacer
+from kvorum.base.wire.admission.pacer import MIN_STARTS, LockPacer
 
 
 @pytest.mark.parametrize(
@@ -12,7 +12,7 @@ from kvorum.base.wire.admission.pacer import MIN_STARTS, Pacer
 )
 def test_starts_get_as_much_time_as_other_load_but_not_as_lock_calls(other_load, lock_calls, starts):
     soon, start, pause = [], Mock(), 0
-    pacer = Pacer(soon.append, lambda: start.call_count + pause)
+    pacer = LockPacer(soon.append, lambda: start.call_count + pause)
     for _ in range(1000):
         pacer.run(start)
     pacer.calls, pause = lock_calls, other_load + lock_calls
@@ -22,7 +22,7 @@ def test_starts_get_as_much_time_as_other_load_but_not_as_lock_calls(other_load,
 
 def test_start_that_raises_does_not_strand_the_later_ones():
     soon, start = [], Mock(side_effect=[None] * MIN_STARTS + [RuntimeError, None])
-    pacer = Pacer(soon.append, float)
+    pacer = LockPacer(soon.append, float)
     for _ in range(MIN_STARTS + 2):
         pacer.run(start)
     with pytest.raises(RuntimeError):
