@@ -64,6 +64,7 @@ class CallQueue:
         "_misses_in_a_row",
         "_progress",
         "_ramp_s",
+        "_served",
         "length",
         "progress_at",
     )
@@ -75,6 +76,8 @@ class CallQueue:
         self._missed_at, self._ramp_s = -inf, RAMP_S
         self._fatal_length = inf
         """The fewest calls ahead that have made one miss its deadline."""
+        self._served = 1.0
+        """The part of those that did not miss theirs. It lowers the limit during the first half of the ramp."""
         self._last_wait_s = 0.0
         """Of the last call that the server has completed."""
 
@@ -86,8 +89,9 @@ class CallQueue:
         if load >= LAST_LOAD:
             self._fatal_length, self._misses_in_a_row = inf, 0
             return True
+        served: float = self._served ** max(0.0, 1 - 2 * (now - self._missed_at) / self._ramp_s)
         is_quick = self._last_wait_s < QUICK * timeout_s
-        return delay_s <= load * timeout_s / 2 and (is_quick or self.length <= load * self._fatal_length + 1)
+        return delay_s <= load * timeout_s / 2 and (is_quick or self.length <= load * served * self._fatal_length + 1)
 
     def on_progress(self, wait_s: float, timeout_s: float, now: float) -> None:
         """The server has completed a call, even if too late."""
@@ -115,10 +119,12 @@ class CallQueue:
 
     def on_miss(self, ahead: int, timeout_s: float, now: float, ramp_s: float = RELAYED_RAMP_S) -> None:
         # The calls ahead that have missed too were not served, so they do not show the server's capacity.
-        ahead = max(ahead - self._misses_in_a_row, int(MIN_SERVED * ahead))
-        self._ramp_s, self._misses_in_a_row = ramp_s, self._misses_in_a_row + 1
-        is_same_series = now - self._missed_at < timeout_s
-        self._missed_at, self._fatal_length = now, min(self._fatal_length, ahead) if is_same_series else ahead
+        served = max(1 - self._misses_in_a_row / max(1, ahead), MIN_SERVED)
+        if now - self._missed_at < timeout_s:
+            self._fatal_length, self._served = min(self._fatal_length, ahead), min(self._served, served)
+        else:
+            self._fatal_length, self._served = ahead, served
+        self._missed_at, self._ramp_s, self._misses_in_a_row = now, ramp_s, self._misses_in_a_row + 1
 
 
 class InputDelay:

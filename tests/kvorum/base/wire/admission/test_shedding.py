@@ -14,6 +14,7 @@ from kvorum.base.wire.admission.shedding import (
     DELAY_PING,
     MAX_PINGS,
     MIN_CALLS,
+    RELAYED_RAMP_S,
     CallQueue,
     InputDelay,
     Progress,
@@ -132,6 +133,8 @@ def test_calls_ahead_that_have_missed_too_lower_the_limit_within_a_bound(misses_
         queue.on_miss(80, 1.0, 1.0)
     for queue.length in (max_open, max_open + 1):
         assert queue.admits(1.0, 0.0, 1.0) == (queue.length == max_open)
+    queue.length = 80
+    assert queue.admits(1.0, 0.0, 1.0 + RELAYED_RAMP_S / 2)
 
 
 @pytest.mark.parametrize("options", [{"path": LEASE_REVOKE}, {"settings": {frames.IS_RELAY: 1}}], ids=str)
