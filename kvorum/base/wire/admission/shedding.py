@@ -64,7 +64,7 @@ class CallQueue:
         "_misses_in_a_row",
         "_progress",
         "_ramp_s",
-        "_served",
+        "_served_length",
         "length",
         "progress_at",
     )
@@ -76,8 +76,8 @@ class CallQueue:
         self._missed_at, self._ramp_s = -inf, RAMP_S
         self._fatal_length = inf
         """The fewest calls ahead that have made one miss its deadline."""
-        self._served = 1.0
-        """The part of those that did not miss theirs. It lowers the limit during the first half of the ramp."""
+        self._served_length = inf
+        """The same without the calls that missed theirs. Its weight in the limit falls to 0 at half of the ramp."""
         self._last_wait_s = 0.0
         """Of the last call that the server has completed."""
 
@@ -89,9 +89,10 @@ class CallQueue:
         if load >= LAST_LOAD:
             self._fatal_length, self._misses_in_a_row = inf, 0
             return True
-        served: float = self._served ** max(0.0, 1 - 2 * (now - self._missed_at) / self._ramp_s)
+        weight = min(1.0, max(0.0, 1 - 2 * (now - self._missed_at) / self._ramp_s))
+        length: float = self._served_length**weight * self._fatal_length ** (1 - weight)
         is_quick = self._last_wait_s < QUICK * timeout_s
-        return delay_s <= load * timeout_s / 2 and (is_quick or self.length <= load * served * self._fatal_length + 1)
+        return delay_s <= load * timeout_s / 2 and (is_quick or self.length <= load * length + 1)
 
     def on_progress(self, wait_s: float, timeout_s: float, now: float) -> None:
         """The server has completed a call, even if too late."""
@@ -119,11 +120,10 @@ class CallQueue:
 
     def on_miss(self, ahead: int, timeout_s: float, now: float, ramp_s: float = RELAYED_RAMP_S) -> None:
         # The calls ahead that have missed too were not served, so they do not show the server's capacity.
-        served = max(1 - self._misses_in_a_row / max(1, ahead), MIN_SERVED)
-        if now - self._missed_at < timeout_s:
-            self._fatal_length, self._served = min(self._fatal_length, ahead), min(self._served, served)
-        else:
-            self._fatal_length, self._served = ahead, served
+        served = max(ahead - self._misses_in_a_row, MIN_SERVED * ahead)
+        if now - self._missed_at >= timeout_s or self._fatal_length == inf:  # a new series
+            self._fatal_length = self._served_length = inf
+        self._fatal_length, self._served_length = min(self._fatal_length, ahead), min(self._served_length, served)
         self._missed_at, self._ramp_s, self._misses_in_a_row = now, ramp_s, self._misses_in_a_row + 1
 
 

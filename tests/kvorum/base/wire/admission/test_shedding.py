@@ -137,6 +137,25 @@ def test_calls_ahead_that_have_missed_too_lower_the_limit_within_a_bound(misses_
     assert queue.admits(1.0, 0.0, 1.0 + RELAYED_RAMP_S / 2)
 
 
+def test_burst_that_expires_together_leaves_half_of_the_calls_that_were_served():
+    queue = CallQueue(0.0)
+    queue.on_progress(0.9, 1.0, 1.0)
+    for ahead in range(100, 400):
+        queue.on_miss(ahead, 1.0, 1.0)
+    assert [queue.admits(1.0, 0.0, 1.0) for queue.length in (50, 52)] == [True, False]
+
+
+def test_single_miss_after_a_ramp_inherits_nothing_although_the_timeout_is_longer():
+    queue = CallQueue(0.0)
+    queue.on_progress(20.0, 30.0, 1.0)
+    for _ in range(100):
+        queue.on_miss(80, 30.0, 1.0)
+    queue.length = 40
+    assert queue.admits(30.0, 0.0, 10.0)
+    queue.on_miss(80, 30.0, 10.0)
+    assert queue.admits(30.0, 0.0, 10.0)
+
+
 @pytest.mark.parametrize("options", [{"path": LEASE_REVOKE}, {"settings": {frames.IS_RELAY: 1}}], ids=str)
 def test_revocations_and_a_proxys_calls_are_not_shed(options):
     assert run([(3, 3000, 1000)], **options)[0][1] == 0
