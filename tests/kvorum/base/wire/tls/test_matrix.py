@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -57,10 +58,13 @@ def test_handshake_check_and_startup_agree_and_explain_each_difference(files, pu
 @pytest.mark.full
 @pytest.mark.live
 @pytest.mark.skipif(shutil.which("go") is None, reason="needs Go")
-def test_go_gives_the_recorded_verdicts(files):
+def test_go_gives_the_recorded_verdicts(files, tmp_path):
+    # The build has no deadline: with an empty cache, Go compiles its standard library, which takes a minute of CPU.
+    program = tmp_path / "verdicts"
+    subprocess.run(["go", "build", "-o", program, Path(__file__).with_name("verdicts.go")], check=True)
     rows = [(*map(str, files[name]), case.host) for name, case in cases().items()]
     lines = "\n".join(json.dumps(dict(zip(("Certificate", "Key", "Ca", "Host"), row, strict=True))) for row in rows)
-    verdicts = map(json.loads, output(["go", "run", Path(__file__).with_name("verdicts.go")], stdin=lines).splitlines())
+    verdicts = map(json.loads, output([program], stdin=lines).splitlines())
     assert not {
         name: errors
         for (name, case), errors in zip(cases().items(), verdicts, strict=True)
