@@ -1,20 +1,21 @@
 """`kvorumctl certificate revoke --name`, at members and proxies, and across moves, restores and upgrades."""
 
 import contextlib
+import threading
 import time
 from pathlib import Path
 
 import pytest
 
-from kvorum import errors
+from kvorum import Client, errors
 from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.protocol.identities import FORWARDED_USER
+from kvorum.ctl.subcommands.cluster.survey import LIST_CLIENTS
 from kvorum.node.apply.mvcc.database import REVOKED_NAMES_FORMAT, Database
 from kvorum.pb.rpc_pb2 import PutRequest
 from tests import commands
 from tests.identities.site import OK, Site, grpc_call, grpc_channel, http_call
 from tests.identities.steps import KEY, open_streams, other_cluster_flags, put, restore
-from tests.servers import FAST_ELECTIONS
 from tests.upgrade.releases import WITH_IDENTITIES, export_source_tree, use_source_tree
 from tests.waiting import wait_for
 
@@ -105,6 +106,23 @@ def test_only_root_revokes_names_and_never_its_own(site):
 
 
 @pytest.mark.full
+def test_check_of_the_proxies_waits_for_a_slow_member_within_the_command_timeout(site, monkeypatch):
+    (member,) = site.start_cluster().members
+    call, resuming = Client.call, threading.Timer(3, member.resume)
+
+    def call_paused_member(client, method, *arguments, **options):
+        if method is LIST_CLIENTS:
+            member.suspend()
+            resuming.start()
+        return call(client, method, *arguments, **options)
+
+    monkeypatch.setattr(Client, "call", call_paused_member)
+    result = site.run("certificate revoke --name=agent-1")
+    resuming.join()
+    assert (result.status, result.errors) == (0, "")
+
+
+@pytest.mark.full
 def test_names_follow_a_restore_a_move_and_a_cutover(site):
     east = site.start_cluster()
     site.ctl(f"snapshot save {site.directory}/seed.db")
@@ -128,7 +146,7 @@ def test_names_follow_a_restore_a_move_and_a_cutover(site):
 @pytest.mark.full
 def test_names_wait_for_every_member_and_an_old_proxy_is_reported(site, tmp_path):
     tree = export_source_tree(WITH_IDENTITIES, tmp_path)
-    cluster = site.start_cluster(size=2, flags=FAST_ELECTIONS | {"enable-auth": "true"}, tree=tree)
+    cluster = site.start_cluster(size=2, flags={"enable-auth": "true"}, tree=tree)
     clients = dict(zip(("", "--keyspace=shop"), add_agents_to_both_keyspaces(site), strict=True))
     for member, text in zip(cluster.members, ("0.26.0 or later", '"revoked-names" requires an upgrade'), strict=True):
         for flag in clients:
@@ -150,9 +168,9 @@ def test_names_wait_for_every_member_and_an_old_proxy_is_reported(site, tmp_path
 def test_revoking_the_copy_of_an_expired_certificate_closes_its_connections(site):
     site.start_cluster()
     site.add_agents()
-    proxy, agent = site.start_proxy(), site.issue("agent-1", "--validity=5s")
+    proxy, agent = site.start_proxy(), site.issue("agent-1", "--validity=15s")
     with open_streams(proxy, agent) as wait_for_errors:
-        time.sleep(5)
+        time.sleep(15)
         site.issue("agent-1")
         (copy,) = Path(agent.certificate).parent.glob("agent-1.pem.*")
         site.ctl(f"certificate revoke {copy}")

@@ -6,6 +6,7 @@ from kvorum.ctl.wrong_server import KEYSPACE_NEEDS_USER, MOVED_FILES, OPERATOR_A
 from tests.commands import kvorumctl_command, run
 from tests.identities.site import Site
 from tests.kvorum.ctl.in_process import ctl
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
 
@@ -20,6 +21,12 @@ def site(tmp_path_factory):
             site.ctl(line)
         site.proxy = site.start_proxy()
         yield site
+
+
+@pytest.fixture(autouse=True)
+def long_probe(monkeypatch):
+    """kvorumctl omits a hint if the server is slow to confirm it."""
+    monkeypatch.setattr("kvorum.ctl.wrong_server.PROBE_TIMEOUT_S", DEADLINE_S)
 
 
 def test_root_at_a_proxy_is_sent_to_a_member(site):

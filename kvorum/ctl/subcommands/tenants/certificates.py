@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from typing import Final
 
 from kvorum import Client, EtcdError
 from kvorum.base.cli.commands import CommandFailed, Invocation
@@ -16,8 +15,6 @@ from kvorum.pb.clients_pb2 import ClientQuery, ServerProcess
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ListRequest
 from kvorum.pb.rpc_pb2 import MemberListRequest
 from kvorum.server.clients.merge import UNREACHABLE, summarize_proxies
-
-PROXY_TIMEOUT_S: Final = 2.0
 
 
 def find_tenant(invocation: Invocation) -> tuple[TenantMark, list[str]]:
@@ -42,7 +39,7 @@ def running_proxies(client: Client, consequence: str) -> list[ServerProcess]:
         for url in member.clientURLs[:1]:
             try:
                 query = ClientQuery(servers_only=True)
-                processes += client.call(LIST_CLIENTS, query, endpoint=url, timeout=PROXY_TIMEOUT_S).servers
+                processes += client.call(LIST_CLIENTS, query, endpoint=url).servers
             except (EtcdError, ValueError) as error:
                 print(f"Warning: {consequence} the proxies that use {url}: {error}", file=sys.stderr)
     running = {
