@@ -218,7 +218,7 @@ class Core:
             maybe_applied = action is Action.FAIL_MAYBE_APPLIED
             if maybe_applied and text == NO_SPACE.message:
                 maybe_applied = not await self._is_kvorum(outcome.channel.address, deadline_at)
-            raise self._error_for(outcome, maybe_applied)
+            raise self._error_for(outcome, maybe_applied, target)
 
     async def _is_kvorum(self, address: str, deadline_at: float | None) -> bool:
         now, endpoint = self.upstream.now(), self._resolve_endpoint(address)
@@ -227,17 +227,17 @@ class Core:
         await probe
         return not probe.code
 
-    def _error_for(self, outcome: AwaitableCall, maybe_applied: bool) -> EtcdError:
+    def _error_for(self, outcome: AwaitableCall, maybe_applied: bool, target: Endpoint | None = None) -> EtcdError:
         if outcome.code == Code.DEADLINE_EXCEEDED and not outcome.sent:
-            return self._unreachable_error()
+            return self._unreachable_error(target)
         return error_from_status(outcome.code, outcome.text, outcome.channel.address, maybe_applied)
 
-    def _unreachable_error(self) -> Unavailable:
+    def _unreachable_error(self, target: Endpoint | None = None) -> Unavailable:
         upstream = self._upstream
         assert upstream is not None
         reasons = [
             f"{endpoint.address}: {upstream.last_error(endpoint) or 'no response'}"
-            for endpoint in upstream.endpoints.all
+            for endpoint in (upstream.endpoints.all if target is None else [target])
         ]
         return Unavailable(f"no member could be reached in time ({'; '.join(reasons)})", Code.UNAVAILABLE)
 

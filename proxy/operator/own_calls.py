@@ -97,7 +97,7 @@ class OwnCore(Core):
         is_rejected = text in TOKEN_REJECTED or (not token and text == errors.PERMISSION_DENIED.message)
         return is_rejected and not logins and self._account is not None and self.invalidate_token(token)
 
-    def _error_for(self, outcome: AwaitableCall, maybe_applied: bool) -> EtcdError:
+    def _error_for(self, outcome: AwaitableCall, maybe_applied: bool, target: Endpoint | None = None) -> EtcdError:
         """The transport has logged why an endpoint is unreachable."""
         return error_from_status(outcome.code, outcome.text or errors.Code(outcome.code).name, "", maybe_applied)
 

@@ -118,8 +118,8 @@ def test_check_of_the_proxies_waits_for_a_slow_member_within_the_command_timeout
 
     monkeypatch.setattr(Client, "call", call_paused_member)
     result = site.run("certificate revoke --name=agent-1")
-    resuming.join()
     assert (result.status, result.errors) == (0, "")
+    resuming.join()
 
 
 @pytest.mark.full

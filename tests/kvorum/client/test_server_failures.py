@@ -1,15 +1,16 @@
 """A server that is out of space, or that hangs."""
 
 import asyncio
+import socket
 
 import pytest
 
-from kvorum import TLS, AsyncClient, Client, NoSpace, Timeout, errors
+from kvorum import TLS, AsyncClient, Client, NoSpace, Timeout, Unavailable, errors
 from kvorum.client import api
 from kvorum.client.retry import Action, classify
 from kvorum.node.front.auth.passwords import TOO_LONG
 from kvorum.node.front.services.maintenance import UNKNOWN_METHOD
-from kvorum.pb.rpc_pb2 import AlarmRequest
+from kvorum.pb.rpc_pb2 import AlarmRequest, StatusRequest
 from kvorum.proxy.keyspaces.service import ROUTE_CHANGED
 from kvorum.proxy.tenants.tenants import NOT_LOADED
 from kvorum.proxy.tenants.tokens import NOT_CHECKED
@@ -54,6 +55,14 @@ def test_nospace_error_through_a_proxy_is_maybe_applied_only_with_etcd(kind):
         with pytest.raises(NoSpace) as raised:
             db.put("k", "v")
         assert raised.value.maybe_applied == (kind is Kind.ETCD)
+
+
+def test_call_to_one_silent_member_names_only_that_member(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as configured, socket.create_server(("127.0.0.1", 0)) as called:
+        default, target = (f"127.0.0.1:{listener.getsockname()[1]}" for listener in (configured, called))
+        with Client(default, tls=TLS(Authority(tmp_path, "ca").file)) as db, pytest.raises(Unavailable) as raised:
+            db.call(api.STATUS, StatusRequest(), endpoint=target, timeout=0.1)
+    assert target in str(raised.value) and default not in str(raised.value)
 
 
 def test_tls_client_closes_promptly_when_the_server_hangs(tmp_path):
