@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
 
 from kvorum.embed.cluster import ServerGroup
-from loadtest.harness.launcher import READY_TIMEOUT_S, Kind, Port, Server, wait_until
+from loadtest.harness.launcher import READY_TIMEOUT_S, START_TIMEOUT_S, Kind, Port, Server, wait_until
 from loadtest.harness.network import LOOPBACK, Host
 from loadtest.harness.peer_links import PeerLinks
 
@@ -98,6 +98,9 @@ class Cluster(ServerGroup[Server]):
                 url = f"http://127.0.0.1:{port}"
             member.flags |= {"initial-cluster-state": "new", "initial-advertise-peer-urls": url}
         self._set_initial_cluster()
+
+    def start(self, timeout: float = START_TIMEOUT_S) -> None:
+        super().start(timeout)
 
     def _root_pid(self, name: str) -> int | None:
         member = self.member(name)

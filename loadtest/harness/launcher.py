@@ -22,6 +22,9 @@ from loadtest.harness import processes
 from loadtest.harness.network import LOOPBACK, Host
 
 READY_TIMEOUT_S = 30.0
+START_TIMEOUT_S = 60.0
+"""A member may need a snapshot first. The leader prepares it at a low priority, which is slow on a busy machine."""
+
 BUILD_CACHE_DIR = Path(__file__).parents[2] / "__pycache__"
 
 
@@ -131,6 +134,9 @@ class Server(embed.Server):
         self._log_start_offset = self.log_path.stat().st_size if self.log_path.exists() else 0
         super().launch()
 
+    def start(self, timeout: float = START_TIMEOUT_S) -> None:
+        super().start(timeout)
+
     def ready_count(self) -> int:
         """How many times this run has logged readiness: once at startup and once per new generation."""
         return self._count_lines(self.ready_message)
@@ -151,7 +157,7 @@ class Server(embed.Server):
             )
         return super().stop()
 
-    def restart(self, timeout: float = READY_TIMEOUT_S) -> None:
+    def restart(self, timeout: float = START_TIMEOUT_S) -> None:
         assert self.running, "no fault would be injected"
         super().restart(timeout)
 

@@ -6,7 +6,8 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-DEADLINE_S = 300.0
+DEADLINE_S = 900.0
+"""It only ends a run that hangs. A whole suite takes minutes beside other tests, and each call has its own deadline."""
 
 
 def start_pytest(proxy: str, rows: tuple[str, ...], **environment: str) -> subprocess.Popen[str]:
