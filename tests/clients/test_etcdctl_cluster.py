@@ -15,9 +15,10 @@ import pytest
 from kvorum import errors
 from kvorum.pb.rpc_pb2 import MemberListRequest, MemberRemoveRequest, StatusRequest
 from loadtest.harness.cluster import Cluster
-from loadtest.harness.launcher import Kind, wait_until
+from loadtest.harness.launcher import wait_until
 from tests.calls import Api
 from tests.clients.etcdctl import CommandResult, normalize, run
+from tests.member_changes import wait_for_previous_change
 from tests.servers import start_etcd_cluster, start_kvorum_cluster
 from tests.waiting import DEADLINE_S
 
@@ -59,6 +60,7 @@ class ClusterUnderTest:
         """Removes added members and makes m1 the leader."""
         for member in self.api()(MemberListRequest(linearizable=True)).members:
             if not member.name:
+                wait_for_previous_change(self.server)
                 self.api()(MemberRemoveRequest(ID=member.ID))
         if self.api()(StatusRequest()).leader != int(self.member_id_hex("m1"), 16):
             self.cluster.move_leader(self.server)
@@ -67,17 +69,15 @@ class ClusterUnderTest:
     def run_etcdctl(self, line: str) -> CommandResult:
         """Runs the line against m1, and retries while the cluster reports itself unhealthy. `{m1}` stands for a
         member's id.
-
-        etcd 3.5.1 drops a membership change that follows another too soon, so against etcd a timeout is retried too.
         """
         line = re.sub(r"\{(\w+)\}", lambda found: self.member_id_hex(found[1]), line)
         results: list[CommandResult] = []
 
         def attempt() -> bool:
             results.append(run(self.server, *line.split()))
-            dropped = self.cluster.kind is Kind.ETCD and "deadline exceeded" in results[-1].error
-            return not dropped and errors.UNHEALTHY.message not in results[-1].error
+            return errors.UNHEALTHY.message not in results[-1].error
 
+        wait_for_previous_change(self.server)
         wait_until(attempt, f"the cluster to be healthy for {line}", DEADLINE_S)
         self.refresh_member_names()
         if line.startswith("put"):  # the next command may hash each member's local state

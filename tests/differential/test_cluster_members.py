@@ -34,8 +34,8 @@ from kvorum.pb.rpc_pb2 import (
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
-from tests.differential.member_changes import request_member_change
 from tests.differential.side import differs
+from tests.member_changes import request_member_change
 from tests.servers import SUBJECT, start_etcd_cluster, start_kvorum_cluster
 from tests.waiting import DEADLINE_S
 

@@ -21,8 +21,8 @@ from kvorum.pb.rpc_pb2 import (
     StatusRequest,
 )
 from loadtest.harness.launcher import Kind, wait_until
-from tests.differential.member_changes import request_member_change
 from tests.differential.side import Side, differs
+from tests.member_changes import request_member_change
 from tests.servers import start_in_process
 
 pytestmark = pytest.mark.live

@@ -11,6 +11,7 @@ from kvorum.base.durations import parse_duration_ns
 from kvorum.embed.ports import Port
 from loadtest.harness.launcher import Kind, wait_until
 from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
+from tests.member_changes import wait_for_previous_change
 from tests.node.front.metrics_table import families
 from tests.servers import COMMON_FLAGS, start, start_etcd_cluster, start_kvorum_cluster
 from tests.v2 import FLAGS, V2
@@ -43,10 +44,9 @@ def peer_urls():
 
 
 def call(server, *request, **options):
+    if request[0] != "GET" and request[1].startswith("members"):
+        wait_for_previous_change(server)
     with V2(server.address) as v2:
-        if server.kind is Kind.ETCD and request[0] != "GET" and request[1].startswith("members"):
-            # etcd 3.5.1 drops a membership change until its leader's raft loop is past the previous one.
-            assert v2.get("/", quorum="true").status == 200
         return v2.call(*request, **options)
 
 

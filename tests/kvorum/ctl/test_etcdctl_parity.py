@@ -13,6 +13,7 @@ import pytest
 
 from loadtest.harness.launcher import Server
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, OTHER_UNUSED_ADDRESS, UNUSED_ADDRESS, comparable, run
+from tests.member_changes import wait_for_previous_change
 from tests.servers import start_etcd
 
 pytestmark = pytest.mark.live
@@ -292,6 +293,9 @@ def test_commands_give_same_output_and_exit_code_as_etcdctl(servers: tuple[Serve
     with ThreadPoolExecutor(2) as pool:
         for item in SESSION[name]:
             line, stdin = (item, "") if isinstance(item, str) else item
+            if line.startswith("member "):
+                for server in servers:
+                    wait_for_previous_change(server)
             calls = [
                 pool.submit(run, program, server, line.replace("LEASE", lease), stdin)
                 for program, server, lease in zip((KVORUMCTL, ETCDCTL), servers, leases, strict=True)

@@ -18,6 +18,7 @@ from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeResponse, ResponseHeader
 from tests.clients.etcdctl import CommandResult
 from tests.kvorum.ctl.side_by_side import ETCDCTL, OTHER_UNUSED_ADDRESS, UNUSED_ADDRESS, comparable, run
+from tests.member_changes import wait_for_previous_change
 from tests.servers import start_etcd
 
 pytestmark = pytest.mark.live
@@ -168,6 +169,9 @@ def test_every_output_format_matches_etcdctl(servers, monkeypatch, output_format
                 names = [placeholder_values(server) for server in servers]
             if (formats and output_format not in formats) or (item, output_format) in KNOWN_DIFFERENCES:
                 continue
+            if line.startswith("member "):
+                for server in servers:
+                    wait_for_previous_change(server)
             our_line, their_line = (f"-w {output_format} {fill_placeholders(line, found)}" for found in names)
             theirs = pool.submit(run, ETCDCTL, servers[1], their_line, stdin)
             results = (run_in_process(servers[0].address, our_line, stdin, monkeypatch), theirs.result())

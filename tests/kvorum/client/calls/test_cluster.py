@@ -10,6 +10,7 @@ from kvorum.client.values import Alarm
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import Kind, Server
+from tests.member_changes import wait_for_previous_change
 from tests.servers import STABLE_LEADER
 from tests.waiting import DEADLINE_S, wait_for
 
@@ -72,17 +73,22 @@ def test_client_adds_promotes_updates_and_removes_members_and_moves_leader(membe
         db.move_leader(first_member.id)
         wait_for(lambda: db.status(first.address).is_leader)
 
+        wait_for_previous_change(first)
         third = retry_until_accepted(lambda: db.add_member(["http://127.0.0.1:1", "http://127.0.0.1:2"]))
         assert not third.learner
         with pytest.raises(Refused, match="not enough started members") as rejected:
             db.add_member("http://127.0.0.1:4")
         assert not rejected.value.maybe_applied
+        wait_for_previous_change(first)
         db.update_member(third.id, "http://127.0.0.1:3")
         assert next(member for member in db.members() if member.id == third.id).peer_urls == ("http://127.0.0.1:3",)
+        wait_for_previous_change(first)
         db.remove_member(third.id)
+        wait_for_previous_change(first)
         with pytest.raises(EtcdError, match="member not found"):
             db.remove_member(third.id)
     with Client(first.address, timeout=DEADLINE_S) as db:  # the removed member may exit before it responds
+        wait_for_previous_change(first)
         retry_until_accepted(lambda: db.remove_member(learner.id))
         assert [member.id for member in db.members()] == [first_member.id]
 
