@@ -16,6 +16,7 @@ from loadtest.harness.cluster import Cluster, running_cluster
 from loadtest.harness.launcher import Kind, Server, running
 from loadtest.harness.proxies import running_gateway, running_proxy
 from tests.memory_files import memory_directory
+from tests.waiting import wait_for
 
 SUBJECT = Kind(os.environ.get("KVORUM_SUBJECT", "kvorum"))
 
@@ -50,8 +51,12 @@ def start_kvorum(flags: Mapping[str, str] | None = None, directory: Path | None 
         yield server
 
 
-def start_etcd(flags: Mapping[str, str] | None = None, directory: Path | None = None) -> AbstractContextManager[Server]:
-    return running(Kind.ETCD, {**COMMON_FLAGS, **(flags or {})}, directory=directory)
+@contextlib.contextmanager
+def start_etcd(flags: Mapping[str, str] | None = None, directory: Path | None = None) -> Iterator[Server]:
+    with running(Kind.ETCD, {**COMMON_FLAGS, **(flags or {})}, directory=directory) as server:
+        if directory is None:  # a new etcd stores its cluster version after it is ready, which takes a v2 index
+            wait_for(lambda: "enabled capabilities for version" in server.log_path.read_text())
+        yield server
 
 
 def start(kind: Kind, flags: Mapping[str, str] | None = None) -> AbstractContextManager[Server]:

@@ -70,6 +70,9 @@ class ClusterUnderTest:
         """Runs the line against m1, and retries while the cluster reports itself unhealthy. `{m1}` stands for a
         member's id.
         """
+        if line.endswith(" {m2}"):  # etcd rejects a promotion of, or ignores a transfer to, a member that lags
+            for _ in range(2):  # the second read follows that member's acknowledgement
+                wait_for_previous_change(self.cluster.member("m2"))
         line = re.sub(r"\{(\w+)\}", lambda found: self.member_id_hex(found[1]), line)
         results: list[CommandResult] = []
 

@@ -241,11 +241,11 @@ class Pair:
             stream.etcd.send(cancel)
 
     def _cancel_watch(self, stream: WatchStreamPair, watch_id: int) -> None:
+        before = stream.subject_watchers()
+        index = next((at for at in stream.active_indexes() if before[at].created.watch_id == watch_id), None)
         request = WatchRequest(cancel_request=WatchCancelRequest(watch_id=watch_id))
         stream.subject.send(request)
         stream.etcd.send(request)
-        before = stream.subject_watchers()
-        index = next((at for at in stream.active_indexes() if before[at].created.watch_id == watch_id), None)
         if index is not None:
             stream.wait(lambda found: found[index].canceled is not None)
             stream.canceled.add(index)

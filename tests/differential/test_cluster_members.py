@@ -282,7 +282,7 @@ def test_M11_M23_M24_M25_M26_M27_learner_serves_only_local_reads_until_promoted(
     assert members.api(leader).status(MoveLeaderRequest(targetID=added.ID)) == errors.BAD_LEADER_TRANSFEREE
     promoted = members.promote_when_ready(follower, added.ID)
     assert [member.ID for member in promoted.members if member.isLearner] == []
-    assert members.request_change(leader, MemberPromoteRequest(ID=added.ID)) == errors.MEMBER_NOT_LEARNER
+    assert members.promote_when_ready(leader, added.ID) == errors.MEMBER_NOT_LEARNER
     wait_until(lambda: not members.status(learner).isLearner, "the learner to know that it votes")
     members.api(learner)(PutRequest(key=b"a", value=b"2"))
 

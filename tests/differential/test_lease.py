@@ -39,7 +39,7 @@ def renew(stream: KeepAliveStream, *leases: int) -> list[int]:
 def test_L1_L5_ttl_below_minimum_is_raised_to_the_minimum(api: Side, requested: int, granted: int) -> None:
     reply = api(LeaseGrantRequest(TTL=requested))
     assert (reply.TTL, reply.error) == (granted, "")
-    api(LeaseRevokeRequest(ID=reply.ID))
+    api.outcome(LeaseRevokeRequest(ID=reply.ID))  # only a cleanup: a short lease may have expired already
 
 
 def test_L2_ttl_too_large_error_takes_precedence_over_existing_id(api: Side) -> None:
@@ -69,6 +69,7 @@ def test_L7_L8_keep_alive_responses_are_in_order_with_ttl_0_for_unknown_leases(a
         assert renew(stream, one, UNKNOWN, two, 0, one) == [600, 0, 700, 0, 600]
 
 
+@pytest.mark.timed
 def test_L7_keep_alive_renews_to_the_full_ttl(api: Side) -> None:
     lease = api.grant(3)
     granted = time.monotonic()
@@ -133,6 +134,7 @@ def test_L21_revoke_of_unknown_lease_returns_not_found(api: Side, lease: int) ->
     assert errors.LEASE_NOT_FOUND.code == Code.NOT_FOUND
 
 
+@pytest.mark.timed
 def test_L22_WE12_leases_never_expire_early_and_each_gets_its_own_revision(api: Side) -> None:
     before = time.monotonic()
     one, two = api.grant(2), api.grant(2)

@@ -134,7 +134,7 @@ def test_LE6_lock_header_after_waiting_has_revision_of_the_release(api: Side) ->
 
 
 @lock_and_campaign
-@pytest.mark.parametrize("cause", ["cancel", "deadline"])
+@pytest.mark.parametrize("cause", ["cancel", pytest.param("deadline", marks=pytest.mark.timed)])
 def test_LE7_LE15_canceled_or_timed_out_waiter_is_removed_from_the_queue(
     api: Side, make_request: MakeRequest, cause: str
 ) -> None:

@@ -58,6 +58,7 @@ def start_with_auth(kind: Kind) -> Iterator[StartWithAuth]:
         yield start_with_auth
 
 
+@pytest.mark.timed
 def test_A11_A13_simple_token_expires_when_unused_and_on_restart(start_with_auth: StartWithAuth) -> None:
     server, realm = start_with_auth(auth_token_ttl="2")
     realm.add_user("alice", read(b"a"))

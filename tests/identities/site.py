@@ -74,6 +74,7 @@ class Site(contextlib.ExitStack):
         if not (self.directory / name).exists():
             self.issue(name, f"--proxy --host {HOST}")
         flags = {"credentials": str(self.directory / name), "endpoints-auto-sync-interval": "1s"} | dict(flags)
+        flags.setdefault("shed-after", "0")  # as in `tests.servers.start_proxy`
         endpoints = [f"https://{member.address}" for member in members or self.members]
         return self.enter_context(Proxy(Kind.KVORUM, self.directory, endpoints, flags, name))
 

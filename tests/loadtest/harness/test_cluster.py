@@ -61,6 +61,7 @@ def test_isolated_leader_is_replaced_and_catches_up(cluster: Cluster) -> None:
 def test_follower_with_blocked_outgoing_links_receives_entries_but_cannot_write(cluster: Cluster) -> None:
     """Entries reach it; its own messages and forwarded proposals are blocked."""
     muted = followers(cluster)[0]
+    put(muted)  # a leader that still probes a follower sends nothing more until it has an acknowledgement
     assert cluster.links is not None
     cluster.links.block(*((muted.name, other.name) for other in cluster.members if other is not muted))
     leader = cluster.wait_for_leader()

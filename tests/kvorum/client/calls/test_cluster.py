@@ -67,6 +67,9 @@ def test_client_adds_promotes_updates_and_removes_members_and_moves_leader(membe
         joined = next(member for member in db.members() if member.id == learner.id)
         assert (joined.name, joined.client_urls, joined.learner) == ("m2", (f"http://{second.address}",), False)
 
+        if second.kind is Kind.ETCD:  # it ignores a transfer until it has applied its promotion
+            wait_for(lambda: not db.status(second.address).learner)
+            wait_for_previous_change(second)
         db.move_leader(learner.id)
         wait_for(lambda: db.status(second.address).is_leader)
         assert db.status(first.address).leader == learner.id

@@ -282,6 +282,7 @@ def test_v2_watch_forever_and_exec_watch_match_etcdctl(servers, tmp_path, line):
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.value)
 @pytest.mark.full
+@pytest.mark.timed  # `cluster-health` allows each member 1 s
 def test_v2_commands_match_etcdctl_on_three_members_with_mtls_and_auth(kind, tmp_path):
     with secure_cluster(kind, tmp_path / "cluster", 3) as (cluster, urls, ca, client):
         files = {"CA_FILE": ca, "CERT_FILE": client.certificate, "KEY_FILE": client.key, "USERNAME": "root:pw"}
