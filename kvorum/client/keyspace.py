@@ -20,7 +20,7 @@ from kvorum.client.core import Core
 from kvorum.client.credentials import Fields
 from kvorum.client.exceptions import EtcdError, Refused, Timeout, Unavailable
 from kvorum.client.settings import PythonLog, Settings
-from kvorum.errors import NOT_ACTIVE_MESSAGES, Code
+from kvorum.errors import NOT_ACTIVE_MESSAGES, OPERATOR_REQUIRED, Code
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ListRequest
 
 LIST = Method(methods.OPERATOR_LIST, ListRequest, Catalog)
@@ -86,15 +86,22 @@ class KeyspaceCore(Core):
         endpoints = self._new_endpoints()
         return _RoutedUpstream(endpoints, self._dial_options, self._route, partial(self._credentials.set_token, None))
 
-    async def _authenticate(self, deadline_at: float | None) -> None:
+    async def _authenticate(self, deadline_at: float | None, logins: int = 0) -> None:
         entry = await self._look_up_keyspace()
         token = self._operator.token
         self._route.prefix = keyspaces.path_prefix(entry.id, entry.epoch)
         self._route.fields = ((_TOKEN_FIELD, token.encode()),) if token else ()
         if self._credentials.user is None:
             self._credentials.set_token("")
-        else:
+            return
+        try:
             await super()._authenticate(deadline_at)
+        except EtcdError as error:
+            # The login may reach another member than the lookup, and one that has restarted knows no earlier token.
+            is_operator_rejected = error.message == OPERATOR_REQUIRED.message
+            if not (is_operator_rejected and self._operator.should_relogin(error.message, token, logins)):
+                raise
+            await self._authenticate(deadline_at, logins + 1)
 
     async def _look_up_keyspace(self) -> CatalogEntry:
         name = self._settings.keyspace or ""
