@@ -204,7 +204,7 @@ def count_collected(address, path):
 
 
 def assert_no_cycles(server, run_round, address, path="/metrics"):
-    server.wait_ready()
+    server.wait_ready(DEADLINE_S)
     collected = count_collected(address, path)
     starts = server.ready_count()
     for _ in range(MAX_ROUNDS):
@@ -237,7 +237,7 @@ def member(tmp_path_factory, tls_flags):
         "snapshot-count": "20",
     }
     with start_probed(server):
-        server.wait_ready()
+        server.wait_ready(DEADLINE_S)
         yield server
 
 

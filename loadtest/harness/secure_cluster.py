@@ -87,7 +87,8 @@ class SecureCluster(Cluster):
 
     def enable_auth(self, prefixes: Mapping[str, str], **options: Any) -> None:
         """Adds root, and users that may each read and write one prefix. `options` are those of `Client`."""
-        with Client(self.addresses, tls=self.tls, timeout=30, **options) as client:
+        # With several endpoints, a client would give up a write at a member that stalls for two seconds.
+        with Client(self.addresses[0], tls=self.tls, timeout=30, **options) as client:
             for user in ("root", *prefixes):
                 client.add_role(user)
                 client.add_user(user, PASSWORD)

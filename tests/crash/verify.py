@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+from kvorum import errors
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.rpc_pb2 import HashKVRequest, RangeRequest, WatchCreateRequest, WatchRequest
 from loadtest.harness.launcher import Server
@@ -46,7 +47,11 @@ def group_by_revision(events: Iterable[Event], last: int) -> list[Revision]:
 def hash_at(server: Server, revision: int) -> tuple[int, int]:
     """(hash, compacted revision) of that member's store as of a revision which it has caught up with."""
     with Api(server.address) as api:
-        api(RangeRequest(key=PREFIX), wait_for_ready=True)
+        # These clusters have short election timeouts, so a busy machine may change their leader during the read.
+        status = api.status(RangeRequest(key=PREFIX), wait_for_ready=True)
+        if status == errors.LEADER_CHANGED:
+            status = api.status(RangeRequest(key=PREFIX))
+        assert not status.code, status
         reply = api(HashKVRequest(revision=revision))
         return reply.hash, reply.compact_revision
 

@@ -50,7 +50,7 @@ def test_a_corrupt_follower_reports_itself_and_the_others_keep_serving(tmp_path,
         follower.start()
         wait_until(lambda: file.name in get(follower, "/readyz")[1], "the scrubber to find the damage")
         assert get(follower, "/health")[0] == 503
-        assert "\nkvorum_store_failing 1" in get(follower, "/metrics")[1]
+        wait_until(lambda: "\nkvorum_store_failing 1" in get(follower, "/metrics")[1], "a scrape that includes apply")
         with pytest.raises(ApiError, match=str(file)):
             save(follower.address, tmp_path / "backup")
         with Api(follower.address) as api, Api(leader.address) as healthy:

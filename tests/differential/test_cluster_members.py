@@ -36,7 +36,7 @@ from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.differential.side import differs
 from tests.member_changes import request_member_change
-from tests.servers import SUBJECT, start_etcd_cluster, start_kvorum_cluster
+from tests.servers import STABLE_LEADER, SUBJECT, start_etcd_cluster, start_kvorum_cluster
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
@@ -119,7 +119,7 @@ class Members:
 
         wait_until(is_known_to_all, "all members to apply the addition")
         others = [(member.name, url) for member in reply.members if member.name for url in member.peerURLs]
-        server.flags = {
+        server.flags = STABLE_LEADER | {
             "initial-cluster": ",".join(f"{name}={url}" for name, url in [*others, (name, url)]),
             "initial-cluster-state": "existing",
         }
@@ -136,7 +136,7 @@ def make_cluster(kind: Kind, directory: Path) -> Iterator[Callable[[int], Member
 
         def make(size: int) -> Members:
             start = start_kvorum_cluster if kind is Kind.KVORUM else start_etcd_cluster
-            members = Members(kind, stack.enter_context(start(size)))
+            members = Members(kind, stack.enter_context(start(size, STABLE_LEADER)))
             stack.callback(members.close)
             return members
 
@@ -149,6 +149,7 @@ def directory() -> Iterator[Path]:
         yield Path(path)
 
 
+@pytest.mark.timed  # a member counts as unhealthy only for 5 s after it has connected
 def test_M8_M12_M13_M14_cluster_grows_from_one_to_three_members_one_at_a_time(
     make_cluster: Callable[[int], Members], directory: Path
 ) -> None:
@@ -282,7 +283,10 @@ def test_M11_M23_M24_M25_M26_M27_learner_serves_only_local_reads_until_promoted(
     assert members.api(leader).status(MoveLeaderRequest(targetID=added.ID)) == errors.BAD_LEADER_TRANSFEREE
     promoted = members.promote_when_ready(follower, added.ID)
     assert [member.ID for member in promoted.members if member.isLearner] == []
-    assert members.promote_when_ready(leader, added.ID) == errors.MEMBER_NOT_LEARNER
+    if members.kind is Kind.ETCD:  # it checks the lag first, even that of a voter
+        assert members.promote_when_ready(leader, added.ID) == errors.MEMBER_NOT_LEARNER
+    else:
+        assert members.request_change(leader, MemberPromoteRequest(ID=added.ID)) == errors.MEMBER_NOT_LEARNER
     wait_until(lambda: not members.status(learner).isLearner, "the learner to know that it votes")
     members.api(learner)(PutRequest(key=b"a", value=b"2"))
 

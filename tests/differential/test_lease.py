@@ -37,9 +37,11 @@ def renew(stream: KeepAliveStream, *leases: int) -> list[int]:
 
 @pytest.mark.parametrize(("requested", "granted"), [(0, 2), (-5, 2), (1, 2), (2, 2), (3, 3), (MAX_TTL_S, MAX_TTL_S)])
 def test_L1_L5_ttl_below_minimum_is_raised_to_the_minimum(api: Side, requested: int, granted: int) -> None:
+    started_at = time.monotonic()
     reply = api(LeaseGrantRequest(TTL=requested))
     assert (reply.TTL, reply.error) == (granted, "")
-    api.outcome(LeaseRevokeRequest(ID=reply.ID))  # only a cleanup: a short lease may have expired already
+    status = api.status(LeaseRevokeRequest(ID=reply.ID))
+    assert not status.code or (status == errors.LEASE_NOT_FOUND and time.monotonic() - started_at >= granted)
 
 
 def test_L2_ttl_too_large_error_takes_precedence_over_existing_id(api: Side) -> None:

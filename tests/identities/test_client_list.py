@@ -14,7 +14,8 @@ from tests.identities.site import HOST, Site, grpc_call, grpc_channel, http_call
 from tests.servers import start_gateway
 from tests.waiting import wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.timed]
+"""A scan leaves out a server that does not respond within seconds, and measures rates over one second."""
 
 
 @pytest.fixture(scope="module")

@@ -11,6 +11,7 @@ pytestmark = pytest.mark.live
 
 
 @pytest.mark.full
+@pytest.mark.timed  # /readyz fails for a member that stalls
 def test_rows_run_without_errors_on_either_side():
     rows = ["control", "abandoned-hashes", "watched-delete", "default-flood"]
     command = [sys.executable, "-m", "loadtest", "neighbours", "--keys=10000", "--seconds=1", *rows]

@@ -127,6 +127,7 @@ def test_every_scenario_is_covered_by_a_test() -> None:
 
 @pytest.mark.parametrize("name", EXPECTED)
 @pytest.mark.full
+@pytest.mark.timed  # each operation must occur within a run of 3 s
 def test_a_scenario_reports_each_operation_and_finds_no_fault(name: str, runs: dict[str, LocustResult]) -> None:
     run = runs[name]
     assert run.errors == [], run.output

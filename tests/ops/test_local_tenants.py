@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.embed.ports import Port
+from tests.commands import TIMEOUTS
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
@@ -23,7 +24,7 @@ def test_printed_example_commands_work():
         with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as demo:
             try:
                 guide = list(itertools.takewhile(lambda line: "Ctrl-C" not in line, demo.stdout))
-                commands = [[*shlex.split(line), "--dial-timeout=30s"] for line in guide if line.startswith("    ")]
+                commands = [[*shlex.split(line), *TIMEOUTS] for line in guide if line.startswith("    ")]
                 outputs = [
                     subprocess.check_output(printed, cwd=ROOT, text=True, timeout=DEADLINE_S) for printed in commands
                 ]

@@ -99,6 +99,7 @@ def apply_events(watch, view, revision):
 
 
 @pytest.mark.full
+@pytest.mark.timed  # a proxy fails the neighbour's put at a member that stalls
 def test_tenants_deletion_is_traced_and_reverted_from_the_backup_while_its_neighbour_is_unaffected(tmp_path):
     search, from_history, from_backup, check = (step for text in sessions(PAGE) for step in parse_steps(text))
     backup = tmp_path / "backup"

@@ -42,7 +42,7 @@ def enable_auth(db, password):
 @pytest.mark.full
 def test_rolling_upgrade_keeps_data_and_gates_new_operations_until_last_member(cluster, tls, tmp_path):
     assert {release_of(member) for member in cluster.members} == {"0.7.0"}
-    with Client(cluster.addresses, tls=tls, timeout=DEADLINE_S) as db:
+    with Client(cluster.addresses[0], tls=tls, timeout=DEADLINE_S) as db:  # it waits for its only endpoint
         enable_auth(db, "secret")
     connect = partial(Client, tls=tls, user="root", password="secret", timeout=DEADLINE_S)
     first, _, last = cluster.members

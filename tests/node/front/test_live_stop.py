@@ -65,6 +65,7 @@ def test_leadership_transfer_is_not_reported_as_no_leader() -> None:
 
 
 @pytest.mark.full
+@pytest.mark.timed  # a client fails its put at a member that stalls for 2 s
 def test_rolling_restarts_lose_no_put_watch_or_lease() -> None:
     with running_secure_cluster(COMMON_FLAGS) as cluster:
         outcomes = rolling_restart(cluster, 3)

@@ -3,6 +3,7 @@
 import shutil
 
 from tests.damage.faults import flip_bit
+from tests.node.join.machines import put_despite_elections
 
 
 def damage_wal(member):
@@ -31,5 +32,5 @@ DAMAGES = {
 
 def fill(client):
     for number in range(100):
-        client.put("small", b"<%d>" % number * 200)
-        client.put("large", b"[%d]" % number * 1000)
+        put_despite_elections(client, "small", b"<%d>" % number * 200)
+        put_despite_elections(client, "large", b"[%d]" % number * 1000)

@@ -6,7 +6,7 @@ import urllib.error
 import urllib.request
 from contextlib import ExitStack, closing, contextmanager
 
-from kvorum import TLS, Client, EtcdError
+from kvorum import TLS, Client, EtcdError, Unavailable
 from kvorum.embed.ports import Port
 from loadtest.harness.launcher import Kind, Server
 from loadtest.harness.replicas import tool_path
@@ -143,6 +143,17 @@ class Machines:
         for member in self.members:
             wait_for(lambda member=member: self.client.status(member.endpoint).revision >= revision)
         assert len({self.client.hash_keys(member.endpoint, revision=revision).hash for member in self.members}) == 1
+
+
+def put_despite_elections(client, key, value):
+    """Writes a test's data, and returns its revision. With FAST_ELECTIONS, a stall can lose a write in flight."""
+    for _ in range(2):
+        try:
+            return client.put(key, value).revision
+        except Unavailable as error:
+            if not error.maybe_applied:
+                raise
+    return client.put(key, value).revision
 
 
 def reserve_address(stack):

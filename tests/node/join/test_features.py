@@ -107,7 +107,7 @@ def test_repaired_standby_takes_over_in_a_cutover_and_a_keyspace_moves_from_it(t
             first.restart_empty()
             source.client.put("later", "kept")
             wait_for(lambda: len(ids := voter_ids()) == 3 and ids != old_ids)
-            standby.ctl(f"replica cutover --source={source.addresses}")
+            standby.ctl(f"replica cutover --source={source.addresses} --freeze-timeout=30s")
         assert standby.client.get("later").value == b"kept"
         standby.assert_hashes_equal()
         for line in ("keyspace create shop", "--keyspace=shop put cart 2"):

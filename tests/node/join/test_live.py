@@ -205,6 +205,7 @@ def test_two_wiped_members_of_three_wait(tmp_path):
 
 
 @pytest.mark.full
+@pytest.mark.timed  # an election would replace the diverged leader
 def test_diverged_leader_without_a_majority_against_it_is_not_copied(tmp_path):
     with machines(tmp_path, 2, secure=False) as cluster:
         cluster.create()

@@ -180,6 +180,7 @@ def test_members_can_be_wiped_in_turn_as_soon_as_systemd_is_notified(tmp_path, m
 
 
 @full
+@pytest.mark.timed  # an election would choose another sender of the snapshot
 def test_leader_that_finds_damage_in_a_snapshot_keeps_voting_and_transfers_leadership(tmp_path):
     with machines(tmp_path, flags={"snapshot-count": "10", "snapshot-catchup-entries": "5"}, secure=False) as cluster:
         create(cluster)

@@ -31,6 +31,7 @@ def upstream(request):
             yield operator, cluster.addresses, cluster.client_flags
 
 
+@pytest.mark.timed  # some of its rows are timed
 def test_differential_suite_passes_in_two_keyspaces_concurrently(upstream, tmp_path):
     operator, endpoints, flags = upstream
     with contextlib.ExitStack() as stack:

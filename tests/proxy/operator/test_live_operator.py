@@ -85,6 +85,7 @@ def test_leasing_reports_once_that_it_serves_no_reads(realm):
 
 
 @pytest.mark.full
+@pytest.mark.timed  # each endpoint sync must finish within 1 s
 def test_files_operator_measures_storage_and_survives_a_wrong_reload(realm, tmp_path):
     def write(password):
         tenant = {"name": "a", "namespace": "a/", "default": True, "limits": {"keys": 5}}

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.harness.launcher import Server, etcd_tool, wait_until
+from loadtest.harness.launcher import Kind, Server, etcd_tool, wait_until
 from loadtest.harness.proxies import Proxy
 from tests.clients.etcdctl import environment
 from tests.node.raft.peers.certificates import Authority, Files
@@ -57,6 +57,8 @@ def member(folder: Path, ca: Authority) -> Iterator[Server]:
 def running_tls_proxy(folder: Path, name: str, endpoint: str, flags: dict[str, str]) -> Iterator[Proxy]:
     directory = folder / name
     directory.mkdir()
+    if SUBJECT is Kind.KVORUM:  # when shedding begins, it also closes the connection of a pending health check
+        flags = {"shed-after": "0", **flags}
     with contextlib.closing(Proxy(SUBJECT, directory, [endpoint], flags)) as proxy:
         proxy.start()
         yield proxy

@@ -36,6 +36,7 @@ def proxies(kvorum_server: Server, direct: Api, tmp_path: Path) -> Iterator[tupl
         yield f"127.0.0.1:{port}", f"localhost:{port}"
 
 
+@pytest.mark.timed  # some of its rows are timed
 def test_two_tenants_pass_differential_suite_concurrently(proxies: tuple[str, str]) -> None:
     rows = ("lease", "locks", "put_delete", "range", "txn", "watch", "watch_events")
     expect_success(*(start_pytest(proxy, rows) for proxy in proxies))

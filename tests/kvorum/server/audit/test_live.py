@@ -285,7 +285,7 @@ def test_expiry_is_logged_by_one_member_and_not_again_after_a_crash(tmp_path):
         for member in cluster.members:
             member.launch()
         for member in cluster.members:
-            member.wait_ready()
+            member.wait_ready(DEADLINE_S)
         for member in cluster.members:
             member.stop()
     assert len([line for line in lines_of(log) if line["method"] == "LeaseExpire"]) == 1
