@@ -119,7 +119,7 @@ class Members:
 
         wait_until(is_known_to_all, "all members to apply the addition")
         others = [(member.name, url) for member in reply.members if member.name for url in member.peerURLs]
-        server.flags = STABLE_LEADER | {
+        server.flags = {flag: via.flags[flag] for flag in STABLE_LEADER if flag in via.flags} | {
             "initial-cluster": ",".join(f"{name}={url}" for name, url in [*others, (name, url)]),
             "initial-cluster-state": "existing",
         }
@@ -136,7 +136,7 @@ def make_cluster(kind: Kind, directory: Path) -> Iterator[Callable[[int], Member
 
         def make(size: int) -> Members:
             start = start_kvorum_cluster if kind is Kind.KVORUM else start_etcd_cluster
-            members = Members(kind, stack.enter_context(start(size, STABLE_LEADER)))
+            members = Members(kind, stack.enter_context(start(size)))
             stack.callback(members.close)
             return members
 
