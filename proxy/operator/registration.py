@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import orjson
 
-from kvorum.base.protocol.methods import MEMBER_LIST, WATCH
+from kvorum.base.protocol.methods import MEMBER_LIST
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.upstream.interfaces import UnaryTransport
@@ -30,8 +30,9 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.rpc_pb2 import Member, MemberListResponse
 from kvorum.proxy.callers.resolver import Caller, Callers
-from kvorum.proxy.forward.calls import StreamCallbacks, with_admission
+from kvorum.proxy.forward.calls import with_admission
 from kvorum.proxy.operator.own_calls import Spawn, repeat, warn_unless_login_error
+from kvorum.proxy.operator.own_watches import OwnWatches
 from kvorum.proxy.settings.config import DEFAULT_ADDRESS
 from kvorum.server.json_api.call import JsonHead
 
@@ -107,7 +108,7 @@ class Registry:
         self._prefix = prefix
         self._logger = logger
         self._members: dict[bytes, Member] = {}
-        self._is_lost = asyncio.Event()
+        self._watches = OwnWatches(core)
         self.on_deleted: Callable[[bytes], None] = lambda _key: None
 
     @property
@@ -127,18 +128,9 @@ class Registry:
         for key in sorted(previous.keys() - self._members.keys()):
             self.on_deleted(key)
         create = rpc.WatchCreateRequest(key=start, range_end=end, start_revision=listed.header.revision + 1)
-        self._is_lost.clear()
-        stream, _ = await self._core.open(WATCH, StreamCallbacks(self._on_watch, lambda *_: self._is_lost.set()))
-        try:
-            stream.send(rpc.WatchRequest(create_request=create).SerializeToString())
-            await self._is_lost.wait()
-        finally:
-            stream.cancel()
+        await self._watches.run(create, self._on_response)
 
-    def _on_watch(self, message: bytes) -> None:
-        response = rpc.WatchResponse.FromString(message)
-        if response.canceled:
-            self._is_lost.set()
+    def _on_response(self, response: rpc.WatchResponse) -> None:
         for event in response.events:
             if event.type == Event.PUT:
                 self._put(event.kv.key, event.kv.value)

@@ -161,9 +161,9 @@ def test_registry_tracks_proxies_across_stream_loss_and_compaction(core_upstream
     assert WatchRequest.FromString(stream.take()[0]).create_request.start_revision == 6
     put = Event(kv={"key": b"p/a", "value": encode_registration("a:1", "ha"), "mod_revision": 7})
     delete = Event(type=Event.DELETE, kv={"key": b"p/b", "mod_revision": 8})
-    stream.handler.on_message(WatchResponse(events=[put]).SerializeToString())
+    stream.handler.on_message(WatchResponse(watch_id=1, events=[put]).SerializeToString())
     assert [member.name for member in registry.members] == ["ha", "hb"]
-    stream.handler.on_message(WatchResponse(events=[delete]).SerializeToString())
+    stream.handler.on_message(WatchResponse(watch_id=1, events=[delete]).SerializeToString())
     assert [member.clientURLs[0] for member in registry.members] == ["a:1"]
     assert deleted == [b"p/b"]
     stream.end(14, "lost")
@@ -175,7 +175,9 @@ def test_registry_tracks_proxies_across_stream_loss_and_compaction(core_upstream
     upstream.respond(RANGE, RangeResponse(header={"revision": 3}, kvs=kvs))  # restored: its revisions start over
     assert WatchRequest.FromString(upstream.streams[1].take()[0]).create_request.start_revision == 4
     assert [member.clientURLs[0] for member in registry.members] == ["a:1", "c"]
-    upstream.streams[1].handler.on_message(WatchResponse(canceled=True, compact_revision=20).SerializeToString())
+    upstream.streams[1].handler.on_message(
+        WatchResponse(watch_id=2, canceled=True, compact_revision=20).SerializeToString()
+    )
     clock.advance(1.0)
     upstream.respond(RANGE, RangeResponse(header={"revision": 30}))
     assert registry.members == []

@@ -80,6 +80,10 @@ class TrackerHarness:
         self.send_watch_response(WatchResponse(watch_id=request.watch_id, created=True))
         return request.watch_id
 
+    def lose_stream(self) -> None:
+        self.stream.end(14, "lost")
+        self.upstream.settle()
+
     def reopen(self, revision: int = 10) -> None:
         """Lets a lost stream reopen by responding to the query for the cluster's revision."""
         self.clock.advance(RETRY_S)
@@ -154,7 +158,7 @@ def test_lost_watch_stream_resumes_after_last_revision(core_upstream: CoreUpstre
     harness = TrackerHarness(core_upstream)
     watch_id = harness.list_and_watch([])
     harness.send_events(watch_id, (b"k", b""), revision=11)
-    harness.stream.end(14, "lost")
+    harness.lose_stream()
     harness.reopen(11)
     (message,) = harness.stream.take()
     assert WatchRequest.FromString(message).create_request.start_revision == 12
@@ -164,7 +168,7 @@ def test_lost_watch_stream_resumes_after_last_revision(core_upstream: CoreUpstre
 def test_failed_revision_query_is_retried_before_reopening_watch(core_upstream: CoreUpstream) -> None:
     harness = TrackerHarness(core_upstream)
     harness.list_and_watch([])
-    harness.stream.end(14, "lost")
+    harness.lose_stream()
     harness.clock.advance(RETRY_S)
     harness.upstream.reject(RANGE, 14, "away")
     harness.reopen()
@@ -178,7 +182,7 @@ def test_cluster_restored_to_earlier_revision_is_relisted(core_upstream: CoreUps
     response_filter = harness.put(b"k")
     assert response_filter is not None
     response_filter.filter_unary(0, "", PutResponse(header={"revision": 12}).SerializeToString())
-    harness.stream.end(14, "lost")
+    harness.lose_stream()
     harness.reopen(3)
     assert not harness.is_listed
     outcome = harness.put_pending(b"m")
@@ -204,7 +208,7 @@ def test_endpoint_change_reopens_the_watch_stream(core_upstream: CoreUpstream) -
 def test_writes_wait_for_fresh_usage_while_watch_stream_is_lost(core_upstream: CoreUpstream) -> None:
     harness = TrackerHarness(core_upstream)
     harness.list_and_watch([])
-    harness.stream.end(14, "lost")
+    harness.lose_stream()
     outcome = harness.put_pending(b"k")
     harness.reopen()
     watch_id = harness.confirm_watch()
@@ -217,7 +221,7 @@ def test_writes_wait_for_fresh_usage_while_watch_stream_is_lost(core_upstream: C
 def test_failed_refresh_while_stream_is_lost_rejects_write_as_unavailable(core_upstream: CoreUpstream) -> None:
     harness = TrackerHarness(core_upstream)
     harness.list_and_watch([])
-    harness.stream.end(14, "lost")
+    harness.lose_stream()
     outcome = harness.put_pending(b"k")
     harness.upstream.reject(RANGE, 14, "away")
     assert outcome == [Status(Code.UNAVAILABLE, 'the storage usage of tenant "a" is temporarily unknown')]
@@ -405,12 +409,28 @@ def test_rejected_watch_is_retried_with_new_token(core_upstream: CoreUpstream) -
     harness = TrackerHarness(core_upstream, reader=READER)
     harness.upstream.respond(AUTHENTICATE, AuthenticateResponse(token="one"))
     harness.respond_to_list([], 10)
-    rejected = WatchResponse(watch_id=-1, created=True, canceled=True, cancel_reason="no")
+    rejected = WatchResponse(watch_id=-1, created=True, canceled=True, cancel_reason=errors.INVALID_AUTH_TOKEN.message)
     harness.send_watch_response(rejected)
     harness.clock.advance(RETRY_S)
     harness.upstream.respond(AUTHENTICATE, AuthenticateResponse(token="two"))
     harness.reopen()
     assert len(harness.upstream.streams) == 2
+
+
+def test_unreadable_namespace_does_not_keep_other_watches_from_resuming(core_upstream: CoreUpstream) -> None:
+    harness = TrackerHarness(core_upstream)
+    harness.list_and_watch([])
+    other = TenantEntry(name="b", namespace=b"b/", limits=Limits(keys=1))
+    harness.tenants.apply(NamespacesFile((*harness.file.tenants, other)))
+    harness.tracker.track(harness.tenants.with_prefix, None)
+    harness.list_and_watch([])
+    assert len(harness.upstream.streams) == 1
+    harness.lose_stream()
+    harness.clock.advance(RETRY_S)
+    assert RangeRequest.FromString(harness.upstream.reject(RANGE, *errors.PERMISSION_DENIED)).key == b"a/\0"
+    harness.upstream.respond(RANGE, RangeResponse(header={"revision": 10}))
+    harness.confirm_watch()
+    assert {tenant.name: tenant.usage.is_watched for tenant in harness.tenants.with_prefix} == {"a": False, "b": True}
 
 
 def test_close_fails_waiting_writes_and_stops_tracking(core_upstream: CoreUpstream) -> None:
