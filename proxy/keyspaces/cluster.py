@@ -16,20 +16,20 @@ from kvorum.base.telemetry.log import Logger
 from kvorum.base.tenancy.tenant_settings import has_rate_limit
 from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.upstream.endpoints import Endpoints
+from kvorum.base.upstream.login import is_login_error
 from kvorum.base.upstream.prober import HealthProber
-from kvorum.base.upstream.upstream import PendingCall, Upstream, encode_metadata
+from kvorum.base.upstream.upstream import PendingCall, Upstream
 from kvorum.base.wire.admission.output import Output
-from kvorum.base.wire.grpc.calls import Fields
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.client.api import Method
 from kvorum.client.exceptions import EtcdError
 from kvorum.errors import NOT_ACTIVE_MESSAGES, Code
 from kvorum.pb.operator_pb2 import Catalog, ListRequest, ShareRequest, ShareResponse
-from kvorum.proxy.operator.login import REJECTED_LOGIN, OperatorCore
-from kvorum.proxy.operator.own_calls import sync_endpoints, wait_at_most
+from kvorum.proxy.operator.login import Operator
+from kvorum.proxy.operator.own_calls import OwnCore, sync_endpoints, wait_at_most
 from kvorum.proxy.settings.config import ProxyConfig
 from kvorum.proxy.settings.dialing import dial_options
-from kvorum.proxy.settings.namespaces_file import Account, ClusterEntry
+from kvorum.proxy.settings.namespaces_file import ClusterEntry
 from kvorum.proxy.tenants.routing import Copy, Route
 from kvorum.proxy.tenants.shares import URGENT_REPORT_S, SharePool
 
@@ -38,48 +38,14 @@ URGENT_POLL_S: Final = 0.02
 """The interval for keyspaces whose calls are being rejected."""
 POLL_BACKOFF: Final = Backoff(URGENT_POLL_S, POLL_S)
 """The least interval between polls, which grows while they fail."""
-TIMEOUT_S: Final = 5.0
 
 _LIST: Final = Method(methods.OPERATOR_LIST, ListRequest, Catalog)
 _SHARE_RATES: Final = Method(methods.OPERATOR_SHARE_RATES, ShareRequest, ShareResponse)
 
-_LOGIN_ERRORS: Final = (Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED)
+_ROOT_CHECK: Final = _LIST, ListRequest(names=[""])
+
 _NO_OPERATOR: Final = "no operator login is set by --operator-user or the namespaces file"
 _NO_SUPPORT: Final = "a proxy's credential requires members of release 0.21.0 or later, with --client-cert-auth"
-
-
-class ClusterOperator(OperatorCore):
-    """Logs in only after a poll is denied, because the proxy's credential may suffice."""
-
-    check = _LIST, ListRequest(names=[""])
-
-    metadata: Fields = ()
-    """The metadata that admits a call to a keyspace."""
-    login_error = ""
-    """Why the cluster rejects the configured operator. An earlier one may still be logged in."""
-
-    def should_relogin(self, text: str, token: str | None, logins: int) -> bool:
-        """The polls keep the token valid, and report login errors."""
-        return False
-
-    async def log_in_again(self, account: Account) -> None:
-        self._credentials.set_token(await self._token_of(account))
-
-    async def switch(self) -> None:
-        """Called after each successful poll."""
-        await super().switch()
-        if self._account is None or self._working in (None, self._account):
-            self.login_error = ""
-
-    async def _checked_token_of(self, account: Account) -> str:
-        token = await super()._checked_token_of(account)
-        self.metadata = encode_metadata({keyspaces.OPERATOR_TOKEN: token}) if token else ()
-        return token
-
-    def _on_rejected(self, account: Account, error: EtcdError) -> None:
-        if account == self._account and error.message != self.login_error:
-            self.login_error = error.message
-            self._logger.error(REJECTED_LOGIN, cluster=self._cluster, user=account.user, error=error.message)
 
 
 class _ClusterUpstream(Upstream):
@@ -100,7 +66,7 @@ class _ClusterUpstream(Upstream):
 class Cluster:
     """`on_change` gets the names whose copies have changed, or None if any route may be affected.
 
-    With `upstream`, it is the cluster of the default keyspace. Only its revocations are read, on that connection.
+    With `operator`, it is the cluster of the default keyspace. Only its revocations are read, on that one's connection.
     """
 
     def __init__(
@@ -111,16 +77,23 @@ class Cluster:
         output: Output,
         on_change: Callable[[Collection[str] | None], None],
         on_revoked: Callable[[], None],
-        upstream: Upstream | None = None,
+        operator: Operator | None = None,
     ) -> None:
         loop = self._loop = asyncio.get_running_loop()
         self.entry = entry
         self._logger = logger
         self._on_change = on_change
-        self._reads_catalog = upstream is None
-        self.upstream = upstream or _ClusterUpstream(
-            Endpoints(entry.endpoints, random.choice), dial_options(config, logger, entry.tls, is_shared=True), logger
-        )
+        self._reads_catalog = operator is None
+        if operator is None:
+            options = dial_options(config, logger, entry.tls, is_shared=True)
+            upstream = _ClusterUpstream(Endpoints(entry.endpoints, random.choice), options, logger)
+            operator = Operator(upstream, entry.name, logger, as_proxy=config.has_credentials)
+            operator.check = _ROOT_CHECK
+        self.operator, self.upstream = operator, operator.upstream
+        self._core: OwnCore = operator
+        """Makes the polls."""
+        if config.has_credentials and not self._reads_catalog:  # a login that serves the registration may not be root
+            self._core = OwnCore(self.upstream, operator.timeout_s, as_proxy=True)
         self.budget = ReplyBudget(loop.call_later, output)
         """Per cluster, because a read from a hung cluster keeps its slot."""
         self.time_slices = TimeSlices(loop.call_soon, time.monotonic)
@@ -135,7 +108,6 @@ class Cluster:
         self.read_after: int | None = None
         """The number of interruptions before the revocations were last read."""
         self._has_credentials = config.has_credentials
-        self.operator = ClusterOperator(self.upstream, TIMEOUT_S, entry.name, logger, config.has_credentials)
         self._no_login_text = _NO_SUPPORT if config.has_credentials else _NO_OPERATOR
         self.revoked: frozenset[bytes] = frozenset()
         """The digests of the certificates that the cluster has revoked."""
@@ -147,9 +119,9 @@ class Cluster:
         self._polled_at: dict[str, float] = {}  # the names polled since then
         self._urgent: set[str] = set()
         self._wake = asyncio.Event()
-        if upstream is not None:
-            upstream.search.may_resend = partial(self.may_send, is_write=True)
-            upstream.add_change_listener(self._wake.set)
+        if not self._reads_catalog:
+            self.upstream.search.may_resend = partial(self.may_send, is_write=True)
+            self.upstream.add_change_listener(self._wake.set)
         self._serves_catalog = config.serve_keyspaces
         self._has_rate_limits = asyncio.Event()
         self._share_wake = asyncio.Event()
@@ -204,7 +176,7 @@ class Cluster:
             else:
                 self._all_polled_at, self._polled_at = started_at, {}
                 # Without credentials, the login is optional for the default keyspace, and no wait would supply it.
-                lacks_login = bool(self.operator.login_error) and not self._has_credentials
+                lacks_login = self.operator.is_rejected and not self._has_credentials
                 if error in ("", keyspaces.UNSUPPORTED) or lacks_login:
                     self.read_after = self.upstream.interruptions
             if self._set_error(error) or not (was_current or error):
@@ -244,18 +216,15 @@ class Cluster:
         """Returns the error, if any."""
         self.operator.set_account(account := self.entry.operator)
         try:
-            try:
-                await self._read_catalog(names)
-            except EtcdError as error:
-                if error.code not in _LOGIN_ERRORS:
-                    raise
-                if account is None:
-                    self.operator.login_error = f"{error.message}; {self._no_login_text}"
-                    return self.operator.login_error
-                await self.operator.log_in_again(account)
-                await self._read_catalog(names)
-            await self.operator.switch()
+            await self._read_catalog(names)
+            if self._core is self.operator:  # a reloaded operator must be able to poll too
+                self.operator.check = _ROOT_CHECK
         except EtcdError as error:
+            if is_login_error(error.message) and account is None:
+                return f"{error.message}; {self._no_login_text}"
+            if is_login_error(error.message) and self._core is not self.operator:
+                self._core = self.operator
+                return await self._poll(names)
             return keyspaces.UNSUPPORTED if error.code == Code.UNIMPLEMENTED else error.message
         except ValueError as error:
             return f"malformed response: {error}"
@@ -275,7 +244,7 @@ class Cluster:
         names = names if self._reads_catalog else {""}
         request = ListRequest(names=names) if names else ListRequest(known_digest=self._digest, changes_only=True)
         request.known_identities = self._identities_digest
-        page = first = await self.operator.call(_LIST, request)
+        page = first = await self._core.call(_LIST, request)
         self.id = first.header.cluster_id
         if first.HasField("identities"):
             self.revoked = frozenset(entry.digest for entry in first.identities.revoked_certificates)
@@ -296,7 +265,7 @@ class Cluster:
             if not (page.more and page.keyspaces):
                 break
             request = ListRequest(names=names, after_id=page.keyspaces[-1].entry.id)
-            page = await self.operator.call(_LIST, request)
+            page = await self._core.call(_LIST, request)
         changed = [
             name
             for name in names or {*copies_by_name, *self.copies}

@@ -46,7 +46,7 @@ from kvorum.proxy.keyspaces.held_calls import HeldCalls
 from kvorum.proxy.keyspaces.survey import EndpointSurvey
 from kvorum.proxy.keyspaces.transport import KeyspaceTransport, NonHoldingTransport, hold_timeout_s
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
-from kvorum.proxy.operator.login import default_operator, endpoints_operator
+from kvorum.proxy.operator.login import Operator, default_operator, endpoints_operator
 from kvorum.proxy.operator.own_calls import Spawn
 from kvorum.proxy.operator.registration import MemberList
 from kvorum.proxy.operator.reports import Reporter
@@ -93,14 +93,14 @@ class _Keyspace:
 
 
 class KeyspaceService:
-    """One worker's clusters and keyspaces. It has only those of `upstream` unless a tenant may have a keyspace."""
+    """One worker's clusters and keyspaces. It has only those of `operator` unless a tenant may have a keyspace."""
 
     def __init__(
         self,
         config: ProxyConfig,
         worker_index: int,
         run_dir: str | None,
-        upstream: Upstream,
+        operator: Operator,
         leasing: LeasingTransport | None,
         callers: Callers,
         tenants: Tenants,
@@ -145,13 +145,13 @@ class KeyspaceService:
         self.catalog = CatalogTenants(
             tenants, self._clusters, logger, is_first_worker=worker_index == 0, on_removed=self._on_deleted
         )
-        home = self._home = self._new_cluster(ClusterEntry("--endpoints", tuple(config.endpoints)), upstream)
+        home = self._home = self._new_cluster(ClusterEntry("--endpoints", tuple(config.endpoints)), operator)
         default = self._keyspaces[""] = self._new_keyspace("", partial(home.refresh, ""), ROUTE_CHANGED)
         default.cache = self._new_cache("seen", SLOTS)
         # It needs no path prefix, operator or window, and its upstream finds the active cluster itself.
         read_owned = None if leasing is None else leasing.read
         self.default = self._open_backend(
-            default, home, leasing or upstream, open_elsewhere=upstream.open_elsewhere, read_owned=read_owned
+            default, home, leasing or home.upstream, open_elsewhere=home.upstream.open_elsewhere, read_owned=read_owned
         )
 
     @property
@@ -264,9 +264,9 @@ class KeyspaceService:
         self.catalog.on_clusters_changed()
         self._on_polled(None)
 
-    def _new_cluster(self, entry: ClusterEntry, upstream: Upstream | None = None) -> Cluster:
+    def _new_cluster(self, entry: ClusterEntry, operator: Operator | None = None) -> Cluster:
         output = self._pools.memory.output
-        cluster = Cluster(entry, self._config, self._logger, output, self._on_polled, self._on_revoked, upstream)
+        cluster = Cluster(entry, self._config, self._logger, output, self._on_polled, self._on_revoked, operator)
         cluster.upstream.add_change_listener(partial(self._move_watches, entry.name))
         return cluster
 
@@ -346,7 +346,7 @@ class KeyspaceService:
             ],
             "kvorum_grpc_proxy_cluster_up": [[[name], int(item.error == "")] for name, item in self._clusters.items()],
             "kvorum_grpc_proxy_operator_login_rejected": [
-                [[name], int(bool(item.operator.login_error))] for name, item in self._clusters.items()
+                [[name], int(item.operator.is_rejected)] for name, item in self._clusters.items()
             ],
         }
         return sum_metrics([base, dict(self._counts), self.catalog.metrics(), *caches, *watches])

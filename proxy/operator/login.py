@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 from google.protobuf.message import Message
 
 from kvorum import errors
-from kvorum.base.protocol.methods import AUTHENTICATE
+from kvorum.base.backoff import Backoff
+from kvorum.base.protocol.keyspaces import OPERATOR_TOKEN
+from kvorum.base.protocol.methods import AUTHENTICATE, OPERATOR_LIST, OPERATOR_SHARE_RATES
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.log_interface import Log
 from kvorum.base.upstream.login import is_login_error, is_wrong_password
-from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S, Upstream
+from kvorum.base.upstream.upstream import Upstream, encode_metadata
+from kvorum.base.wire.grpc.calls import Fields
 from kvorum.client import api
 from kvorum.client.api import Q, R
 from kvorum.client.exceptions import EtcdError, error_from_status
@@ -21,9 +24,12 @@ from kvorum.proxy.operator.own_calls import OwnCore
 from kvorum.proxy.settings.config import ProxyConfig
 from kvorum.proxy.settings.namespaces_file import Account, NamespacesFile
 
-RETRY_REJECTED_S: Final = 5.0
-"""The interval for retrying a rejected operator. Each attempt costs the member a password hash and a log line."""
+TIMEOUT_S: Final = 5.0
 
+LOGIN_BACKOFF: Final = Backoff(0.25, 5.0)
+"""The pause after a rejected login. Each attempt costs the member a password hash and a log line."""
+
+_REMEDY: Final = "give --operator-user, or the namespaces file's operator, a login with the root role"
 REJECTED_LOGIN: Final = "a cluster rejects the operator's login"
 
 
@@ -44,85 +50,53 @@ def endpoints_operator(config: ProxyConfig, file: NamespacesFile | None) -> Acco
 
 
 def _is_rejection(error: EtcdError) -> bool:
-    """Whether the password is wrong, the user has none (A7, A8), or the user lacks the root role."""
-    return is_wrong_password(error.message) or error.code == errors.Code.PERMISSION_DENIED
+    """Whether the password is wrong, the user has none (A7, A8), lacks the root role, or is missing."""
+    is_denied = error.code == errors.Code.PERMISSION_DENIED or error.message == errors.USER_EMPTY.message
+    return is_denied or is_wrong_password(error.message)
 
 
-class OperatorCore(OwnCore):
-    """Makes calls as the operator of one cluster. A new token is adopted only if the request `check` succeeds with it.
+class Operator(OwnCore):
+    """Makes the proxy's own calls to one cluster, and logs each problem with its login once, so that callers need not.
 
-    The previous operator serves while a reloaded one is rejected, so a password can be configured before it is set.
+    It logs in only after a call is denied, because the proxy's certificate may suffice. The previous operator serves
+    while a reloaded one is rejected, so a password can be configured before it is set.
     """
 
-    check: ClassVar[tuple[api.Method[Any, Any], Message]]
+    token_without_login = ""
 
-    def __init__(
-        self, upstream: Upstream, timeout_s: float, cluster: str, logger: Logger, as_proxy: bool = False
-    ) -> None:
-        super().__init__(upstream, timeout_s, as_proxy=as_proxy)
-        self._cluster = cluster
-        self._logger = logger
+    def __init__(self, upstream: Upstream, cluster: str, logger: Logger, *, as_proxy: bool = False) -> None:
+        super().__init__(upstream, TIMEOUT_S, as_proxy=as_proxy)
+        self._cluster, self._logger, self._as_proxy = cluster, logger, as_proxy
+        self.check: tuple[api.Method[Any, Any], Message] = api.MEMBER_LIST, MemberListRequest()
+        """A new token is adopted only if this request succeeds with it."""
+        self.metadata: Fields = ()
+        """The metadata that admits a call to a keyspace."""
         self._working: Account | None = None
         """The account whose token is in use."""
-        self._switch_at = 0.0
+        self._switch_at = self._paused_until = self._pause_s = 0.0
+        self._rejection = 0, ""
+        """The status that logins get during their pause."""
+        self._denied_paths: set[str] = set()
+        self._has_logged = False
+
+    @property
+    def is_rejected(self) -> bool:
+        """Whether the cluster rejects the configured operator. An earlier one may still be logged in."""
+        return bool(self._denied_paths)
 
     def set_account(self, account: Account | None) -> None:
         """The current token stays in use until `switch` replaces it."""
         if account != self._account:
-            self._account, self._switch_at = account, 0.0
+            self._account, self._has_logged = account, False
+            self._switch_at = self._paused_until = self._pause_s = 0.0
 
     async def switch(self) -> None:
         """Tries a reloaded operator, or a mistake would show only when the previous one is deleted."""
-        account, now = self._account, self.upstream.now()
-        if account is not None and self._working not in (None, account) and now >= self._switch_at:
-            self._switch_at = now + RETRY_REJECTED_S
+        now = self.upstream.now()
+        if self._working not in (None, self._account) and now >= self._switch_at:
+            self._switch_at = now + LOGIN_BACKOFF.max_s
             with suppress(EtcdError):  # the current token stays in use
-                token = await self._checked_token_of(account)
-                if self._account is not None:
-                    self._credentials.set_token(token)
-
-    async def _token_of(self, account: Account) -> str:
-        try:
-            return await self._checked_token_of(account)
-        except EtcdError as error:
-            if not _is_rejection(error) or self._working is None or self._working == account:
-                raise
-        return await self._checked_token_of(self._working)
-
-    async def _checked_token_of(self, account: Account) -> str:
-        try:
-            if token := await super()._token_of(account):
-                await OwnCore(self.upstream, self.timeout_s, token).call(*self.check)
-        except EtcdError as error:
-            if _is_rejection(error):
-                self._on_rejected(account, error)
-            raise
-        if token and account != self._working:
-            self._logger.info("logged in as the operator", cluster=self._cluster, user=account.user)
-        self._working = account if token else None
-        return token
-
-    def _on_rejected(self, account: Account, error: EtcdError) -> None:
-        raise NotImplementedError
-
-
-class EndpointsOperator(OperatorCore):
-    """The operator of --endpoints, who logs in before the first call. It logs login errors once, so callers do not."""
-
-    check = api.MEMBER_LIST, MemberListRequest()
-
-    def __init__(self, upstream: Upstream, logger: Logger) -> None:
-        super().__init__(upstream, RETRY_TIMEOUT_S, "--endpoints", logger)
-        self._paused_until = 0.0
-        self._denied_paths: set[str] = set()
-
-    def set_account(self, account: Account | None) -> None:
-        if account != self._account:
-            super().set_account(account)
-            self._paused_until, self._denied_paths = 0.0, set()
-            if account is None or self._working is None:
-                self._working = None
-                self._credentials.set_token(None)
+                self._credentials.set_token(await self._checked_token_of(self._account))
 
     async def call(self, method: api.Method[Q, R], request: Q, **options: Any) -> R:
         await self.switch()
@@ -130,31 +104,54 @@ class EndpointsOperator(OperatorCore):
             reply = await super().call(method, request, **options)
         except EtcdError as error:
             if is_login_error(error.message):
-                self._on_rejected(self._account, error, method.path)
+                self._on_denied(self._account, error, method.path)
             raise
         if self._working in (None, self._account):
-            self._denied_paths -= {method.path, AUTHENTICATE}
+            is_root = method.path == OPERATOR_LIST  # this also settles a denied call that is never made again
+            self._denied_paths = set() if is_root else self._denied_paths - {method.path, AUTHENTICATE}
+            self._has_logged &= self.is_rejected
         return reply
 
     async def _token_of(self, account: Account) -> str:
         if self.upstream.now() < self._paused_until:
-            raise error_from_status(*errors.AUTH_FAILED)
-        try:
-            return await super()._token_of(account)
-        except EtcdError as error:
-            if is_wrong_password(error.message) and account == self._account:
-                self._paused_until = self.upstream.now() + RETRY_REJECTED_S
-            raise
+            raise error_from_status(*self._rejection)
+        for candidate in dict.fromkeys((account, self._working or account)):
+            try:
+                return await self._checked_token_of(candidate)
+            except EtcdError as error:
+                if not _is_rejection(error):
+                    raise
+                self._rejection = error.code, error.message
+        if account == self._account:
+            self._pause_s = LOGIN_BACKOFF.after(self._pause_s)
+            self._paused_until = self.upstream.now() + self._pause_s
+        raise error_from_status(*self._rejection)
 
-    def _on_rejected(self, account: Account | None, error: EtcdError, path: str = AUTHENTICATE) -> None:
-        if not self._denied_paths and account is None:
-            self._logger.warn("endpoint sync and registration need a login: set --operator-user", error=error.message)
-        elif not self._denied_paths and account is not None:
-            remedy = "give --operator-user, or the namespaces file's operator, a login with the root role"
-            self._logger.warn(
-                REJECTED_LOGIN, cluster=self._cluster, user=account.user, error=error.message, remedy=remedy
-            )
+    async def _checked_token_of(self, account: Account | None) -> str:
+        try:
+            token = "" if account is None else await super()._token_of(account)
+            if token or account is None:
+                await OwnCore(self.upstream, self.timeout_s, token, as_proxy=self._as_proxy).call(*self.check)
+        except EtcdError as error:
+            if account == self._account and _is_rejection(error):
+                self._on_denied(account, error, AUTHENTICATE)
+            raise
+        if token and account is not None and account != self._working:
+            self._logger.info("logged in as the operator", cluster=self._cluster, user=account.user)
+        self._working, self._pause_s = account if token else None, 0.0
+        self.metadata = encode_metadata({OPERATOR_TOKEN: token}) if token else ()
+        return token
+
+    def _on_denied(self, account: Account | None, error: EtcdError, path: str) -> None:
         self._denied_paths.add(path)
+        if self._has_logged or (account is None and path in (OPERATOR_LIST, OPERATOR_SHARE_RATES)):
+            return  # a poll logs a missing login itself
+        self._has_logged = True
+        if account is None and self._working is None:
+            self._logger.warn("endpoint sync and registration need a login: set --operator-user", error=error.message)
+        else:
+            user = "" if account is None else account.user
+            self._logger.error(REJECTED_LOGIN, cluster=self._cluster, user=user, error=error.message, remedy=_REMEDY)
 
 
 class LeasingLog:

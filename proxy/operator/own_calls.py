@@ -53,6 +53,8 @@ class OwnCore(Core):
     """
 
     retries_calls = False
+    token_without_login: str | None = None
+    """The token after a failed login. With None, the next call first logs in again."""
 
     def __init__(self, upstream: Upstream, timeout_s: float | None, token: str = "", *, as_proxy: bool = False) -> None:
         """With `as_proxy`, calls without a token rely on the proxy's credential."""
@@ -114,6 +116,7 @@ class OwnCore(Core):
                 except EtcdError as error:
                     self._failed_logins += 1
                     self._login_status = error.code, error.message
+                    self._credentials.set_token(self.token or self.token_without_login)
                     raise
                 if account == self._account:  # otherwise the user has changed meanwhile
                     self._credentials.set_token(token)

@@ -29,7 +29,7 @@ from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.keyspaces.service import KeyspaceService
 from kvorum.proxy.metrics.definitions import Measure
-from kvorum.proxy.operator.login import EndpointsOperator, LeasingLog, endpoints_operator
+from kvorum.proxy.operator.login import LeasingLog, Operator, endpoints_operator
 from kvorum.proxy.operator.own_calls import OwnCore, Spawn, sync_endpoints
 from kvorum.proxy.operator.registration import MemberList, Registration, Registry, encode_registration
 from kvorum.proxy.operator.reports import ProxyWatches, Reporter
@@ -61,7 +61,8 @@ class Services:
         self._spawn = spawn
         self._logger = logger
         # Only one worker logs the operator's logins, since all get the same errors.
-        self._operator = EndpointsOperator(upstream, logger if worker.index == 0 else MUTED)
+        login_logger = logger if worker.index == 0 else MUTED
+        self._operator = Operator(upstream, "--endpoints", login_logger, as_proxy=config.has_credentials)
         self._operator.set_account(endpoints_operator(config, worker.namespaces))
         upstream.add_change_listener(self._operator.cancel_streams)
         if config.endpoints_auto_sync_interval_s > 0:
@@ -98,7 +99,7 @@ class Services:
             config,
             worker.index,
             worker.run_dir,
-            upstream,
+            self._operator,
             self.leasing,
             self.callers,
             tenants,

@@ -25,7 +25,7 @@ from kvorum.proxy.forward.calls import with_admission
 from kvorum.proxy.keyspaces.service import KeyspaceService
 from kvorum.proxy.namespaces.calls import parse_request
 from kvorum.proxy.namespaces.lease import has_foreign_keys
-from kvorum.proxy.operator.login import EndpointsOperator, endpoints_operator
+from kvorum.proxy.operator.login import Operator, endpoints_operator
 from kvorum.proxy.operator.usage_tracking import UsageTracker
 from kvorum.proxy.server.worker_context import WorkerContext, load_namespaces_file
 from kvorum.proxy.settings.namespaces_file import NamespacesFile
@@ -44,7 +44,7 @@ class TenantService:
         tokens: Tokens,
         callers: Callers,
         keyspaces: KeyspaceService,
-        operator: EndpointsOperator,
+        operator: Operator,
         tracker: UsageTracker,
     ) -> None:
         assert worker.namespaces is not None

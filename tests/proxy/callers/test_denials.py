@@ -19,6 +19,7 @@ from kvorum.proxy.forward.upstream_share import WINDOW_BYTES, UpstreamShare
 from kvorum.proxy.keyspaces.cluster import Cluster
 from kvorum.proxy.keyspaces.held_calls import HeldCalls
 from kvorum.proxy.keyspaces.transport import KeyspaceTransport
+from kvorum.proxy.operator.login import Operator
 from kvorum.proxy.settings.namespaces_file import ClusterEntry
 from kvorum.proxy.tenants.routing import Route
 from tests.fakes import pool_on
@@ -78,7 +79,9 @@ async def test_write_that_waits_for_a_move_is_not_sent_after_a_denial(upstream, 
 
 @with_members(1)
 async def test_writes_wait_for_the_revocations_after_each_lost_connection_and_reads_only_at_first(upstream, member):
-    cluster = Cluster(ClusterEntry("c", ()), Mock(), MUTED, pool_on().output, Mock(), Mock(), upstream)
+    cluster = Cluster(
+        ClusterEntry("c", ()), Mock(), MUTED, pool_on().output, Mock(), Mock(), Operator(upstream, "", MUTED)
+    )
     cluster.holds_calls = True
     may_read, may_write = (partial(cluster.may_send, is_write=is_write) for is_write in (False, True))
     assert not may_read() and not may_write()

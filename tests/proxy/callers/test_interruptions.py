@@ -18,6 +18,7 @@ from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.server import GrpcProtocol
 from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.keyspaces.service import KeyspaceService
+from kvorum.proxy.operator.login import Operator
 from kvorum.proxy.server import command
 from kvorum.proxy.tenants.tenants import Tenants
 from tests.fakes import pool_on
@@ -27,7 +28,9 @@ from tests.proxy.fake_member import skip, with_members
 def service_with_outdated_revocations(upstream):
     config = command.read_config(parse(flags_of((command.ROOT, command.START)), []))
     tenants, pools = Tenants(upstream.now), Mock(memory=pool_on())
-    service = KeyspaceService(config, 0, None, upstream, None, Callers(), tenants, pools, Mock(), MUTED, None)
+    service = KeyspaceService(
+        config, 0, None, Operator(upstream, "", MUTED), None, Callers(), tenants, pools, Mock(), MUTED, None
+    )
     service.is_used = service._home.holds_calls = True
     service._home.read_after = upstream.interruptions - 1
     return service

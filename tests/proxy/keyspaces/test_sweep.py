@@ -29,9 +29,9 @@ def test_recreating_a_keyspace_many_times_leaks_bounded_objects_and_files(tmp_pa
     async def recreate():
         config = Mock(workers=2, serializable_ordering=False, endpoints=())
         callers = Mock(resolve_or_wait=lambda *_: SimpleNamespace(keyspace="a"))
-        upstream, pools = Mock(), Pools(pool_on())
+        operator, pools = Mock(), Pools(pool_on())
         keyspaces = service.KeyspaceService(
-            config, 0, str(tmp_path), upstream, None, callers, Mock(), pools, Mock(), Mock(), None
+            config, 0, str(tmp_path), operator, None, callers, Mock(), pools, Mock(), Mock(), None
         )
         cluster = keyspaces._clusters["c"] = Mock(error="", copies={}, budget=None)
         keyspaces._find(None, None, False)

@@ -12,8 +12,8 @@ from kvorum.client import api
 from kvorum.client.exceptions import EtcdError
 from kvorum.pb.operator_pb2 import Catalog
 from kvorum.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse, MemberListResponse, RangeRequest, RangeResponse
-from kvorum.proxy.keyspaces.cluster import ClusterOperator
-from kvorum.proxy.operator.login import REJECTED_LOGIN, RETRY_REJECTED_S, EndpointsOperator
+from kvorum.proxy.keyspaces.cluster import _ROOT_CHECK
+from kvorum.proxy.operator.login import LOGIN_BACKOFF, REJECTED_LOGIN, Operator
 from kvorum.proxy.operator.own_calls import OWN_CALL_FIELDS, OwnCore
 from kvorum.proxy.operator.usage_tracking import ReaderCore
 from kvorum.proxy.settings.namespaces_file import Account
@@ -42,6 +42,10 @@ class Harness:
 
         for _ in range(count):
             self.run(call())
+
+    def denied_call(self):
+        self.call()
+        self.upstream.reject(RANGE, *errors.USER_EMPTY)
 
     def run(self, coroutine):
         self.upstream.spawn(coroutine)
@@ -111,16 +115,16 @@ def test_login_is_repeated_once_authentication_is_enabled(harness):
 
 
 def test_wrong_password_is_logged_once_and_retried_after_a_pause_without_cycles(harness):
-    harness.use(EndpointsOperator(harness.upstream, harness.logger))
+    harness.use(Operator(harness.upstream, "c0", harness.logger))
     gc.collect()
     gc.disable()
     try:
         for _ in range(3):
-            harness.call()
+            harness.denied_call()
             harness.upstream.reject(AUTHENTICATE, *errors.AUTH_FAILED)
-            harness.call()
+            harness.denied_call()
             assert not harness.pending
-            harness.upstream.clock.advance(RETRY_REJECTED_S)
+            harness.upstream.clock.advance(LOGIN_BACKOFF.max_s)
         assert gc.collect() == 0
     finally:
         gc.enable()
@@ -137,8 +141,8 @@ def test_previous_operator_serves_until_the_reloaded_one_is_accepted(harness):
         assert harness.pending == [(RANGE, with_token(token))]
         upstream.respond(RANGE, RangeResponse())
 
-    harness.use(EndpointsOperator(upstream, harness.logger))
-    harness.call()
+    harness.use(Operator(upstream, "c0", harness.logger))
+    harness.denied_call()
     accept("one", "first")
     harness.core.set_account(SECOND)
     harness.call()
@@ -147,22 +151,39 @@ def test_previous_operator_serves_until_the_reloaded_one_is_accepted(harness):
     upstream.reject(RANGE, *errors.INVALID_AUTH_TOKEN)
     upstream.reject(AUTHENTICATE, *errors.AUTH_FAILED)
     accept("two", "first")
-    upstream.clock.advance(RETRY_REJECTED_S)
+    upstream.clock.advance(LOGIN_BACKOFF.max_s)
     harness.call()
     accept("three", "second")
     assert harness.statuses == [None] * 3
     assert [record["user"] for record in harness.records] == ["first", "second", "second"]
     harness.core.set_account(None)
     harness.call()
-    assert harness.pending == [(RANGE, ())]
+    upstream.reject(MEMBER_LIST, *errors.USER_EMPTY)
+    assert harness.pending == [(RANGE, with_token("three"))]
+    upstream.respond(RANGE, RangeResponse())
+    assert harness.core.is_rejected and harness.records[-1]["msg"] == REJECTED_LOGIN
+    upstream.clock.advance(LOGIN_BACKOFF.max_s)
+    harness.call()
+    upstream.respond(MEMBER_LIST, MemberListResponse())
+    assert harness.pending == [(RANGE, ())] and not harness.core.metadata
 
 
-def test_cluster_operator_uses_the_credential_first_and_keeps_a_token_that_reads_the_catalog(harness):
-    upstream, core = harness.upstream, ClusterOperator(harness.upstream, 1.0, "c0", harness.logger, as_proxy=True)
+def test_successful_poll_clears_the_rejection_of_any_other_call(harness):
+    harness.use(Operator(harness.upstream, "c0", harness.logger), None)
+    harness.denied_call()
+    assert harness.core.is_rejected
+    harness.run(harness.core.call(*_ROOT_CHECK))
+    harness.upstream.respond(OPERATOR_LIST, Catalog())
+    assert not harness.core.is_rejected
+
+
+def test_operator_uses_the_credential_first_and_keeps_a_token_that_reads_the_catalog(harness):
+    upstream, core = harness.upstream, Operator(harness.upstream, "c0", harness.logger, as_proxy=True)
+    core.check = _ROOT_CHECK
     harness.use(core)
     harness.call()
     assert harness.pending == [(RANGE, OWN_CALL_FIELDS)] and not core.metadata
-    harness.run(core.log_in_again(FIRST))
+    upstream.reject(RANGE, *errors.PERMISSION_DENIED)
     harness.grant("root")
     upstream.respond(OPERATOR_LIST, Catalog())
     core.set_account(SECOND)
@@ -170,4 +191,4 @@ def test_cluster_operator_uses_the_credential_first_and_keeps_a_token_that_reads
     harness.grant("guest")
     upstream.reject(OPERATOR_LIST, *errors.PERMISSION_DENIED)
     assert core.fields == with_token("root") and [value for _, value in core.metadata] == [b"root"]
-    assert core.login_error == errors.PERMISSION_DENIED.message
+    assert core.is_rejected and harness.records[-1]["error"] == errors.PERMISSION_DENIED.message
