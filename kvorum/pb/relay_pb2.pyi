@@ -44,3 +44,13 @@ class EncodedEvents(_message.Message):
     fragment: bool
     events: _containers.RepeatedScalarFieldContainer[bytes]
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., watch_id: _Optional[int] = ..., fragment: _Optional[bool] = ..., events: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class WatchExtension(_message.Message):
+    __slots__ = ("grant", "skips_start", "awaited_revision")
+    GRANT_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_START_FIELD_NUMBER: _ClassVar[int]
+    AWAITED_REVISION_FIELD_NUMBER: _ClassVar[int]
+    grant: bytes
+    skips_start: bool
+    awaited_revision: int
+    def __init__(self, grant: _Optional[bytes] = ..., skips_start: _Optional[bool] = ..., awaited_revision: _Optional[int] = ...) -> None: ...

@@ -55,7 +55,7 @@ PINNED_BYTES: Final = 4 << 20
 
 PIN_S: Final = 3.0
 OVERSIZED_PIN_S: Final = 5.0
-"""How long such a revision is pinned after its last read. A physical compaction waits meanwhile."""
+"""How long such a revision is pinned after its last read or renewal. A physical compaction waits meanwhile."""
 
 _UNCHECKED_REVISIONS: Final = 4
 

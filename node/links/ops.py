@@ -181,6 +181,7 @@ class Op(IntEnum):
     USAGE = OpSpec(101, rpc=methods.USAGE)
     REVISION_EVENTS = OpSpec(102, ANY_STATE | NO_TIMEOUT)  # reply: a header, then a watch's `events` of one revision
     VALUES = OpSpec(103, ANY_STATE | MONITORING, waits_for=0)  # those that a front could not read: `references.py`
+    RENEW_PIN = OpSpec(104, ANY_STATE | MONITORING, waits_for=0)  # body: a large revision that a proxy still needs
     REPORT_BACKUP = OpSpec(110, ANY_STATE | CLUSTER_ONLY, methods.OPERATOR_REPORT_BACKUP, waits_for=CALLER)
 
 

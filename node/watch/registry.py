@@ -336,6 +336,9 @@ class Registry:
         if marker.revision != self.revision:
             assert marker.revision > self.revision and not self._groups.watchers, "events were lost before a marker"
             self._skip_to(marker.revision)
+        # A proxy's watch that skips its start revision has now reached it, and must not withhold progress.
+        if any(watcher.flags & RESUMED for watcher in self._future.get(self.revision + 1, ())):
+            self._activate_future(self.revision + 1)
         awaiting, self._awaiting_marker = self._awaiting_marker, []
         for front, watcher in awaiting:
             front.outbox.push(encode_completed(1, self.revision, marker.auth_enabled))

@@ -422,6 +422,7 @@ class Group:
     def on_interrupted(self, upstream: UpstreamWatch) -> None:
         """The stream of an upstream watch has ended. The watch is re-created if its credentials still need it."""
         self.users += 1  # delays the drop
+        upstream.grant = b""  # its re-creation must authorize its subscribers again
         cohorts = self._park_others(upstream)
         if upstream.cohort is None:
             self.buffer.clear(self.position)  # the next member may have another history

@@ -21,21 +21,24 @@ from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientCall, ClientStream, PieceConsumer, PieceReceiver
 from kvorum.errors import Code
 from kvorum.pb.mvcc_pb2 import Event
-from kvorum.pb.relay_pb2 import EncodedEvents
+from kvorum.pb.relay_pb2 import EncodedEvents, WatchExtension
 from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.proxy.forward.pieces import WINDOW_BYTES, pause_until
 from kvorum.proxy.watch.batch import FRAGMENT_BYTES, batch_of
-from kvorum.proxy.watch.spec import Spec, create_message
+from kvorum.proxy.watch.spec import create_message
 from kvorum.server.watch.options import FRAGMENT
 
 if TYPE_CHECKING:
-    from kvorum.proxy.watch.hub import WatchHub
+    from kvorum.proxy.watch.cohort import Cohort
     from kvorum.proxy.watch.stream import WatchStream
 
 MIN_OVERSIZED_BYTES: Final = 4 * MIB
 """A batch of past events, with its last revision, is rarely larger."""
 
 RETRY_S: Final = 0.5
+
+RENEW_PIN_S: Final = 1.0
+"""How often the member learns that a relay still waits. It retains the revision for at least 3 s after that."""
 
 SLOT_S: Final = 0.25
 """How often a relay checks whether it waits for its client. It then gives its slot to the next."""
@@ -72,23 +75,14 @@ class Skimmer:
 
 
 class Relay(PieceReceiver):
-    """Sends one watch its next response. `on_done` gets the revision that the watch needs after that, which is `start`
-    if nothing was sent: the group then finds out why."""
+    """Sends one watch of a parked cohort its next response. `on_done` gets the revision that the watch needs after
+    that, which is the cohort's if nothing was sent: the group then finds out why."""
 
-    def __init__(
-        self,
-        hub: WatchHub,
-        stream: WatchStream,
-        spec: Spec,
-        id_field: bytes,
-        start: int,
-        on_done: Callable[[int], None],
-    ) -> None:
-        self._hub = hub
+    def __init__(self, stream: WatchStream, cohort: Cohort, id_field: bytes, on_done: Callable[[int], None]) -> None:
         self._stream = stream
-        self._spec = spec
+        self._cohort, self._hub, self._spec = cohort, cohort.group.hub, cohort.spec
         self.id_field = id_field
-        self._next = start
+        self._next = cohort.next_revision
         self._on_done: Callable[[int], None] | None = on_done
         self._upstream: ClientStream | None = None
         self._splitter = FieldSplitter()
@@ -105,7 +99,15 @@ class Relay(PieceReceiver):
         return self._reply is not None
 
     def start(self) -> None:
+        self._renew_pin()
         self._hub.pools.relays.acquire(self._open)
+
+    def _renew_pin(self) -> None:
+        """The member cannot see the watches that wait for a slot, and a compaction must not cancel them."""
+        if self._on_done is not None and not self.has_begun:
+            if (shared := self._cohort.group.upstream) is not None:
+                self._hub.sessions[shared.key].renew_pin(self._next)
+            self._hub.call_later(RENEW_PIN_S, self._renew_pin)
 
     def close(self) -> None:
         """`on_done` is not called any more."""
@@ -121,7 +123,10 @@ class Relay(PieceReceiver):
     def _open(self) -> None:
         self._timer = self._hub.call_later(SLOT_S, self._yield_slot)
         self._upstream = self._hub.upstream.open(WATCH, self, self._stream.metadata)
-        self._upstream.send_framed(codec.frame(create_message(self._spec, 1, self._next, is_resumed=True)))
+        group, extension = self._cohort.group, WatchExtension()
+        if group.upstream is not None and self._cohort.auth_round == group.auth_round:
+            extension.grant = group.upstream.grant
+        self._upstream.send_framed(codec.frame(create_message(self._spec, 1, self._next, extension, is_resumed=True)))
 
     def _cancel_upstream(self) -> None:
         upstream, self._upstream = self._upstream, None

@@ -15,9 +15,10 @@ from kvorum import errors
 from kvorum.base.backoff import Backoff
 from kvorum.base.protocol.methods import WATCH
 from kvorum.base.timers import Timer
-from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields
+from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields, ignore
 from kvorum.errors import Code, Status
 from kvorum.proxy.callers.checks import REQUIRE_LEADER
+from kvorum.proxy.watch.oversized import RENEW_PIN_S
 from kvorum.proxy.watch.upstream_stream import Purpose, SessionKey, UpstreamWatch, UpstreamWatchStream
 
 if TYPE_CHECKING:
@@ -141,6 +142,12 @@ class WatchSession:
     def _forget_received(self) -> None:
         self._received.clear()
         self._received_bytes = 0
+
+    def renew_pin(self, revision: int) -> None:
+        """Keeps the member from compacting a large revision for a few more seconds. Many relays share one request."""
+        if (name := f"pin {revision}") not in self._timers:
+            self._set_timer(name, RENEW_PIN_S / 2, ignore)
+            self.stream.renew_pin(revision)
 
     # Progress.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from kvorum.pb.relay_pb2 import WatchExtension
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.server.watch.options import FILTERS, PREV, RESUMED
@@ -18,7 +19,7 @@ class Spec(NamedTuple):
     namespace: Namespace | None
 
 
-def create_message(spec: Spec, watch_id: int, start: int, *, is_resumed: bool) -> bytes:
+def create_message(spec: Spec, watch_id: int, start: int, extension: WatchExtension, *, is_resumed: bool) -> bytes:
     """The upstream create request. The proxy fragments responses itself, to keep the fragments together, and always
     requests progress notifications, to advance idle watches."""
     flags = spec.flags | (RESUMED if is_resumed else 0)
@@ -31,4 +32,5 @@ def create_message(spec: Spec, watch_id: int, start: int, *, is_resumed: bool) -
         watch_id=watch_id,
         filters=[value for flag, value in FILTERS.items() if flags & flag],  # type: ignore[misc]  # one is an extension
     )
+    create.MergeFromString(extension.SerializeToString())
     return WatchRequest(create_request=create).SerializeToString()

@@ -192,11 +192,11 @@ class WatchStream(BaseWatchStream[Cohort | None]):
             self._enqueue(QueuedRequest(RequestKind.RECHECK, self, group.spec[:2], 0, group=group, cohort=cohort))
 
     def _start_relay(self, cohort: Cohort) -> None:
-        """The watch stays parked meanwhile. The member authorizes the relay."""
+        """The watch stays parked meanwhile. After a change of the round, the member authorizes the relay."""
         if self._relay is None and self.wire.writable:
             id_field = fields_of(cohort.members[self])[0]
             on_done = partial(self._on_relayed, cohort, id_field)
-            self._relay = Relay(self._hub, self, cohort.group.spec, id_field, cohort.next_revision, on_done)
+            self._relay = Relay(self, cohort, id_field, on_done)
             self._relay.start()
 
     def _on_relayed(self, cohort: Cohort, id_field: bytes, next_revision: int) -> None:

@@ -19,7 +19,7 @@ from kvorum.base.protocol.watch_replies import NO_WATCH
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientCall, ClientStream, Fields, PieceConsumer, PieceReceiver
 from kvorum.errors import Code, Status
-from kvorum.pb.relay_pb2 import EncodedEvents
+from kvorum.pb.relay_pb2 import EncodedEvents, WatchExtension
 from kvorum.pb.rpc_pb2 import WatchCancelRequest, WatchProgressRequest, WatchRequest, WatchResponse
 from kvorum.proxy.watch.batch import MAX_PARSED_BYTES, EventsResponse, header_field
 from kvorum.proxy.watch.oversized import Skimmer, is_oversized
@@ -66,12 +66,14 @@ class SessionKey(NamedTuple):
 class UpstreamWatch:
     """A watch on a member, serving a group or a lagging cohort."""
 
-    __slots__ = ("closed", "cohort", "created_after", "exact", "group", "is_moving", "key", "watch_id")
+    __slots__ = ("closed", "cohort", "created_after", "exact", "grant", "group", "is_moving", "key", "watch_id")
 
     def __init__(self, group: Group, cohort: Cohort | None, key: SessionKey, *, exact: bool) -> None:
         self.key = key
         self.group = group
         self.cohort = cohort
+        self.grant = b"" if group.upstream is None else group.upstream.grant
+        """The member's proof that it has authorized the range. A watch that continues the group's presents it."""
         self.exact = exact
         """Whether it must start exactly at the next needed revision."""
         self.watch_id = 0
@@ -80,15 +82,14 @@ class UpstreamWatch:
         """The number of progress requests sent before it was created; -1 until then."""
         self.closed = self.is_moving = False
 
-    @property
-    def start(self) -> int:
-        """The start revision.
-
-        If possible it is one earlier than needed, because a member reports no progress on a stream with a future watch
-        (WP4). Duplicate events are dropped.
-        """
+    def encode_create(self) -> bytes:
+        """If possible it starts one revision early, because a member reports no progress on a stream with a future
+        watch (WP4). kvorum skips that revision's events, which may be large, and those from etcd are dropped."""
         needed = self.group.position + 1 if self.cohort is None else self.cohort.next_revision
-        return needed if self.exact else max(needed - 1, 1)
+        start = needed if self.exact else max(needed - 1, 1)
+        extension = WatchExtension(grant=self.grant, skips_start=start < needed)
+        is_resumed = self.cohort is None or self.cohort.is_resumed
+        return create_message(self.group.spec, self.watch_id, start, extension, is_resumed=is_resumed)
 
     def on_progress(self, revision: int) -> None:
         if self.cohort is None:
@@ -202,6 +203,10 @@ class UpstreamWatchStream(PieceReceiver):
         self._queue.append(PROGRESS_REQUEST)
         self._flush_queue()
 
+    def renew_pin(self, revision: int) -> None:
+        if self._stream is not None and self._stream.writable:
+            self._stream.send_framed(codec.frame(WatchExtension(awaited_revision=revision).SerializeToString()))
+
     def _flush_queue(self) -> None:
         stream, queue = self._stream, self._queue
         while queue and stream is not None and stream.writable:
@@ -215,8 +220,7 @@ class UpstreamWatchStream(PieceReceiver):
                     watch_id = item.watch_id = self._next_watch_id
                     self._next_watch_id += 1
                     self._by_id[watch_id] = self._pending_creates[watch_id] = item
-                    is_resumed = item.cohort is None or item.cohort.is_resumed
-                    item = codec.frame(create_message(item.group.spec, watch_id, item.start, is_resumed=is_resumed))
+                    item = codec.frame(item.encode_create())
                 parts.append(item)
                 size_bytes += len(item)
             if parts:
@@ -260,6 +264,8 @@ class UpstreamWatchStream(PieceReceiver):
             elif watch is not None and watch.cohort is not None:
                 watch.group.on_behind_events(watch.cohort, reply)
         elif reply.created:
+            if watch is not None:
+                watch.grant = WatchExtension.FromString(message).grant
             self._on_created(watch, reply)
         elif reply.watch_id == NO_WATCH and not reply.canceled:
             self._on_progress(reply.header.revision, header_field(reply.header))

@@ -23,6 +23,7 @@ class Session:
         "keyspace",
         "user",
         "user_agent",
+        "watch_secret",
     )
 
     def __init__(self, account: Account = UNCHARGED) -> None:
@@ -38,6 +39,8 @@ class Session:
         self.keyspace = self.user_agent = ""
         self.granted_leases: tuple[int, ...] = ()
         """The last few, which it may hold without having renewed them yet."""
+        self.watch_secret = b""
+        """A member signs the grants of a proxy's watches with it."""
 
 
 class Peer:

@@ -86,8 +86,9 @@ class KeyspaceFeeds(BackgroundJob):
 
     def tick(self, now: float) -> None:
         for pin, retention in list(self._pins.items()):
-            if sum(other.revision == pin.revision for other in retention.mvcc.pins) > 1:  # each read has its own pin
-                retention.read_at = now
+            # Each read has its own pin.
+            if pin.is_renewed or sum(other.revision == pin.revision for other in retention.mvcc.pins) > 1:
+                retention.read_at, pin.is_renewed = now, False
             if now >= min(retention.read_at + retention.idle_s, retention.created_at + MAX_STALL_S):
                 del self._pins[pin]
 

@@ -63,10 +63,12 @@ class WriteCounts:
 class Pin:
     """While it is referenced, compactions beyond `revision` are scheduled as usual, but delete nothing."""
 
-    __slots__ = ("__weakref__", "revision")
+    __slots__ = ("__weakref__", "is_renewed", "revision")
 
     def __init__(self, revision: int) -> None:
         self.revision = revision
+        self.is_renewed = False
+        """Tells the owner of a pin that expires that it is still needed."""
 
 
 class MvccState:

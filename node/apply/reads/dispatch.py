@@ -143,6 +143,7 @@ class ReadDispatcher(SlicedReads):
             Op.TXN_READ: self._read_txn,
             Op.REVISION_EVENTS: self._revision_events,
             Op.VALUES: lambda read: read_values(read.keyspace.store.database, read.body),
+            Op.RENEW_PIN: queries.renew_pin,
             Op.USAGE: self._usage,
             Op.HASH_KV: self._hash_kv,
             Op.HASH: lambda read: self._queue_long_read(read, read.keyspace.store.begin_hash, self._metrics.hash_s),

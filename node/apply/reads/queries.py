@@ -36,6 +36,13 @@ def list_leases(keyspace: KeyspaceMachine) -> steps.Steps[list[bytes]]:
         yield
 
 
+def renew_pin(read: ReadRequest) -> bytes:
+    """The pin is one revision lower, for the previous values."""
+    for pin in read.keyspace.store.mvcc.pins:
+        pin.is_renewed |= pin.revision + 1 == int.from_bytes(read.body)
+    return b""
+
+
 def auth_status(read: ReadRequest) -> bytes:
     users = read.keyspace.users
     return with_header(read, AuthStatusResponse(enabled=users.enabled, authRevision=users.revision))

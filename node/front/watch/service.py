@@ -6,9 +6,14 @@ revision. `deliveries.py` handles the messages from the watch process, and `regi
 
 from __future__ import annotations
 
+import hmac
+import secrets
+import sys
 from collections import deque
 from dataclasses import dataclass
 from typing import Any, Final
+
+from google.protobuf.message import Message
 
 from kvorum import errors
 from kvorum.base.protocol.watch_replies import (
@@ -18,6 +23,7 @@ from kvorum.base.protocol.watch_replies import (
     encode_rejected,
     watch_id_field,
 )
+from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.grpc.interceptors import split_watch_stream
 from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.errors import Code, Status
@@ -25,7 +31,8 @@ from kvorum.node.front.member import ANONYMOUS, WATCH, Caller, CallHeaders, admi
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.groups import ClientWatch, Registration, WatchState
 from kvorum.node.front.watch.registrations import StreamRegistrations
-from kvorum.node.links.requests import Op
+from kvorum.node.links.requests import INTERNAL_USER, Op
+from kvorum.pb.relay_pb2 import WatchExtension
 from kvorum.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
 from kvorum.server.watch.ids import WatchIds
 from kvorum.server.watch.options import RESUMED, flags_of
@@ -45,6 +52,10 @@ class _QueuedRequest:
 
 AUTH_CHANGED_REASON: Final = rejection_text(*errors.AUTH_OLD_REVISION)
 """For a create that raced with enabling authentication; clients retry on this error (A19)."""
+
+
+def _extension_of(request: Message) -> WatchExtension:
+    return WatchExtension.FromString(request.SerializeToString())
 
 
 class WatchStream(StreamRegistrations):
@@ -92,11 +103,37 @@ class WatchStream(StreamRegistrations):
         calls = self._deliveries.member.calls
         if is_create and calls.rejection is not None and not self.is_operator:
             self.end(*calls.rejection)  # clients retry a stream, but no create
+        elif not is_create and self.watches and (revision := _extension_of(request).awaited_revision) > 0:
+            self._renew_pin(revision, size_bytes)
         elif self._queue or (is_create and calls.auth_enabled):
             self._queue_for_permission(request, size_bytes, is_create)
         else:
             self._is_allowed = False
             self._handle(request, size_bytes)
+
+    def _renew_pin(self, revision: int, size_bytes: int) -> None:
+        def on_done(_outcome: object) -> None:  # the proxy repeats the request, so an error needs no response
+            self.complete_request(size_bytes)
+
+        self._add_pending(size_bytes)
+        call = CallbackCall(on_done, on_done)
+        self._deliveries.member.calls.read(call, Op.RENEW_PIN, revision.to_bytes(8), user=INTERNAL_USER)
+
+    def _grant_for(self, key: bytes, range_end: bytes) -> bytes:
+        """A watch outlasts its token and permission (W24). With its grant, a proxy continues it on another stream.
+
+        Other connections get none, because a load balancer's may outlast its client.
+        """
+        session, calls = self.wire.peer.session, self._deliveries.member.calls
+        if self.is_operator or not session.account.is_shared:
+            return b""
+        session.watch_secret = session.watch_secret or secrets.randbits(128).to_bytes(16)
+        subject = b"%d %d %d %b%b" % (calls.keyspace_id, calls.epoch, len(key), key, range_end)
+        return hmac.digest(session.watch_secret, subject, "sha256")
+
+    def _has_grant(self, create: WatchCreateRequest) -> bool:
+        grant = _extension_of(create).grant if create.filters else b""
+        return bool(grant) and hmac.compare_digest(grant, self._grant_for(create.key, create.range_end))
 
     def _queue_for_permission(self, request: WatchRequest, size_bytes: int, is_create: bool) -> None:
         """With authentication enabled, queues a create and all later requests until apply has authorized its range."""
@@ -105,7 +142,10 @@ class WatchStream(StreamRegistrations):
         queued = _QueuedRequest(request, size_bytes, is_create)
         self._queue.append(queued)
         self._add_pending(size_bytes)
-        if is_create:
+        if is_create and self._has_grant(request.create_request):
+            queued.is_allowed = True
+            self._on_permission(queued, "")
+        elif is_create:
             resolve_user(self._deliveries.member, self._caller, lambda user: self._request_permission(queued, user))
 
     def _request_permission(self, queued: _QueuedRequest, user: bytes) -> None:
@@ -157,6 +197,8 @@ class WatchStream(StreamRegistrations):
             self._schedule_tick()
         registration = Registration(self, (key, range_end, flags & ~RESUMED), watch.start, WatchIds({id_field: watch}))
         registration.is_resumed = flags & RESUMED != 0
+        if registration.is_resumed and 0 < watch.start < sys.maxsize and _extension_of(request).skips_start:
+            registration.next_revision += 1
         self._add_pending(size_bytes)
         self._register(registration, self._on_created, (watch, registration, size_bytes, self._is_allowed))
 
@@ -203,7 +245,10 @@ class WatchStream(StreamRegistrations):
         if registration.next_revision == 0:
             registration.next_revision = revision + 1
         registration.is_resumed |= registration.next_revision > revision
-        self.wire.send(self._deliveries.header(revision) + watch.id_field + CREATED)
+        response = self._deliveries.header(revision) + watch.id_field + CREATED
+        if is_allowed and (grant := self._grant_for(*registration.spec[:2])):
+            response += WatchExtension(grant=grant).SerializeToString()
+        self.wire.send(response)
         self._on_registered(registration, revision)
         self.complete_request(size_bytes)
 

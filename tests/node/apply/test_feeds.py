@@ -8,6 +8,7 @@ from kvorum.node.apply import event_feed
 from kvorum.node.apply.keyspaces import feeds
 from kvorum.node.links.events import Gap, HistoryRequest, MarkerRequest, decode_items, encode_request
 from kvorum.node.links.frames import PAUSE, RESUME, SECTION, Kind, Process, split_sections
+from kvorum.node.links.ops import Op
 from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from tests.node.apply.keyspace_member import Member
 from tests.node.apply.parking.member import keyspace_at
@@ -39,7 +40,7 @@ def test_events_of_a_paused_keyspace_become_a_gap_and_the_others_continue(tmp_pa
 
 
 @pytest.mark.parametrize(("is_read", "pinned_s"), [(False, event_feed.PIN_S), (True, feeds.MAX_STALL_S)])
-def test_history_from_a_large_revision_outlasts_a_compaction_while_it_is_read(tmp_path, monkeypatch, is_read, pinned_s):
+def test_history_from_a_large_revision_outlasts_a_compaction_while_needed(tmp_path, monkeypatch, is_read, pinned_s):
     monkeypatch.setattr(event_feed, "PART_EVENTS", 1)
     monkeypatch.setattr(event_feed, "PINNED_BYTES", 1)
     member = Member(tmp_path)
@@ -63,6 +64,9 @@ def test_history_from_a_large_revision_outlasts_a_compaction_while_it_is_read(tm
             return [item for _, *items in sent(member) for item in items]
 
         assert all(change[3] for change in history_after(pinned_s - 1)[0].changes)
+        for _ in range(0 if is_read else 3):
+            member.read(b"", Op.RENEW_PIN, (4).to_bytes(8))
+            assert history_after(0.5)[0].changes and history_after(pinned_s - 1)[0].changes
         assert history_after(2)[0].is_compacted
 
 

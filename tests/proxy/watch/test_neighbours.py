@@ -38,6 +38,7 @@ def test_watch_that_is_compacted_during_an_outage_does_not_stop_the_progress_of_
     world.put(b"x")
     world.compact(world.put(b"x"))
     quiet = open_watch(world)
+    world.registry.resize(0)  # or the member would still have the events in memory (W23)
     world.upstream.disconnect()
     world.pass_time(1)
     assert compacted.take()[-1].compact_revision

@@ -124,6 +124,8 @@ def test_compaction_during_outage_cancels_only_watches_that_missed_events(world:
     for _ in range(4):
         world.put()
     world.compact(5)
+    world.run()
+    world.registry.resize(0)  # or the member would still have the events in memory (W23)
     world.upstream.up = True
     world.pass_time(5)
     (canceled,) = client.take()

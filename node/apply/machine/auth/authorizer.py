@@ -46,7 +46,7 @@ ROOT_ONLY: Final = (
 )
 ANY_USER: Final = (Op.LEASE_GRANT, Op.MEMBER_LIST, Op.IS_USER)
 UNCHECKED: Final = (
-    *(Op.STREAM_CREDIT, Op.ACCESS, Op.REVISION_EVENTS, Op.VALUES),  # internal to the front
+    *(Op.STREAM_CREDIT, Op.ACCESS, Op.REVISION_EVENTS, Op.VALUES, Op.RENEW_PIN),  # internal to the front
     *(Op.AUTHENTICATE, Op.AUTH_STATUS, Op.PASSWORD, Op.TOKEN),  # precede authentication (A36, A58)
     *(Op.PUBLISH, Op.CLUSTER_VERSION, Op.LEASE_CHECKPOINT),  # internal to members
     *(Op.V2_WRITE, Op.V2_OVERWRITE, Op.V2_READ),  # v2 has users of its own
