@@ -72,7 +72,7 @@ class UpstreamWatch:
         self.key = key
         self.group = group
         self.cohort = cohort
-        self.grant = b"" if group.upstream is None else group.upstream.grant
+        self.grant: bytes = b"" if group.upstream is None else group.upstream.grant
         """The member's proof that it has authorized the range. A watch that continues the group's presents it."""
         self.exact = exact
         """Whether it must start exactly at the next needed revision."""
