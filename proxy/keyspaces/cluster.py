@@ -112,7 +112,7 @@ class Cluster:
         self.revoked: frozenset[bytes] = frozenset()
         """The digests of the certificates that the cluster has revoked."""
         self.revoked_names: frozenset[str] = frozenset()
-        self._identities_digest = 0
+        self._identities_digest = 1  # 0 means "none", and the first poll must replace inherited revocations
         self._on_revoked = on_revoked
         self._digest: int | None = None
         self._all_polled_at = 0.0

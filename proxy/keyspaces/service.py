@@ -235,7 +235,7 @@ class KeyspaceService:
             for cluster_id, endpoints in groups.items():
                 name = f"{entry.name}/{cluster_id:x}"
                 desired[name], ids[name] = replace(entry, name=name, endpoints=endpoints), cluster_id
-        previous = dict(self._clusters)
+        revoked = frozenset[bytes]()
         polled = [(name, copies) for item in self._clusters.values() for name, copies in item.copies.items()]
         for name, cluster in list(self._clusters.items()):
             new, old = desired.get(name), cluster.entry
@@ -244,7 +244,7 @@ class KeyspaceService:
                     cluster.upstream.replace(new.endpoints)
                 cluster.entry = new
             else:
-                del self._clusters[name]
+                revoked |= self._clusters.pop(name).revoked
                 # Calls in flight may finish.
                 self._loop.call_later(hold_timeout_s(None), self._pollers.pop(name).cancel)
         if desired and not self._clusters:
@@ -252,7 +252,7 @@ class KeyspaceService:
             self._loop.call_later(FIRST_POLL_S, self._end_first_poll)
         for name in desired.keys() - self._clusters.keys():
             cluster = self._clusters[name] = self._new_cluster(desired[name])
-            cluster.revoked = previous[name].revoked if name in previous else frozenset()
+            cluster.revoked = revoked  # until its first poll: it may be any removed cluster under another name
             for keyspace, copies in polled:  # or an older or unrelated copy would win until the first poll
                 route = copies[0].route
                 if route.cluster == name or route.cluster_id == ids.get(name):

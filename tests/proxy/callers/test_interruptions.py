@@ -20,6 +20,7 @@ from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.keyspaces.service import KeyspaceService
 from kvorum.proxy.operator.login import Operator
 from kvorum.proxy.server import command
+from kvorum.proxy.settings.namespaces_file import ClusterEntry
 from kvorum.proxy.tenants.tenants import Tenants
 from tests.fakes import pool_on
 from tests.proxy.fake_member import skip, with_members
@@ -80,3 +81,17 @@ def test_new_connection_that_awaits_its_rejection_does_not_reset_the_backoff(mon
             assert channel.rejections >= 3
 
     run()
+
+
+@with_members(1)
+async def test_renamed_cluster_keeps_its_revocations_until_its_first_poll(upstream, _member):
+    service = service_with_outdated_revocations(upstream)
+    service._surveys[(), None] = Mock(groups={}), Mock()
+    service._new_cluster = lambda entry: Mock(entry=entry, copies={})
+    service._entries = {"old": ClusterEntry("old", ())}
+    service._connect()
+    service._clusters["old"].revoked = frozenset({b"digest"})
+    service._entries = {"new": ClusterEntry("new", ())}
+    service._connect()
+    assert service._callers.revoked == {b"digest"}
+    service.probers[0].close()
