@@ -136,7 +136,8 @@ def test_connections_whose_decision_no_longer_holds_are_denied_logged_and_closed
         site.issue("app", "--tenant shop")
         site.ctl(f"certificate revoke {old}")
         for line in ("delete deleted --yes", "update renamed --remove-common-name=agent-removed"):
-            assert "now reaches the default keyspace" in site.run(f"keyspace {line}")[2]
+            warning = site.run(f"keyspace {line}")[2]
+            assert "now reaches the default keyspace" in warning and "revoke --name=agent-" in warning
         for name, channel in channels.items():
             wait_for(lambda name=name, channel=channel: put(channel, name).code == Code.PERMISSION_DENIED)
         assert not site.ctl("get /agents/agent-deleted/k") + site.ctl("get /agents/agent-removed/k")

@@ -39,6 +39,11 @@ from kvorum.tools.source.operator_client import OperatorClient
 
 _CONFLICTING: Final = ("source-keyspace", "stop-source", "keep-leases", *(flag.name for flag in SETTINGS))
 
+UNLISTED_TARGET = (
+    "Warning: at a proxy that does not list the target cluster, the common names and authorities of a moved keyspace "
+    "reach the default keyspace."
+)
+
 
 def is_selected(context: OperatorContext) -> bool:
     """Whether --all-keyspaces is set. Rejects the flags that apply to one keyspace, or to etcd."""
@@ -229,6 +234,7 @@ async def move(context: OperatorContext) -> None:
             await switch.abort_moves(source, target, mover, results)
         return
     async with reporting("The cluster serves no named keyspace") as results:
+        log(UNLISTED_TARGET)
         await switch.move_all(source, target, mover, results, keep_source=context.flags["keep-source"])
     default = await OperatorClient(source.connection).describe()
     if default.entry.state == CatalogEntry.ACTIVE and default.keys:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import shlex
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -178,8 +179,9 @@ async def delete(context: OperatorContext) -> None:
 def _warn_released(context: OperatorContext, common_names: Iterable[str]) -> None:
     for name in common_names:
         context.host.log(
-            f"Warning: the common name {quoted(name)} now reaches the default keyspace, unless its certificates are "
-            "revoked with `kvorumctl certificate revoke`."
+            f"Warning: the common name {quoted(name)} now reaches the default keyspace, where this keyspace's "
+            f"revocations do not apply. To deny it, run `kvorumctl certificate revoke --name={shlex.quote(name)}` "
+            "without --keyspace, in the cluster of the proxies' default keyspace."
         )
 
 
@@ -281,6 +283,8 @@ async def move(context: OperatorContext) -> None:
         context.show(f"Keyspace {name} stays at its source\n", _fields(context, await context.keyspaces.find(name)))
         return
     moved = await mover.run(keep_source=context.flags["keep-source"])
+    if moved.entry.settings.common_names or moved.entry.settings.authorities:
+        context.host.log(replica_all.UNLISTED_TARGET)
     pause = "" if mover.pause_s is None else f"; writes paused for {mover.pause_s:.3f} s"
     text = f"Keyspace {name} moved at revision {moved.header.revision}, epoch {moved.entry.epoch}{pause}\n"
     context.show(text, {"name": name, **status_of(moved, context.host.now_ms()), "pause_seconds": mover.pause_s})
