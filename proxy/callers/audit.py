@@ -39,7 +39,7 @@ class ProxyAuditor(Auditor):
         try:
             caller = self._callers.resolve_or_wait(peer, head)
         except (ApiError, AdmissionPending):
-            record.keyspace = peer.session.keyspace
+            record.keyspace = self._callers.keyspace_of(peer, head.authority)
             return False
         record.keyspace = caller.keyspace
         if caller.tenant is not None:

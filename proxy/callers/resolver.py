@@ -193,8 +193,12 @@ class Callers:
                 self._assign(peer, head.authority, caller.tenant, is_by_user=self._is_listed_user(caller))
         except ApiError as error:
             # Only a new connection helps against these. The first is from the keyspace that the authority selects.
-            if error.status in (CERTIFICATE_REVOKED, TOO_MANY_AUTHORITIES) and not session.denied_authorities:
-                session.denied_authorities = {**session.denied_authorities, head.authority: error.status}
+            is_final = error.status in (CERTIFICATE_REVOKED, TOO_MANY_AUTHORITIES, OTHER_LINEAGE)
+            if is_final and not session.denied_authorities:
+                self._deny(peer, head.authority, error.status)
+                self.check_clients(session)
+            elif error.status in (NO_TENANT, AGENT_SELECTS_TENANT) and not (session.assignments or session.is_unserved):
+                session.is_unserved = True
                 self.check_clients(session)
             raise
         peer.caller = _CachedCaller(head.metadata, head.authority, self._generation, caller)
@@ -212,6 +216,20 @@ class Callers:
             return error.status
         except AdmissionPending:
             return NOT_CHECKED
+
+    def keyspace_of(self, peer: Peer, authority: str | None) -> str:
+        """The keyspace under which a denial is reported: the assigned one, or else the one that the client selects."""
+        session = peer.session
+        if authority in session.denied_keyspaces:
+            return session.denied_keyspaces[authority]
+        if authority in (session.assignments or ()):
+            return cast(str, session.assignments[authority].keyspace)
+        if peer.tenant is not None:
+            return peer.tenant.keyspace
+        with suppress(ApiError):
+            if tenant := _allowed_tenant(peer, self._tenants.find(None, peer.common_name, authority)):
+                return tenant.keyspace
+        return ""
 
     def is_assigned(self, peer: Peer, head: Head) -> bool:
         return head.authority in (peer.session.assignments or ())
@@ -243,9 +261,10 @@ class Callers:
 
     def denial_of(self, peer: Peer) -> Status | None:
         """Why a new or open connection is not served. One with several authorities loses only those concerned."""
+        session, changed, tenants = peer.session, self._changed, self._tenants
         if peer.certificate in self.revoked:
+            session.keyspace = session.keyspace or self.keyspace_of(peer, None)
             return CERTIFICATE_REVOKED
-        session, changed = peer.session, self._changed
         if session.assignments is None and changed is None:
             try:
                 if (tenant := self._select(peer, None)) is not None and tenant.keyspace:
@@ -253,16 +272,25 @@ class Callers:
             except ApiError as error:
                 # Other errors may end without a renewal.
                 if error.status in (CERTIFICATE_REVOKED, OTHER_LINEAGE, AGENT_SELECTS_TENANT):
-                    return error.status
+                    self._deny(peer, None, error.status)
         elif session.assignments:
             for authority, old in list(session.assignments.items()):
                 if changed is None or old.keyspace in changed:
-                    new = session.assignments[authority] = self._confirm(peer, authority, old)
-                    if isinstance(new, Status):
+                    if isinstance(new := self._confirm(peer, authority, old), Status):
+                        self._deny(peer, authority, new)
                         del session.assignments[authority]
-                        session.denied_authorities = {**session.denied_authorities, authority: new}
+                    else:
+                        session.assignments[authority] = new
+        if peer.tenant is not None and session.assignments:
+            session.is_unserved = tenants.is_loaded and peer.tenant.keyspace not in tenants.directory.listings
         denials = list(session.denied_authorities.values())
         return denials[-1] if denials and not session.assignments else None
+
+    def _deny(self, peer: Peer, authority: str | None, status: Status) -> None:
+        session = peer.session
+        session.keyspace = self.keyspace_of(peer, authority)
+        session.denied_keyspaces = {**session.denied_keyspaces, authority: session.keyspace}
+        session.denied_authorities = {**session.denied_authorities, authority: status}
 
     def _assign(self, peer: Peer, authority: str | None, tenant: Tenant | None, *, is_by_user: bool = False) -> None:
         """Raises ApiError."""
@@ -275,7 +303,9 @@ class Callers:
         if old is None or old.scope is None:
             is_by_token = not new.keyspace and (is_by_user or tenant is not self._select(peer, authority))
             assignments[authority] = Assignment("", None) if is_by_token else new
-        peer.session.keyspace = new.keyspace
+        if not peer.session.denied_authorities:  # the denial is reported under its own keyspace
+            peer.session.keyspace = new.keyspace
+        peer.session.is_unserved &= peer.tenant is not None  # a mark is assigned even without its keyspace
 
     def _is_listed_user(self, caller: Caller) -> bool:
         if caller.kind is not TOKEN or caller.tenant is None or self._tokens is None:
@@ -298,7 +328,7 @@ class Callers:
             return old if error.status.code == Code.UNAVAILABLE else error.status
         new = self._assignment_to(tenant)
         if old.scope is None and old.keyspace == new.keyspace == "":
-            return old
+            return NO_TENANT if self._serves_unknown_clients else old  # its tokens must not get the whole keyspace
         if tenant is None and not self._serves_unknown_clients:
             return NO_TENANT
         if new.keyspace != old.keyspace or (None not in (old.scope, new.scope) and new.scope != old.scope):

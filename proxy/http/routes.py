@@ -86,6 +86,8 @@ class HttpRoutes:
             request.text(403, "with keyspace tenants, metrics are served only at --metrics-addr\n")
         elif keyspaces is not None and path.endswith("/metrics") and keyspaces.catalog.is_tenant(exchange):
             request.text(403, "metrics are not served to a tenant's certificate\n")
+        elif keyspaces is not None and path.endswith("/metrics") and keyspaces.catalog.is_revoked_or_agent(exchange):
+            request.text(403, "metrics are not served to a revoked name or a certificate from --agent-ca-file\n")
         elif path.endswith("/health"):
             self._spawn(self._check_health(exchange, with_watch=path == "/proxy/health"))
         elif path == "/proxy/metrics":
@@ -108,6 +110,8 @@ class HttpRoutes:
             on_done((403, "profiles are served only at --metrics-addr"))
         elif self._keyspaces.catalog.is_tenant(request.exchange):
             on_done((403, "profiles are not served to a tenant's certificate"))
+        elif self._keyspaces.catalog.is_revoked_or_agent(request.exchange):
+            on_done((403, "profiles are not served to a revoked name or a certificate from --agent-ca-file"))
         else:
             on_done(None)
 

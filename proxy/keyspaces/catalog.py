@@ -53,6 +53,10 @@ class CatalogTenants:
         peer = exchange.peer
         return peer.tenant is not None or self._tenants.is_tenant_certificate(peer.common_name or "")
 
+    def is_revoked_or_agent(self, exchange: Exchange) -> bool:
+        """Whether it has a revoked name or is from the agent CA. A member serves neither."""
+        return exchange.peer.is_from_agent_ca or exchange.peer.common_name in self._tenants.revoked_names
+
     def metrics(self) -> MetricValues:
         conflicts = self._directory.conflicts if self._reports else {}
         return {"kvorum_grpc_proxy_identity_conflicts": [[[name], len(found)] for name, found in conflicts.items()]}

@@ -197,7 +197,7 @@ class Tenants:
         if listing is not None and listing.is_ambiguous:
             raise ApiError(Status(Code.FAILED_PRECONDITION, f'kvorum: several clusters serve the keyspace "{name}"'))
         if listing is not None and listing.route.lineage != mark.lineage:
-            raise ApiError(OTHER_LINEAGE)
+            raise ApiError(OTHER_LINEAGE if listing.is_serving or self.is_loaded else NOT_LOADED)
         if name in self._by_keyspace:
             return self._by_keyspace[name]
         if not self.serves_catalog or self.is_overridden(name):

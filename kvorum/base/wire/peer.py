@@ -8,7 +8,7 @@ from kvorum.base.wire.admission.accounts import UNCHARGED, Account
 from kvorum.errors import Status
 
 MAX_USER_AGENT_CHARS: Final = 128
-_NONE_DENIED: Final[Mapping[str | None, Status]] = {}
+_NONE_DENIED: Final[Mapping[str | None, Any]] = {}
 
 
 class Session:
@@ -19,7 +19,9 @@ class Session:
         "assignments",
         "denial",
         "denied_authorities",
+        "denied_keyspaces",
         "granted_leases",
+        "is_unserved",
         "keyspace",
         "user",
         "user_agent",
@@ -32,6 +34,10 @@ class Session:
         """The error for all further calls."""
         self.denied_authorities: Mapping[str | None, Status] = _NONE_DENIED
         """The errors for the calls with these authorities, while others are still served."""
+        self.denied_keyspaces: Mapping[str | None, str] = _NONE_DENIED
+        """The keyspaces that those authorities had, for the audit log."""
+        self.is_unserved = False
+        """Whether a proxy has had no keyspace for it so far. A token or a new keyspace may still change that."""
         self.assignments: Any = None
         """A proxy's record of the keyspaces that it has chosen for the connection."""
         self.user: str | None = None

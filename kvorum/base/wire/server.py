@@ -142,20 +142,21 @@ class Server:
         return list(self._clients.values())
 
     def check_clients(self, sessions: Iterable[Session] | None = None) -> None:
-        """Checks these connections, or all. A denied one is closed after a grace period, since only a new connection
-        can bring a renewed certificate."""
+        """Checks these connections, or all. A denied or unserved one is closed after a grace period, since only a new
+        connection can bring a renewed certificate."""
         for session in list(self._clients if sessions is None else sessions):
             if session.denial is None and (protocol := self._clients.get(session)) is not None:
                 if (status := self.denial_of(protocol.peer)) is not None:
                     self.on_denied(protocol.peer, status)
                     protocol.deny(status)
-                elif session.denied_authorities and isinstance(protocol, GrpcProtocol):
-                    protocol.connection.cancel_denied_streams()
-                if status is not None or session.denied_authorities:
+                elif session.denied_authorities:
+                    self.on_denied(protocol.peer, [*session.denied_authorities.values()][-1])
+                    (protocol.connection if isinstance(protocol, GrpcProtocol) else protocol).cancel_denied_streams()
+                if status is not None or session.denied_authorities or session.is_unserved:
                     self._loop.call_later(DENIED_S, self._retire, session)
 
     def _retire(self, session: Session) -> None:
-        if session in self._clients:
+        if session in self._clients and (session.denial or session.denied_authorities or session.is_unserved):
             self._clients[session].retire()
 
     # Output.

@@ -24,7 +24,7 @@ from kvorum.base.wire.admission.pool import MIN_WINDOW_BYTES
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.admission.shedding import DELAY_PING, MIN_CALLS
 from kvorum.base.wire.deadlines import SLOTS_PER_S
-from kvorum.base.wire.exchange import respond_denied
+from kvorum.base.wire.exchange import field_value, respond_denied
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.codec import DEADLINE_TEXT
 from kvorum.base.wire.grpc.head import Head, Rejection
@@ -170,6 +170,8 @@ class ServerConnection(Connection):
         for stream in list(self.streams.values()):
             if isinstance(stream, ServerStream) and stream.head.authority in denied:
                 stream.cancel(*denied[stream.head.authority], CancelReason.DENIED)
+            elif isinstance(stream, Http2Exchange) and (field_value(stream.headers, b"host") or "") in denied:
+                stream.abort()
 
     def abort_response(self, stream: UnaryCall | ServerStream, code: int, text: str) -> None:
         """Discards the rest of a response that has begun. The trailers keep it from looking complete."""

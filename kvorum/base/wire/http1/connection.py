@@ -13,7 +13,7 @@ from typing import Protocol
 import h11
 
 from kvorum.base.wire.dates import http_date
-from kvorum.base.wire.exchange import respond_denied
+from kvorum.base.wire.exchange import field_value, respond_denied
 from kvorum.base.wire.http1 import simple
 from kvorum.base.wire.http1.exchange import Http1Exchange as Http1Exchange
 from kvorum.base.wire.http1.simple import REASONS, Headers
@@ -172,6 +172,12 @@ class Http1Connection(asyncio.Protocol):
         """Rejects all further requests. An open response cannot change its status, so it is aborted."""
         self.peer.session.denial = status
         if self._exchange is not None or self._upgraded_protocol is not None:
+            self.abort()
+
+    def cancel_denied_streams(self) -> None:
+        """A WebSocket is closed whatever its authority, since it would outlast the retirement."""
+        exchange, denied = self._exchange, self.peer.session.denied_authorities
+        if self._upgraded_protocol or (exchange and (field_value(exchange.headers, b"host") or "") in denied):
             self.abort()
 
     @property
