@@ -120,7 +120,7 @@ def test_connections_whose_decision_no_longer_holds_are_denied_logged_and_closed
     """The cases share one grace period."""
     site.ctl("keyspace create shop")
     site.ctl("keyspace create deleted --common-name=agent-deleted")
-    site.ctl("keyspace create renamed --common-name=agent-removed")
+    site.ctl("keyspace create renamed --common-name=agent-removed --common-name=agent-probe")
     tenant = site.issue("app", "--tenant shop")
     old = site.directory / "old.pem"
     old.write_text((site.directory / "app" / "app.pem").read_text())
@@ -131,7 +131,9 @@ def test_connections_whose_decision_no_longer_holds_are_denied_logged_and_closed
     ):
         channels = {"agent-deleted": deleted, "agent-removed": removed}
         wait_for(lambda: succeeds(client))
-        wait_for(lambda: http_call(proxy.address, site.tls("agent-removed"), "/v3/kv/range", {"key": "aw=="})[0] == 200)
+        # A call just before the poll is denied in the default keyspace, which would hide its name's next line.
+        probe = site.issue("agent-probe")
+        wait_for(lambda: http_call(proxy.address, probe, "/v3/kv/range", {"key": "aw=="})[0] == 200)
         assert [put(channel, name) for name, channel in channels.items()] == [OK, OK]
         site.issue("app", "--tenant shop")
         site.ctl(f"certificate revoke {old}")
