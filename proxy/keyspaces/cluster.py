@@ -162,7 +162,7 @@ class Cluster:
             await self.upstream.close()
 
     async def poll_forever(self) -> None:
-        due_at, backoff_s = 0.0, POLL_BACKOFF.first_s
+        due_at, backoff_s, lacks_login = 0.0, POLL_BACKOFF.first_s, False
         while True:
             names, self._urgent = self._urgent, set()
             self._wake.clear()
@@ -176,7 +176,7 @@ class Cluster:
             else:
                 self._all_polled_at, self._polled_at = started_at, {}
                 # Without credentials, the login is optional for the default keyspace, and no wait would supply it.
-                lacks_login = self.operator.is_rejected and not self._has_credentials
+                lacks_login = not self._has_credentials and (is_login_error(error) or (lacks_login and bool(error)))
                 if error in ("", keyspaces.UNSUPPORTED) or lacks_login:
                     self.read_after = self.upstream.interruptions
             if self._set_error(error) or not (was_current or error):
@@ -217,7 +217,7 @@ class Cluster:
         self.operator.set_account(account := self.entry.operator)
         try:
             await self._read_catalog(names)
-            if self._core is self.operator:  # a reloaded operator must be able to poll too
+            if self._core.token:  # a reloaded operator must be able to poll too
                 self.operator.check = _ROOT_CHECK
         except EtcdError as error:
             if is_login_error(error.message) and account is None:

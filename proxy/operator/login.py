@@ -149,9 +149,12 @@ class Operator(OwnCore):
         self._has_logged = True
         if account is None and self._working is None:
             self._logger.warn("endpoint sync and registration need a login: set --operator-user", error=error.message)
+        elif account is None:
+            self._logger.warn("a cluster still needs the removed operator's login", cluster=self._cluster)
         else:
-            user = "" if account is None else account.user
-            self._logger.error(REJECTED_LOGIN, cluster=self._cluster, user=user, error=error.message, remedy=_REMEDY)
+            self._logger.error(
+                REJECTED_LOGIN, cluster=self._cluster, user=account.user, error=error.message, remedy=_REMEDY
+            )
 
 
 class LeasingLog:

@@ -2,6 +2,7 @@
 
 import gc
 import json
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +13,7 @@ from kvorum.client import api
 from kvorum.client.exceptions import EtcdError
 from kvorum.pb.operator_pb2 import Catalog
 from kvorum.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse, MemberListResponse, RangeRequest, RangeResponse
+from kvorum.proxy.keyspaces import cluster
 from kvorum.proxy.keyspaces.cluster import _ROOT_CHECK
 from kvorum.proxy.operator.login import LOGIN_BACKOFF, REJECTED_LOGIN, Operator
 from kvorum.proxy.operator.own_calls import OWN_CALL_FIELDS, OwnCore
@@ -161,7 +163,7 @@ def test_previous_operator_serves_until_the_reloaded_one_is_accepted(harness):
     upstream.reject(MEMBER_LIST, *errors.USER_EMPTY)
     assert harness.pending == [(RANGE, with_token("three"))]
     upstream.respond(RANGE, RangeResponse())
-    assert harness.core.is_rejected and harness.records[-1]["msg"] == REJECTED_LOGIN
+    assert harness.core.is_rejected and "still needs the removed operator" in harness.records[-1]["msg"]
     upstream.clock.advance(LOGIN_BACKOFF.max_s)
     harness.call()
     upstream.respond(MEMBER_LIST, MemberListResponse())
@@ -175,6 +177,22 @@ def test_successful_poll_clears_the_rejection_of_any_other_call(harness):
     harness.run(harness.core.call(*_ROOT_CHECK))
     harness.upstream.respond(OPERATOR_LIST, Catalog())
     assert not harness.core.is_rejected
+
+
+@pytest.mark.parametrize("has_token", [False, True])
+def test_operator_of_the_endpoints_must_be_root_only_once_a_login_has_served_the_polls(harness, monkeypatch, has_token):
+    for name in ("HealthProber", "ReplyBudget"):
+        monkeypatch.setattr(cluster, name, Mock())
+    upstream, entry = harness.upstream, Mock(operator=FIRST)
+    upstream.search, operator = Mock(), Operator(upstream, "c0", harness.logger)
+    home = cluster.Cluster(entry, Mock(has_credentials=False), harness.logger, Mock(), Mock(), Mock(), operator)
+    harness.run(home._poll(set()))
+    if has_token:
+        upstream.reject(OPERATOR_LIST, *errors.USER_EMPTY)
+        harness.grant("root")
+        upstream.respond(MEMBER_LIST, MemberListResponse())
+    upstream.respond(OPERATOR_LIST, Catalog())
+    assert operator.check[0].path == (OPERATOR_LIST if has_token else MEMBER_LIST)
 
 
 def test_operator_uses_the_credential_first_and_keeps_a_token_that_reads_the_catalog(harness):
