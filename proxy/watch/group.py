@@ -481,7 +481,9 @@ class Group:
         # After any other cancellation a retry would fail again, so that is left to the next watch that joins.
         if compacted and self.users and self.upstream is None:
             self._promote()
-            self.upstream = self.hub.open_upstream(UpstreamWatch(self, None, upstream.key, exact=True))
+            following = UpstreamWatch(self, None, upstream.key, exact=True)
+            following.grant = upstream.grant
+            self.upstream = self.hub.open_upstream(following)
 
     def on_moved(self, upstream: UpstreamWatch, revision: int) -> None:
         """The busy upstream watch has left the shared stream, when the member was at `revision`."""

@@ -80,6 +80,11 @@ class WatchStream(StreamRegistrations):
     def needs_leader(self) -> bool:
         return self._caller.needs_leader
 
+    @property
+    def _is_of_proxy(self) -> bool:
+        """Whether it serves a proxy, for which it has at least one authorized watch."""
+        return self.wire.peer.session.account.is_shared and bool(self.watches)
+
     # transport callbacks
 
     def _on_bad_message(self, status: Status) -> None:
@@ -103,7 +108,7 @@ class WatchStream(StreamRegistrations):
         calls = self._deliveries.member.calls
         if is_create and calls.rejection is not None and not self.is_operator:
             self.end(*calls.rejection)  # clients retry a stream, but no create
-        elif not is_create and self.watches and (revision := _extension_of(request).awaited_revision) > 0:
+        elif not is_create and self._is_of_proxy and (revision := _extension_of(request).awaited_revision) > 0:
             self._renew_pin(revision, size_bytes)
         elif self._queue or (is_create and calls.auth_enabled):
             self._queue_for_permission(request, size_bytes, is_create)
