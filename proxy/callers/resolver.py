@@ -192,6 +192,8 @@ class Callers:
             if self._has_tenants:
                 self._assign(peer, head.authority, caller.tenant, is_by_user=self._is_listed_user(caller))
         except ApiError as error:
+            if peer is NO_PEER:
+                raise
             # Only a new connection helps against these. The first is from the keyspace that the authority selects.
             is_final = error.status in (CERTIFICATE_REVOKED, TOO_MANY_AUTHORITIES, OTHER_LINEAGE)
             if is_final and not session.denied_authorities:
@@ -281,7 +283,7 @@ class Callers:
                         del session.assignments[authority]
                     else:
                         session.assignments[authority] = new
-        if peer.tenant is not None and session.assignments:
+        if peer.tenant is not None and session.assignments and tenants.serves_catalog:
             session.is_unserved = tenants.is_loaded and peer.tenant.keyspace not in tenants.directory.listings
         denials = list(session.denied_authorities.values())
         return denials[-1] if denials and not session.assignments else None

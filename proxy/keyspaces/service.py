@@ -235,7 +235,8 @@ class KeyspaceService:
             for cluster_id, endpoints in groups.items():
                 name = f"{entry.name}/{cluster_id:x}"
                 desired[name], ids[name] = replace(entry, name=name, endpoints=endpoints), cluster_id
-        revoked = frozenset[bytes]()
+        previous = {name: cluster.revoked for name, cluster in self._clusters.items()}
+        renamed = frozenset[bytes]().union(*(previous[name] for name in previous.keys() - desired.keys()))
         polled = [(name, copies) for item in self._clusters.values() for name, copies in item.copies.items()]
         for name, cluster in list(self._clusters.items()):
             new, old = desired.get(name), cluster.entry
@@ -244,7 +245,7 @@ class KeyspaceService:
                     cluster.upstream.replace(new.endpoints)
                 cluster.entry = new
             else:
-                revoked |= self._clusters.pop(name).revoked
+                del self._clusters[name]
                 # Calls in flight may finish.
                 self._loop.call_later(hold_timeout_s(None), self._pollers.pop(name).cancel)
         if desired and not self._clusters:
@@ -252,7 +253,7 @@ class KeyspaceService:
             self._loop.call_later(FIRST_POLL_S, self._end_first_poll)
         for name in desired.keys() - self._clusters.keys():
             cluster = self._clusters[name] = self._new_cluster(desired[name])
-            cluster.revoked = revoked  # until its first poll: it may be any removed cluster under another name
+            cluster.revoked = previous.get(name, renamed)  # until its first poll; a new name may be any removed one
             for keyspace, copies in polled:  # or an older or unrelated copy would win until the first poll
                 route = copies[0].route
                 if route.cluster == name or route.cluster_id == ids.get(name):

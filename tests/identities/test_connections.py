@@ -116,6 +116,7 @@ def test_unreachable_new_cluster_holds_only_the_connections_that_it_may_claim(si
         assert held.result() == OK
 
 
+@pytest.mark.timed  # the checks of the denied connections must finish within their grace period
 def test_connections_whose_decision_no_longer_holds_are_denied_logged_and_closed(site, proxy):
     """The cases share one grace period."""
     site.ctl("keyspace create shop")

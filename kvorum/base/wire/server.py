@@ -37,7 +37,7 @@ from kvorum.base.wire.tls import guard
 from kvorum.base.wire.transport.linger import Linger, undelivered_bytes, unread_bytes
 from kvorum.base.wire.transport.socket_transport import MAX_SEND_BUFFER_BYTES, SocketTransport
 from kvorum.base.wire.transport.sockets import set_tcp_options
-from kvorum.errors import Status
+from kvorum.errors import Code, Status
 
 CLOSED_FOR_VIOLATION = "closed a connection that violated HTTP/2 or a transport limit"
 
@@ -150,7 +150,8 @@ class Server:
                     self.on_denied(protocol.peer, status)
                     protocol.deny(status)
                 elif session.denied_authorities:
-                    self.on_denied(protocol.peer, [*session.denied_authorities.values()][-1])
+                    if (last := [*session.denied_authorities.values()][-1]).code != Code.UNAVAILABLE:
+                        self.on_denied(protocol.peer, last)
                     (protocol.connection if isinstance(protocol, GrpcProtocol) else protocol).cancel_denied_streams()
                 if status is not None or session.denied_authorities or session.is_unserved:
                     self._loop.call_later(DENIED_S, self._retire, session)
@@ -610,7 +611,7 @@ class GrpcProtocol(asyncio.Protocol):
         self.write()
 
     def retire(self) -> None:
-        self.connection.keepalive.retire_at = self._time()
+        self.connection.keepalive.retire_at = min(self.connection.keepalive.retire_at, self._time())
         self.drain()
 
     def abort(self) -> None:

@@ -41,7 +41,7 @@ _CONFLICTING: Final = ("source-keyspace", "stop-source", "keep-leases", *(flag.n
 
 UNLISTED_TARGET = (
     "Warning: at a proxy that does not list the target cluster, the common names and authorities of a moved keyspace "
-    "reach the default keyspace."
+    "may reach the default keyspace."
 )
 
 
