@@ -41,8 +41,9 @@ class OwnWatches:
             self._send(WatchRequest(create_request=create))
             code, text = await closed
         finally:
-            if self._watches.pop(watch_id, None):
-                self._send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=watch_id)))
+            # Until it is canceled, a compacted watch keeps the member from reporting progress on its stream (W16).
+            self._watches.pop(watch_id, None)
+            self._send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=watch_id)))
         if code not in (Code.OK, Code.CANCELLED, Code.UNAVAILABLE):
             raise error_from_status(code, text)
 

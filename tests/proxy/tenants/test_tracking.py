@@ -243,6 +243,8 @@ def test_compacted_watch_triggers_relisting(core_upstream: CoreUpstream) -> None
     watch_id = harness.list_and_watch([b"k"])
     harness.send_watch_response(WatchResponse(watch_id=watch_id, canceled=True, compact_revision=30))
     assert not harness.is_listed
+    (cancel,) = harness.stream.take()
+    assert WatchRequest.FromString(cancel).cancel_request.watch_id == watch_id
     harness.respond_to_list([], 40)
     (message,) = harness.stream.take()
     assert WatchRequest.FromString(message).create_request.start_revision == 41
