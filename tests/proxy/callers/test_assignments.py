@@ -15,7 +15,7 @@ from kvorum.proxy.callers.audit import ProxyAuditor
 from kvorum.proxy.http import routes
 from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, OTHER_LINEAGE
 from tests.proxy.fake_member import skip, with_members
-from tests.proxy.keyspaces.test_catalog_tenants import Client, Proxy, copy
+from tests.proxy.keyspaces.assembly import Client, Proxy, copy
 from tests.waiting import poll_until
 
 MARK = TenantMark("a", 1)
