@@ -45,6 +45,8 @@ class Oversized(list[Change]):
     def __init__(self, first_key: bytes = b"", last_key: bytes = b"") -> None:
         super().__init__()
         self.first_key, self.last_key = first_key, last_key
+        self.cache: object = None
+        """In the apply process, it keeps the revision's `DeletedRows` alive."""
 
     def cover(self, changes: list[Change]) -> None:
         if keys := [change[1] for change in changes]:

@@ -12,6 +12,7 @@ from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.named import Keyspaces
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.mvcc.database import HistoryView
+from kvorum.node.apply.mvcc.deleted_rows import DeletedRows
 from kvorum.node.apply.mvcc.state import MvccState, Pin
 from kvorum.node.apply.reads.pieces import MAX_STALL_S
 from kvorum.node.links.frames import PAUSE, RESUME, SECTION, Kind, Process, split_sections
@@ -28,13 +29,18 @@ class _Retention:
     idle_s: float
     created_at: float
     read_at: float
+    deleted_rows: DeletedRows | None
 
 
 def _pin(pins: dict[Pin, _Retention], now: Callable[[], float], mvcc: MvccState, revision: int, idle_s: float) -> None:
     """Compaction deletes nothing between a revision's execution and this call, although it may be scheduled."""
     pin = Pin(revision - 1)
     mvcc.pins.add(pin)
-    pins[pin] = _Retention(mvcc, idle_s, now(), now())
+    pins[pin] = _Retention(mvcc, idle_s, now(), now(), mvcc.deleted_rows.get(revision))
+
+
+def _wants_prev(feeds: dict[int, EventFeed], keyspace_id: int) -> bool:
+    return keyspace_id in feeds and feeds[keyspace_id].wants_prev
 
 
 class KeyspaceFeeds(BackgroundJob):
@@ -94,6 +100,7 @@ class KeyspaceFeeds(BackgroundJob):
 
     def on_keyspace_changed(self, keyspace: KeyspaceMachine, now: float) -> None:
         keyspace.store.is_watched = partial(self._feeds.__contains__, keyspace.id)
+        keyspace.store.wants_prev = partial(_wants_prev, self._feeds, keyspace.id)
 
     def on_keyspace_deleted(self, keyspace: KeyspaceMachine) -> None:
         if (feed := self._feeds.pop(keyspace.id, None)) is not None:

@@ -3,11 +3,12 @@
 from dataclasses import dataclass
 from operator import add
 from typing import Final, Protocol
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 from kvorum.node.apply.mvcc import engine
 from kvorum.node.apply.mvcc.current import CurrentKeys, Entry
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Database
+from kvorum.node.apply.mvcc.deleted_rows import DeletedRows
 from kvorum.node.apply.mvcc.deltas import DeltaCache
 from kvorum.node.apply.mvcc.large_puts import LargePuts
 from kvorum.node.apply.mvcc.message import (
@@ -87,6 +88,7 @@ class MvccState:
         "counts",
         "current",
         "database",
+        "deleted_rows",
         "deltas",
         "history_bytes",
         "large_puts",
@@ -111,6 +113,8 @@ class MvccState:
         self.history_bytes = database.position.row_bytes - live_bytes
         self.compacted_revision = compacted_revision
         self.pins: WeakSet[Pin] = WeakSet()
+        self.deleted_rows: WeakValueDictionary[int, DeletedRows] = WeakValueDictionary()
+        """By revision. The transaction keeps an entry alive, then its event, and then the retention of its pin."""
 
     @property
     def oldest_revision(self) -> int:

@@ -138,6 +138,7 @@ class Store:
         self._headers = HeaderEncoder(header_fields)
         self._events: list[Event] = []
         self.is_watched: Callable[[], bool] = lambda: True
+        self.wants_prev: Callable[[], bool] = lambda: True
 
     @classmethod
     def open(cls, path: str, leases: Leases, header_fields: HeaderFields) -> "Store":
@@ -252,7 +253,7 @@ class Store:
             if not (txn.has_events and self.is_watched()):  # a million events would take 300 MiB
                 txn.drop_events()
             else:
-                txn.limit_events()
+                txn.limit_events(wants_prev=self.wants_prev())
         return None
 
     def guarded_put(self, fields: GuardedPut) -> bytes | None:

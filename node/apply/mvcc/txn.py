@@ -19,6 +19,7 @@ from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc import steps
 from kvorum.node.apply.mvcc.compares import open_compares, scans_hold
 from kvorum.node.apply.mvcc.current import Entry
+from kvorum.node.apply.mvcc.deleted_rows import DeletedRows
 from kvorum.node.apply.mvcc.history import memory_of
 from kvorum.node.apply.mvcc.message import INNER_TXN_HEADER, HeaderEncoder, encode_deleted_key_values, encode_repeated
 from kvorum.node.apply.mvcc.past import Pinned
@@ -123,12 +124,15 @@ class WriteTxn(Work):
     def progress(self) -> bytes:
         return _PROGRESS.pack(self.sub, self.done_ops) + self.branches
 
-    def limit_events(self) -> None:
+    def limit_events(self, *, wants_prev: bool) -> None:
         """Replaces the changes so far with their bounds, if they exceed their share of memory. Call it after a step."""
         self._event_bytes += memory_of(self.changes[self._counted :], with_prev=False)
         self._counted = len(self.changes)
         if self._event_bytes > shares.events:
-            self.oversized = self.oversized if self.oversized is not None else Oversized()
+            if self.oversized is None:
+                self.oversized = Oversized()
+                if wants_prev and not self.has_puts:  # otherwise a deleted row may be from this revision (WE10)
+                    self.oversized.cache = self.mvcc.deleted_rows[self.main] = DeletedRows(self.main)
             self.oversized.cover(self.changes)
             self.changes, self._before, self._counted = [], {}, 0
 
@@ -159,6 +163,8 @@ class WriteTxn(Work):
         tombstones = self.mvcc.delete_sorted(keys, stored, self.main, self.sub)
         if self.oversized is not None:  # only the bounds of the keys are needed
             self.oversized.cover([(True, key, b"", None) for key in (keys[0], keys[-1])])
+            if isinstance(cache := self.oversized.cache, DeletedRows):
+                cache.add(self.sub, stored)
         elif self.has_events:
             before = map(self._before.setdefault, keys, stored) if self.has_puts else stored
             self.changes += zip(repeat(True), keys, encode_deleted_key_values(tombstones, self.main), before)

@@ -7,7 +7,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Hashable, Iterator
 from functools import lru_cache
-from itertools import accumulate, islice
+from itertools import accumulate, chain, islice, repeat
 from operator import itemgetter
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
@@ -17,7 +17,7 @@ from kvorum.base.runtime.memory import shares
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc import rows as row_keys
 from kvorum.node.apply.mvcc.database import Database
-from kvorum.node.apply.mvcc.message import key_of
+from kvorum.node.apply.mvcc.message import encode_deleted_key_values, encode_tombstones, key_of
 from kvorum.node.apply.mvcc.past import ABSENT, PastVersions, load_rows
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
 from kvorum.node.apply.mvcc.spans import CHUNK_ROWS, PIECE_BYTES, Pieces, Span
@@ -71,6 +71,8 @@ class _Events:
         self.pin = mvcc.pin(max(revision - 1, mvcc.oldest_revision))
         self._position, self._end = map(row_keys.history_lower_bound, (revision, revision + 1))
         self._max_rows = CHUNK_ROWS
+        has_all_deletions = self._has_prev and found is None and not flags & NODELETE
+        self._deleted_rows = mvcc.deleted_rows.get(revision) if has_all_deletions else None
         self.chunks: list[_Chunk] = []
         """Those that are sized so far."""
         self.held_bytes = 0
@@ -83,16 +85,25 @@ class _Events:
 
     def size_next_chunk(self, *, may_hold: bool) -> None:
         """Holding the chunk's data saves a second pass over the revision."""
-        changes, end, is_cut = self.read(self._position, self._end, self._max_rows)
-        # The rows after a cut are read again, so chunks with large previous values must not list many.
-        self._max_rows = min(CHUNK_ROWS, 2 * (len(changes) if is_cut else self._max_rows))
-        if keys := [change[0] for change in changes]:
-            data = self.encode(changes) if may_hold else None
-            size_bytes = len(data) if data else _encoded_bytes(changes)
+        # A cached row may differ from history in its lease, so its chunk must never be read again.
+        run = self._deleted_rows.first_from(self._position) if self._deleted_rows and may_hold else None
+        if run is not None and run.start == self._position:
+            stored, end = run.unpack(), run.end
+            keys = list(map(key_of, stored))
+            data = _encode_deletions(keys, stored, self._revision)
+            size_bytes = len(data)
+        else:
+            changes, end, is_cut = self.read(self._position, self._end if run is None else run.start, self._max_rows)
+            # The rows after a cut are read again, so chunks with large previous values must not list many.
+            self._max_rows = min(CHUNK_ROWS, 2 * (len(changes) if is_cut else self._max_rows))
+            keys = [change[0] for change in changes]
+            data = self.encode(changes) if may_hold and keys else b""
+            size_bytes = len(data) or _encoded_bytes(changes)
+        if keys:
             if data and size_bytes < _SMALL_EVENT_BYTES * len(keys):
                 data = min(data, zlib.compress(data, 1), key=len)
-            self.chunks.append(_Chunk(self._position, end, min(keys), max(keys), size_bytes, data))
-            self.held_bytes += len(data or b"")
+            self.chunks.append(_Chunk(self._position, end, min(keys), max(keys), size_bytes, data or None))
+            self.held_bytes += len(data)
         self._position = end
 
     def read(self, start: bytes, end: bytes, max_rows: int) -> tuple[list[_Change], bytes, bool]:
@@ -153,6 +164,12 @@ def _framing(shape: _Shape) -> tuple[bytes, bytes]:
     head = DELETE_TYPE * is_delete + KV_TAG + varint(size)
     middle = PREV_TAG + varint(size_before) if size_before else b""
     return EVENTS_TAG + varint(len(head) + size + len(middle) + size_before) + head, middle
+
+
+def _encode_deletions(keys: list[bytes], previous: list[bytes], revision: int) -> bytes:
+    kvs = encode_deleted_key_values(encode_tombstones(keys), revision)
+    heads, middles = zip(*map(_framing, zip(repeat(True), map(len, kvs), map(len, previous))), strict=True)
+    return b"".join(chain.from_iterable(zip(heads, kvs, middles, previous, strict=True)))
 
 
 def _encoded_bytes(changes: list[_Change]) -> int:

@@ -135,3 +135,34 @@ def test_previous_values_of_imported_keys_are_complete(
     span = open_span(shared := SharedEvents(), db, revision)
     assert b"".join(span.read()) == b"".join(encode_event_field(change, True) for change in changes)
     assert 0 < shared.held_bytes < len(span) / 2
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_cached_rows_of_a_deletion_give_the_same_events_as_history(db, monkeypatch, seed):
+    random = Random(seed)
+    monkeypatch.setattr(events, "MAX_VERSIONS", 10)
+    monkeypatch.setattr("kvorum.node.apply.mvcc.steps.STEP_ROWS", random.choice((14, 40)))
+    monkeypatch.setattr(shares, "events", random.choice((4000, 30_000)))
+    db.database.require_format(POINTERS_FORMAT)
+    for number in random.sample(range(400), 400):
+        db.put(b"k%03d" % number, bytes(100_000 if number % 97 == 0 else random.choice((0, 20, 150))))
+    db.store.take_events()
+    ranges = [(b"k200", b"l"), (b"k000", b"k002"), (b"k", b"k200")]
+    db.txn([RequestOp(request_delete_range={"key": key, "range_end": end}) for key, end in ranges])
+    ((revision, oversized),) = db.store.take_events()
+    assert 0 < oversized.cache.size_bytes < shares.events
+    selections = [(PREV,), (PREV, b"k103", b"k355"), (0,), (PREV | NODELETE,), (PREV | NOPUT,)]
+    monkeypatch.setattr(shares, "events", random.choice((150_000, 1 << 20)))
+    rows, select = [], events._Events._select
+    monkeypatch.setattr(events._Events, "_select", lambda *args: rows.extend((found := select(*args))[0]) or found)
+
+    def read_all():
+        rows.clear()
+        spans = [open_span(SharedEvents(), db, revision, *selection) for selection in selections]
+        return [(len(span), b"".join(span.read())) for span in spans], len(rows)
+
+    cached, rows_with_cache = read_all()
+    del oversized
+    assert not db.store.mvcc.deleted_rows
+    stored, rows_without_cache = read_all()
+    assert cached == stored and rows_with_cache < rows_without_cache
