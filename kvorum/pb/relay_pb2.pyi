@@ -46,11 +46,15 @@ class EncodedEvents(_message.Message):
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., watch_id: _Optional[int] = ..., fragment: _Optional[bool] = ..., events: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class WatchExtension(_message.Message):
-    __slots__ = ("grant", "skips_start", "awaited_revision")
+    __slots__ = ("grant", "skips_start", "awaited_revision", "may_evict", "evicted_at")
     GRANT_FIELD_NUMBER: _ClassVar[int]
     SKIPS_START_FIELD_NUMBER: _ClassVar[int]
     AWAITED_REVISION_FIELD_NUMBER: _ClassVar[int]
+    MAY_EVICT_FIELD_NUMBER: _ClassVar[int]
+    EVICTED_AT_FIELD_NUMBER: _ClassVar[int]
     grant: bytes
     skips_start: bool
     awaited_revision: int
-    def __init__(self, grant: _Optional[bytes] = ..., skips_start: _Optional[bool] = ..., awaited_revision: _Optional[int] = ...) -> None: ...
+    may_evict: bool
+    evicted_at: int
+    def __init__(self, grant: _Optional[bytes] = ..., skips_start: _Optional[bool] = ..., awaited_revision: _Optional[int] = ..., may_evict: _Optional[bool] = ..., evicted_at: _Optional[int] = ...) -> None: ...

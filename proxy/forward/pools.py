@@ -50,30 +50,30 @@ class Share:
 
 
 class RelaySlots:
-    """Limits the relays of oversized watch responses, each of which buffers a window."""
+    """Starts further relays of oversized watch responses only while few are active, since each buffers a window."""
 
     def __init__(self) -> None:
-        self._free = max(2, shares.events // (2 * WINDOW_BYTES))
+        self._max_active = max(2, shares.events // (2 * WINDOW_BYTES))
+        self.active: set[Callable[[], None]] = set()
+        """A relay that resumes adds itself, also beyond the limit: finishing it frees its memory."""
         self.waiting: dict[Callable[[], None], None] = {}
 
     def acquire(self, start: Callable[[], None]) -> None:
         """Calls `start` once it has a slot, possibly now."""
-        if self._free:
-            self._free -= 1
-            start()
-        else:
-            self.waiting[start] = None
+        self.waiting[start] = None
+        self._start_next()
 
     def release(self, start: Callable[[], None]) -> None:
         """Frees its slot, or ends its wait."""
-        if start in self.waiting:
-            del self.waiting[start]
-        elif self.waiting:
-            following = next(iter(self.waiting))
-            del self.waiting[following]
-            following()
-        else:
-            self._free += 1
+        self.waiting.pop(start, None)
+        self.active.discard(start)
+        self._start_next()
+
+    def _start_next(self) -> None:
+        if self.waiting and len(self.active) < self._max_active:
+            del self.waiting[start := next(iter(self.waiting))]
+            self.active.add(start)
+            start()
 
 
 class Pools:

@@ -29,9 +29,6 @@ if TYPE_CHECKING:
 
 
 class Wire(ReplyStream, Protocol):
-    @property
-    def buffered_bytes(self) -> int: ...
-
     def try_send_framed(self, framed: bytes, messages: int, /) -> bool:
         """Sends framed messages if the stream is writable; returns whether it did."""
         ...

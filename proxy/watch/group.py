@@ -486,9 +486,10 @@ class Group:
             self.upstream = self.hub.open_upstream(following)
 
     def on_moved(self, upstream: UpstreamWatch, revision: int) -> None:
-        """The busy upstream watch has left the shared stream, when the member was at `revision`."""
+        """The upstream watch has become busy, or quiet again, and left its stream with the member at `revision`."""
         self.hub.close_upstream(upstream)
-        key = self.hub.session_key(upstream.key.credentials, self.spec, Purpose.BUSY, self)
+        purpose, owner = (Purpose.BUSY, self) if upstream.key.purpose is Purpose.SHARED else (Purpose.SHARED, None)
+        key = self.hub.session_key(upstream.key.credentials, self.spec, purpose, owner)
         self.upstream = self.hub.open_upstream(UpstreamWatch(self, None, key, exact=revision > self.position))
 
     def on_behind_canceled(self, upstream: UpstreamWatch, cohort: Cohort, reply: WatchResponse) -> None:

@@ -7,6 +7,7 @@ watch that needs the response then *relays* it through an upstream stream of its
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from google.protobuf.message import DecodeError
@@ -17,6 +18,7 @@ from kvorum.base.protocol.watch_replies import PiecewiseReply
 from kvorum.base.runtime.memory import MIB, shares
 from kvorum.base.timers import Timer
 from kvorum.base.wire.admission.accounts import INPUT, WAIT, Charge
+from kvorum.base.wire.admission.waiters import MAX_POLL_S
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientCall, ClientStream, PieceConsumer, PieceReceiver
 from kvorum.errors import Code
@@ -40,8 +42,8 @@ RETRY_S: Final = 0.5
 RENEW_PIN_S: Final = 1.0
 """How often the member learns that a relay still waits. It retains the revision for at least 3 s after that."""
 
-SLOT_S: Final = 0.25
-"""How often a relay checks whether it waits for its client. It then gives its slot to the next."""
+IDLE_S: Final = 0.005
+"""A relay that has waited this long for its client gives its slot to the next."""
 
 
 def is_oversized(size_bytes: int) -> bool:
@@ -91,7 +93,7 @@ class Relay(PieceReceiver):
         """Those before the first event."""
         self._missing_bytes = 0
         self._charge: Charge | None = None
-        """For its window, once it has no slot. The pool resets its client if that stalls while memory is short."""
+        """For its window, once it has yielded its slot. The pool resets a client that stalls while memory is short."""
         self._timer: Timer | None = None
 
     @property
@@ -116,12 +118,10 @@ class Relay(PieceReceiver):
             if self._timer is not None:
                 self._timer.cancel()
             self._cancel_upstream()
-            if self._charge is None:
-                self._hub.pools.relays.release(self._open)
             self._charge = None
+            self._hub.pools.relays.release(self._open)
 
     def _open(self) -> None:
-        self._timer = self._hub.call_later(SLOT_S, self._yield_slot)
         self._upstream = self._hub.upstream.open(WATCH, self, self._stream.metadata)
         group, extension = self._cohort.group, WatchExtension()
         if group.upstream is not None and self._cohort.auth_round == group.auth_round:
@@ -133,13 +133,24 @@ class Relay(PieceReceiver):
         if upstream is not None:
             upstream.cancel()
 
-    def _yield_slot(self) -> None:
-        wire = self._stream.wire
-        if self.has_begun and wire.buffered_bytes and wire.account.fits(WAIT):
-            self._charge = Charge(wire.account, INPUT, 2 * WINDOW_BYTES)
+    def _when_writable(self, resume: Callable[[], None]) -> None:
+        def on_writable() -> None:
+            if self._timer is not None and self._on_done is not None:
+                self._timer.cancel()
+                self._timer = None
+                self._hub.pools.relays.active.add(self._open)
+            resume()
+
+        self._stream.wire.when_writable(on_writable)
+
+    def _yield_slot(self, call: ClientCall) -> None:
+        account = self._stream.wire.account
+        if self._charge is not None or account.fits(WAIT):
+            held_bytes = 0 if call.reader is None else call.reader.held_bytes
+            self._charge = Charge(account, INPUT, max(WINDOW_BYTES, held_bytes + call.recv_window))
             self._hub.pools.relays.release(self._open)
         else:
-            self._timer = self._hub.call_later(SLOT_S, self._yield_slot)
+            self._timer = self._hub.call_later(MAX_POLL_S, partial(self._yield_slot, call))
 
     def _finish(self) -> None:
         on_done = self._on_done
@@ -165,8 +176,7 @@ class Relay(PieceReceiver):
         self._cancel_upstream()
         if self.has_begun:
             self._stream.end(Code.UNAVAILABLE, text)
-        elif self._timer is not None:
-            self._timer.cancel()
+        else:
             self._timer = self._hub.call_later(RETRY_S, self._finish)
 
     def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer:
@@ -202,4 +212,6 @@ class Relay(PieceReceiver):
         if is_last:
             self._finish()
         elif call is not None:
-            pause_until(call, wire.when_writable)
+            pause_until(call, self._when_writable)
+            if not call.reading and self._timer is None and self._on_done is not None:
+                self._timer = self._hub.call_later(IDLE_S, partial(self._yield_slot, call))

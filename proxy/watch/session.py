@@ -40,6 +40,9 @@ MAX_HOLD_S: Final = 0.3
 BUSY_BYTES: Final = 2 << 20
 """After so many events, a shared stream requests progress. If as many precede the response, it is not keeping up."""
 
+QUIET_S: Final = 30.0
+"""A watch with fewer events than that in this time is no longer busy."""
+
 LEADER_SESSION: Final = SessionKey(REQUIRE_LEADER, None, Purpose.SHARED, None)
 """It has no watches. The end of its stream reports the loss of the leader (PX17)."""
 
@@ -95,6 +98,9 @@ class WatchSession:
         self._received: Counter[int] = Counter()
         """Recent bytes of events, by watch ID."""
         self._received_bytes = 0
+        self._still_busy: Counter[int] = Counter()
+        """The bytes of each busy watch since the last review."""
+        self._review_at = hub.now() + QUIET_S
         self._reopen()
 
     def _open_stream(self, handler: CallHandler) -> ClientStream:
@@ -126,6 +132,8 @@ class WatchSession:
             self._set_timer("progress", PROGRESS_BACKOFF.first_s, self._request_progress)
 
     def on_upstream_events(self, watch_id: int, size_bytes: int) -> None:
+        if self.key.purpose is Purpose.BUSY:
+            self._still_busy[watch_id] += size_bytes
         if self.key.purpose is not Purpose.SHARED or len(self.stream.watches) < 2:
             return
         self._received[watch_id] += size_bytes
@@ -138,6 +146,14 @@ class WatchSession:
                 self.stream.move(busy_id)
         self._refresh()
         self._forget_received()
+
+    def _return_quiet_watches(self) -> None:
+        """Moves them back to the shared stream, which frees this one for the next busy watch. It follows a progress
+        response, so that they resume at a current revision."""
+        received, self._still_busy, self._review_at = self._still_busy, Counter(), self._hub.now() + QUIET_S
+        for watch in list(self.stream.watches):
+            if received[watch.watch_id] < BUSY_BYTES and watch.group.position >= self._progress_revision:
+                self.stream.move(watch.watch_id)
 
     def _forget_received(self) -> None:
         self._received.clear()
@@ -231,6 +247,8 @@ class WatchSession:
                 waiter.on_progress(self, revision, header)
         if has_newer_waiter:
             self._restart_progress_requests()  # the others wait for the timer: they are behind
+        elif self.key.purpose is Purpose.BUSY and self._hub.now() >= self._review_at and self._hub.has_evictions:
+            self._return_quiet_watches()
 
     # The upstream stream.
 

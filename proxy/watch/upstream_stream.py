@@ -87,7 +87,8 @@ class UpstreamWatch:
         watch (WP4). kvorum skips that revision's events, which may be large, and those from etcd are dropped."""
         needed = self.group.position + 1 if self.cohort is None else self.cohort.next_revision
         start = needed if self.exact else max(needed - 1, 1)
-        extension = WatchExtension(grant=self.grant, skips_start=start < needed)
+        is_shared = self.key.purpose is Purpose.SHARED
+        extension = WatchExtension(grant=self.grant, skips_start=start < needed, may_evict=is_shared)
         is_resumed = self.cohort is None or self.cohort.is_resumed
         return create_message(self.group.spec, self.watch_id, start, extension, is_resumed=is_resumed)
 
@@ -316,6 +317,10 @@ class UpstreamWatchStream(PieceReceiver):
             watch.group.on_rejected(watch, errors.NO_MEMORY_FOR_STREAM)
         elif reply.created or reply.cancel_reason.endswith(errors.PERMISSION_DENIED.message):
             watch.group.on_rejected(watch, reply)
+        elif evicted_at := WatchExtension.FromString(reply.SerializeToString()).evicted_at:
+            watch.group.hub.has_evictions = True
+            watch.on_progress(evicted_at - 1)
+            watch.group.on_moved(watch, evicted_at)
         elif watch.is_moving and not (reply.compact_revision or reply.cancel_reason):
             watch.group.on_moved(watch, reply.header.revision)
         elif watch.cohort is None:

@@ -88,6 +88,9 @@ class ReplyStream(Protocol):
     def account(self) -> Account: ...
 
     @property
+    def buffered_bytes(self) -> int: ...
+
+    @property
     def writable(self) -> bool:
         """False when enough is buffered; then `on_writable` is called later."""
 

@@ -146,9 +146,12 @@ class BaseWatchStream(ABC, Generic[W]):
         self._pending_bytes -= size_bytes
         self._maybe_resume_reading()
 
+    def _has_capacity(self) -> bool:
+        return self.wire.writable
+
     def _is_full(self) -> bool:
         is_at_limit = self._pending >= MAX_PENDING or self._pending_bytes >= MAX_PENDING_BYTES
-        return is_at_limit or not self.wire.writable or (self._waiting is not None and self._waiting.is_full)
+        return is_at_limit or not self._has_capacity() or (self._waiting is not None and self._waiting.is_full)
 
     def _maybe_resume_reading(self) -> None:
         if not self._reading and not self.is_closed and not self._is_full() and self._pending <= MAX_PENDING // 2:

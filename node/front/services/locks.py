@@ -215,6 +215,7 @@ class EventWait:
 
     peer = NO_PEER
     writable = True
+    buffered_bytes = 0
 
     def __init__(self, run: RecipeRun, account: Account) -> None:
         self.account = account

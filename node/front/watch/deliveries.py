@@ -21,6 +21,7 @@ from kvorum.errors import Code, Status
 from kvorum.node.front.member import Member
 from kvorum.node.front.watch import pacing
 from kvorum.node.front.watch.groups import Registration, SharedWatch
+from kvorum.node.front.watch.shared_streams import LargeReplies
 from kvorum.node.links.references import References, unpack_pieces
 from kvorum.node.links.watches import (
     ITEM,
@@ -102,6 +103,9 @@ class Deliveries:
         self.max_retained_bytes = shares.events
         self.retained_bytes = 0
         """Size of the replies retained for streams that accepted them for only some of their watches."""
+        self.large_replies = LargeReplies(call_later)
+        self.oversized_revision = 0
+        """The last one that the watch process has reported."""
         self._send = send
         self._call_soon = call_soon
         self._call_later = call_later
@@ -311,10 +315,14 @@ class Deliveries:
                 reply = fragmented = fragmented or Reply.of(header, events, event_count, self.fragment_bytes)
             else:
                 reply = unfragmented = unfragmented or Reply(header, (events,), event_count)
+            if len(events) > SMALL_BYTES:
+                for stream in [stream for stream in group.by_stream if stream.is_of_proxy]:
+                    if (registration := group.by_stream.get(stream)) is not None:  # a write may close other streams
+                        stream.evict_if_busy(registration, reply, revision, revision)
             self.events += event_count * group.watch_count
             blocked = group.deliver(reply, revision, is_only_delivery=is_only_item)
             for stream, split in blocked:
-                stream.pause(split)
+                stream.on_full(split)
 
     def _join_parts(self, rest: bytes) -> bytes:
         parts, self._parts = self._parts, []
@@ -341,7 +349,7 @@ class Deliveries:
             replies.append(Reply(self.header(revision), (data[body_at + 8 : offset],), events))
             self.events += events * group.watch_count
         for stream, split in group.deliver(ReplySequence(replies), self.delivered_revision + 1, is_only_delivery=False):
-            stream.pause(split)
+            stream.on_full(split)
         return offset
 
     def _on_past_events(self, item: int, past: _Slice, body: bytes) -> None:
@@ -385,6 +393,8 @@ class Deliveries:
             reply = replies[fragment]
             if reply is None:
                 reply = replies[fragment] = Reply.of(header, events, event_count, fragment * self.fragment_bytes)
+            if registration.stream.evict_if_busy(registration, reply, registration.next_revision, served):
+                continue
             # Streams whose watch has the same ID share one copy.
             copy = reply.framed(next(iter(registration.watches))) if len(events) > SMALL_BYTES else b""
             is_charged = True
@@ -397,11 +407,15 @@ class Deliveries:
 
     def _on_oversized(self, numbers: tuple[int, ...], revision: int) -> None:
         self.delivered_revision, *handles = numbers
-        registrations = [self._registrations[handle] for handle in handles if handle in self._registrations]
-        for registration in registrations:
-            registration.next_revision, registration.is_resumed = revision, True
-            registration.stream.add_oversized(registration)
-        for stream in {registration.stream: None for registration in registrations}:
+        self.oversized_revision = revision
+        streams: dict[WatchStream, None] = {}
+        for registration in filter(None, map(self._registrations.get, handles)):
+            if registration.stream.may_evict:
+                registration.stream.evict(registration, revision)
+            else:
+                registration.stream.add_oversized(registration, revision)
+                streams[registration.stream] = None
+        for stream in streams:
             stream.pause()
             stream.on_writable()
 

@@ -6,12 +6,14 @@ from functools import partial
 from typing import Any, Final
 
 from kvorum.base.protocol.watch_replies import Reply, encode_compacted
+from kvorum.base.wire.admission.accounts import WAIT
 from kvorum.base.wire.peer import NO_PEER
 from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import COMPACTED, Code, Status
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.groups import NO_MARK, ClientWatch, Registration, WatchSpec, WatchState
 from kvorum.node.front.watch.oversized import RevisionTransfer
+from kvorum.node.front.watch.shared_streams import MAX_QUEUED_BYTES
 from kvorum.server.watch.ids import WatchIds
 from kvorum.server.watch.options import FRAGMENT
 from kvorum.server.watch.resume_order import ResumeOrder
@@ -34,6 +36,8 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
     """Parked registrations whose next revision is oversized. The stream stays paused until each watch has it."""
     _transfer: RevisionTransfer | None = None
     _waits_for_memory = False
+    may_evict = False
+    """Whether a proxy shares the stream among its clients (`shared_streams.py`)."""
 
     def __init__(self, deliveries: Deliveries, wire: ReplyStream) -> None:
         # The watch of a lock never waits for memory, since that would delay its handover.
@@ -64,6 +68,16 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
         else:
             self._resume_next()
 
+    def _has_capacity(self) -> bool:
+        wire = self.wire
+        if wire.writable:
+            return True
+        return self.may_evict and not self.paused and wire.buffered_bytes < MAX_QUEUED_BYTES and wire.account.fits(WAIT)
+
+    def on_full(self, served: Registration | None) -> None:
+        if served is not None or not self._has_capacity():
+            self.pause(served)
+
     def wait_for_memory(self) -> None:
         """The server cannot hold further events. The watches later catch up from their positions."""
         self.pause()
@@ -76,8 +90,9 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
         if not self.is_closed and self.wire.writable:
             self.on_writable()
 
-    def add_oversized(self, registration: Registration) -> None:
+    def add_oversized(self, registration: Registration, revision: int) -> None:
         """Call `pause` and `on_writable` afterwards."""
+        registration.next_revision, registration.is_resumed = revision, True
         self._oversized = self._oversized or {}
         self._oversized[registration] = None
 
@@ -174,7 +189,7 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
         is_contended = order is not None and not order.pace.is_fast and len(self.registrations) + len(self.parked) > 1
         if split is not None:
             self.pause(split)
-        elif self.wire.writable:
+        elif self._has_capacity():
             if must_yield and self.parked and order is not None and order.is_strict:
                 self._park(registration)
             self._resume_next()

@@ -20,17 +20,20 @@ from kvorum.base.protocol.watch_replies import (
     CANCELED,
     CREATED,
     NO_WATCH,
+    Reply,
     encode_rejected,
     watch_id_field,
 )
+from kvorum.base.wire.admission.accounts import WAIT
 from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.grpc.interceptors import split_watch_stream
 from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.errors import Code, Status
 from kvorum.node.front.member import ANONYMOUS, WATCH, Caller, CallHeaders, admit_stream, authorize, resolve_user
-from kvorum.node.front.watch.deliveries import Deliveries
+from kvorum.node.front.watch.deliveries import Deliveries, MarkerCallback
 from kvorum.node.front.watch.groups import ClientWatch, Registration, WatchState
 from kvorum.node.front.watch.registrations import StreamRegistrations
+from kvorum.node.front.watch.shared_streams import FIRST_ID, delays_others
 from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.pb.relay_pb2 import WatchExtension
 from kvorum.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
@@ -81,7 +84,7 @@ class WatchStream(StreamRegistrations):
         return self._caller.needs_leader
 
     @property
-    def _is_of_proxy(self) -> bool:
+    def is_of_proxy(self) -> bool:
         """Whether it serves a proxy, for which it has at least one authorized watch."""
         return self.wire.peer.session.account.is_shared and bool(self.watches)
 
@@ -108,7 +111,7 @@ class WatchStream(StreamRegistrations):
         calls = self._deliveries.member.calls
         if is_create and calls.rejection is not None and not self.is_operator:
             self.end(*calls.rejection)  # clients retry a stream, but no create
-        elif not is_create and self._is_of_proxy and (revision := _extension_of(request).awaited_revision) > 0:
+        elif not is_create and self.is_of_proxy and (revision := _extension_of(request).awaited_revision) > 0:
             self._renew_pin(revision, size_bytes)
         elif self._queue or (is_create and calls.auth_enabled):
             self._queue_for_permission(request, size_bytes, is_create)
@@ -202,10 +205,62 @@ class WatchStream(StreamRegistrations):
             self._schedule_tick()
         registration = Registration(self, (key, range_end, flags & ~RESUMED), watch.start, WatchIds({id_field: watch}))
         registration.is_resumed = flags & RESUMED != 0
-        if registration.is_resumed and 0 < watch.start < sys.maxsize and _extension_of(request).skips_start:
-            registration.next_revision += 1
         self._add_pending(size_bytes)
-        self._register(registration, self._on_created, (watch, registration, size_bytes, self._is_allowed))
+        on_created: MarkerCallback = self._on_created
+        if registration.is_resumed and 0 < watch.start < sys.maxsize:
+            extension = _extension_of(request)
+            self.may_evict |= extension.may_evict and self.is_of_proxy
+            registration.next_revision += extension.skips_start
+            if self.is_of_proxy and not self.may_evict:
+                on_created = self._skip_known_revision(registration)
+        self._register(registration, on_created, (watch, registration, size_bytes, self._is_allowed))
+
+    def _skip_known_revision(self, registration: Registration) -> MarkerCallback:
+        """Spares the watch process a large first revision that this front can serve. Returns the create's callback."""
+        deliveries, first = self._deliveries, registration.next_revision
+        retained = deliveries.large_replies.get(registration.spec, first) if FIRST_ID in registration.watches else None
+        if retained is None and first != deliveries.oversized_revision:
+            return self._on_created
+
+        def on_created(subject: tuple[ClientWatch, Registration, int, bool], revision: int) -> None:
+            registration.next_revision = first
+            self._on_created(subject, revision)
+            if not registration.watches:
+                return
+            if retained is None:
+                self.add_oversized(registration, first)
+            elif not self.paused:
+                self._send_retained(registration, *retained)
+            self.pause()
+            if self.wire.writable:
+                self.on_writable()
+
+        registration.next_revision = 0  # It is registered again at its position when the stream resumes.
+        return on_created
+
+    def _send_retained(self, registration: Registration, reply: Reply, last: int) -> None:
+        if self._deliveries.pool.output.admit(self.wire.account, framed := reply.framed(FIRST_ID), WAIT):
+            self._deliveries.events += reply.events
+            registration.next_revision, registration.last_event = last + 1, last
+            self.wire.send_framed(framed, reply.pieces)
+
+    def evict_if_busy(self, registration: Registration, reply: Reply, first: int, last: int) -> bool:
+        """Call it before sending the events of these revisions. Returns whether the watches were evicted instead."""
+        if registration.is_resumed and self.is_of_proxy:
+            self._deliveries.large_replies.add(registration.spec, first, last, reply, self.wire.account)
+        if is_evicted := self.may_evict and delays_others(reply, self.wire.buffered_bytes):
+            self.evict(registration, first)
+        return is_evicted
+
+    def evict(self, registration: Registration, next_revision: int) -> None:
+        header = self._deliveries.header(next_revision)
+        extension = WatchExtension(evicted_at=next_revision).SerializeToString()
+        watches = list(registration.watches.values())
+        for watch in watches:
+            self._remove_watch(watch)
+        for watch in watches:
+            self.wire.send(header + watch.id_field + CANCELED + extension)
+        self.check_caught_up()
 
     def _reject(self, key: bytes, reason: str, size_bytes: int) -> None:
         self._request_marker(self._on_rejected, reason, size_bytes)

@@ -119,6 +119,7 @@ class FakeUpstream:
         self.member = member
         self.endpoint = 0
         self.up = True
+        self.mark_bytes = 1 << 40
         self.streams: list[FakeUpstreamStream] = []
         self.calls: deque[Call] = deque()
         self.listeners: list[Callable[[], None]] = []
@@ -147,7 +148,7 @@ class FakeUpstream:
     def open(self, path: str, handler: CallHandler, metadata: Fields) -> FakeUpstreamStream:
         assert path == "/etcdserverpb.Watch/Watch"
         self.opened += 1
-        client = Client(1 << 40)
+        client = Client(self.mark_bytes)
         end = FakeUpstreamStream(client, handler, metadata, self.rejections)
         if self.up:
             client.handler = self.member.fronts[self.endpoint].service.open(client, Head())

@@ -9,7 +9,7 @@ from kvorum.base.runtime.memory import shares
 from kvorum.base.wire.grpc import client_connection
 from kvorum.base.wire.limits import ConnectionLimits
 from kvorum.node.apply import event_feed
-from kvorum.node.front.watch import deliveries
+from kvorum.node.front.watch import deliveries, registrations, shared_streams
 from kvorum.node.watch import large, registry
 from kvorum.proxy.forward import large_reads, pools
 from kvorum.proxy.settings import dialing
@@ -32,6 +32,11 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[float, ...]], ...] = (
     ((dialing,), "SHARED_WINDOW_BYTES", (32 << 10,)),
     ((session,), "BUSY_BYTES", (16 << 10, 64 << 10)),
     ((hub,), "RETAIN_S", (0.5, 0.5, 15.0)),
+    ((deliveries, shared_streams), "SMALL_BYTES", (1 << 10,)),
+    ((shared_streams,), "BUSY_BYTES", (4 << 10, 32 << 10)),
+    ((shared_streams,), "LARGE_BYTES", (64 << 10,)),
+    ((registrations,), "MAX_QUEUED_BYTES", (128 << 10,)),
+    ((session,), "QUIET_S", (0.5, 3.0)),
 )
 """The objects that have a constant, its name, and the values to choose from."""
 
