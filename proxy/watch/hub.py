@@ -38,7 +38,7 @@ RELEASE_GROUPS: Final = 128
 RESTORED: Final = Status(Code.UNAVAILABLE, "the cluster was restored to an earlier revision; open a new stream")
 
 MAX_SESSIONS: Final = 256
-"""With so many upstream streams, as in a reconnect storm, further catch-ups share one, and so do busy watches."""
+"""With so many upstream streams, as in a reconnect storm, further catch-ups share one. Busy watches do so at half."""
 
 
 class WatchHub:
@@ -214,7 +214,8 @@ class WatchHub:
         key, sessions = SessionKey(credentials, spec.namespace, purpose, owner), self.sessions
         if owner is None or key in sessions:
             return key
-        may_add = len(sessions) < MAX_SESSIONS and any(item.stream.has_spare_streams for item in sessions.values())
+        max_sessions = MAX_SESSIONS // 2 if purpose is Purpose.BUSY else MAX_SESSIONS
+        may_add = len(sessions) < max_sessions and any(item.stream.has_spare_streams for item in sessions.values())
         return key if may_add else key._replace(owner=None)
 
     def open_upstream(self, watch: UpstreamWatch) -> UpstreamWatch:

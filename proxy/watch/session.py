@@ -41,7 +41,10 @@ BUSY_BYTES: Final = 2 << 20
 """After so many events, a shared stream requests progress. If as many precede the response, it is not keeping up."""
 
 QUIET_S: Final = 30.0
-"""A watch with fewer events than that in this time is no longer busy."""
+"""A watch stays busy for this time after that many events, and for a part of it after fewer."""
+
+BUSY_REFRESH_S: Final = 0.5
+"""`REFRESH_S` for evicted watches. Those with few events in an oversized revision return after about this time."""
 
 LEADER_SESSION: Final = SessionKey(REQUIRE_LEADER, None, Purpose.SHARED, None)
 """It has no watches. The end of its stream reports the loss of the leader (PX17)."""
@@ -98,9 +101,6 @@ class WatchSession:
         self._received: Counter[int] = Counter()
         """Recent bytes of events, by watch ID."""
         self._received_bytes = 0
-        self._still_busy: Counter[int] = Counter()
-        """The bytes of each busy watch since the last review."""
-        self._review_at = hub.now() + QUIET_S
         self._reopen()
 
     def _open_stream(self, handler: CallHandler) -> ClientStream:
@@ -126,14 +126,15 @@ class WatchSession:
             self.stream.open()
         if watch.cohort is None:
             if "refresh" not in self._timers:
-                self._set_timer("refresh", REFRESH_S, self._refresh)
+                self._schedule_refresh()
         elif "progress" not in self._timers or self._progress_backoff_s > PROGRESS_BACKOFF.first_s:
             self._progress_backoff_s = PROGRESS_BACKOFF.first_s
             self._set_timer("progress", PROGRESS_BACKOFF.first_s, self._request_progress)
 
     def on_upstream_events(self, watch_id: int, size_bytes: int) -> None:
         if self.key.purpose is Purpose.BUSY:
-            self._still_busy[watch_id] += size_bytes
+            watch, now = self.stream.by_id[watch_id], self._hub.now()
+            watch.busy_until = min(now + QUIET_S, max(now, watch.busy_until) + QUIET_S * size_bytes / BUSY_BYTES)
         if self.key.purpose is not Purpose.SHARED or len(self.stream.watches) < 2:
             return
         self._received[watch_id] += size_bytes
@@ -150,9 +151,9 @@ class WatchSession:
     def _return_quiet_watches(self) -> None:
         """Moves them back to the shared stream, which frees this one for the next busy watch. It follows a progress
         response, so that they resume at a current revision."""
-        received, self._still_busy, self._review_at = self._still_busy, Counter(), self._hub.now() + QUIET_S
+        now = self._hub.now()
         for watch in list(self.stream.watches):
-            if received[watch.watch_id] < BUSY_BYTES and watch.group.position >= self._progress_revision:
+            if watch.busy_until < now and watch.group.position >= self._progress_revision:
                 self.stream.move(watch.watch_id)
 
     def _forget_received(self) -> None:
@@ -227,7 +228,14 @@ class WatchSession:
     def _refresh(self) -> None:
         """Advances the groups' positions while there are no events."""
         self._send_progress_request()
-        self._set_timer("refresh", REFRESH_S, self._refresh)
+        self._schedule_refresh()
+
+    def _schedule_refresh(self) -> None:
+        self._set_timer("refresh", BUSY_REFRESH_S if self._may_return else REFRESH_S, self._refresh)
+
+    @property
+    def _may_return(self) -> bool:
+        return self.key.purpose is Purpose.BUSY and self._hub.has_evictions
 
     def on_upstream_progress(self, covered: int, revision: int, header: bytes) -> None:
         """All watches created before progress request `covered` are complete up to the revision."""
@@ -247,7 +255,7 @@ class WatchSession:
                 waiter.on_progress(self, revision, header)
         if has_newer_waiter:
             self._restart_progress_requests()  # the others wait for the timer: they are behind
-        elif self.key.purpose is Purpose.BUSY and self._hub.now() >= self._review_at and self._hub.has_evictions:
+        if self._may_return:
             self._return_quiet_watches()
 
     # The upstream stream.

@@ -387,7 +387,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
 
     def on_progress_timeout(self) -> None:
         """A progress request is still unanswered. If flow control is the cause, it is repeated later (WP9)."""
-        if self._serving_sessions().keys() - self._sessions.keys():
+        if (serving := self._serving_sessions()) and serving.keys() != self._sessions.keys():
             self.await_progress()
         else:
             self._stop_waiting()

@@ -66,7 +66,18 @@ class SessionKey(NamedTuple):
 class UpstreamWatch:
     """A watch on a member, serving a group or a lagging cohort."""
 
-    __slots__ = ("closed", "cohort", "created_after", "exact", "grant", "group", "is_moving", "key", "watch_id")
+    __slots__ = (
+        "busy_until",
+        "closed",
+        "cohort",
+        "created_after",
+        "exact",
+        "grant",
+        "group",
+        "is_moving",
+        "key",
+        "watch_id",
+    )
 
     def __init__(self, group: Group, cohort: Cohort | None, key: SessionKey, *, exact: bool) -> None:
         self.key = key
@@ -81,6 +92,7 @@ class UpstreamWatch:
         self.created_after = -1
         """The number of progress requests sent before it was created; -1 until then."""
         self.closed = self.is_moving = False
+        self.busy_until = 0.0
 
     def encode_create(self) -> bytes:
         """If possible it starts one revision early, because a member reports no progress on a stream with a future
@@ -89,6 +101,8 @@ class UpstreamWatch:
         start = needed if self.exact else max(needed - 1, 1)
         is_shared = self.key.purpose is Purpose.SHARED
         extension = WatchExtension(grant=self.grant, skips_start=start < needed, may_evict=is_shared)
+        if self.key.purpose is Purpose.BUSY:
+            extension.evicted_at = start
         is_resumed = self.cohort is None or self.cohort.is_resumed
         return create_message(self.group.spec, self.watch_id, start, extension, is_resumed=is_resumed)
 
@@ -109,7 +123,7 @@ class UpstreamWatchStream(PieceReceiver):
         self._next_watch_id = 1
         self._queue: deque[UpstreamWatch | bytes] = deque()
         self._pending_creates: OrderedDict[int, UpstreamWatch] = OrderedDict()
-        self._by_id: dict[int, UpstreamWatch] = {}
+        self.by_id: dict[int, UpstreamWatch] = {}
         self.watches: dict[UpstreamWatch, None] = {}
         """All wanted watches, including those not created yet."""
         self._held: list[UpstreamWatch] | None = None
@@ -132,7 +146,7 @@ class UpstreamWatchStream(PieceReceiver):
         self._next_watch_id = 1
         self._queue.clear()
         self._pending_creates.clear()
-        self._by_id.clear()
+        self.by_id.clear()
         self._held = None
         self.progress_requests = self._first_open_request = 0
         for watch in self.watches:
@@ -176,7 +190,7 @@ class UpstreamWatchStream(PieceReceiver):
     def move(self, watch_id: int) -> None:
         """Cancels a watch, but delivers its events until the member confirms that, so that none is sent twice. Its
         group then creates it on another stream."""
-        if (watch := self._by_id.get(watch_id)) is not None and not watch.is_moving:
+        if (watch := self.by_id.get(watch_id)) is not None and not watch.is_moving:
             watch.is_moving = True
             self._send_cancel(watch)
 
@@ -190,7 +204,7 @@ class UpstreamWatchStream(PieceReceiver):
         watch.closed = True
         del self.watches[watch]
         if watch.watch_id:
-            self._by_id.pop(watch.watch_id, None)
+            self.by_id.pop(watch.watch_id, None)
 
     def request_progress(self) -> None:
         """Sends a progress request, which the member may ignore."""
@@ -220,7 +234,7 @@ class UpstreamWatchStream(PieceReceiver):
                         continue
                     watch_id = item.watch_id = self._next_watch_id
                     self._next_watch_id += 1
-                    self._by_id[watch_id] = self._pending_creates[watch_id] = item
+                    self.by_id[watch_id] = self._pending_creates[watch_id] = item
                     item = codec.frame(item.encode_create())
                 parts.append(item)
                 size_bytes += len(item)
@@ -241,7 +255,7 @@ class UpstreamWatchStream(PieceReceiver):
         return Skimmer(partial(self._on_oversized, size_bytes)) if is_oversized(size_bytes) else None
 
     def _on_oversized(self, size_bytes: int, watch_id: int, first: int, last: int) -> None:
-        if self._stream is not None and (watch := self._by_id.get(watch_id)) is not None:
+        if self._stream is not None and (watch := self.by_id.get(watch_id)) is not None:
             self._owner.on_upstream_events(watch_id, size_bytes)
             watch.group.on_oversized(watch.cohort, first, last)
 
@@ -257,7 +271,7 @@ class UpstreamWatchStream(PieceReceiver):
             self._owner.on_upstream_lost(Code.INTERNAL, f"malformed response: {error}")
             return
         self._owner.on_upstream_message()
-        watch = self._by_id.get(reply.watch_id)
+        watch = self.by_id.get(reply.watch_id)
         if isinstance(reply, EncodedEvents) or reply.events:
             if watch is not None and watch.cohort is None:
                 self._owner.on_upstream_events(watch.watch_id, len(message))
@@ -267,6 +281,8 @@ class UpstreamWatchStream(PieceReceiver):
         elif reply.created:
             if watch is not None:
                 watch.grant = WatchExtension.FromString(message).grant
+                if watch.grant:
+                    watch.group.hub.version.on_grant()
             self._on_created(watch, reply)
         elif reply.watch_id == NO_WATCH and not reply.canceled:
             self._on_progress(reply.header.revision, header_field(reply.header))

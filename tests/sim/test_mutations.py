@@ -479,7 +479,7 @@ def leaves_compacted_upstream_watch_open(patch: Patch) -> None:
     on_canceled = UpstreamWatchStream._on_canceled
 
     def without_cancel_request(self: UpstreamWatchStream, watch: Any, reply: Any) -> None:
-        self._by_id.pop(watch.watch_id, None)
+        self.by_id.pop(watch.watch_id, None)
         watch.watch_id = 0
         on_canceled(self, watch, reply)
 

@@ -21,7 +21,7 @@ from kvorum.errors import Code, Status
 from kvorum.node.front.member import Member
 from kvorum.node.front.watch import pacing
 from kvorum.node.front.watch.groups import Registration, SharedWatch
-from kvorum.node.front.watch.shared_streams import LargeReplies
+from kvorum.node.front.watch.shared_streams import EvictionPins, LargeReplies
 from kvorum.node.links.references import References, unpack_pieces
 from kvorum.node.links.watches import (
     ITEM,
@@ -104,6 +104,7 @@ class Deliveries:
         self.retained_bytes = 0
         """Size of the replies retained for streams that accepted them for only some of their watches."""
         self.large_replies = LargeReplies(call_later)
+        self.eviction_pins = EvictionPins(call_later, member.calls)
         self.oversized_revision = 0
         """The last one that the watch process has reported."""
         self._send = send
@@ -195,6 +196,7 @@ class Deliveries:
         self._items.clear()
         self._pending_markers.clear()
         self._pacer.clear()
+        self.eviction_pins.close()
         self._ticks.clear()
         if self._timer is not None:
             self._timer.cancel()
@@ -253,6 +255,7 @@ class Deliveries:
                 if (
                     may_join
                     and count == 1
+                    and size <= SMALL_BYTES
                     and end < total
                     and (run_end := self._on_event_run(data, offset - ITEM_BYTES))
                 ):
@@ -342,7 +345,7 @@ class Deliveries:
         while offset < limit:
             item, count, events, size, revision = ITEM.unpack_from(data, offset)
             body_at = offset + ITEM_BYTES
-            if item != _EVENTS or count != 1 or not data.startswith(number, body_at):
+            if item != _EVENTS or count != 1 or size > SMALL_BYTES or not data.startswith(number, body_at):
                 break
             offset = body_at + size
             self.delivered_revision = revision - 1
@@ -411,7 +414,7 @@ class Deliveries:
         streams: dict[WatchStream, None] = {}
         for registration in filter(None, map(self._registrations.get, handles)):
             if registration.stream.may_evict:
-                registration.stream.evict(registration, revision)
+                registration.stream.evict(registration, revision, is_pinned=True)
             else:
                 registration.stream.add_oversized(registration, revision)
                 streams[registration.stream] = None

@@ -25,7 +25,6 @@ from kvorum.base.protocol.watch_replies import (
     watch_id_field,
 )
 from kvorum.base.wire.admission.accounts import WAIT
-from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.grpc.interceptors import split_watch_stream
 from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.errors import Code, Status
@@ -33,8 +32,8 @@ from kvorum.node.front.member import ANONYMOUS, WATCH, Caller, CallHeaders, admi
 from kvorum.node.front.watch.deliveries import Deliveries, MarkerCallback
 from kvorum.node.front.watch.groups import ClientWatch, Registration, WatchState
 from kvorum.node.front.watch.registrations import StreamRegistrations
-from kvorum.node.front.watch.shared_streams import FIRST_ID, delays_others
-from kvorum.node.links.requests import INTERNAL_USER, Op
+from kvorum.node.front.watch.shared_streams import FIRST_ID, delays_others, is_large, renew_pin
+from kvorum.node.links.requests import Op
 from kvorum.pb.relay_pb2 import WatchExtension
 from kvorum.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
 from kvorum.server.watch.ids import WatchIds
@@ -112,20 +111,13 @@ class WatchStream(StreamRegistrations):
         if is_create and calls.rejection is not None and not self.is_operator:
             self.end(*calls.rejection)  # clients retry a stream, but no create
         elif not is_create and self.is_of_proxy and (revision := _extension_of(request).awaited_revision) > 0:
-            self._renew_pin(revision, size_bytes)
+            self._add_pending(size_bytes)
+            renew_pin(calls, revision, lambda _outcome: self.complete_request(size_bytes))
         elif self._queue or (is_create and calls.auth_enabled):
             self._queue_for_permission(request, size_bytes, is_create)
         else:
             self._is_allowed = False
             self._handle(request, size_bytes)
-
-    def _renew_pin(self, revision: int, size_bytes: int) -> None:
-        def on_done(_outcome: object) -> None:  # the proxy repeats the request, so an error needs no response
-            self.complete_request(size_bytes)
-
-        self._add_pending(size_bytes)
-        call = CallbackCall(on_done, on_done)
-        self._deliveries.member.calls.read(call, Op.RENEW_PIN, revision.to_bytes(8), user=INTERNAL_USER)
 
     def _grant_for(self, key: bytes, range_end: bytes) -> bytes:
         """A watch outlasts its token and permission (W24). With its grant, a proxy continues it on another stream.
@@ -211,6 +203,8 @@ class WatchStream(StreamRegistrations):
             extension = _extension_of(request)
             self.may_evict |= extension.may_evict and self.is_of_proxy
             registration.next_revision += extension.skips_start
+            if extension.evicted_at:
+                self._deliveries.eviction_pins.on_continued(extension.evicted_at)
             if self.is_of_proxy and not self.may_evict:
                 on_created = self._skip_known_revision(registration)
         self._register(registration, on_created, (watch, registration, size_bytes, self._is_allowed))
@@ -248,11 +242,13 @@ class WatchStream(StreamRegistrations):
         """Call it before sending the events of these revisions. Returns whether the watches were evicted instead."""
         if registration.is_resumed and self.is_of_proxy:
             self._deliveries.large_replies.add(registration.spec, first, last, reply, self.wire.account)
-        if is_evicted := self.may_evict and delays_others(reply, self.wire.buffered_bytes):
-            self.evict(registration, first)
+        if is_evicted := self.may_evict and delays_others(reply, len(registration.watches), self.wire.buffered_bytes):
+            self.evict(registration, first, is_pinned=is_large(reply))
         return is_evicted
 
-    def evict(self, registration: Registration, next_revision: int) -> None:
+    def evict(self, registration: Registration, next_revision: int, *, is_pinned: bool) -> None:
+        if is_pinned:
+            self._deliveries.eviction_pins.on_evicted(next_revision, len(registration.watches))
         header = self._deliveries.header(next_revision)
         extension = WatchExtension(evicted_at=next_revision).SerializeToString()
         watches = list(registration.watches.values())
@@ -380,7 +376,7 @@ class WatchStream(StreamRegistrations):
         for watch in due:
             registration = watch.registration
             if registration is not None and registration.state is WatchState.LIVE and revision >= watch.start:
-                if not self.wire.writable:
+                if not self._has_capacity():
                     return  # skipped for a slow client (WP9)
                 self.wire.send(header + watch.id_field)
 

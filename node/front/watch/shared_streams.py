@@ -4,13 +4,17 @@ Pausing such a stream would make all of them catch up. So the member *evicts* th
 proxy continues that one on another stream. It may then read a large response again for each of its clients.
 """
 
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from kvorum.base.protocol.watch_replies import Reply, watch_id_field
 from kvorum.base.timers import CallLater
 from kvorum.base.wire.admission.accounts import RESPONSES, SMALL_BYTES, WAIT, Account, Charge
+from kvorum.base.wire.call import CallbackCall
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.watch.groups import WatchSpec
+from kvorum.node.links.requests import INTERNAL_USER, Op
 
 BUSY_BYTES: Final = 2 << 20
 """A shared stream that has queued this much takes only small responses."""
@@ -26,10 +30,51 @@ RETAIN_S: Final = 3.0
 FIRST_ID: Final = watch_id_field(1)
 """That of the first watch on a proxy's stream. Any other ID would need its own copy of a retained response."""
 
+RENEW_PIN_S: Final = 1.0
+MAX_RENEWALS: Final = 30
+"""The proxy does not continue an evicted watch whose last client has just left."""
 
-def delays_others(reply: Reply, queued_bytes: int) -> bool:
-    is_large = reply.size_bytes > LARGE_BYTES and reply.events > 1
-    return is_large or (reply.size_bytes > SMALL_BYTES and queued_bytes > BUSY_BYTES)
+
+def renew_pin(calls: KeyspaceCalls, revision: int, on_done: Callable[[object], None] = lambda _outcome: None) -> None:
+    """Callers repeat it every second, so an error needs no handling."""
+    calls.read(CallbackCall(on_done, on_done), Op.RENEW_PIN, revision.to_bytes(8), user=INTERNAL_USER)
+
+
+def is_large(reply: Reply) -> bool:
+    return reply.size_bytes > LARGE_BYTES and reply.events > 1
+
+
+def delays_others(reply: Reply, watches: int, queued_bytes: int) -> bool:
+    """Sending a response to several watches pauses the stream as soon as it is not writable."""
+    return is_large(reply) or (reply.size_bytes > SMALL_BYTES and (queued_bytes > BUSY_BYTES or watches > 1))
+
+
+class EvictionPins:
+    """Keeps a large revision pinned until the watches that it has evicted are back, which a slow link delays."""
+
+    def __init__(self, call_later: CallLater, calls: KeyspaceCalls) -> None:
+        self._call_later, self._calls = call_later, calls
+        self._absent: dict[int, int] = {}
+        """The number of watches, by revision."""
+
+    def on_evicted(self, revision: int, watches: int) -> None:
+        if revision not in self._absent:
+            self._call_later(RENEW_PIN_S, partial(self._renew, revision, MAX_RENEWALS))
+        self._absent[revision] = self._absent.get(revision, 0) + watches
+
+    def on_continued(self, revision: int) -> None:
+        if self._absent.get(revision):
+            self._absent[revision] -= 1
+
+    def close(self) -> None:
+        self._absent = dict.fromkeys(self._absent, 0)
+
+    def _renew(self, revision: int, remaining: int) -> None:
+        if remaining and self._absent[revision]:
+            renew_pin(self._calls, revision)
+            self._call_later(RENEW_PIN_S, partial(self._renew, revision, remaining - 1))
+        else:
+            del self._absent[revision]
 
 
 class LargeReplies:

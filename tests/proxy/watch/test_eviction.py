@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.node.front.watch import registrations, shared_streams
+from kvorum.node.front.watch import registrations, service, shared_streams
 from kvorum.pb.relay_pb2 import WatchExtension
 from kvorum.pb.rpc_pb2 import WatchRequest
 from kvorum.proxy.forward.pools import RelaySlots
@@ -56,7 +56,7 @@ def test_watch_that_stays_busy_keeps_its_own_stream(world, monkeypatch):
     busy = open_watch(world)
     for _ in range(10):
         written = [put_unread(world, b"k", VALUE) for _ in range(3)]
-        world.pass_time(session.REFRESH_S)
+        world.pass_time(session.QUIET_S / 6)
         assert revisions(busy.take()) == written and world.upstream.opened == 2
 
 
@@ -67,6 +67,55 @@ def test_watch_that_is_evicted_long_after_its_last_event_survives_the_compaction
     written = [put_unread(world, key, VALUE) for key in (b"a", b"a", b"b")]
     world.run()
     assert world.hub.has_evictions and [revisions(client.take()) for client in clients] == [written[:2], written[2:]]
+
+
+def test_progress_request_outlasts_the_return_of_a_watch(world):
+    client = open_watch(world)
+    client.create(b"quiet")
+    world.run()
+    for _ in range(3):
+        put_unread(world, b"k", VALUE)
+    world.run()
+    _, busy = world.hub.sessions.values()
+    busy.stream.move(1)
+    revision = put_unread(world, b"other", b"v")
+    client.progress()
+    world.run()
+    world.pass_time(0.1)
+    assert [reply.header.revision for reply in client.take() if reply.watch_id == -1] == [revision]
+
+
+def test_watch_with_few_events_returns_within_a_second(world):
+    open_watch(world)
+    for _ in range(3):
+        put_unread(world, b"k", VALUE)
+    world.run()
+    world.pass_time(1)
+    assert world.hub.has_evictions and [key.purpose.name for key in world.hub.sessions] == ["SHARED"]
+
+
+def test_watches_that_differ_only_in_fragments_do_not_pause_the_shared_stream(world):
+    clients = [open_watch(world, fragment=fragment) for fragment in (False, True)]
+    revision = put_unread(world, b"k", 20 * VALUE)
+    assert not world.upstream.streams[0].client.handler.paused
+    world.run()
+    assert [revisions(client.take()) for client in clients] == [[revision]] * 2
+
+
+@pytest.mark.parametrize("is_continued", [False, True])
+def test_member_renews_the_pin_of_a_large_revision_until_the_evicted_watch_is_back(world, monkeypatch, is_continued):
+    renewed = []
+    monkeypatch.setattr(shared_streams, "renew_pin", lambda _calls, revision: renewed.append(revision))
+    monkeypatch.setattr(service, "is_large", lambda _reply: True)
+    client = open_watch(world)
+    written = [put_unread(world, b"k", VALUE) for _ in range(3)]
+    for _ in range(5):
+        world.jump_clock(1)
+    if not is_continued:
+        client.handler.on_cancel(None)
+    world.run()
+    world.pass_time(100)
+    assert renewed == written[-1:] * (5 if is_continued else shared_streams.MAX_RENEWALS)
 
 
 def test_unread_shared_stream_pauses_at_its_limit_and_loses_no_small_event(world):

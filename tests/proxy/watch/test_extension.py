@@ -117,6 +117,20 @@ def old_watch(realm, monkeypatch):
         yield stream
 
 
+def test_W24_first_progress_request_needs_no_valid_token(realm):
+    realm.add_user("agent", roles=["root"])
+    metadata = [("token", realm.token("agent", "secret"))]
+    with start_in_process_proxy([realm.address]) as proxy, Api(proxy.address) as api, api.watch(metadata) as stream:
+        stream.send(rpc.WatchRequest(create_request=ALL))
+        stream.wait(lambda replies: len(replies) == 1)
+        revision = realm(rpc.PutRequest(key=b"k")).header.revision
+        await_events(stream, 1)
+        realm(rpc.AuthUserDeleteRequest(name="agent"))
+        stream.send(rpc.WatchRequest(progress_request={}))
+        stream.wait(lambda replies: len(replies) == 3)
+        assert (stream.replies[2].watch_id, stream.replies[2].header.revision) == (-1, revision)
+
+
 def await_events(stream, count):
     wait_for(lambda: stream.status or sum(len(reply.events) for reply in stream.replies) == count)
     assert stream.status is None
