@@ -63,8 +63,6 @@ class WatchHub:
         self.progress_revision = 0
         """The highest revision that an upstream stream has reported since there was no upstream watch."""
         self.endpoint_changes = 0
-        self.has_evictions = False
-        """Whether the member has evicted a watch. It then also accepts grants, so a move needs no valid token."""
         self.groups: dict[Spec, Group] = {}
         self.sessions: dict[SessionKey, WatchSession] = {}
         self.queues: dict[Fields, RequestQueue] = {}
@@ -155,7 +153,6 @@ class WatchHub:
         """Moves the upstream streams to the new active endpoint."""
         self.version.reset()
         self.endpoint_changes += 1
-        self.has_evictions = False
         for group in self.groups.values():
             group.auth_round += 1  # checks in flight go to the previous endpoint
         for session in list(self.sessions.values()):

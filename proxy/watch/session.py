@@ -132,8 +132,8 @@ class WatchSession:
             self._set_timer("progress", PROGRESS_BACKOFF.first_s, self._request_progress)
 
     def on_upstream_events(self, watch_id: int, size_bytes: int) -> None:
-        if self.key.purpose is Purpose.BUSY:
-            watch, now = self.stream.by_id[watch_id], self._hub.now()
+        if self.key.purpose is Purpose.BUSY and (watch := self.stream.by_id[watch_id]).busy_until is not None:
+            now = self._hub.now()
             watch.busy_until = min(now + QUIET_S, max(now, watch.busy_until) + QUIET_S * size_bytes / BUSY_BYTES)
         if self.key.purpose is not Purpose.SHARED or len(self.stream.watches) < 2:
             return
@@ -148,12 +148,12 @@ class WatchSession:
         self._refresh()
         self._forget_received()
 
-    def _return_quiet_watches(self) -> None:
+    def _return_quiet_watches(self, covered: int) -> None:
         """Moves them back to the shared stream, which frees this one for the next busy watch. It follows a progress
         response, so that they resume at a current revision."""
         now = self._hub.now()
         for watch in list(self.stream.watches):
-            if watch.busy_until < now and watch.group.position >= self._progress_revision:
+            if watch.busy_until is not None and watch.busy_until < now and 0 <= watch.created_after < covered:
                 self.stream.move(watch.watch_id)
 
     def _forget_received(self) -> None:
@@ -231,11 +231,10 @@ class WatchSession:
         self._schedule_refresh()
 
     def _schedule_refresh(self) -> None:
-        self._set_timer("refresh", BUSY_REFRESH_S if self._may_return else REFRESH_S, self._refresh)
-
-    @property
-    def _may_return(self) -> bool:
-        return self.key.purpose is Purpose.BUSY and self._hub.has_evictions
+        may_return = self.key.purpose is Purpose.BUSY and any(
+            watch.busy_until is not None or watch.created_after < 0 for watch in self.stream.watches
+        )
+        self._set_timer("refresh", BUSY_REFRESH_S if may_return and self.stream.is_open else REFRESH_S, self._refresh)
 
     def on_upstream_progress(self, covered: int, revision: int, header: bytes) -> None:
         """All watches created before progress request `covered` are complete up to the revision."""
@@ -255,8 +254,8 @@ class WatchSession:
                 waiter.on_progress(self, revision, header)
         if has_newer_waiter:
             self._restart_progress_requests()  # the others wait for the timer: they are behind
-        if self._may_return:
-            self._return_quiet_watches()
+        if self.key.purpose is Purpose.BUSY:
+            self._return_quiet_watches(covered)
 
     # The upstream stream.
 

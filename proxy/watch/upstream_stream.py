@@ -33,6 +33,9 @@ if TYPE_CHECKING:
 SEND_BYTES: Final = 32 << 10
 """Requests are batched up to about this size."""
 
+MIN_BUSY_S: Final = 0.25
+"""A watch that has moved gets this long to show that it is busy."""
+
 MAX_OPEN_REQUESTS: Final = 4
 """Earlier progress requests that still count as pending. Without a limit, a member that drops them would make every
 later response look stale."""
@@ -92,7 +95,8 @@ class UpstreamWatch:
         self.created_after = -1
         """The number of progress requests sent before it was created; -1 until then."""
         self.closed = self.is_moving = False
-        self.busy_until = 0.0
+        self.busy_until: float | None = None
+        """When it may return to the shared stream; None unless the member could evict it from there again."""
 
     def encode_create(self) -> bytes:
         """If possible it starts one revision early, because a member reports no progress on a stream with a future
@@ -105,6 +109,13 @@ class UpstreamWatch:
             extension.evicted_at = start
         is_resumed = self.cohort is None or self.cohort.is_resumed
         return create_message(self.group.spec, self.watch_id, start, extension, is_resumed=is_resumed)
+
+    def on_created(self, extension: WatchExtension) -> None:
+        hub = self.group.hub
+        self.grant = extension.grant
+        self.busy_until = hub.now() + MIN_BUSY_S if extension.may_evict else None
+        if extension.grant or extension.may_evict:
+            hub.version.on_extension()
 
     def on_progress(self, revision: int) -> None:
         if self.cohort is None:
@@ -280,9 +291,7 @@ class UpstreamWatchStream(PieceReceiver):
                 watch.group.on_behind_events(watch.cohort, reply)
         elif reply.created:
             if watch is not None:
-                watch.grant = WatchExtension.FromString(message).grant
-                if watch.grant:
-                    watch.group.hub.version.on_grant()
+                watch.on_created(WatchExtension.FromString(message))
             self._on_created(watch, reply)
         elif reply.watch_id == NO_WATCH and not reply.canceled:
             self._on_progress(reply.header.revision, header_field(reply.header))
@@ -334,7 +343,6 @@ class UpstreamWatchStream(PieceReceiver):
         elif reply.created or reply.cancel_reason.endswith(errors.PERMISSION_DENIED.message):
             watch.group.on_rejected(watch, reply)
         elif evicted_at := WatchExtension.FromString(reply.SerializeToString()).evicted_at:
-            watch.group.hub.has_evictions = True
             watch.on_progress(evicted_at - 1)
             watch.group.on_moved(watch, evicted_at)
         elif watch.is_moving and not (reply.compact_revision or reply.cancel_reason):

@@ -51,8 +51,8 @@ class MemberVersion:
         self._is_ordered = None
         self._resets += 1
 
-    def on_grant(self) -> None:
-        """Only kvorum issues grants. By the first progress request, no token may be valid for a query."""
+    def on_extension(self) -> None:
+        """Only kvorum sends a WatchExtension. By the first progress request, no token may be valid for a query."""
         self._is_ordered = True
 
     def fetch(self, credentials: Fields, done: Callable[[], None]) -> None:

@@ -321,7 +321,7 @@ class Deliveries:
             if len(events) > SMALL_BYTES:
                 for stream in [stream for stream in group.by_stream if stream.is_of_proxy]:
                     if (registration := group.by_stream.get(stream)) is not None:  # a write may close other streams
-                        stream.evict_if_busy(registration, reply, revision, revision)
+                        stream.evict_if_busy(registration, reply, revision)
             self.events += event_count * group.watch_count
             blocked = group.deliver(reply, revision, is_only_delivery=is_only_item)
             for stream, split in blocked:
@@ -396,7 +396,7 @@ class Deliveries:
             reply = replies[fragment]
             if reply is None:
                 reply = replies[fragment] = Reply.of(header, events, event_count, fragment * self.fragment_bytes)
-            if registration.stream.evict_if_busy(registration, reply, registration.next_revision, served):
+            if registration.stream.evict_if_busy(registration, reply, served):
                 continue
             # Streams whose watch has the same ID share one copy.
             copy = reply.framed(next(iter(registration.watches))) if len(events) > SMALL_BYTES else b""
@@ -414,7 +414,7 @@ class Deliveries:
         streams: dict[WatchStream, None] = {}
         for registration in filter(None, map(self._registrations.get, handles)):
             if registration.stream.may_evict:
-                registration.stream.evict(registration, revision, is_pinned=True)
+                registration.stream.evict(registration, revision)
             else:
                 registration.stream.add_oversized(registration, revision)
                 streams[registration.stream] = None

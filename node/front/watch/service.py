@@ -32,7 +32,7 @@ from kvorum.node.front.member import ANONYMOUS, WATCH, Caller, CallHeaders, admi
 from kvorum.node.front.watch.deliveries import Deliveries, MarkerCallback
 from kvorum.node.front.watch.groups import ClientWatch, Registration, WatchState
 from kvorum.node.front.watch.registrations import StreamRegistrations
-from kvorum.node.front.watch.shared_streams import FIRST_ID, delays_others, is_large, renew_pin
+from kvorum.node.front.watch.shared_streams import FIRST_ID, delays_others, first_revision, renew_pin
 from kvorum.node.links.requests import Op
 from kvorum.pb.relay_pb2 import WatchExtension
 from kvorum.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
@@ -63,6 +63,7 @@ def _extension_of(request: Message) -> WatchExtension:
 class WatchStream(StreamRegistrations):
     is_operator = False
     """The stream belongs to the Operator service: it requires root, and works in every state of the keyspace."""
+    _has_evicted_watches = False
     _is_allowed = False
     """Whether apply has authorized the create that is being handled."""
 
@@ -203,7 +204,8 @@ class WatchStream(StreamRegistrations):
             extension = _extension_of(request)
             self.may_evict |= extension.may_evict and self.is_of_proxy
             registration.next_revision += extension.skips_start
-            if extension.evicted_at:
+            if extension.evicted_at and self.is_of_proxy:
+                self._has_evicted_watches = True
                 self._deliveries.eviction_pins.on_continued(extension.evicted_at)
             if self.is_of_proxy and not self.may_evict:
                 on_created = self._skip_known_revision(registration)
@@ -238,17 +240,16 @@ class WatchStream(StreamRegistrations):
             registration.next_revision, registration.last_event = last + 1, last
             self.wire.send_framed(framed, reply.pieces)
 
-    def evict_if_busy(self, registration: Registration, reply: Reply, first: int, last: int) -> bool:
-        """Call it before sending the events of these revisions. Returns whether the watches were evicted instead."""
+    def evict_if_busy(self, registration: Registration, reply: Reply, last: int) -> bool:
+        """Call it before sending the events up to revision `last`. Returns whether the watches were evicted instead."""
         if registration.is_resumed and self.is_of_proxy:
-            self._deliveries.large_replies.add(registration.spec, first, last, reply, self.wire.account)
+            self._deliveries.large_replies.add(registration.spec, reply, last, self.wire.account)
         if is_evicted := self.may_evict and delays_others(reply, len(registration.watches), self.wire.buffered_bytes):
-            self.evict(registration, first, is_pinned=is_large(reply))
+            self.evict(registration, first_revision(reply))
         return is_evicted
 
-    def evict(self, registration: Registration, next_revision: int, *, is_pinned: bool) -> None:
-        if is_pinned:
-            self._deliveries.eviction_pins.on_evicted(next_revision, len(registration.watches))
+    def evict(self, registration: Registration, next_revision: int) -> None:
+        self._deliveries.eviction_pins.on_evicted(next_revision, len(registration.watches))
         header = self._deliveries.header(next_revision)
         extension = WatchExtension(evicted_at=next_revision).SerializeToString()
         watches = list(registration.watches.values())
@@ -304,6 +305,8 @@ class WatchStream(StreamRegistrations):
         response = self._deliveries.header(revision) + watch.id_field + CREATED
         if is_allowed and (grant := self._grant_for(*registration.spec[:2])):
             response += WatchExtension(grant=grant).SerializeToString()
+        if self._has_evicted_watches:
+            response += WatchExtension(may_evict=True).SerializeToString()
         self.wire.send(response)
         self._on_registered(registration, revision)
         self.complete_request(size_bytes)

@@ -8,13 +8,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from kvorum.base.protocol.watch_replies import Reply, watch_id_field
+from kvorum.base.protocol.watch_replies import FRAGMENT, Reply, watch_id_field
 from kvorum.base.timers import CallLater
 from kvorum.base.wire.admission.accounts import RESPONSES, SMALL_BYTES, WAIT, Account, Charge
 from kvorum.base.wire.call import CallbackCall
+from kvorum.base.wire.limits import ConnectionLimits
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.watch.groups import WatchSpec
 from kvorum.node.links.requests import INTERNAL_USER, Op
+from kvorum.pb.mvcc_pb2 import Event
+from kvorum.pb.varint import read_varint
 
 BUSY_BYTES: Final = 2 << 20
 """A shared stream that has queued this much takes only small responses."""
@@ -40,13 +43,19 @@ def renew_pin(calls: KeyspaceCalls, revision: int, on_done: Callable[[object], N
     calls.read(CallbackCall(on_done, on_done), Op.RENEW_PIN, revision.to_bytes(8), user=INTERNAL_USER)
 
 
-def is_large(reply: Reply) -> bool:
-    return reply.size_bytes > LARGE_BYTES and reply.events > 1
+def first_revision(reply: Reply) -> int:
+    events = reply.tails[0].removeprefix(FRAGMENT)
+    size_bytes, start = read_varint(events, 1)
+    return Event.FromString(events[start : start + size_bytes]).kv.mod_revision
 
 
 def delays_others(reply: Reply, watches: int, queued_bytes: int) -> bool:
-    """Sending a response to several watches pauses the stream as soon as it is not writable."""
-    return is_large(reply) or (reply.size_bytes > SMALL_BYTES and (queued_bytes > BUSY_BYTES or watches > 1))
+    size_bytes = reply.size_bytes
+    if size_bytes <= SMALL_BYTES:
+        return False
+    # A stream that fills up between the watches of one registration always pauses.
+    would_split = watches > 1 and queued_bytes + (watches - 1) * size_bytes > ConnectionLimits.high_water_bytes
+    return would_split or queued_bytes > BUSY_BYTES or (size_bytes > LARGE_BYTES and reply.events > 1)
 
 
 class EvictionPins:
@@ -84,10 +93,12 @@ class LargeReplies:
         self._call_later = call_later
         self._replies: dict[tuple[WatchSpec, int], tuple[Reply, int, Charge]] = {}
 
-    def add(self, spec: WatchSpec, first: int, last: int, reply: Reply, account: Account) -> None:
-        """`reply` has all events of these revisions."""
+    def add(self, spec: WatchSpec, reply: Reply, last: int, account: Account) -> None:
+        """`reply` has all events up to the revision `last`. It is retained only while memory is ample."""
         size_bytes = 2 * reply.size_bytes  # with its framed copy
-        if reply.size_bytes > LARGE_BYTES and (spec, first) not in self._replies and account.fits(WAIT, 4 * size_bytes):
+        if reply.size_bytes <= LARGE_BYTES or not account.fits(WAIT, 4 * size_bytes):
+            return
+        if (spec, first := first_revision(reply)) not in self._replies:
             unframed = Reply(reply.header, reply.tails, reply.events)
             self._replies[spec, first] = unframed, last, Charge(account, RESPONSES, size_bytes)
             self._call_later(RETAIN_S, partial(self._replies.__delitem__, (spec, first)))

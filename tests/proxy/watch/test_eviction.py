@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.node.front.watch import registrations, service, shared_streams
+from kvorum.node.front.watch import registrations, shared_streams
 from kvorum.pb.relay_pb2 import WatchExtension
 from kvorum.pb.rpc_pb2 import WatchRequest
 from kvorum.proxy.forward.pools import RelaySlots
@@ -66,7 +66,7 @@ def test_watch_that_is_evicted_long_after_its_last_event_survives_the_compaction
     world.compact([world.put(b"x") for _ in range(3)][-1])
     written = [put_unread(world, key, VALUE) for key in (b"a", b"a", b"b")]
     world.run()
-    assert world.hub.has_evictions and [revisions(client.take()) for client in clients] == [written[:2], written[2:]]
+    assert world.upstream.opened > 1 and [revisions(client.take()) for client in clients] == [written[:2], written[2:]]
 
 
 def test_progress_request_outlasts_the_return_of_a_watch(world):
@@ -85,13 +85,17 @@ def test_progress_request_outlasts_the_return_of_a_watch(world):
     assert [reply.header.revision for reply in client.take() if reply.watch_id == -1] == [revision]
 
 
-def test_watch_with_few_events_returns_within_a_second(world):
+@pytest.mark.parametrize("has_failover", [False, True])
+def test_watch_with_few_events_returns_soon(world, has_failover):
     open_watch(world)
     for _ in range(3):
         put_unread(world, b"k", VALUE)
     world.run()
-    world.pass_time(1)
-    assert world.hub.has_evictions and [key.purpose.name for key in world.hub.sessions] == ["SHARED"]
+    if has_failover:
+        world.upstream.switch_endpoint()
+        world.run()
+    world.pass_time(1.5)
+    assert world.upstream.opened > 1 and [key.purpose.name for key in world.hub.sessions] == ["SHARED"]
 
 
 def test_watches_that_differ_only_in_fragments_do_not_pause_the_shared_stream(world):
@@ -106,7 +110,6 @@ def test_watches_that_differ_only_in_fragments_do_not_pause_the_shared_stream(wo
 def test_member_renews_the_pin_of_a_large_revision_until_the_evicted_watch_is_back(world, monkeypatch, is_continued):
     renewed = []
     monkeypatch.setattr(shared_streams, "renew_pin", lambda _calls, revision: renewed.append(revision))
-    monkeypatch.setattr(service, "is_large", lambda _reply: True)
     client = open_watch(world)
     written = [put_unread(world, b"k", VALUE) for _ in range(3)]
     for _ in range(5):
