@@ -500,6 +500,7 @@ def does_not_retain_large_revision(patch: Patch) -> None:
         self._pin = lambda _revision, _seconds: None
 
     patch.setattr(EventFeed, "__init__", without_pins)
+    patch.setattr("kvorum.node.front.watch.shared_streams.LargeReplies.add", lambda *_: None)
 
 
 def ignores_revocations_of_joined_cluster(patch: Patch) -> None:
@@ -525,7 +526,7 @@ PROXY_SEEDS = 150
 PLANTED_FOR_PROXIES = [
     (leaves_compacted_upstream_watch_open, "no progress", 53),
     (relays_oversized_revision_as_new_watch, "a current watch was canceled|lacks its prev_kv", 19),
-    (does_not_retain_large_revision, "lacks its prev_kv", 16),
+    (does_not_retain_large_revision, "lacks its prev_kv", 149),
     (ignores_revocations_of_joined_cluster, "although the client is cut off", 13),
     (sends_calls_before_reading_revocations, "although the client is cut off", 1),
     (moves_open_connection_to_default_keyspace, GUEST, 1),

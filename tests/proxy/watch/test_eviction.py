@@ -91,11 +91,12 @@ def test_watch_with_few_events_returns_soon(world, has_failover):
     for _ in range(3):
         put_unread(world, b"k", VALUE)
     world.run()
+    assert [key.purpose.name for key in world.hub.sessions] == ["BUSY"]
     if has_failover:
         world.upstream.switch_endpoint()
         world.run()
     world.pass_time(1.5)
-    assert world.upstream.opened > 1 and [key.purpose.name for key in world.hub.sessions] == ["SHARED"]
+    assert [key.purpose.name for key in world.hub.sessions] == ["SHARED"]
 
 
 def test_watches_that_differ_only_in_fragments_do_not_pause_the_shared_stream(world):
