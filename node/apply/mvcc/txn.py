@@ -164,7 +164,7 @@ class WriteTxn(Work):
         if self.oversized is not None:  # only the bounds of the keys are needed
             self.oversized.cover([(True, key, b"", None) for key in (keys[0], keys[-1])])
             if isinstance(cache := self.oversized.cache, DeletedRows):
-                cache.add(self.sub, stored)
+                cache.add(self.sub, keys, stored)
         elif self.has_events:
             before = map(self._before.setdefault, keys, stored) if self.has_puts else stored
             self.changes += zip(repeat(True), keys, encode_deleted_key_values(tombstones, self.main), before)

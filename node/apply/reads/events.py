@@ -17,6 +17,7 @@ from kvorum.base.runtime.memory import shares
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc import rows as row_keys
 from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.deleted_rows import Run
 from kvorum.node.apply.mvcc.message import encode_deleted_key_values, encode_tombstones, key_of
 from kvorum.node.apply.mvcc.past import ABSENT, PastVersions, load_rows
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
@@ -55,6 +56,8 @@ class _Chunk(NamedTuple):
     size_bytes: int
     data: bytes | None
     """The encoded events, unless they are read again for each watcher. They are compressed if they are shorter."""
+    run: Run | None = None
+    """The cached deletions from which they are encoded instead."""
 
 
 class _Events:
@@ -85,25 +88,22 @@ class _Events:
 
     def size_next_chunk(self, *, may_hold: bool) -> None:
         """Holding the chunk's data saves a second pass over the revision."""
-        # A cached row may differ from history in its lease, so its chunk must never be read again.
-        run = self._deleted_rows.first_from(self._position) if self._deleted_rows and may_hold else None
+        run = self._deleted_rows.first_from(self._position) if self._deleted_rows else None
         if run is not None and run.start == self._position:
-            stored, end = run.unpack(), run.end
-            keys = list(map(key_of, stored))
-            data = _encode_deletions(keys, stored, self._revision)
-            size_bytes = len(data)
-        else:
-            changes, end, is_cut = self.read(self._position, self._end if run is None else run.start, self._max_rows)
-            # The rows after a cut are read again, so chunks with large previous values must not list many.
-            self._max_rows = min(CHUNK_ROWS, 2 * (len(changes) if is_cut else self._max_rows))
-            keys = [change[0] for change in changes]
-            data = self.encode(changes) if may_hold and keys else b""
-            size_bytes = len(data) or _encoded_bytes(changes)
-        if keys:
+            self.chunks.append(_Chunk(run.start, run.end, run.min_key, run.max_key, run.events_bytes, None, run))
+            self.held_bytes += len(run.packed)
+            self._position = run.end
+            return
+        changes, end, is_cut = self.read(self._position, self._end if run is None else run.start, self._max_rows)
+        # The rows after a cut are read again, so chunks with large previous values must not list many.
+        self._max_rows = min(CHUNK_ROWS, 2 * (len(changes) if is_cut else self._max_rows))
+        if keys := [change[0] for change in changes]:
+            data = self.encode(changes) if may_hold else None
+            size_bytes = len(data) if data else _encoded_bytes(changes)
             if data and size_bytes < _SMALL_EVENT_BYTES * len(keys):
                 data = min(data, zlib.compress(data, 1), key=len)
-            self.chunks.append(_Chunk(self._position, end, min(keys), max(keys), size_bytes, data or None))
-            self.held_bytes += len(data)
+            self.chunks.append(_Chunk(self._position, end, min(keys), max(keys), size_bytes, data))
+            self.held_bytes += len(data or b"")
         self._position = end
 
     def read(self, start: bytes, end: bytes, max_rows: int) -> tuple[list[_Change], bytes, bool]:
@@ -166,8 +166,10 @@ def _framing(shape: _Shape) -> tuple[bytes, bytes]:
     return EVENTS_TAG + varint(len(head) + size + len(middle) + size_before) + head, middle
 
 
-def _encode_deletions(keys: list[bytes], previous: list[bytes], revision: int) -> bytes:
-    kvs = encode_deleted_key_values(encode_tombstones(keys), revision)
+def _encode_deletions(run: Run) -> bytes:
+    previous = run.unpack()
+    tombstones = encode_tombstones(list(map(key_of, previous)))
+    kvs = encode_deleted_key_values(tombstones, row_keys.main_revision_of(run.start))
     heads, middles = zip(*map(_framing, zip(repeat(True), map(len, kvs), map(len, previous))), strict=True)
     return b"".join(chain.from_iterable(zip(heads, kvs, middles, previous, strict=True)))
 
@@ -200,12 +202,15 @@ class SharedEvents:
             return chunk.data, True
         if (data := self._recent.get((events.identity, chunk.start))) is not None:
             return data, True
-        data = zlib.decompress(chunk.data) if chunk.data else events.encode(events.changes_of(chunk))
+        if chunk.run is not None:
+            data = _encode_deletions(chunk.run)
+        else:
+            data = zlib.decompress(chunk.data) if chunk.data else events.encode(events.changes_of(chunk))
         self._recent[events.identity, chunk.start] = data
         self._recent_bytes += len(data) + _ENTRY_BYTES
         while self._recent_bytes > RECENT_BYTES:
             self._recent_bytes -= len(self._recent.pop(next(iter(self._recent)))) + _ENTRY_BYTES
-        return data, bool(chunk.data)
+        return data, bool(chunk.data or chunk.run)
 
 
 class _Selection:
