@@ -42,6 +42,8 @@ class BlobFiles:
     def __init__(self, run_in_thread: RunInThread, now: Callable[[], float]) -> None:
         self._run_in_thread = run_in_thread
         self._now = now
+        # A Python built for an old glibc lacks preadv2. Calling it through ctypes costs more than the thread does.
+        self._nowait_flag: int = getattr(os, "RWF_NOWAIT", 0)
         self._descriptors: dict[int, int] = {}
         self._used: set[int] = set()  # since the last tick
         self._idle: set[int] = set()  # at the last tick
@@ -56,7 +58,9 @@ class BlobFiles:
     def read_cached(self, references: References) -> bytearray | None:
         """The whole piece, or None unless that is possible without waiting."""
         self._used |= references.files
-        piece = _fill(references, self._descriptors, os.RWF_NOWAIT)
+        if not self._nowait_flag:
+            return None
+        piece = _fill(references, self._descriptors, self._nowait_flag)
         return None if piece.missing else piece.data
 
     def read(self, references: References, done: Callable[[Piece | None], None]) -> None:
@@ -146,7 +150,7 @@ def _fill(references: References, descriptors: dict[int, int], flags: int) -> Pi
         try:
             if preadv(descriptors[file], (value,), offset, flags) == size and extend(row_checksum, value) == checksum:
                 continue
-        except (KeyError, OSError):
+        except (KeyError, OSError, NotImplementedError):
             pass  # the thread tries next, and then apply
         piece.missing.append(bisect_left(positions, position))
         if flags:

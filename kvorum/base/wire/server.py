@@ -34,7 +34,7 @@ from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.peer import Peer, Session
 from kvorum.base.wire.routes import RequestContext, Route, ServerShared, StreamOpen, UnaryHandler
 from kvorum.base.wire.tls import guard
-from kvorum.base.wire.transport.linger import Linger, undelivered_bytes, unread_bytes
+from kvorum.base.wire.transport.linger import Linger, has_unread_input, kernel_output_bytes
 from kvorum.base.wire.transport.socket_transport import MAX_SEND_BUFFER_BYTES, SocketTransport
 from kvorum.base.wire.transport.sockets import set_tcp_options
 from kvorum.errors import Code, Status
@@ -476,7 +476,7 @@ class GrpcProtocol(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         server = self._server
         if self.connection.gate.input is not None:
-            has_backlog = len(data) >= BACKLOG_READ_BYTES and unread_bytes(self._transport) > 0
+            has_backlog = len(data) >= BACKLOG_READ_BYTES and has_unread_input(self._transport)
             self.connection.on_socket_read(has_backlog, self._time())
         tenants = server.tenant_input
         if tenants is None or (share := self._find_input_share(tenants)) is None or not tenants.has_tenants:
@@ -650,12 +650,14 @@ class GrpcProtocol(asyncio.Protocol):
         connection = self.connection
         if not connection.queued_bytes:
             return
-        received_bytes = connection.sent_data_bytes - undelivered_bytes(self._transport)
+        kernel_bytes = kernel_output_bytes(self._transport)
+        received_bytes = connection.sent_data_bytes - self._transport.get_write_buffer_size() - (kernel_bytes or 0)
         for stream in connection.streams.values():
             if stream.queue is not None:
                 # A stream that has a window only waits for its turn, as long as the connection moves.
                 sent_bytes = stream.dequeued_bytes + (received_bytes if stream.send_window > 0 else 0)
-                yield Backlog(stream, stream.account, sent_bytes, stream.queue, partial(self._drop_response, stream))
+                drop, is_coarse = partial(self._drop_response, stream), kernel_bytes is None and stream.send_window > 0
+                yield Backlog(stream, stream.account, sent_bytes, stream.queue, drop, is_coarse=is_coarse)
 
     def _drop_response(self, stream: Any) -> None:
         error = reject(Reason.STALLED_RESPONSE)

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, Protocol
 from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.base.wire.peer import Peer, Session
 from kvorum.base.wire.server import ClientProtocol, GrpcProtocol, Server
-from kvorum.base.wire.transport.linger import undelivered_bytes, unread_bytes
+from kvorum.base.wire.transport.linger import has_unread_input, undelivered_bytes
 from kvorum.pb.clients_pb2 import ClientInfo, ClientQuery, ProxyReport, ServerProcess, WatchInfo
 from kvorum.server.clients.merge import MAX_LIMIT, rank
 from kvorum.server.clients.renewals import Renewals
@@ -162,7 +162,7 @@ class _Scan:
         if not keepalive.is_probe_pending:
             return 0.0 if client.connection.now >= self.started_at and keepalive.probed_at else None
         # The PING of a later scan is not due yet, and an ACK that this server has not read is not the client's fault.
-        if keepalive.probed_at > self.last_probe_at or unread_bytes(client.transport):
+        if keepalive.probed_at > self.last_probe_at or has_unread_input(client.transport):
             return None
         return time.monotonic() - keepalive.probed_at
 
@@ -322,5 +322,8 @@ def _transferred_bytes(client: ClientProtocol) -> int:
     sock = client.transport.get_extra_info("socket")
     if sock is None or sock.fileno() < 0 or sock.family == socket.AF_UNIX:
         return 0
-    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_BYTES.size)
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_BYTES.size)
+    except (AttributeError, OSError):  # A sandbox may lack these statistics.
+        return 0
     return int(sum(_TCP_BYTES.unpack(info))) if len(info) == _TCP_BYTES.size else 0

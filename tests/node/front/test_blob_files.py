@@ -31,9 +31,12 @@ class Disk:
         fields = (os.fsencode(directory), positions, b"".join(locations), bytes(4 * ROW_BYTES), b"<0><1><2><3>end")
         self.references = References(len(WHOLE), *fields)
         self.jobs, self.in_thread, self.now, self.cache_error, self.disk_error = deque(), False, 0.0, 0, 0
-        self.files = BlobFiles(lambda work, on_done: self.jobs.append((work, on_done)), lambda: self.now)
-        self.O_RDONLY, self.RWF_NOWAIT = os.O_RDONLY, os.RWF_NOWAIT
+        self.O_RDONLY, self.RWF_NOWAIT = os.O_RDONLY, 8
         monkeypatch.setattr(blob_files, "os", self)
+        self.start()
+
+    def start(self):
+        self.files = BlobFiles(lambda work, on_done: self.jobs.append((work, on_done)), lambda: self.now)
 
     def open(self, *args):
         assert self.in_thread
@@ -44,7 +47,7 @@ class Disk:
         os.close(descriptor)
 
     def preadv(self, descriptor, buffers, offset, flags):
-        assert self.in_thread or flags == os.RWF_NOWAIT
+        assert self.in_thread or flags == self.RWF_NOWAIT
         if code := self.disk_error or (flags and self.cache_error):
             raise OSError(code, os.strerror(code))
         return os.preadv(descriptor, buffers, offset)  # the tests' file system may lack RWF_NOWAIT
@@ -114,6 +117,13 @@ def test_value_that_fails_is_reported_as_missing_and_the_others_are_read(disk, d
     for index in missing:
         piece.data[disk.references.value(index)[1]] = VALUES[index]
     assert piece.data == WHOLE
+
+
+def test_only_the_thread_reads_if_python_lacks_rwf_nowait(disk):
+    del disk.RWF_NOWAIT
+    disk.start()
+    assert disk.read() == (WHOLE, [])
+    assert disk.files.read_cached(disk.references) is None
 
 
 def test_file_is_opened_again_after_a_failure(disk):

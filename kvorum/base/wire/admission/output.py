@@ -54,6 +54,8 @@ class Backlog(NamedTuple):
     kernel_bytes: int = 0
     max_stall_s: float = inf
     """After this long, it is dropped even if memory is free."""
+    is_coarse: bool = False
+    """The kernel does not report its queue, so progress shows only in large steps, like that of a proxy."""
 
 
 class Holder(Protocol):
@@ -230,7 +232,8 @@ class Output:
         self._waiters.stalled_bytes = sum(self._waiters.grants.get(owner, 0) for owner in stalled)
 
     def _is_stalled(self, backlog: Backlog, stall_s: float) -> bool:
-        return self._progress[backlog.owner][1] >= max(stall_s, SHARED_STALL_S * backlog.account.is_shared)
+        has_large_steps = backlog.is_coarse or backlog.account.is_shared
+        return self._progress[backlog.owner][1] >= max(stall_s, SHARED_STALL_S * has_large_steps)
 
     def _drop(self, backlog: Backlog) -> None:
         assert backlog.drop is not None

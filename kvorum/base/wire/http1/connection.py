@@ -141,7 +141,7 @@ class Http1Connection(asyncio.Protocol):
         if self._upgraded_protocol is not None:
             return
         if self._close_by is not None:
-            if now > self._close_by and self._linger.is_over(self._transport, now):
+            if now > self._close_by and self._linger.is_over(self._transport, now, self.calls):
                 self._transport.abort()
             return
         if self._exchange is not None and not self._waits_for_body():
@@ -150,7 +150,7 @@ class Http1Connection(asyncio.Protocol):
         timeout_s = limits.http1_idle_timeout_s if self.calls else limits.preface_timeout_s
         if now - self._waiting_since <= timeout_s:
             return
-        if self._exchange is not None or self._linger.is_over(self._transport, now):
+        if self._exchange is not None or not self.calls or self._linger.is_over(self._transport, now, self.calls):
             self._transport.abort()
 
     def drain(self) -> None:

@@ -21,7 +21,7 @@ from kvorum.base.wire.admission.output import STALL_BYTES, Backlog
 from kvorum.base.wire.admission.pool import MIN_SEND_BUFFER_BYTES, MemoryPool
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.limits import KIB
-from kvorum.base.wire.transport.linger import undelivered_bytes
+from kvorum.base.wire.transport.linger import kernel_output_bytes
 from kvorum.base.wire.transport.poller import Poller
 from kvorum.base.wire.transport.sockets import discard_output_on_close
 
@@ -281,10 +281,12 @@ class SocketTransport(asyncio.Transport):
 
     def backlogs(self) -> Iterator[Backlog]:
         """Less than a step of progress is no backlog: a healthy client always has a little in flight."""
-        if (size_bytes := undelivered_bytes(self)) >= STALL_BYTES:
-            kernel_bytes, pieces = size_bytes - self.get_write_buffer_size(), (self._unsent, *(self._queue or ()))
+        reported_bytes = kernel_output_bytes(self)
+        kernel_bytes, is_coarse = reported_bytes or 0, reported_bytes is None
+        if kernel_bytes + self.get_write_buffer_size() >= STALL_BYTES:
+            pieces = (self._unsent, *(self._queue or ()))
             read_bytes = self._tracked_bytes + self._untracked_bytes - kernel_bytes
-            yield Backlog(self, self._account, read_bytes, pieces, self._drop_output, kernel_bytes)
+            yield Backlog(self, self._account, read_bytes, pieces, self._drop_output, kernel_bytes, is_coarse=is_coarse)
 
     def _drop_output(self) -> None:
         reject(Reason.STALLED_RESPONSE)
