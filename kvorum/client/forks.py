@@ -106,6 +106,12 @@ def uses_gevent() -> bool:
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
+def uses_eventlet() -> bool:
+    """Whether threads are eventlet's greenlets, all of which an ordinary event loop would block."""
+    patcher = sys.modules.get("eventlet.patcher")
+    return patcher is not None and bool(patcher.is_monkey_patched("thread"))
+
+
 _inherited: Final[list[object]] = []
 
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvorum import __version__
 from kvorum.base.net.tcp_keepalive import enable_keepalive
@@ -188,8 +188,13 @@ class BlockingConnection:
 
     def interrupt(self) -> None:
         """End a wait for the server, from another thread."""
+        # SSLSocket's own method drops the session. eventlet's TLS sockets do not derive from its `socket.socket`.
+        plain: Any = socket.SocketType if isinstance(self._socket, socket.SocketType) else socket.socket
         with suppress(OSError):  # it is closed already
-            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # not SSLSocket's method, which drops the session
+            if self._tls is None:
+                self._socket.shutdown(socket.SHUT_RDWR)
+            else:
+                plain.shutdown(self._socket, socket.SHUT_RDWR)
 
     def _on_unprocessed(self, _call: object) -> bool:
         self.was_unprocessed = True
@@ -415,15 +420,15 @@ def connect(
     skip: int = 0,
 ) -> BlockingConnection:
     """Connect to any of the endpoint's addresses. Raises OSError."""
-    if predates_gevent(tls):
+    if would_block_gevent(tls):
         raise ConnectionError("only the event loop can use this TLS context")
     return dial(endpoint.address, partial(BlockingConnection, endpoint, tls, server_name, limits), timeout_s, skip)
 
 
-def predates_gevent(tls: "ssl.SSLContext | None") -> bool:
-    """Whether gevent has patched `ssl` after kvorum used it, as in a preloaded worker. That breaks TLS sockets."""
+def would_block_gevent(tls: "ssl.SSLContext | None") -> bool:
+    """Whether gevent has patched `socket` but not `ssl`, so that a TLS socket would block all greenlets."""
     if tls is None or not forks.uses_gevent():
         return False
-    from kvorum.base.wire.tls.contexts import GuardedSocket
+    import ssl
 
-    return not issubclass(GuardedSocket, socket.socket)
+    return not issubclass(ssl.SSLSocket, socket.socket)

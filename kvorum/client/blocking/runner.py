@@ -14,7 +14,7 @@ from kvorum.client.interrupts import Undo
 from kvorum.errors import Code
 
 if TYPE_CHECKING:
-    from kvorum.client.blocking.gevent_loop import GeventLoop
+    from kvorum.client.blocking.green_loop import GreenLoop
     from kvorum.client.blocking.loop_thread import LoopThread
 
 T = TypeVar("T")
@@ -29,7 +29,7 @@ class Runner:
         """`close` runs before the loop stops."""
         self._close = close
         self._lock = threading.RLock()  # a signal handler may use the client
-        self._thread: LoopThread | GeventLoop | None = None
+        self._thread: LoopThread | GreenLoop | None = None
         self._finalizer: weakref.finalize[[], Runner] | None = None
         self.closed = False
         forks.register(self)
@@ -92,7 +92,7 @@ class Runner:
             if self._finalizer is not None:
                 self._finalizer.detach()
 
-    def _ensure_started(self) -> LoopThread | GeventLoop:
+    def _ensure_started(self) -> LoopThread | GreenLoop:
         with self._lock:
             if self.closed:
                 raise Closed("the client is closed", Code.CANCELLED)
@@ -121,11 +121,15 @@ def run_across_forks(run: Callable[[Coroutine[Any, Any, T]], T], start: Callable
             continue
 
 
-def _start_loop() -> LoopThread | GeventLoop:
+def _start_loop() -> LoopThread | GreenLoop:
     if forks.uses_gevent():
         from kvorum.client.blocking.gevent_loop import GeventLoop
 
         return GeventLoop()
+    if forks.uses_eventlet():
+        from kvorum.client.blocking.green_loop import eventlet_loop
+
+        return eventlet_loop()
     from kvorum.client.blocking.loop_thread import LoopThread
 
     return LoopThread()

@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientStream, Fields, RpcError
 from kvorum.client import forks
-from kvorum.client.blocking.connection import UNRESPONSIVE_AFTER_S, BlockingConnection, connect, predates_gevent
+from kvorum.client.blocking.connection import UNRESPONSIVE_AFTER_S, BlockingConnection, connect, would_block_gevent
 from kvorum.client.exceptions import Closed, EtcdError, Refused, Unavailable, needs_failover
 from kvorum.client.interrupts import reraise_from_signal
 from kvorum.client.watch import AsyncWatchReplies
@@ -68,7 +68,7 @@ class WatchConnections(forks.Checked):
     def reserve(self) -> BlockingStreams | None:
         """Reserve a connection for a watch; None if the watch must use the event loop."""
         with self._lock:
-            if len(self._open) >= MAX_CONNECTIONS or predates_gevent(self.settings.context):
+            if len(self._open) >= MAX_CONNECTIONS or would_block_gevent(self.settings.context):
                 return None
             streams = BlockingStreams(self)
             self._open.add(streams)
@@ -197,7 +197,7 @@ class BlockingStreams:
         if self._connections.closed:
             raise Closed("the client is closed", Code.CANCELLED)
         settings = self._settings
-        if predates_gevent(settings.context):
+        if would_block_gevent(settings.context):
             raise Refused("this TLS watch predates gevent's patch: create a new one", Code.FAILED_PRECONDITION)
         if settings.credentials.must_log_in:
             self._connections.run(self._connections.core.log_in(self._cap_to_deadline(self.timeout_s)))

@@ -6,9 +6,10 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Sequence
+from functools import cache
 from os import PathLike
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from kvorum.base.wire.tls.causes import with_advice
 from kvorum.base.wire.tls.der import read_fields
@@ -21,6 +22,7 @@ from kvorum.base.wire.tls.guard import (
     certificate_digest,
     host_mismatch,
 )
+from kvorum.base.wire.tls.standard import StandardContext, UnsupportedSsl, socket_wrapper
 
 VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 """Keyed by flag value."""
@@ -70,7 +72,7 @@ class GuardedSession(ssl.SSLObject):
     outgoing: ssl.MemoryBIO
     has_final_dot = False
     """Whether the dialed host has one. SNI must not (RFC 6066, section 3), and Go's servers enforce that."""
-    is_from_agent_ca = has_checked_host = False
+    is_from_agent_ca = has_checked_peer = False
 
     def do_handshake(self) -> None:
         """Raises HandshakeFailed if the peer is rejected."""
@@ -83,16 +85,34 @@ class GuardedSession(ssl.SSLObject):
         _check_peer(self)
 
 
-class GuardedSocket(ssl.SSLSocket):
-    has_final_dot = is_from_agent_ca = has_checked_host = False
+if TYPE_CHECKING:
+    _Socket = ssl.SSLSocket
+else:
+    _Socket = object
+
+
+class GuardedSocket(_Socket):
+    """A mixin with the peer check. Its base is chosen per connection, since `ssl` may be patched at any time."""
+
+    __slots__ = ()
+    _sslobj: object
+    do_handshake_on_connect: bool
+    has_final_dot = is_from_agent_ca = has_checked_peer = False
 
     def do_handshake(self, *args: Any, **kwargs: Any) -> None:
         try:
-            super().do_handshake(*args, **kwargs)  # gevent's method has no `block` argument
+            super().do_handshake(*args, **kwargs)  # the green sockets' method has no `block` argument
         except ssl.SSLCertVerificationError as error:
             error.strerror, error.verify_message = describe_ssl_error(error), with_advice(error.verify_message)
             raise
         _check_peer(self)
+
+    def accept(self) -> tuple[ssl.SSLSocket, Any]:
+        accepted, address = super().accept()
+        if not isinstance(accepted, GuardedSocket):  # eventlet does not call `wrap_socket`
+            accepted.close()
+            raise UnsupportedSsl(f"accept() returned {type(accepted)!r}")
+        return accepted, address
 
     def recv(self, buflen: int = 1024, flags: int = 0) -> bytes:
         """Closes a socket that was reset before its handshake.
@@ -109,10 +129,10 @@ class GuardedSocket(ssl.SSLSocket):
 
 
 def _after_handshake(method: Callable[..., Any]) -> Callable[..., Any]:
-    """OpenSSL performs a missing handshake within a read or write, which would skip the check of the host."""
+    """OpenSSL performs a missing handshake within a read or write, which would skip the peer check."""
 
     def checked(session: GuardedSession | GuardedSocket, *args: Any, **kwargs: Any) -> Any:
-        if not session.has_checked_host:
+        if not session.has_checked_peer:
             session.do_handshake()
         return method(session, *args, **kwargs)
 
@@ -123,12 +143,13 @@ class _DialingSession(GuardedSession):
     read, write = _after_handshake(GuardedSession.read), _after_handshake(GuardedSession.write)
 
 
-class _DialingSocket(GuardedSocket):
-    read, write = _after_handshake(GuardedSocket.read), _after_handshake(GuardedSocket.write)
-    send = _after_handshake(GuardedSocket.send)
+@cache
+def _guarded_socket_class(base: type[ssl.SSLSocket]) -> type[GuardedSocket]:
+    methods = {name: _after_handshake(getattr(base, name)) for name in ("read", "write", "send")}
+    return type("GuardedSocket", (GuardedSocket, base), methods)
 
 
-class GuardedContext(ssl.SSLContext):
+class GuardedContext(StandardContext):
     """A context that checks each peer's certificate right after the handshake."""
 
     matches_host = False
@@ -143,10 +164,9 @@ class GuardedContext(ssl.SSLContext):
         context.guard = guard
         context.chain_expiry_s = {}
         context.sslobject_class = GuardedSession
-        context.sslsocket_class = GuardedSocket
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         # As in Go, every certificate of the CA file is a trust anchor. OpenSSL's default requires a self-signed root.
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        context.verify_flags |= getattr(ssl, "VERIFY_X509_PARTIAL_CHAIN", 0)
         return context
 
     def wrap_bio(
@@ -159,26 +179,45 @@ class GuardedContext(ssl.SSLContext):
     ) -> ssl.SSLObject:
         name = _without_final_dot(server_hostname)
         wrapped = super().wrap_bio(incoming, outgoing, server_side, name, session)
-        assert isinstance(wrapped, GuardedSession)
+        if not isinstance(wrapped, GuardedSession) or wrapped.context is not self:
+            raise UnsupportedSsl(f"ssl.SSLContext.wrap_bio has been replaced by {StandardContext.wrap_bio!r}")
         wrapped.outgoing = outgoing
         if name != server_hostname:
             wrapped.has_final_dot = True
         return wrapped
 
-    def wrap_socket(self, sock: socket.socket, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
-        name = _without_final_dot(host := kwargs.get("server_hostname"))
-        if name == host:
-            return super().wrap_socket(sock, *args, **kwargs)
-        options: dict[str, Any] = kwargs | {"server_hostname": name, "do_handshake_on_connect": False}
-        wrapped: Any = super().wrap_socket(sock, *args, **options)
-        wrapped.has_final_dot, wrapped.do_handshake_on_connect = True, kwargs.get("do_handshake_on_connect", True)
+    def wrap_socket(
+        self,
+        sock: socket.socket,
+        server_side: bool = False,
+        do_handshake_on_connect: bool = True,
+        suppress_ragged_eofs: bool = True,
+        server_hostname: str | bytes | None = None,
+        session: ssl.SSLSession | None = None,
+    ) -> ssl.SSLSocket:
+        """Defers the handshake until the socket is known to have the peer check."""
+        wrap, name = socket_wrapper(), _without_final_dot(server_hostname)
+        self.sslsocket_class = guarded_class = _guarded_socket_class(ssl.SSLSocket)
+        wrapped = wrap(
+            self,
+            sock,
+            server_side=server_side,
+            do_handshake_on_connect=False,
+            suppress_ragged_eofs=suppress_ragged_eofs,
+            server_hostname=name,
+            session=session,
+        )
         try:
-            if wrapped.do_handshake_on_connect and wrapped._sslobj is not None:  # it is connected
+            if type(wrapped) is ssl.SSLSocket:  # eventlet ignores `sslsocket_class`
+                wrapped.__class__ = guarded_class
+            if not isinstance(wrapped, GuardedSocket) or wrapped.context is not self:
+                raise UnsupportedSsl(f"ssl.SSLContext.wrap_socket has been replaced by {wrap!r}")
+            wrapped.has_final_dot, wrapped.do_handshake_on_connect = name != server_hostname, do_handshake_on_connect
+            if do_handshake_on_connect and wrapped._sslobj is not None:  # it is connected
                 wrapped.do_handshake()
         except BaseException:
             wrapped.close()
             raise
-        assert isinstance(wrapped, GuardedSocket)
         return wrapped
 
 
@@ -194,8 +233,6 @@ def _check_peer(session: GuardedSession | GuardedSocket) -> None:
         host = (session.server_hostname or "").encode("idna").decode() + "." * session.has_final_dot
         if mismatch := host_mismatch(session.getpeercert() or {}, host):
             raise _HostMismatch(mismatch)
-    if not session.server_side:
-        session.has_checked_host = True
     if (rules := context.agent_rules) is not None and not _has_own_anchor(session, rules):
         session.is_from_agent_ca = True
         if rejection := agent_rejection(session.getpeercert() or {}, rules.name_prefix):
@@ -207,6 +244,8 @@ def _check_peer(session: GuardedSession | GuardedSocket) -> None:
             raise HandshakeFailed(rejection)
     if session.server_side and session.version() == "TLSv1.2":  # no TLS 1.3 session is resumed
         _check_resumption(session, context)
+    if type(session) is not GuardedSession:  # a listener's many sessions do not need the attribute
+        session.has_checked_peer = True
 
 
 def _has_own_anchor(session: GuardedSession | GuardedSocket, rules: _AgentRules) -> bool:
@@ -214,7 +253,7 @@ def _has_own_anchor(session: GuardedSession | GuardedSocket, rules: _AgentRules)
     digest = certificate_digest(session.getpeercert(binary_form=True) or b"")
     if session.session_reused:
         return digest in rules.own_certificates
-    anchor = session._sslobj.get_verified_chain()[-1]  # type: ignore[union-attr]
+    anchor = _verified_chain(session)[-1]
     is_own = read_fields(ssl.PEM_cert_to_DER_cert(anchor.public_bytes())).public_key in rules.own_keys
     if is_own and session.version() == "TLSv1.2":
         rules.own_certificates.add(digest)
@@ -222,7 +261,7 @@ def _has_own_anchor(session: GuardedSession | GuardedSocket, rules: _AgentRules)
 
 
 def _add_agent_ca(context: GuardedContext, agent_ca: AgentCa) -> None:
-    bundle = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    bundle = StandardContext(ssl.PROTOCOL_TLS_SERVER)
     load_ca_bundle(bundle, agent_ca.file)
     own, added = (list(map(read_fields, each.get_ca_certs(binary_form=True))) for each in (context, bundle))
     if not added:
@@ -248,7 +287,7 @@ def _check_resumption(session: GuardedSession | GuardedSocket, context: GuardedC
     elif time.time() >= context.chain_expiry_s.get(leaf, expiries_s[0]):
         # The client has seen a successful handshake and keeps its ticket. It may have a renewed certificate, which
         # only a full handshake would show, and OpenSSL cannot withdraw a single ticket.
-        context.options |= ssl.OP_NO_TICKET
+        context.options |= getattr(ssl, "OP_NO_TICKET", 0)
         raise HandshakeFailed("the resumed session's certificate has expired")
 
 
@@ -260,9 +299,21 @@ def _chain(session: GuardedSession | GuardedSocket) -> Sequence[Certificate]:
     leaf = session.getpeercert()
     if not leaf:
         return ()
-    # The public method needs Python 3.13 and returns DER.
-    chain = session._sslobj.get_verified_chain()  # type: ignore[union-attr]
-    return [certificate.get_info() for certificate in chain] if chain else [leaf]
+    return [certificate.get_info() for certificate in _verified_chain(session)] or [leaf]
+
+
+def _verified_chain(session: GuardedSession | GuardedSocket) -> Sequence[Any]:
+    if (chain := _private_chain(session, "get_verified_chain")) is None:
+        raise HandshakeFailed("cannot check TLS certificates: this Python's ssl module lacks get_verified_chain")
+    return chain
+
+
+def _private_chain(session: ssl.SSLObject | ssl.SSLSocket, method: str) -> Sequence[Any] | None:
+    """None if the private method is missing or has changed. The public ones need Python 3.13 and return DER."""
+    if (get_chain := getattr(getattr(session, "_sslobj", None), method, None)) is None:
+        return None
+    chain: Sequence[Any] = get_chain() or ()
+    return chain if all(hasattr(each, "get_info") and hasattr(each, "public_bytes") for each in chain) else None
 
 
 def server_context(
@@ -297,7 +348,7 @@ def server_context(
         context.load_default_certs(ssl.Purpose.CLIENT_AUTH)
     _apply_ciphers_and_versions(context, ciphers, versions)
     context.set_alpn_protocols(["h2", "http/1.1"])
-    context.options |= ssl.OP_NO_RENEGOTIATION
+    context.options |= getattr(ssl, "OP_NO_RENEGOTIATION", 0)  # OpenSSL 3 also denies it by default
     # TLS 1.3 tickets cost OpenSSL 3.0 a third of a handshake. gRPC clients discard them, and they are valid only in the
     # process that issued them.
     context.num_tickets = 0
@@ -329,8 +380,8 @@ def _pin_chain(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
 
 
 def _sent_chain(context: ssl.SSLContext) -> list[str]:
-    """The PEM certificates that a server sends; none if it shares no cipher with a default client."""
-    client_side = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    """The PEM certificates that a server sends; none if a default client cannot obtain them."""
+    client_side = StandardContext(ssl.PROTOCOL_TLS_CLIENT)
     client_side.check_hostname = False
     client_side.verify_mode = ssl.CERT_NONE
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -339,7 +390,7 @@ def _sent_chain(context: ssl.SSLContext) -> list[str]:
     for side in (client, server, client):
         with contextlib.suppress(ssl.SSLError):  # each step ends by waiting for the other side
             side.do_handshake()
-    chain = client._sslobj.get_unverified_chain()  # type: ignore[attr-defined]  # public from Python 3.13, as DER
+    chain = _private_chain(client, "get_unverified_chain")
     return [certificate.public_bytes() for certificate in chain or ()]
 
 
@@ -360,7 +411,7 @@ def client_context(
     """
     context = GuardedContext(ssl.PROTOCOL_TLS_CLIENT, guard)
     context.check_hostname, context.matches_host = False, verify
-    context.sslobject_class, context.sslsocket_class = _DialingSession, _DialingSocket
+    context.sslobject_class = _DialingSession
     if not verify:
         context.verify_mode = ssl.CERT_NONE
     elif ca:

@@ -11,6 +11,7 @@ from kvorum.base.telemetry.series import MetricValues
 from kvorum.base.wire.tls.der import read_fields
 from kvorum.base.wire.tls.files import load_ca_bundle, load_pair
 from kvorum.base.wire.tls.pem import certificates_in
+from kvorum.base.wire.tls.standard import StandardContext
 
 CLUSTER_SECRET: Final = "\0"
 """In place of a key file's name, this marks a cluster secret."""
@@ -49,7 +50,7 @@ def _is_usable_secret(path: Path) -> bool:
 def _expiry_s(path: str, key: str) -> float:
     """The earliest expiry in the file, or 0 if the server cannot use it and so keeps an older certificate."""
     try:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context = StandardContext(ssl.PROTOCOL_TLS_SERVER)
         if key:
             load_pair(context, Path(path), Path(key))
         else:

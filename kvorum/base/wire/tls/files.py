@@ -11,6 +11,7 @@ from typing import Final, Never
 
 from kvorum.base.wire.tls.causes import advice_for, with_advice
 from kvorum.base.wire.tls.pem import normalize
+from kvorum.base.wire.tls.standard import StandardContext
 
 _LABEL: Final = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----")
 _REVOCATION_LIST: Final = re.compile(rb"-----BEGIN X509 CRL-----.+?-----END X509 CRL-----", re.DOTALL)
@@ -58,7 +59,7 @@ def load_pair(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
             raise UnusableFile(text) from None
         if advice_for(str(error)):
             raise UnusableFile(f"cannot use {certificate}: {describe_ssl_error(error)}") from None
-        _load_verify_locations(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), certificate)  # finds out which file is bad
+        _load_verify_locations(StandardContext(ssl.PROTOCOL_TLS_CLIENT), certificate)  # finds out which file is bad
         raise UnusableFile(f"cannot use {key}: {describe_ssl_error(error)}") from None
     except OSError as error:
         raise _unreadable_error(certificate, error) from None
@@ -121,20 +122,33 @@ def _load_pem(load: Callable[..., None], *paths: Path) -> None:
 
 @contextlib.contextmanager
 def _normalized_file(path: Path) -> Iterator[Path]:
-    """Python loads keys only from paths. On Linux the copy stays in memory, and elsewhere in a private directory."""
+    """Python loads keys only from paths. The copy stays in memory if possible, or else in a private directory."""
     original = path.read_bytes()
     data = normalize(original)
     with contextlib.ExitStack() as stack:
         if data.splitlines() != original.replace(b"\r\n", b"\n").removesuffix(b"\n").split(b"\n"):
-            if (memfd_create := getattr(os, "memfd_create", None)) and Path("/proc/self/fd").is_dir():
-                stack.callback(os.close, fd := memfd_create("pem"))
-                path = Path(f"/proc/self/fd/{fd}")
-            else:
-                import tempfile  # a slow import
-
-                path = Path(stack.enter_context(tempfile.TemporaryDirectory()), "pem")
-            path.write_bytes(data)
+            path = _memory_file(data, stack) or _temporary_file(data, stack)
         yield path
+
+
+def _memory_file(data: bytes, stack: contextlib.ExitStack) -> Path | None:
+    if (memfd_create := getattr(os, "memfd_create", None)) is None:
+        return None
+    try:
+        stack.callback(os.close, fd := memfd_create("pem"))
+        path = Path(f"/proc/self/fd/{fd}")
+        path.write_bytes(data)
+    except OSError:  # a sandbox may deny the call or have no /proc
+        return None
+    return path
+
+
+def _temporary_file(data: bytes, stack: contextlib.ExitStack) -> Path:
+    import tempfile  # a slow import
+
+    path = Path(stack.enter_context(tempfile.TemporaryDirectory()), "pem")
+    path.write_bytes(data)
+    return path
 
 
 def _read(path: Path) -> bytes:

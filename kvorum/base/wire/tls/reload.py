@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterable
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
+from kvorum.base.wire.tls.standard import StandardContext
+
 if TYPE_CHECKING:
     from kvorum.base.telemetry.log_interface import Log
 
@@ -67,7 +69,7 @@ class Reloadable(Generic[T]):
         return loaded
 
 
-class ReloadingContext(ssl.SSLContext):
+class ReloadingContext(StandardContext):
     """An SSL context that uses the newest files for each new connection."""
 
     _contexts: Reloadable[ssl.SSLContext]
