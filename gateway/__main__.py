@@ -2,6 +2,8 @@
 
 import sys
 
+from kvorum.base.runtime.requirements import GATEWAY, exit_unless_supported
 from kvorum.gateway.command import run
 
+exit_unless_supported(GATEWAY)
 sys.exit(run(sys.argv[1:], "python -m gateway"))

@@ -10,6 +10,7 @@ from kvorum.base.cli.commands import Command, Invocation
 from kvorum.base.cli.flags import STRINGS, Flag, duration, switch, text
 from kvorum.base.cli.redaction import REDACTED
 from kvorum.base.cli.security_settings import EMPTY_SETTING, empty_security_flags
+from kvorum.base.runtime import requirements
 from kvorum.base.runtime.exit import StartFailed, exit_by_signal, failure_code, is_permanent
 from kvorum.base.runtime.pinned_code import pin_code
 from kvorum.base.telemetry.log import Logger, LogSettings
@@ -73,5 +74,6 @@ def run(arguments: Sequence[str], program: str) -> int:
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
+    requirements.exit_unless_supported(requirements.GATEWAY)
     pin_code()
     sys.exit(run(arguments, "kvorum gateway"))

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from kvorum.base.net.listeners import format_tcp_address
-from kvorum.base.net.tcp_keepalive import enable_keepalive
+from kvorum.base.net.tcp_keepalive import enable_keepalive, tune_socket
 
 DIAL_TIMEOUT_S: Final = 5.0
 
@@ -22,7 +22,7 @@ DialCallback = Callable[[socket.socket | None, int], None]
 
 def configure_socket(sock: socket.socket) -> None:
     sock.setblocking(False)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    tune_socket(sock, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     enable_keepalive(sock)
 
 

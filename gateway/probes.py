@@ -5,7 +5,6 @@ alarm that freezes etcd during a migration.
 """
 
 import http.client
-import os
 import ssl
 import threading
 from collections import deque
@@ -22,6 +21,7 @@ from kvorum.errors import NOT_ACTIVE
 from kvorum.gateway.balance import Endpoint
 from kvorum.gateway.clusters import Clusters, Readiness
 from kvorum.gateway.config import GatewayConfig
+from kvorum.gateway.wakeup import Wakeup
 
 PATH: Final = "/health?exclude=NOSPACE"
 """A full cluster still serves reads, and the deletes that free space."""
@@ -81,7 +81,8 @@ class Prober:
 
     def __init__(self, clusters: Clusters, members: Sequence[Connection], log: Logger) -> None:
         self.clusters = clusters
-        self.wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._loop_wakeup = Wakeup()
+        self.wake_fd = self._loop_wakeup.fd
         self._log = log
         self._members = members
         self._addresses = [str(Endpoint(member.host, member.port)) for member in members]
@@ -98,7 +99,7 @@ class Prober:
             self._members[index].dial_host = address
 
     def results(self) -> Iterator[tuple[int, Readiness, str]]:
-        os.eventfd_read(self.wake_fd)
+        self._loop_wakeup.clear()
         while self._results:
             yield self._results.popleft()
 
@@ -126,5 +127,5 @@ class Prober:
         while True:
             wakeup.clear()
             self._results.append((index, *probe(connection)))
-            os.eventfd_write(self.wake_fd, 1)
+            self._loop_wakeup.set()
             wakeup.wait(self._intervals_s[index])

@@ -8,7 +8,9 @@ import select
 import threading
 from typing import Final
 
-SPLICE_FLAGS: Final = os.SPLICE_F_NONBLOCK | os.SPLICE_F_MOVE
+from kvorum.gateway.wakeup import Wakeup
+
+SPLICE_FLAGS: Final = 3  # SPLICE_F_MOVE | SPLICE_F_NONBLOCK, for which a Python without splice has no names
 
 WAIT_MS: Final = 10
 """After this long without progress, the direction returns to the event loop."""
@@ -28,16 +30,16 @@ class ByteCount:
 
 
 class Pump(threading.Thread):
-    """Until it `is_done` and signals `wake_fd`, only it reads the source, writes the sink and uses the pipe.
+    """Until it `is_done` and signals `wakeup`, only it reads the source, writes the sink and uses the pipe.
 
     The pipe must be empty at first, and holds `pipe_bytes` at the end.
     """
 
     def __init__(
-        self, source_fd: int, sink_fd: int, pipe: tuple[int, int], read_bytes: int, wake_fd: int, count: ByteCount
+        self, source_fd: int, sink_fd: int, pipe: tuple[int, int], read_bytes: int, wakeup: Wakeup, count: ByteCount
     ) -> None:
         super().__init__(name="pump", daemon=True)
-        self._wake_fd = wake_fd
+        self._wakeup = wakeup
         self._source_fd = source_fd
         self._sink_fd = sink_fd
         self._pipe = pipe
@@ -55,7 +57,7 @@ class Pump(threading.Thread):
             self.has_failed = True
         finally:
             self.is_done = True
-            os.eventfd_write(self._wake_fd, 1)
+            self._wakeup.set()
 
     def _forward(self) -> None:
         """Also returns at EOF, which the event loop then reads again."""

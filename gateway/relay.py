@@ -6,6 +6,8 @@ sockets. At most `pipes_max` directions hold their own pipe; others buffer up to
 
 A direction with a large read moves to a thread while it stays saturated (`pump.py`).
 
+On a host without a working splice, all data is copied through memory.
+
 Half-closes and resets are propagated.
 """
 
@@ -14,9 +16,12 @@ import os
 import select
 import socket
 import struct
+from contextlib import suppress
 from typing import Final, NamedTuple
 
+from kvorum.base.runtime.platforms import if_supported
 from kvorum.gateway.pump import SPLICE_FLAGS, ByteCount, Pump
+from kvorum.gateway.wakeup import Wakeup
 
 IN: Final = select.EPOLLIN
 OUT: Final = select.EPOLLOUT
@@ -37,9 +42,9 @@ PUMPS_MAX: Final = 16
 FREE_PIPES_MAX: Final = 16
 """Idle pipes pooled for reuse. Further ones are closed."""
 
+_PROBE_TIMEOUT_S: Final = 1.0
+_PROBE_BYTES: Final = 65 << 10
 _RESET: Final = struct.pack("ii", 1, 0)
-
-_splice = os.splice
 
 
 class Pipe(NamedTuple):
@@ -119,10 +124,12 @@ class Relay:
         self._pipes_max = pipes_max
         self._pipes_in_use = 0
         self._free_pipes: list[Pipe] = []
+        self._can_splice = _can_splice()
         self._shared_pipe = _make_pipe()
         self._read_bytes = PIPE_BYTES if pipes_max else SMALL_READ_BYTES
         self.pumps: dict[Side, Pump] = {}
-        self.wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._loop_wakeup = Wakeup()
+        self.wake_fd = self._loop_wakeup.fd
         epoll.register(self.wake_fd, IN)
 
     @property
@@ -157,7 +164,7 @@ class Relay:
                 self._abort(side)
 
     def on_pumps_done(self) -> None:
-        os.eventfd_read(self.wake_fd)
+        self._loop_wakeup.clear()
         for source in [source for source, pump in self.pumps.items() if pump.is_done]:
             if source in self.pumps:  # unless the opposite direction has just closed the connection
                 self._resume(source)
@@ -192,7 +199,7 @@ class Relay:
     def close(self) -> None:
         self.close_all()
         self.close_finished()
-        os.close(self.wake_fd)
+        self._loop_wakeup.close()
         for pipe in (self._shared_pipe, *self._free_pipes):
             _close_pipe(pipe)
         self._free_pipes.clear()
@@ -209,10 +216,12 @@ class Relay:
         try:
             if source.buffered and not self._send_buffered(source, sink):
                 return
-            while True:
+            if not self._can_splice and not self._copy(source, sink):
+                return
+            while self._can_splice:
                 if remaining:
                     try:
-                        sent = _splice(pipe.read_fd, sink.fd, remaining, flags=SPLICE_FLAGS)
+                        sent = os.splice(pipe.read_fd, sink.fd, remaining, flags=SPLICE_FLAGS)
                     except BlockingIOError:
                         sent = 0
                     remaining -= sent
@@ -222,7 +231,7 @@ class Relay:
                 if read_bytes or source.read_closed:
                     break
                 try:
-                    read_bytes = remaining = _splice(source.fd, pipe.write_fd, self._read_bytes, flags=SPLICE_FLAGS)
+                    read_bytes = remaining = os.splice(source.fd, pipe.write_fd, self._read_bytes, flags=SPLICE_FLAGS)
                 except BlockingIOError:
                     break
                 source.read_count.total += remaining
@@ -244,11 +253,24 @@ class Relay:
             self._set_mask(source, source.mask | IN)
             self._set_mask(sink, sink.mask & ~OUT)
 
+    def _copy(self, source: Side, sink: Side) -> bool:
+        """Forwards one read through memory. Returns False if the rest must wait until the sink is writable."""
+        if not source.read_closed:
+            with suppress(BlockingIOError):
+                source.buffered = source.sock.recv(SMALL_READ_BYTES)
+                source.read_count.total += len(source.buffered)
+                source.read_closed = not source.buffered
+        if not source.buffered or self._send_buffered(source, sink):
+            return True
+        self._set_mask(source, source.mask & ~IN)
+        self._set_mask(sink, sink.mask | OUT)
+        return False
+
     def _start_pump(self, source: Side) -> bool:
         source.pipe = self._acquire_pipe() if len(self.pumps) < PUMPS_MAX else None
         if source.pipe is None:
             return False
-        pump = Pump(source.fd, source.peer.fd, source.pipe, PIPE_BYTES, self.wake_fd, source.read_count)
+        pump = Pump(source.fd, source.peer.fd, source.pipe, PIPE_BYTES, self._loop_wakeup, source.read_count)
         try:
             pump.start()
         except RuntimeError:  # the limit on threads is reached, so the event loop continues
@@ -376,12 +398,28 @@ class Relay:
         self._read_bytes = PIPE_BYTES
 
 
+def _can_splice() -> bool:
+    """Checks the data too: some versions of gVisor repeat the first 64 KiB of a larger splice to a TCP socket."""
+    pipe, data, received = _make_pipe(), os.urandom(_PROBE_BYTES), b""
+    try:
+        with socket.socket() as sock:
+            sock.settimeout(_PROBE_TIMEOUT_S)
+            sock.bind(("127.0.0.1", 0))
+            sock.connect(sock.getsockname())  # A connection to itself needs no listener.
+            sent = os.splice(pipe.read_fd, sock.fileno(), os.write(pipe.write_fd, data), flags=SPLICE_FLAGS)
+            while len(received) < sent and (chunk := sock.recv(sent)):
+                received += chunk
+            return received == data[:sent]
+    except (AttributeError, OSError):  # Copying is always correct, also if only the loopback interface is missing.
+        return False
+    finally:
+        _close_pipe(pipe)
+
+
 def _make_pipe() -> Pipe:
     pipe = Pipe(*os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC))
-    try:
+    with if_supported():  # It also fails at the user's pipe memory limit. A smaller pipe works too.
         fcntl.fcntl(pipe.write_fd, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
-    except PermissionError:
-        return pipe  # the user's pipe memory limit is reached; a smaller pipe works too
     return pipe
 
 

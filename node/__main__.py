@@ -26,6 +26,7 @@ from dataclasses import replace
 from kvorum import API_VERSION, __version__
 from kvorum.base.net.listeners import ListenFailed
 from kvorum.base.net.resolver import Resolver
+from kvorum.base.runtime import requirements
 from kvorum.base.runtime.exit import (
     PermanentFailure,
     StartFailed,
@@ -69,6 +70,7 @@ TRACING_PACKAGES: Final = ("opentelemetry.sdk", "opentelemetry.exporter.otlp.pro
 def main() -> NoReturn:
     ignore_hangup()
     exit_on_stop_signals()
+    requirements.exit_unless_supported(requirements.MEMBER)
     pin_code()
     exit_with(run(sys.argv, os.environ))
 

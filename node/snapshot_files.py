@@ -23,6 +23,8 @@ import shutil
 from pathlib import Path
 from typing import Final
 
+from kvorum.base.runtime.platforms import if_supported
+
 RECEIVING: Final = ".receiving"
 RECEIVED: Final = ".received"
 COMMITTED: Final = ".db"
@@ -68,7 +70,11 @@ class Files:
         return data
 
     def link(self, path: str, other: str) -> None:
-        os.link(path, other)
+        """Copies the file on a file system without hard links."""
+        with if_supported():
+            os.link(path, other)
+            return
+        shutil.copy(path, other)
 
     def remove_file(self, path: str) -> None:
         Path(path).unlink()

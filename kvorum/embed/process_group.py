@@ -59,9 +59,9 @@ class ProcessGroup:
         wait_until(lambda: not self.pids(), "killed processes to exit")
 
     def pids(self) -> list[int]:
-        """The processes that are still running, without the shell."""
+        """The processes that are still running, without the shell. Without /proc, it finds none."""
         running = []
-        for pid in [int(path.name) for path in Path("/proc").iterdir() if path.name.isdigit()]:
+        for pid in [int(path.name) for path in Path("/proc").glob("[0-9]*")]:
             with suppress(OSError):  # it has just exited, or belongs to another user
                 if pid != self._watchdog.pid and os.getpgid(pid) == self._watchdog.pid:
                     # In a container without an init, orphans stay zombies. A zombie's other threads may hold files.

@@ -66,7 +66,7 @@ class Server:
             # The member reports readiness as it does to systemd, which works with any log level and output.
             self._notifications = resources.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
             self._notifications.setblocking(False)
-            self._notifications.bind("")
+            self._notifications.bind(f"\0kvorum-{os.urandom(8).hex()}")  # gVisor cannot choose a name itself.
             if directory is None:
                 directory = tempfile.mkdtemp(prefix="kvorum-")
                 resources.callback(shutil.rmtree, directory)

@@ -21,8 +21,10 @@ _NUMBER: Final = struct.Struct("=I")
 
 def netlink_dump(request_type: int) -> bytes:
     """Dumps all IPv4 routes or addresses over netlink. Raises OSError."""
+    if not (hasattr(socket, "AF_NETLINK") and hasattr(socket, "NETLINK_ROUTE")):
+        raise OSError(errno.EAFNOSUPPORT, "this Python was built without netlink")
     parts = []
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.NETLINK_ROUTE) as sock:
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
         sock.settimeout(1.0)
         sock.send(_HEADER.pack(_HEADER.size + 4, request_type, _DUMP, 1, 0) + bytes((socket.AF_INET, 0, 0, 0)))
         while True:

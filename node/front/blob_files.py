@@ -136,10 +136,19 @@ def _run(
     return _fill(references, descriptors, 0)
 
 
+def _pread_into(descriptor: int, buffers: tuple[memoryview], offset: int, flags: int) -> int:
+    """Stands in for `os.preadv`, at the cost of a copy."""
+    if flags:
+        raise BlockingIOError
+    data = os.pread(descriptor, len(buffers[0]), offset)
+    buffers[0][: len(data)] = data
+    return len(data)
+
+
 def _fill(references: References, descriptors: dict[int, int], flags: int) -> Piece:
     """With RWF_NOWAIT, it stops at the first missing value."""
     piece = Piece(bytearray(references.size_bytes), [])
-    view, inline, preadv = memoryview(piece.data), references.inline, os.preadv
+    view, inline, preadv = memoryview(piece.data), references.inline, getattr(os, "preadv", _pread_into)
     end = taken = 0
     positions = memoryview(references.positions).cast("I").tolist()
     for position, location in zip(positions, LOCATION.iter_unpack(references.locations), strict=True):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 import time
 from collections.abc import Sequence
@@ -13,6 +12,7 @@ from typing import Final
 
 from kvorum.base.runtime import malloc
 from kvorum.base.runtime.cpu_pressure import CpuPressure
+from kvorum.base.runtime.cpus import cpu_yielder
 from kvorum.base.runtime.side_thread import SideThread
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.tenancy.time_slices import TimeSlices
@@ -69,7 +69,7 @@ class FrontProcess:
             random=random.Random(),
             secure_random=random.SystemRandom(),
             logger=logger,
-            yield_cpu=os.sched_yield,
+            yield_cpu=cpu_yielder(),
             is_cpu_short=CpuPressure(time.monotonic).is_high,
         )
         self._front = Front(child, links, runtime, self._passwords.queue, self)

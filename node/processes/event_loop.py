@@ -7,10 +7,9 @@ import time
 from collections.abc import Callable
 from typing import Final, Protocol
 
-import uvloop
-
 from kvorum.base.runtime.collector import Collector
 from kvorum.base.runtime.fd_limits import FdMonitor
+from kvorum.base.runtime.server_loop import new_server_loop
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.links.link_zmq import Links, LoopReader
 from kvorum.node.processes.child import ChildContext
@@ -42,7 +41,7 @@ Fail = Callable[[BaseException], None]
 
 def run(child: ChildContext, build: Callable[[Fail], Shell]) -> None:
     """Builds the shell inside a running loop, and runs it until a stop request or a failure."""
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=new_server_loop) as runner:
         runner.run(_run(child, build))
 
 

@@ -10,13 +10,12 @@ from functools import partial
 from math import inf
 from typing import Final, NoReturn
 
-import uvloop
-
 from kvorum import __version__
 from kvorum.base.net.urls import Url
 from kvorum.base.runtime.collector import resume_collections
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.runtime.fd_limits import FdMonitor, raise_fd_limit
+from kvorum.base.runtime.server_loop import new_server_loop
 from kvorum.base.runtime.spawn import STOP_SIGNALS
 from kvorum.base.runtime.systemd import notify_ready, notify_stopping
 from kvorum.base.telemetry.log import Logger
@@ -59,7 +58,7 @@ def run(config: Config, environ: Mapping[str, str], log: Logger) -> int:
         lock_fd = datadir.lock_proxy(config.data_dir)
         try:
             listeners.listen(bound)
-            with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            with asyncio.Runner(loop_factory=new_server_loop) as runner:
                 return runner.run(_serve(config, peers, bound, environ, log))
         finally:
             os.close(lock_fd)

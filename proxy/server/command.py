@@ -15,6 +15,7 @@ from kvorum.base.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S,
 from kvorum.base.net.ciphers import openssl_ciphers
 from kvorum.base.net.urls import parse_host_port
 from kvorum.base.quoting import quoted
+from kvorum.base.runtime import requirements
 from kvorum.base.runtime.exit import StartFailed, exit_by_signal
 from kvorum.base.runtime.memory import FLAG_HELP, proxy_plan
 from kvorum.base.runtime.pinned_code import pin_code
@@ -361,6 +362,7 @@ def _listen_tls(flags: ParsedFlags, tenant_ca_file: str) -> ListenTls | None:
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
+    requirements.exit_unless_supported(requirements.PROXY)
     pin_code()
     status = run(ROOT, arguments, "kvorum grpc-proxy")
     if status < 0:

@@ -7,7 +7,7 @@ import os
 import socket
 from pathlib import Path
 
-from kvorum.base.net.listeners import bind_unix, listen_tcp
+from kvorum.base.net.listeners import bind_unix, can_reuse_port, listen_tcp
 from kvorum.base.net.urls import Url, split_host_port
 from kvorum.base.runtime.lifeline import inherit_fd
 
@@ -46,6 +46,9 @@ def bind_clients(address: str, count: int) -> list[BoundSocket]:
     parts = split_host_port(address)
     assert parts is not None, "checked with the flags"
     if count > 1:
+        if not can_reuse_port():  # The workers then accept from one socket, which balances them less evenly.
+            shared = _bind_tcp(*parts, reuse_port=False)
+            return [shared, *(BoundSocket(os.dup(shared.fd)) for _ in range(count - 1))]
         # Check that the port is free first: SO_REUSEPORT would also share it with another proxy.
         _bind_tcp(*parts, reuse_port=False).close()
     return [_bind_tcp(*parts, reuse_port=count > 1) for _ in range(count)]

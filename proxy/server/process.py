@@ -12,8 +12,6 @@ from math import inf
 from typing import Any, Final, Protocol
 from urllib.parse import urlsplit
 
-import uvloop
-
 from kvorum import __version__
 from kvorum.base.protocol.methods import RANGE
 from kvorum.base.quoting import quoted
@@ -21,6 +19,7 @@ from kvorum.base.runtime import malloc
 from kvorum.base.runtime.collector import YOUNG_INTERVAL_S, Collector, collector_metrics
 from kvorum.base.runtime.fd_limits import FdMonitor
 from kvorum.base.runtime.memory import shares
+from kvorum.base.runtime.server_loop import new_server_loop
 from kvorum.base.runtime.side_thread import SideThread
 from kvorum.base.telemetry.log import MUTED, Logger
 from kvorum.base.telemetry.log_output import dropped_lines
@@ -310,7 +309,7 @@ def run(worker: WorkerContext, logger: Logger, control: Control) -> None:
     limit_bytes = worker.config.memory_limit_bytes or 0
     shares.use(worker.config.memory_plan.sizes(limit_bytes), limit_bytes)  # a worker is spawned, and inherits nothing
     malloc.tune_malloc()
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=new_server_loop) as runner:
         runner.run(_run(worker, logger, control))
 
 

@@ -1,6 +1,8 @@
 """The relay between sockets loses, duplicates and reorders nothing, even when a receiver is blocked."""
 
+import contextlib
 import gc
+import os
 import random
 import select
 import socket
@@ -318,6 +320,7 @@ def test_pipe_count_is_bounded_and_overflow_uses_small_buffers() -> None:
         harness.close()
 
 
+@pytest.mark.slow
 def test_idle_pipe_pool_shrinks_to_its_maximum() -> None:
     harness = RelayHarness(pipes_max=FREE_PIPES_MAX + 4)
     try:
@@ -350,6 +353,7 @@ def test_closing_all_connections_flushes_buffered_bytes(harness: RelayHarness) -
     assert harness.relay.connections == 0
 
 
+@pytest.mark.slow
 @settings(max_examples=rounds(30), deadline=None)
 @given(seed=st.integers(0, 2**32), pipes_max=st.integers(0, 2))
 def test_random_sends_and_reads_preserve_byte_order(seed: int, pipes_max: int) -> None:
@@ -386,3 +390,28 @@ def test_random_sends_and_reads_preserve_byte_order(seed: int, pipes_max: int) -
         assert harness.relay.connections == 0
     finally:
         harness.close()
+
+
+def test_relay_without_splice_serves_a_blocked_reader_and_half_closes(monkeypatch: pytest.MonkeyPatch, request) -> None:
+    monkeypatch.delattr(os, "splice")
+    harness = RelayHarness()
+    request.addfinalizer(harness.close)
+    client, backend = harness.connect()
+    sent = bytearray()
+    while not any(side.buffered for side in harness.relay.sides.values()):
+        with contextlib.suppress(BlockingIOError):
+            data = os.urandom(1 << 16)
+            sent += data[: client.send(data)]
+        harness.run_once()
+    client.shutdown(socket.SHUT_WR)
+    assert harness.read(backend, len(sent) + 1) == sent
+    backend.send(b"done")
+    assert harness.read(client, 4) == b"done" and harness.traffic.sent_bytes == len(sent)
+
+
+def test_relay_uses_splice_only_if_it_preserves_the_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    with contextlib.closing(RelayHarness()) as harness:
+        assert harness.relay._can_splice
+    monkeypatch.setattr(os, "splice", lambda _source, sink, size, **_: os.write(sink, bytes(size)))
+    with contextlib.closing(RelayHarness()) as harness:
+        assert not harness.relay._can_splice

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.base.runtime.exit import StartFailed
+from kvorum.base.runtime.platforms import if_supported
 
 BACKLOG: Final = 65_535
 """The accept queue holds a reconnect storm. The kernel caps it at net.core.somaxconn."""
@@ -38,6 +39,13 @@ def listen_tcp(host: str, port: int, *, reuse_port: bool = False) -> socket.sock
     return sock
 
 
+def can_reuse_port() -> bool:
+    with if_supported(), socket.socket() as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        return True
+    return False
+
+
 def _bind_wildcard(port: int, reuse_port: bool) -> socket.socket:
     try:
         return _bind("::", port, reuse_port)
@@ -53,6 +61,8 @@ def _bind(host: str, port: int, reuse_port: bool) -> socket.socket:
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if reuse_port:
+            if not can_reuse_port():
+                raise OSError(errno.ENOPROTOOPT, "this host does not support SO_REUSEPORT")
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         if family == socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host != "::")

@@ -7,7 +7,7 @@ count (tcp(7)), and also closes a connection with unacknowledged data, which wou
 import socket
 from typing import Final, Protocol
 
-from kvorum.base.runtime.platforms import keepalive_options
+from kvorum.base.runtime.platforms import is_unsupported, keepalive_options
 
 PROBE_INTERVAL_S: Final = 30
 """The idle time before the first probe, and the interval between probes."""
@@ -29,10 +29,19 @@ class Socket(Protocol):
     def setsockopt(self, level: int, name: int, value: int, /) -> None: ...
 
 
+def tune_socket(sock: Socket, level: int, option: int, value: int) -> None:
+    """Sets an option that a connection can do without, if the kernel supports it."""
+    try:
+        sock.setsockopt(level, option, value)
+    except OSError as error:
+        if not is_unsupported(error):
+            raise
+
+
 def enable_keepalive(sock: Socket) -> None:
     """Makes the kernel close the connection if the peer vanishes. Unix sockets do not need it."""
     if sock.family not in TCP_FAMILIES:
         return
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    tune_socket(sock, socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in _OPTIONS:
-        sock.setsockopt(socket.IPPROTO_TCP, option, value)
+        tune_socket(sock, socket.IPPROTO_TCP, option, value)

@@ -7,6 +7,7 @@ Python's own schedule would often stop a busy process to traverse all of its con
 - A cycle that was still in use then needs a *full* collection, whose pause grows with the heap. See `GrowthCheck`.
 """
 
+import errno
 import gc
 import mmap
 import sys
@@ -104,6 +105,8 @@ def _heap_sizes() -> tuple[int, ...]:
     so alone it would let each leak grow larger than the last. The second size is therefore that of those objects."""
     try:
         _, resident_pages, file_pages, *_ = Path("/proc/self/statm").read_bytes().split()
-    except OSError:  # no descriptor is free; the next tick retries
-        return ()
+    except (OSError, ValueError) as error:
+        if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
+            return ()  # The next tick retries.
+        resident_pages = file_pages = b"0"  # Without that file, only the small objects count.
     return (int(resident_pages) - int(file_pages)) * mmap.PAGESIZE, sys.getallocatedblocks() * BLOCK_BYTES

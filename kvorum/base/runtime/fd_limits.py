@@ -18,7 +18,7 @@ def raise_fd_limit() -> int:
     if soft != hard:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-        except ValueError:  # fs.nr_open was lowered after the hard limit was set
+        except (OSError, ValueError):  # A sandbox forbids it, or fs.nr_open was lowered after the hard limit was set.
             hard = soft
     return hard if hard != resource.RLIM_INFINITY else 1 << 20
 
@@ -26,7 +26,7 @@ def raise_fd_limit() -> int:
 def fds_in_use() -> int:
     """The number of open descriptors. Before Linux 6.2, this is the lowest free descriptor, which is equivalent while
     the number grows."""
-    with suppress(FileNotFoundError):  # /proc may not be mounted
+    with suppress(OSError):  # /proc may be missing or hidden
         count = Path("/proc/self/fd").stat().st_size
         if count:
             return count

@@ -56,7 +56,7 @@ def _highest_fd() -> int:
     """Without the system call close_range, Python closes each number in turn, and the limit can be a billion."""
     try:
         return max(int(path.name) for path in Path("/proc/self/fd").iterdir())
-    except OSError:  # /proc is not mounted, or no descriptor is free.
+    except (OSError, ValueError):  # /proc is hidden or empty, or no descriptor is free.
         return min(os.sysconf("SC_OPEN_MAX"), 1 << 20)
 
 

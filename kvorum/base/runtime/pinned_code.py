@@ -128,8 +128,11 @@ def is_code_replaced() -> bool:
 
 def _create_memory_file() -> int:
     if sys.platform == "linux" and hasattr(os, "memfd_create"):
-        return os.memfd_create("kvorum-code")
-    import tempfile  # A Python that was built for an old glibc lacks that call.
+        from contextlib import suppress
+
+        with suppress(OSError):
+            return os.memfd_create("kvorum-code")
+    import tempfile  # A Python that was built for an old glibc lacks that call, and a sandbox may reject it.
 
     with tempfile.TemporaryFile() as file:
         return os.dup(file.fileno())

@@ -1,10 +1,12 @@
-"""The differences between Linux, macOS and Windows that affect the client and `kvorumctl`. Servers require Linux.
+"""The differences between Linux, macOS and Windows that affect the client and `kvorumctl`. Servers require Linux,
+whose kernels, sandboxes and Python builds differ too: see `if_supported`, and `requirements.py`.
 
 Features are detected by attribute where possible. Sockets and signals are imported on use, to keep start-up short.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -37,6 +39,28 @@ def exit_unless_linux() -> None:
     """For a server's entry point, before it imports modules that other systems lack."""
     if not is_linux():
         sys.exit(LINUX_ONLY)
+
+
+# Optional interfaces
+
+_UNSUPPORTED: Final = (errno.ENOSYS, errno.ENOPROTOOPT, errno.EOPNOTSUPP, errno.EINVAL, errno.EPERM, errno.EACCES)
+
+
+def is_unsupported(error: Exception) -> bool:
+    """Whether Python lacks a name, or the kernel, a file system or a sandbox rejects a call as such."""
+    if isinstance(error, AttributeError):
+        return isinstance(error.obj, type(os))
+    return isinstance(error, NotImplementedError) or (isinstance(error, OSError) and error.errno in _UNSUPPORTED)
+
+
+@contextmanager
+def if_supported() -> Iterator[None]:
+    """Leaves the block at a call that this host does not support. Other errors, such as EIO, propagate."""
+    try:
+        yield
+    except Exception as error:
+        if not is_unsupported(error):
+            raise
 
 
 # Files

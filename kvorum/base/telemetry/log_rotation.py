@@ -285,7 +285,7 @@ def _in_thread(work: Callable[[], None]) -> None:
     """Runs `work` in a low-priority thread: compressing 100 MB takes seconds."""
 
     def run() -> None:
-        with suppress(OSError):
+        with suppress(AttributeError, OSError):
             os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), _NICE)
         work()
 

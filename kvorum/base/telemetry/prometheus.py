@@ -81,9 +81,9 @@ class TolerantProcessCollector(ProcessCollector):
     def collect(self) -> Iterable[Metric]:
         """The metric families; none if the descriptor limit is `unlimited`, which the library cannot parse.
 
-        Linux always has a numeric limit, but sandboxes that emulate it may not.
+        Linux always has a numeric limit, but sandboxes that emulate it may not. They may also shorten or hide files.
         """
         try:
             return super().collect()
-        except ValueError:
+        except (ValueError, IndexError, OSError):
             return []

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvorum import __version__
-from kvorum.base.net.tcp_keepalive import enable_keepalive
+from kvorum.base.net.tcp_keepalive import enable_keepalive, tune_socket
 from kvorum.base.runtime.platforms import SOCKETS_ARE_FILES, WAIT_SLICE_S, readable_check, wait_readable
 from kvorum.base.upstream.endpoints import Endpoint
 from kvorum.base.wire.grpc.calls import NO_MESSAGE_TEXT, UnaryClientCall, ignore
@@ -96,7 +96,7 @@ class BlockingConnection:
             self._socket.settimeout(timeout_s)
             self._socket.connect(address[1])
             if not _is_unix(endpoint):
-                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                tune_socket(self._socket, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 enable_keepalive(self._socket)
             if tls is not None:
                 host = endpoint.address.rpartition(":")[0].strip("[]") if not _is_unix(endpoint) else "localhost"

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.base.runtime.durable_files import durable_file
+from kvorum.base.runtime.platforms import if_supported
 from kvorum.client.exceptions import Corrupt
 from kvorum.client.values import Snapshot
 from kvorum.errors import Code
@@ -53,7 +54,8 @@ class SnapshotWriter:
             size = self._file.write(data)
         self._unwritten = self._unwritten[size:]
         if sys.platform == "linux":  # starts writing to the disk now, which leaves little for the final sync
-            os.posix_fadvise(self._file.fileno(), self._written_bytes, size, os.POSIX_FADV_DONTNEED)
+            with if_supported():
+                os.posix_fadvise(self._file.fileno(), self._written_bytes, size, os.POSIX_FADV_DONTNEED)
         self._written_bytes += size
 
     def finish(self) -> Snapshot:

@@ -5,6 +5,7 @@ and attribute the time to those.
 """
 
 import ctypes
+import errno
 import os
 import signal
 import struct
@@ -16,6 +17,8 @@ from functools import cache
 from opcode import opmap
 from types import FrameType
 from typing import Final
+
+from kvorum.base.runtime.cpus import main_thread_cpu_clock
 
 PERIOD_NS: Final = 10_000_000
 MAX_DEPTH: Final = 64
@@ -40,7 +43,7 @@ class StackSampler:
     def __init__(self, base: FrameType | None) -> None:
         self._base = base
         self._thread_id = threading.get_native_id()
-        self._clock = time.pthread_getcpuclockid(threading.get_ident())
+        self._clock = main_thread_cpu_clock()
         self._samples: list[tuple[Stack, int]] | None = None
         self._stacks: dict[Stack, Stack] = {}
         self._sampled_until_ns = 0
@@ -54,6 +57,8 @@ class StackSampler:
 
         Any thread may call it, one at a time. The time after the last sample has an empty stack.
         """
+        if self._clock is None or not hasattr(_librt(), "timer_create"):
+            raise OSError(errno.ENOSYS, "this host has no CPU timers for threads")
         samples: list[tuple[Stack, int]] = []
         self._sampled_until_ns = time.clock_gettime_ns(self._clock)
         self._samples = samples
@@ -66,6 +71,7 @@ class StackSampler:
         samples.append(((), self._take_cpu_ns()))
 
     def _take_cpu_ns(self) -> int:
+        assert self._clock is not None
         before_ns, self._sampled_until_ns = self._sampled_until_ns, time.clock_gettime_ns(self._clock)
         return self._sampled_until_ns - before_ns
 

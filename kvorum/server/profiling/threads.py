@@ -8,6 +8,9 @@ from typing import Final, NamedTuple
 
 TICK_NS: Final = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 
+_UNREADABLE: Final = (FileNotFoundError, ProcessLookupError, PermissionError, ValueError)
+"""The thread has exited, or a sandbox hides or shortens its files."""
+
 
 class ThreadTime(NamedTuple):
     process: str
@@ -50,14 +53,14 @@ class ThreadTimes:
 
 def _read_threads(pid: int) -> Iterator[tuple[int, str, int, list[int]]]:
     """The ID, name, CPU time and child processes of each thread (proc_pid_stat(5)). Any of them may exit meanwhile."""
-    with suppress(FileNotFoundError, ProcessLookupError):
+    with suppress(*_UNREADABLE):
         for thread_id in os.listdir(f"/proc/{pid}/task"):  # noqa: PTH208
             task = f"/proc/{pid}/task/{thread_id}"
-            with suppress(FileNotFoundError, ProcessLookupError):
+            with suppress(*_UNREADABLE):
                 head, _, tail = _read(f"{task}/stat").rpartition(")")
                 user_ticks, system_ticks = map(int, tail.split()[11:13])
                 children: list[int] = []
-                with suppress(FileNotFoundError):  # a kernel without CONFIG_PROC_CHILDREN lacks this file
+                with suppress(*_UNREADABLE):  # a kernel without CONFIG_PROC_CHILDREN lacks this file
                     children += map(int, _read(f"{task}/children").split())
                 yield int(thread_id), head.partition("(")[2], (user_ticks + system_ticks) * TICK_NS, children
 

@@ -8,6 +8,7 @@ from threading import Lock
 from typing import Final
 
 from kvorum.base.runtime.lifeline import InheritedFd, tie_to_parent
+from kvorum.base.runtime.platforms import if_supported
 from kvorum.base.runtime.spawn import ChildProcess
 from kvorum.node.apply.mvcc.errors import ReadFailed, is_corruption
 
@@ -68,7 +69,8 @@ def _run(
     parent_pid: int, name: str, work: Callable[..., bytes], paths: tuple[str, ...], result_file: InheritedFd
 ) -> None:
     tie_to_parent(parent_pid, name)
-    os.nice(NICENESS)
+    with if_supported():
+        os.nice(NICENESS)
     with os.fdopen(result_file.fd, "wb") as pipe:
         try:
             result = work(*paths)

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from google_crc32c import extend, value
 
+from kvorum.base.runtime.platforms import if_supported
 from kvorum.node.apply.mvcc.blob_check import FOOTER_BYTES, HEADER, RECORD, unmask
 from kvorum.node.apply.mvcc.rows import HISTORY, MARK_BYTES
 from kvorum.node.links.references import LOCATION, MAX_OPEN_FILES, blob_file_name
@@ -174,7 +175,8 @@ def _index_file(directory: Path, file: str, runs: list[_Run]) -> Iterator[None]:
     """Appends to `runs`. RocksDB writes the records in key order. It need not detect damage, because `read` does."""
     with (directory / file).open("rb", buffering=0) as opened:
         descriptor = opened.fileno()
-        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_SEQUENTIAL)
+        with if_supported():
+            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_SEQUENTIAL)
         if os.pread(descriptor, len(HEADER), 0) != HEADER:
             return  # damage, or a format that only RocksDB can read
         offset, end = len(HEADER), min(os.fstat(descriptor).st_size - FOOTER_BYTES, 1 << 32)

@@ -12,6 +12,7 @@ from typing import Final
 from rocksdict import AccessType, BlockBasedOptions, Cache, DBCompressionType, Options, Rdict
 
 from kvorum.base.runtime.memory import shares
+from kvorum.base.runtime.platforms import if_supported
 from kvorum.node.apply.host.quota import RESERVE_BYTES
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.links.references import blob_file_name
@@ -117,7 +118,7 @@ def check_space(path: str, size_bytes: int, unflushed_bytes: int) -> None:
     try:
         if shutil.disk_usage(path).free < needed_bytes:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        with TemporaryFile(dir=path) as file:
+        with TemporaryFile(dir=path) as file, if_supported():
             os.posix_fallocate(file.fileno(), 0, size_bytes + 1)
     except OSError as error:
         raise Exception(f"IO error: {error.strerror}: rewriting {path} needs {needed_bytes} bytes") from error

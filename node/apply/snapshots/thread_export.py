@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Iterator
 from io import BufferedRandom
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from rocksdict import ReadOptions
 
+from kvorum.base.runtime.cpus import main_thread_cpu_clock
 from kvorum.node.apply.host.checkpoint_worker import CheckpointError
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.iterators import Seeker
@@ -82,8 +82,8 @@ class ThreadExport:
         self._keyspace_id = keyspace_id
         self._is_killed = False
         self._used_s = 0.0  # by the event loop, during the last leaf
-        self._loop_clock = time.pthread_getcpuclockid(threading.main_thread().ident or 0)
-        self._loop_cpu_s = time.clock_gettime(self._loop_clock)
+        self._loop_clock = main_thread_cpu_clock()
+        self._loop_cpu_s = 0.0 if self._loop_clock is None else time.clock_gettime(self._loop_clock)
 
     def result(self) -> bytes:
         with _PacedFile(self._path, self._pause) as file:
@@ -96,6 +96,8 @@ class ThreadExport:
     def _pause(self) -> None:
         if self._is_killed:
             raise CheckpointError("the member is stopping")
+        if self._loop_clock is None:
+            return
         before, self._loop_cpu_s = self._loop_cpu_s, time.clock_gettime(self._loop_clock)
         used_before_s, self._used_s = self._used_s, self._loop_cpu_s - before
         if used_before_s and self._used_s:  # an idle loop also runs now and then, for its timers

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from kvorum.base.runtime.platforms import if_supported
 from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import NOT_ACTIVE, Status
 from kvorum.node.front.http.health_checks import OutcomeCallback
@@ -56,11 +58,13 @@ class LocalMemberView:
 
     def pids(self) -> Sequence[int]:
         supervisor = self._child.parent_pid
-        children = Path(f"/proc/{supervisor}/task/{supervisor}/children").read_text()
+        children = _read_if_present(f"/proc/{supervisor}/task/{supervisor}/children")
+        if not children:  # The metrics of the supervisor alone would pass for those of the whole member.
+            return ()
         return (supervisor, *map(int, children.split()))
 
     def command_line(self) -> Sequence[str]:
-        arguments = Path(f"/proc/{self._child.parent_pid}/cmdline").read_bytes().split(b"\0")[:-1]
+        arguments = _read_if_present(f"/proc/{self._child.parent_pid}/cmdline").split(b"\0")[:-1]
         return [argument.decode(errors="replace") for argument in arguments]
 
     def probe_range(self, serializable: bool, on_done: OutcomeCallback) -> None:
@@ -94,3 +98,9 @@ class LocalMemberView:
 
     def is_learner(self) -> bool:
         return self._member.is_learner
+
+
+def _read_if_present(path: str) -> bytes:
+    with suppress(FileNotFoundError), if_supported():
+        return Path(path).read_bytes()
+    return b""

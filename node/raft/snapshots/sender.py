@@ -21,6 +21,7 @@ import uvloop
 
 from kvorum.base.backoff import Backoff
 from kvorum.base.runtime.lifeline import tie_to_parent
+from kvorum.base.runtime.platforms import if_supported
 from kvorum.base.telemetry.log import Logger, LogSettings
 from kvorum.base.wire.client import Call, Channel, RpcError
 from kvorum.base.wire.limits import KIB, MIB, ClientLimits
@@ -196,7 +197,8 @@ async def _with_stall_timeout(step: Awaitable[T]) -> T:
 
 def main(job: SendJob) -> None:
     tie_to_parent(job.parent_pid, "kvorum-snapshot")
-    os.nice(NICENESS)
+    with if_supported():
+        os.nice(NICENESS)
     logger = Logger.open(job.log)
     fields = {"remote_peer_id": f"{job.member:x}"}
     started = time.monotonic()

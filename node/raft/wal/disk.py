@@ -8,10 +8,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from kvorum.base.runtime.platforms import if_supported, is_unsupported
 from kvorum.node.raft.wal.activity import DiskActivity
 from kvorum.node.raft.wal.errors import LogLocked
 
 _MAX_PARTS: Final = 1024  # IOV_MAX of Linux
+_ZEROS_BYTES: Final = 1 << 20
 
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _sync_file_range = getattr(ctypes.CDLL(None), "sync_file_range", None)
@@ -72,6 +74,8 @@ class DiskFile:
                 end = self._call(os.lseek, self._fd, begin, os.SEEK_HOLE)
                 if end <= begin:  # the file system does not implement these
                     return self.size()
+        except AttributeError:  # Python was built without these names.
+            return self.size()
         except OSError as error:
             return end if error.errno == errno.ENXIO else self.size()
 
@@ -91,7 +95,12 @@ class DiskFile:
     def write(self, offset: int, parts: Sequence[bytes]) -> None:
         if len(parts) > _MAX_PARTS:
             parts = [b"".join(parts)]
-        written = self._call(os.pwritev, self._fd, parts, offset)
+        try:
+            written = self._call(os.pwritev, self._fd, parts, offset)
+        except (AttributeError, OSError) as error:
+            if not is_unsupported(error):
+                raise
+            written = 0
         if written != sum(map(len, parts)):
             rest = memoryview(b"".join(parts))[written:]
             offset += written
@@ -108,7 +117,12 @@ class DiskFile:
             disk = self._call(os.fstatvfs, self._fd)
             if disk.f_blocks and disk.f_bavail * disk.f_frsize < needed:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            self._call(os.posix_fallocate, self._fd, 0, size)
+            with if_supported():
+                self._call(os.posix_fallocate, self._fd, 0, size)
+                return
+            # A sparse file would not reserve the space.
+            for offset in range(size - needed, size, _ZEROS_BYTES):
+                self.write(offset, [bytes(min(_ZEROS_BYTES, size - offset))])
 
     def truncate(self, size: int) -> None:
         self._call(os.ftruncate, self._fd, size)

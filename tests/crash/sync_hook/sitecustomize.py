@@ -10,6 +10,7 @@ _fdatasync = os.fdatasync
 
 
 def fdatasync(fd: int) -> None:
+    os.fstat(fd)  # The startup check passes no file, and must not be delayed.
     began = time.monotonic()
     while (left_s := began + float(_CONTROL.read_text()) - time.monotonic()) > 0:
         time.sleep(min(left_s, _POLL_S))

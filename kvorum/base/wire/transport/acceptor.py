@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from kvorum.base.net.listeners import BACKLOG, format_socket_address
 from kvorum.base.net.ping import PINGS
-from kvorum.base.net.tcp_keepalive import TCP_FAMILIES
+from kvorum.base.net.tcp_keepalive import TCP_FAMILIES, tune_socket
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.admission.rejections import Reason, reject
@@ -217,7 +217,7 @@ class Acceptor:
             return  # else another process was faster, or it broke before it was accepted (accept(2), "Error handling")
         sock.setblocking(False)
         if self._is_tcp:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            tune_socket(sock, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if self._tls is None:
             assert self._plain is not None
             SocketTransport(self._transports, sock, peer, self._plain()).start()

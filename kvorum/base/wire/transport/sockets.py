@@ -6,7 +6,7 @@ import socket
 import struct
 from typing import Final
 
-from kvorum.base.net.tcp_keepalive import TCP_FAMILIES, enable_keepalive
+from kvorum.base.net.tcp_keepalive import TCP_FAMILIES, enable_keepalive, tune_socket
 from kvorum.base.runtime.platforms import is_linux, unsent_limit_option
 
 TCP_NOTSENT_LOWAT: Final = unsent_limit_option()
@@ -20,7 +20,7 @@ def set_tcp_options(transport: asyncio.BaseTransport, unsent_bytes: int) -> None
     sock: socket.socket = transport.get_extra_info("socket")
     enable_keepalive(sock)
     if sock.family in TCP_FAMILIES and TCP_NOTSENT_LOWAT is not None:
-        sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, unsent_bytes)
+        tune_socket(sock, socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, unsent_bytes)
 
 
 def upload_state(transport: asyncio.BaseTransport) -> tuple[int, int]:

@@ -9,7 +9,7 @@ import pytest
 from kvorum.base.protocol.methods import WATCH
 from kvorum.base.runtime.memory import shares
 from kvorum.base.wire.admission.known_sizes import FORGET_S
-from kvorum.base.wire.admission.output import FULL_STALL_S, IDLE_SWEEP_S, SHORT_SWEEP_S, STALL_S
+from kvorum.base.wire.admission.output import FULL_STALL_S, IDLE_SWEEP_S, SHARED_STALL_S, SHORT_SWEEP_S, STALL_S
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.reply_budget import (
     CLIENT_BYTES,
@@ -115,11 +115,13 @@ def test_cancelled_large_read_does_not_occupy_a_slot(harness: BudgetHarness) -> 
     assert not harness.budget.acquire("a", on())
 
 
+@pytest.mark.slow
 def test_waiting_large_reads_per_client_are_bounded(harness: BudgetHarness) -> None:
     assert sum(harness.request("a") for _ in range(MAX_WAITING + 5)) == MAX_WAITING + 1
     assert harness.request("b")
 
 
+@pytest.mark.slow
 def test_client_that_stops_reading_delays_only_its_own_large_reads(harness: BudgetHarness) -> None:
     peer = harness.unread()
     harness.request(peer.core)
@@ -132,6 +134,7 @@ def test_client_that_stops_reading_delays_only_its_own_large_reads(harness: Budg
     assert harness.started == ["other", peer.core]
 
 
+@pytest.mark.slow
 def test_stalled_responses_are_reset_only_as_needed_to_free_the_memory_budget(harness: BudgetHarness) -> None:
     first, *others = harness.fill()
     harness.request("other")
@@ -143,6 +146,7 @@ def test_stalled_responses_are_reset_only_as_needed_to_free_the_memory_budget(ha
     assert harness.pool.ledger.short_bytes > sum(peer.core.queued_bytes for peer in others) > POOL_BYTES / 2
 
 
+@pytest.mark.slow
 def test_full_pool_resets_stalled_clients_quickly_and_spares_a_reader(harness) -> None:
     reader = unread_reply(piece_bytes=MIB)  # so that reading frees memory
     others = [unread_reply() for _ in range(POOL_BYTES // REPLY_BYTES + 1)]
@@ -154,6 +158,7 @@ def test_full_pool_resets_stalled_clients_quickly_and_spares_a_reader(harness) -
     assert reader.core.queued_bytes and 0 < sum(not peer.core.queued_bytes for peer in others) <= 3
 
 
+@pytest.mark.slow
 def test_slow_but_progressing_clients_keep_their_large_responses(harness: BudgetHarness) -> None:
     peers = harness.fill()
     harness.request("other")
@@ -240,6 +245,7 @@ def test_new_medium_reads_of_a_proxy_pass_its_waiting_ones_only_with_ample_capac
     assert harness.budget.has_capacity("shop", on(proxy), MIB)
 
 
+@pytest.mark.slow
 def test_client_that_keeps_up_gets_further_medium_replies_before_one_that_does_not(harness: BudgetHarness) -> None:
     quick, slow = unread_reply(piece_bytes=MIB), harness.unread()
     read(quick, REPLY_BYTES - MIB)
@@ -468,3 +474,13 @@ def test_only_a_proxys_watch_backlog_leaves_its_calls_and_medium_replies_unaffec
     is_served = is_relay and path == WATCH
     assert (61 in peer.core.streams) == is_served
     assert harness.budget.has_capacity("shop", on(peer.core), MIB) == is_served
+
+
+def test_clients_stall_later_if_the_kernel_hides_their_progress(harness: BudgetHarness, monkeypatch) -> None:
+    backlogs = Output.backlogs
+    monkeypatch.setattr(Output, "backlogs", lambda self: [one._replace(is_coarse=True) for one in backlogs(self)])
+    peers = harness.fill()
+    harness.clock.advance(2 * STALL_S)
+    assert all(peer.core.queued_bytes for peer in peers)
+    harness.clock.advance(SHARED_STALL_S)
+    assert not all(peer.core.queued_bytes for peer in peers)
