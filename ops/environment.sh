@@ -1,0 +1,162 @@
+#!/bin/sh
+# Manages the Makefile's virtual environment. It is a shell script because the host may have no usable Python.
+#
+#   environment.sh install [EXTRA]   creates or repairs $VENV, and installs this checkout with that extra
+#   environment.sh remove            deletes $VENV
+#
+# $PYTHON selects an interpreter, and $CONSTRAINTS a file of pinned versions. Both may be empty.
+set -eu
+
+OLDEST=11 NEWEST=14
+SUPPORTED="Python 3.$OLDEST to 3.$NEWEST"
+
+fail() {
+    printf '%s\n' "$*" >&2
+    exit 1
+}
+
+# Prints the real interpreter behind a command, or fails with the reason why it is unusable. The second argument is
+# the module that provides pip. Every Python, including version 2, must be able to parse this.
+inspect() {
+    command -v "$1" > /dev/null || { echo "was not found"; return 1; }
+    "$1" -E -W ignore -c "
+import os, sys
+def reject(reason):
+    print(reason)
+    sys.exit(1)
+if not (3, $OLDEST) <= sys.version_info[:2] <= (3, $NEWEST):
+    reject('is Python %d.%d' % sys.version_info[:2])
+if sys.implementation.name != 'cpython' or 't' in sys.abiflags:
+    reject('is free-threaded or not CPython')
+for module in ('ctypes', 'ssl', 'zlib', '$2'):
+    try:
+        __import__(module)
+    except ImportError:
+        reject('lacks the module ' + module)
+print(os.path.realpath(sys._base_executable))
+" 2> /dev/null < /dev/null
+}
+
+# An unsupported python3 may hide a supported one in a later directory.
+find_python() {
+    for name in python3 $(seq $NEWEST -1 $OLDEST | sed s/^/python3./) python; do
+        IFS=:
+        for directory in $PATH; do
+            if found=$(inspect "${directory:-.}/$name" ensurepip); then
+                printf '%s\n' "$found"
+                return
+            fi
+        done
+    done
+    return 1
+}
+
+fail_for_python() {
+    reason=$(inspect "$1" ensurepip) || :
+    fail "kvorum requires $SUPPORTED with venv, but $1 ${reason:-does not run}. Install such a Python" \
+        "(Debian 12, Ubuntu 24.04: python3-venv; RHEL 9: python3.12), or uv or micromamba to download one." \
+        "Then run make without PYTHON=, or with PYTHON=/path/to/python."
+}
+
+# An interrupted `python -m venv` leaves only empty directories.
+may_replace() {
+    [ -f "$VENV/pyvenv.cfg" ] || [ -z "$(find -H "$VENV" ! -type d ! -name lib64 2>&1 | head -n 1)" ]
+}
+
+# Files that a user has put beside these stay. So does pyvenv.cfg, by which the next run recognizes the directory.
+delete_contents() {
+    # A dependency of Patroni installs the two lists of requirements.
+    for name in bin include lib lib64 share requirements.txt tests-requirements.txt conda-python location; do
+        rm -rf "${VENV:?}/$name"
+    done
+    rm -f "$VENV/installed" "$VENV/installed-test" "$VENV/installed-test-full" "$VENV/installed-docs"
+}
+
+# Scripts contain their environment's absolute path, so they do not survive a move.
+location() {
+    (CDPATH='' cd "$VENV" && pwd -P)
+}
+
+is_usable() {
+    [ ! -e "$VENV/incomplete" ] || return 1
+    [ ! -e "$VENV/location" ] || [ "$(cat "$VENV/location")" = "$(location)" ] || return 1
+    current=$(inspect "$VENV/bin/python" sys) && [ "${python:-$current}" = "$current" ] || return 1
+    # uv's environments have no pip.
+    "$VENV/bin/python" -c 'import pip' 2> /dev/null || "$VENV/bin/python" -m ensurepip > /dev/null 2>&1
+}
+
+create_with_uv() {
+    command -v uv > /dev/null &&
+        uv venv --no-project --seed --allow-existing --python "cpython>=3.$OLDEST,<3.$((NEWEST + 1))" "$VENV" &&
+        inspect "$VENV/bin/python" pip > /dev/null
+}
+
+create_with_micromamba() {
+    command -v "$micromamba" > /dev/null && delete_contents &&
+        "$micromamba" create --quiet --yes --prefix "$(location)/conda-python" --override-channels \
+            --channel conda-forge "python=3.$NEWEST.*=*_cp3$NEWEST" &&
+        "$VENV/conda-python/bin/python" -m venv "$VENV"
+}
+
+create() {
+    may_replace || fail "$VENV is not a virtual environment, so make does not replace it. Move it, or pass VENV=DIRECTORY."
+    micromamba=$(command -v micromamba) || micromamba=${MAMBA_EXE:-micromamba}
+    if [ -n "$python" ]; then
+        inspect "$python" ensurepip > /dev/null || fail_for_python "$PYTHON"
+    else
+        python=$(find_python) || command -v uv > /dev/null || command -v "$micromamba" > /dev/null ||
+            fail_for_python python3
+    fi
+    touch "$VENV/pyvenv.cfg" "$VENV/incomplete"
+    delete_contents
+    if [ -x "$python" ]; then
+        printf 'Creating %s with %s\n' "$VENV" "$python"
+        "$python" -m venv "$VENV"
+    else
+        printf 'PATH has no %s with venv. Creating %s with uv or micromamba\n' "$SUPPORTED" "$VENV"
+        create_with_uv || create_with_micromamba || fail_for_python python3
+    fi
+}
+
+# `pip install .` in the environment replaces the link to the checkout by a copy.
+runs_checkout() {
+    "$VENV/bin/python" -I -c '
+import importlib.util, os, sys
+sys.exit(not os.path.samefile(importlib.util.find_spec("kvorum").origin, "kvorum/__init__.py"))' 2> /dev/null
+}
+
+install() {
+    python=
+    [ -z "$PYTHON" ] || python=$(inspect "$PYTHON" sys) || fail_for_python "$PYTHON"
+    is_usable || create
+    stamp=$VENV/installed${1:+-$1}
+    inputs=$(cksum pyproject.toml ${CONSTRAINTS:+"$CONSTRAINTS"})
+    if [ ! -e "$stamp" ] || [ "$(cat "$stamp")" != "$inputs" ] || ! runs_checkout; then
+        printf 'Installing kvorum%s into %s\n' "${1:+[$1]}" "$VENV"
+        # Which variable pip reads for build dependencies depends on its version.
+        PIP_CONSTRAINT=$CONSTRAINTS PIP_BUILD_CONSTRAINT=$CONSTRAINTS \
+            "$VENV/bin/python" -m pip --disable-pip-version-check install --quiet --editable ".${1:+[$1]}"
+        # Each extra includes the base, and test-full includes test.
+        printf '%s\n' "$inputs" | tee "$stamp" "${stamp%-full}" > "$VENV/installed"
+        location > "$VENV/location"
+        rm -f "$VENV/incomplete"
+    fi
+}
+
+remove() {
+    may_replace || fail "$VENV is not a virtual environment, so make does not delete it."
+    delete_contents
+    if [ -z "$(find -H "$VENV" -mindepth 1 ! -name pyvenv.cfg ! -name incomplete ! -name .gitignore ! -name .lock \
+        ! -name CACHEDIR.TAG | head -n 1)" ]; then
+        rm -r "$VENV"
+    else
+        printf 'Kept the files in %s that are not part of a virtual environment\n' "$VENV"
+    fi
+}
+
+mkdir -p "$VENV" || fail "VENV must name a directory."
+# `make run` and `make test` may start together. The lock is only a convenience, so a host may lack it.
+trap 'rmdir "$VENV" 2> /dev/null || :' EXIT
+exec 9< "$VENV"
+flock 9 2> /dev/null || :
+"$@"
