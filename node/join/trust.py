@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.base.wire.tls.files import load_ca_bundle
+from kvorum.base.wire.tls.standard import StandardContext
 from kvorum.node.config import Config
 from kvorum.node.tls import requires_certificates
 
@@ -33,6 +34,6 @@ def trust_obstacle(config: Config) -> str:
 
 def _names(path: str) -> set[object]:
     """The subjects and issuers of a bundle's CAs. With the issuers, an intermediate CA is related to its root."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = StandardContext(ssl.PROTOCOL_TLS_CLIENT)
     load_ca_bundle(context, Path(path))
     return {certificate[field] for certificate in context.get_ca_certs() for field in ("subject", "issuer")}
