@@ -5,22 +5,25 @@ import os
 import random
 import signal
 import sys
+from collections import Counter
 from collections.abc import Generator
 from fractions import Fraction
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from kvorum.base.runtime.malloc import tune_malloc
+from kvorum.embed import process_group
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import BUILD_CACHE_DIR
 from tests import fork_server, seeds
 from tests.pauses import PAUSE_S, Pauses
 from tests.servers import STABLE_LEADER, attach_logs, in_process_member
-from tests.tiers import QUICK, Tiers, is_long
+from tests.tiers import Tiers
 
 __all__ = ["in_process_member"]
 
-pytest_plugins = ["tests.costs", "tests.extra_stage", "tests.workers"]
+pytest_plugins = ["tests.costs"]
 
 # Python may be told to keep nothing that it compiles. Then each run would take half a minute for the tests alone.
 if sys.dont_write_bytecode:
@@ -51,9 +54,10 @@ def pytest_configure(config: pytest.Config) -> None:
     options = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow], "print_blob": True}
     settings.register_profile("kvorum", derandomize=seed is None, **options)
     settings.load_profile("kvorum")
-    if config.args_source is not config.ArgsSource.ARGS and not (config.option.markexpr or config.option.keyword):
-        config.option.markexpr = QUICK
-        config.option.workers = config.option.workers or os.cpu_count() + 1
+    if hasattr(config, "workerinput"):
+        # A poll often sends a request to each member. While one test waits, other workers have a use for that CPU time.
+        process_group.POLL_S, process_group.POLL_SHARE, process_group.MAX_POLL_S = 0.015, 0.12, 0.25
+        tune_malloc()  # Otherwise the kernel maps and zeroes each large buffer again.
     config.pluginmanager.register(Tiers())
     if PAUSE_S:
         config.pluginmanager.register(Pauses())
@@ -68,14 +72,6 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     random.seed(f"{seeds.seed()} {item.nodeid}")  # independently of the tests that ran before
     fork_server.enabled = item.get_closest_marker("real_exec") is None
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    for item in items:
-        if is_long(item.path):
-            item.add_marker(pytest.mark.long)
-        if item.get_closest_marker("root") and os.geteuid() != 0:
-            item.add_marker(pytest.mark.skip(reason="needs root: make test-root"))
 
 
 def _freeze_heap() -> None:
@@ -98,7 +94,10 @@ def collected_garbage() -> Generator[None]:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Prints what tests have recorded with `record_property("hint", …)`, and the seed that repeats the run."""
+    """Prints the causes of skips, the seed that repeats the run, and each `record_property("hint", …)`."""
+    causes = Counter(report.longrepr[2].removeprefix("Skipped: ") for report in terminalreporter.getreports("skipped"))
+    for cause, count in causes.most_common():
+        terminalreporter.write_line(f"skipped {count}: {cause}")
     if (seed := seeds.seed(None)) is not None:
         terminalreporter.write_line(f"--seed={seed}")
     for report in terminalreporter.getreports("passed"):

@@ -1,23 +1,25 @@
-"""`--costs=N`: lists the N test files that use the most CPU time, with the processes that they start.
+"""`--costs=N`: lists the N tests that use the most CPU time, and the quick tests that should be marked `slow`.
 
-A shared server counts for the file that runs at the time.
+The processes of a test count for it, and so does a shared server while the test runs. Costs vary, so nothing fails.
 """
 
 import os
 import time
-from collections import Counter, defaultdict
 from collections.abc import Generator
 
 import pytest
 
 from loadtest.harness import processes
 from tests import fork_server
+from tests.tiers import NOT_QUICK, has_marker
 
-COLUMNS = ("CPU s", "in pytest", "wall s", "starts", "tests")
+COLUMNS = ("CPU s", "in pytest", "wall s", "starts")
+
+MAX_QUICK_CPU_S = 0.3
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--costs", type=int, metavar="N", help="Show CPU time and process starts of the N costliest files")
+    parser.addoption("--costs", type=int, metavar="N", help="Show CPU time and process starts of the N costliest tests")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -25,42 +27,42 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(Costs())
 
 
+def _counters() -> tuple[float, ...]:
+    cpu_s = processes.cpu_ns_by_role(os.getpid()).total() / 1e9
+    return cpu_s, time.process_time(), time.monotonic(), fork_server.started_processes
+
+
 class Costs:
-    """A file's cost travels in its last report, because a worker measures it and the controller prints it."""
+    """A test's cost travels in its last report, because a worker measures it and the controller prints it."""
 
     def __init__(self) -> None:
-        self._tests = 0
         self._before: tuple[float, ...] = ()
-        self._is_last_of_file = False
-        self._by_file: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        self._reports: list[pytest.TestReport] = []
 
-    def _counters(self) -> tuple[float, ...]:
-        cpu_s = processes.cpu_ns_by_role(os.getpid()).total() / 1e9
-        return cpu_s, time.process_time(), time.monotonic(), fork_server.started_processes, self._tests
+    def pytest_collection_finish(self) -> None:
+        self._before = _counters()
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> Generator:
-        self._before = self._before or self._counters()
-        self._tests += 1
-        self._is_last_of_file = nextitem is None or nextitem.path != item.path
-        return (yield)
-
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    def pytest_runtest_makereport(self, item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
         report = yield
-        if report.when == "teardown" and self._is_last_of_file:
-            after = self._counters()
-            report.cost = {name: new - old for name, old, new in zip(COLUMNS, self._before, after, strict=True)}
-            self._before = after
+        if report.when == "teardown":
+            before, self._before = self._before, _counters()
+            report.cost = [new - old for old, new in zip(before, self._before, strict=True)]
+            report.needs_marker = report.cost[0] > MAX_QUICK_CPU_S and not has_marker(item, "smoke", *NOT_QUICK)
         return report
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if hasattr(report, "cost"):
-            for row in ("all files", report.fspath):
-                self._by_file[row].update(report.cost)
+            self._reports.append(report)
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-        terminalreporter.section("costliest files")
-        terminalreporter.line("".join(f"{name:>10}" for name in COLUMNS))
-        for file, cost in sorted(self._by_file.items(), key=lambda row: -row[1]["CPU s"])[: 1 + config.option.costs]:
-            terminalreporter.line("".join(f"{round(cost[name], 1):10}" for name in COLUMNS) + f"  {file}")
+        reports = sorted(self._reports, key=lambda report: report.cost, reverse=True)
+        unmarked = [report for report in reports if report.needs_marker]
+        for title, rows in (
+            (f"costliest tests, of {sum(report.cost[0] for report in reports):.0f} s", reports[: config.option.costs]),
+            (f"tests above {MAX_QUICK_CPU_S} s without the marker `slow` or `smoke`", unmarked),
+        ):
+            terminalreporter.section(title)
+            terminalreporter.line("".join(f"{name:>10}" for name in COLUMNS))
+            for report in rows:
+                terminalreporter.line("".join(f"{round(value, 2):10}" for value in report.cost) + f"  {report.nodeid}")

@@ -1,7 +1,7 @@
 """Pauses the processes that live tests start, as an overloaded machine would: `make test-pauses`.
 
 Every few seconds, each worker stops one of its child processes with all its descendants, such as one member of a
-cluster. A test that fails then depends on a timer: make it independent, or mark it `timed` (tests/tiers.py).
+cluster. A test that fails then depends on a timer: make it independent, or mark it `timed`.
 """
 
 import contextlib

@@ -9,13 +9,10 @@ from fractions import Fraction
 from math import ceil
 
 FULL = os.environ.get("KVORUM_FULL") == "1"
-"""Set by `make test-full`."""
-
-FULL_ONLY = os.environ.get("KVORUM_FULL_ONLY") == "1"
-"""Set by `make test-extra`, which leaves out what `make test` has."""
+"""Set by the Makefile for the full tier, which has all random cases."""
 
 rounds_was_called = False
-"""Lets tests/extra_stage.py detect a missing marker."""
+"""Lets tests/tiers.py detect a missing marker."""
 
 
 def parse_seed(text: str) -> int:
@@ -39,7 +36,7 @@ def scaled(size: int, default: int | None = None) -> int:
 
 
 def rounds(full: int, *, in_make_test: int = 0) -> int:
-    """The number of random cases: `full` times `--scale`; in `make test`, an eighth."""
+    """The number of random cases: `full` times `--scale`; outside the full tier, an eighth."""
     global rounds_was_called
     rounds_was_called = True
     return scaled(full, full if FULL else in_make_test or (full + 7) // 8)

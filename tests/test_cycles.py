@@ -36,7 +36,7 @@ from tests.metrics import read_metrics
 from tests.servers import COMMON_FLAGS
 from tests.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 MAX_ROUNDS = 5
 LINEAGES = count(1)

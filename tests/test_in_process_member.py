@@ -21,6 +21,7 @@ def test_member_serves_writes_watches_and_logins_without_a_process(in_process_me
     assert in_process_member.client(user="root", password="secret", timeout=DEADLINE_S).get("key").value == b"value"
 
 
+@pytest.mark.slow
 def test_exception_of_a_core_is_logged_and_fails_the_test(monkeypatch):
     with pytest.raises(ZeroDivisionError), start_in_process() as member:
         monkeypatch.setattr(Watch, "run_once", lambda *_: 1 / 0)

@@ -7,7 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import psycopg
 import pytest
 import yaml
 
@@ -15,6 +14,8 @@ from kvorum.embed.ports import Port
 from kvorum.embed.process_group import ProcessGroup
 from loadtest.harness import processes
 from loadtest.harness.launcher import wait_until
+
+psycopg = pytest.importorskip("psycopg")
 
 SCOPE = "pg"
 TTL_S = 20

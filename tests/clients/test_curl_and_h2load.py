@@ -14,7 +14,7 @@ from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 curl = pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
 h2load = pytest.mark.skipif(shutil.which("h2load") is None, reason="h2load is not installed")

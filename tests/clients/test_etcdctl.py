@@ -196,6 +196,7 @@ def expand_arguments(line: str, server: Server, lease: str) -> list[str]:
     return shlex.split(line.replace("LEASE", lease))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario_output_matches_etcd(servers: ServerPair, name: str) -> None:
     leases = ["", ""]
@@ -214,6 +215,7 @@ def test_scenario_output_matches_etcd(servers: ServerPair, name: str) -> None:
         assert ours == theirs, line
 
 
+@pytest.mark.slow
 def test_endpoint_status_works_in_every_output_format(servers: ServerPair) -> None:
     for server in servers:
         (status,) = json.loads(run(server, "endpoint", "status", "-w", "json").out)
@@ -262,6 +264,7 @@ def parse_events(name: str, out: str) -> list[object]:
     return [line for line in lines if line and not line.startswith(header)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*WATCHES, "interactive"])
 def test_watch_output_matches_etcd(servers: ServerPair, name: str) -> None:
     received = []
@@ -288,6 +291,7 @@ def test_watch_output_matches_etcd(servers: ServerPair, name: str) -> None:
     assert len(received[0]) >= 7
 
 
+@pytest.mark.slow
 def test_lease_keep_alive_until_interrupted(servers: ServerPair) -> None:
     for server in servers:
         lease = run(server, "lease", "grant", "60").out.split()[1]
@@ -297,6 +301,7 @@ def test_lease_keep_alive_until_interrupted(servers: ServerPair) -> None:
         assert run(server, "lease", "revoke", lease).status == 0
 
 
+@pytest.mark.slow
 def test_lock_runs_its_command_and_is_exclusive(servers: ServerPair) -> None:
     for server in servers:
         result = run(server, "lock", "mutex", "--", "sh", "-c", "echo $ETCD_LOCK_KEY")
@@ -313,6 +318,7 @@ def test_lock_runs_its_command_and_is_exclusive(servers: ServerPair) -> None:
                 waiter.interrupt()
 
 
+@pytest.mark.slow
 def test_elect_hands_over_leadership_and_listener_sees_it(servers: ServerPair) -> None:
     for server in servers:
         with RunningCommand(server, "elect", "boss", "first") as leader:
@@ -327,6 +333,7 @@ def test_elect_hands_over_leadership_and_listener_sees_it(servers: ServerPair) -
                     next_leader.interrupt()  # The expiry of its lease would change the revision during a later test.
 
 
+@pytest.mark.smoke
 def test_make_mirror_copies_existing_keys_and_later_changes(servers: ServerPair) -> None:
     for server in servers:
         run(server, "put", "source/a", "1")
@@ -345,6 +352,7 @@ def test_make_mirror_copies_existing_keys_and_later_changes(servers: ServerPair)
             wait_until(lambda copied=copied: copied() == {b"copy/b": b"2"}, "the changes")  # type: ignore[misc]
 
 
+@pytest.mark.slow
 def test_saved_snapshot_passes_etcdutl_status_and_restore(servers: ServerPair, tmp_path: Path) -> None:
     for side, server in enumerate(servers):
         keys = 30
@@ -366,6 +374,7 @@ def test_saved_snapshot_passes_etcdutl_status_and_restore(servers: ServerPair, t
         assert (restored / "member" / "snap" / "db").stat().st_size > 0
 
 
+@pytest.mark.slow
 def test_protobuf_output_parses_as_the_response(servers: ServerPair) -> None:
     for server in servers:
         put = run(server, "put", "protobuf", "1", "-w", "protobuf").out.encode(errors="surrogateescape")
@@ -374,6 +383,7 @@ def test_protobuf_output_parses_as_the_response(servers: ServerPair) -> None:
         assert (kv.value, kv.mod_revision) == (b"1", PutResponse.FromString(put).header.revision)
 
 
+@pytest.mark.slow
 def test_large_value_round_trips(servers: ServerPair) -> None:
     for server in servers:
         large = "x" * 100_000
@@ -381,6 +391,7 @@ def test_large_value_round_trips(servers: ServerPair) -> None:
         assert run(server, "get", "large", "--print-value-only").out == large + "\n"
 
 
+@pytest.mark.slow
 def test_lease_granted_by_etcdctl_is_visible_over_grpc(servers: ServerPair) -> None:
     for server in servers:
         lease = run(server, "lease", "grant", "600").out.split()[1]

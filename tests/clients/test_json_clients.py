@@ -6,10 +6,7 @@ import subprocess
 import sys
 from types import SimpleNamespace
 
-import etcd3gw
 import pytest
-from etcd3gw.exceptions import Etcd3Exception
-from tooz import coordination
 
 from kvorum import Client
 from kvorum.client import api
@@ -21,7 +18,11 @@ from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
 from tests.servers import COMMON_FLAGS, SUBJECT, start_kvorum, start_proxy
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+etcd3gw = pytest.importorskip("etcd3gw")
+Etcd3Exception = pytest.importorskip("etcd3gw.exceptions").Etcd3Exception
+coordination = pytest.importorskip("tooz.coordination")
+
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 TENANTS = {
     "authority": [

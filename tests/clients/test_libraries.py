@@ -21,7 +21,7 @@ from tests.calls import Api
 from tests.servers import SUBJECT
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def test_grpcio_unary_put_and_range(api: Api) -> None:

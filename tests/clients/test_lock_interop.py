@@ -15,7 +15,7 @@ from tests.calls import Api
 from tests.clients.etcdctl import run
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 NAME = "together"
 ROUNDS = 4

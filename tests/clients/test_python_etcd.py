@@ -2,7 +2,6 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-import etcd
 import pytest
 
 from loadtest.harness.launcher import Kind, wait_until
@@ -10,7 +9,9 @@ from tests.servers import start, start_kvorum_cluster
 from tests.v2 import FLAGS
 from tests.waiting import DEADLINE_S
 
-pytestmark = [pytest.mark.live, pytest.mark.filterwarnings("ignore::DeprecationWarning:etcd")]
+etcd = pytest.importorskip("etcd")
+
+pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.filterwarnings("ignore::DeprecationWarning:etcd")]
 
 
 @pytest.fixture(scope="module", params=list(Kind), ids=lambda kind: kind.value)

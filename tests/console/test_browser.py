@@ -29,7 +29,7 @@ from tests.console.chromium import TIMEOUT_MS, needs_chromium
 from tests.keyspaces import create_keyspace, wait_for_catalogs
 from tests.servers import start_kvorum, start_proxy
 
-pytestmark = [pytest.mark.live, needs_chromium]
+pytestmark = [pytest.mark.live, pytest.mark.slow, needs_chromium]
 
 TENANTS = """
 tenants:

@@ -25,7 +25,7 @@ from tests.crash.verify import verify
 from tests.seeds import rounds, seed
 from tests.servers import FAST_ELECTIONS, SUBJECT
 
-pytestmark = [pytest.mark.live, pytest.mark.rounds]
+pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.rounds]
 
 SECONDS = rounds(15, in_make_test=5)
 SEED = seed()

@@ -98,6 +98,7 @@ def wait_for_more_writes(clients: Clients, rng: random.Random) -> None:
     wait_until(lambda: clients.acknowledged >= target, f"{target} acknowledged writes", DEADLINE_S)
 
 
+@pytest.mark.slow
 def test_repeated_crashes_lose_and_duplicate_no_write(server: Server) -> None:
     print(f"--seed={SEED}")
     rng = random.Random(SEED)
@@ -176,6 +177,7 @@ def test_graceful_restart_under_load_loses_no_write(server: Server) -> None:
     verify(clients, [server], last)
 
 
+@pytest.mark.smoke
 def test_acknowledged_writes_survive_an_idle_crash(server: Server) -> None:
     clients = start_clients(server)
     wait_for_more_writes(clients, random.Random(SEED))

@@ -34,7 +34,7 @@ from tests.crash.small_disk import ServerOnSmallDisk, SmallDisk, server_on_small
 from tests.servers import start_kvorum
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 MIB = 1 << 20
 VALUE = bytes(100_000)
@@ -133,6 +133,7 @@ def test_full_disk_raises_nospace_alarm_and_keeps_serving_reads(
 
 
 @pytest.mark.full
+@pytest.mark.always
 @pytest.mark.parametrize(
     ("size_bytes", "disk_mib"),
     [(500_000, 256), *(pytest.param(*row, marks=pytest.mark.full) for row in ((500_000, 512), (800, 300)))],
@@ -205,6 +206,7 @@ def test_database_resumes_after_failed_flush_once_space_is_freed(without_spare_s
 
 
 @pytest.mark.full
+@pytest.mark.always
 @pytest.mark.root
 def test_documented_steps_work_after_failed_flush_with_less_than_a_write_buffer_free(without_spare_segment) -> None:
     disk, server = without_spare_segment
@@ -227,6 +229,7 @@ def test_documented_steps_work_after_failed_flush_with_less_than_a_write_buffer_
 
 
 @pytest.mark.full
+@pytest.mark.always
 @pytest.mark.root
 def test_wal_without_space_for_next_segment_rejects_writes(tmp_path: Path) -> None:
     """The only segment holds 64 MiB. The alarm that apply proposes is rejected too, and proposed again."""
@@ -259,6 +262,7 @@ def test_wal_without_space_for_next_segment_rejects_writes(tmp_path: Path) -> No
 
 
 @pytest.mark.full
+@pytest.mark.always
 @pytest.mark.root
 def test_leader_with_full_wal_disk_transfers_leadership(tmp_path: Path) -> None:
     """The WAL has its own disk, so no alarm is raised; the others continue, and the member catches up later."""

@@ -15,7 +15,7 @@ from tests.crash.sync_delay import SyncDelay
 from tests.servers import FAST_ELECTIONS
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def accepts_a_put(member: Server) -> bool:

@@ -10,7 +10,7 @@ import pytest
 from tests.crash.small_disk import SmallDisk
 from tests.sim.seeds import REPOSITORY
 
-pytestmark = [pytest.mark.live, pytest.mark.root]
+pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.root]
 
 MAKE_DISK_SCRIPT = """set -e
 cd "$1"

@@ -23,7 +23,7 @@ from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 ALL = RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
 VALUE = bytes(100_000)

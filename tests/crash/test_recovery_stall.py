@@ -14,7 +14,7 @@ from loadtest.harness.launcher import Server, wait_until
 from tests.calls import OK, Api
 from tests.servers import start_kvorum
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 VALUE = bytes(16_000)
 """Larger requests are slowed by flow control instead."""

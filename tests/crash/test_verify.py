@@ -12,7 +12,7 @@ from tests.crash.verify import find_problems
 from tests.linearizability.history import Operation, Session
 from tests.servers import start, start_etcd_cluster
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def run_clients(*addresses: str) -> tuple[Clients, int]:

@@ -17,7 +17,7 @@ from tests.kvorum.utl.commands import fill, hash_kv, restore, save, token, tool,
 from tests.servers import start_kvorum_cluster
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def get(server, path):

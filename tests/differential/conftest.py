@@ -25,7 +25,6 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     kinds = [] if differs and SUBJECT is Kind.ETCD else [Kind.KVORUM]
     if not differs:
         kinds.append(Kind.ETCD)
-    # A run against etcd checks the test's expectations, not kvorum's code.
     if "route" not in metafunc.fixturenames:
         metafunc.parametrize("kind", [_param(kind.name.lower(), kind is Kind.KVORUM, kind) for kind in kinds])
         return
@@ -49,8 +48,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         ]
 
 
-def _param(name: str, is_in_make_test: bool, *values: object):
-    return pytest.param(*values, id=name.removesuffix("_server"), marks=() if is_in_make_test else pytest.mark.full)
+def _param(name: str, is_in_every_run: bool, kind: Kind, *values: object):
+    marks = [] if is_in_every_run else [pytest.mark.full]
+    if kind is Kind.ETCD:  # This checks the test's expectations, not kvorum's code.
+        marks.append(pytest.mark.meta)
+    return pytest.param(kind, *values, id=name.removesuffix("_server"), marks=marks)
 
 
 @pytest.fixture(scope="package")

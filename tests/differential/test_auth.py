@@ -107,6 +107,7 @@ def auth_server(kind: Kind, route: str, auth_server_factory: Callable[[Kind, str
     return auth_server
 
 
+@pytest.mark.slow
 def test_A1_A2_A3_A4_auth_enable_requires_root_and_status_tracks_enable_and_disable(fresh: Side) -> None:
     def state() -> tuple[bool, int]:
         reply = api(rpc.AuthStatusRequest())
@@ -154,6 +155,7 @@ def test_A4_auth_revision_increments_on_each_change_but_not_on_repeated_role_gra
         assert fresh(rpc.AuthStatusRequest()).authRevision == revision, request
 
 
+@pytest.mark.slow
 @differs("X23")
 def test_A5_A36_auth_status_needs_no_token(auth_server: AuthServer) -> None:
     assert auth_server.anonymous(rpc.AuthStatusRequest()).enabled
@@ -508,6 +510,7 @@ def test_A30_W24_watch_permission_is_checked_only_at_creation(auth_server: AuthS
         assert "permission denied" in rejection.cancel_reason
 
 
+@pytest.mark.slow
 @differs("X10")
 def test_W25_W26_W27_unauthorized_watch_is_canceled_with_reason_and_stream_stays_open(auth_server: AuthServer) -> None:
     denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"

@@ -39,7 +39,7 @@ from tests.member_changes import request_member_change
 from tests.servers import STABLE_LEADER, SUBJECT, start_etcd_cluster, start_kvorum_cluster
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 UNUSED_URL = "http://127.0.0.1:1"
 

@@ -31,6 +31,7 @@ def encode_row(main: int, sub: int, kv: KeyValue, *, tombstone: bool = False) ->
     return key + kv.SerializeToString(deterministic=True)
 
 
+@pytest.mark.slow
 def test_C1_C3_compact_rejects_future_and_compacted_revisions_and_returns_current(api: Side) -> None:
     at = api.put("a").header.revision
     assert api.status(CompactionRequest(revision=at + 1)) == errors.FUTURE_REV
@@ -41,6 +42,7 @@ def test_C1_C3_compact_rejects_future_and_compacted_revisions_and_returns_curren
     assert api(CompactionRequest(revision=last, physical=True)).header.revision == last
 
 
+@pytest.mark.slow
 def test_C2_compact_at_revision_0_succeeds_once_on_never_compacted_store(fresh: Side) -> None:
     assert fresh.status(CompactionRequest(revision=-1)) == errors.COMPACTED
     assert fresh(HashKVRequest()).compact_revision == -1
@@ -95,6 +97,7 @@ def test_C9_compaction_spares_synced_watcher_and_cancels_watch_from_older_revisi
         assert wait_events(stream, 1, 7)[0].kv.value == b"after"
 
 
+@pytest.mark.slow
 def test_C8_compacted_revision_survives_restart(restartable: Side) -> None:
     for _ in range(5):
         at = restartable.put("a").header.revision
@@ -107,6 +110,7 @@ def test_C8_compacted_revision_survives_restart(restartable: Side) -> None:
         assert restarted(HashKVRequest()).compact_revision == at - 1
 
 
+@pytest.mark.slow
 def test_C10_defragment_after_compaction_shrinks_the_database(fresh: Side) -> None:
     for _ in range(60):
         at = fresh.put("a", random.randbytes(100_000)).header.revision
@@ -118,6 +122,7 @@ def test_C10_defragment_after_compaction_shrinks_the_database(fresh: Side) -> No
     assert 0 < status.dbSizeInUse <= status.dbSize
 
 
+@pytest.mark.slow
 def test_H1_H2_H3_H7_hashkv_is_crc32c_over_rows_in_etcd_key_bucket_layout(fresh: Side) -> None:
     lease = fresh.grant(lease=77)
     a, b = fresh.key("a"), fresh.key("b")

@@ -34,6 +34,7 @@ def put(api: Side, name: str, value: bytes = b"", **fields: Any) -> Any:
     return http_request(api, "/v3/kv/put", {"key": b64(api.key(name)), "value": b64(value), **fields}).json
 
 
+@pytest.mark.slow
 def test_J1_J3_J4_J5_responses_use_proto_names_base64_string_ints_and_omit_defaults(api: Side) -> None:
     lease = api.grant()
     at = int(put(api, "a", b"\xff\xfe", lease=lease)["header"]["revision"])
@@ -110,6 +111,7 @@ def test_J6_enum_is_accepted_as_name_or_number(api: Side, order: str | int) -> N
     assert [base64.b64decode(kv["key"]) for kv in kvs] == [api.key("b"), api.key("a")]
 
 
+@pytest.mark.slow
 def test_J6_unknown_enum_name_is_rejected_and_responses_use_enum_names(fresh: Side) -> None:
     response = http_request(fresh, "/v3/kv/range", {"key": b64(b"a"), "sort_order": "SIDEWAYS"})
     assert (response.status, response.json["code"]) == (400, 3)
@@ -279,6 +281,7 @@ def stream_error_code(line: Any) -> int:
     return code
 
 
+@pytest.mark.slow
 def test_J22_J24_P15_grpc_timeout_fails_blocked_lock_with_504_and_ends_watch_with_error_line(api: Side) -> None:
     one, two = api.grant(), api.grant()
     name = b64(api.key("lock"))
@@ -296,6 +299,7 @@ def test_J22_J24_P15_grpc_timeout_fails_blocked_lock_with_504_and_ends_watch_wit
     assert stream_error_code(error) in (4, 2)  # the gateway's deadline, or the same as UNKNOWN from the cut stream
 
 
+@pytest.mark.slow
 def test_J24_stream_error_before_first_line_sets_the_http_status(api: Side) -> None:
     response = http_request(api, "/v3/election/observe", {"name": b64(api.key("e"))}, headers={"Grpc-Timeout": "300m"})
     # the deadline ends the call at the gateway or, as UNKNOWN, inside Observe: what counts is that both agree

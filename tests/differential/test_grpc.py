@@ -113,12 +113,14 @@ def range_request_bytes(api: Side, name: str) -> bytes:
     return RangeRequest(key=api.key(name)).SerializeToString()
 
 
+@pytest.mark.slow
 def test_G2_response_larger_than_request_limit_is_sent_in_one_message(api: Side) -> None:
     for name in "abcde":
         api.put(name, bytes(1_000_000))
     assert api.get_all().ByteSize() > 5_000_000
 
 
+@pytest.mark.slow
 def test_G4_one_connection_serves_1000_concurrent_streams(api: Side) -> None:
     with H2Client(api.address) as wire:
         body = grpc_frame(range_request_bytes(api, "a"))

@@ -131,6 +131,7 @@ def test_HT15_version_endpoint_reports_storage_version(api: Side) -> None:
     assert get(api, "/version").json == expected
 
 
+@pytest.mark.slow
 def test_HT16_metrics_are_served_as_prometheus_text_with_optional_gzip(api: Side) -> None:
     response = get(api, "/metrics")
     assert (
@@ -169,6 +170,7 @@ def test_HT21_keep_alive_connection_serves_several_requests(api: Side) -> None:
         connection.close()
 
 
+@pytest.mark.slow
 @differs("X17")
 def test_HT22_listen_client_http_urls_moves_http_off_the_grpc_port(kind: Kind) -> None:
     port = Port()
@@ -183,6 +185,7 @@ def test_HT22_listen_client_http_urls_moves_http_off_the_grpc_port(kind: Kind) -
         port.release()
 
 
+@pytest.mark.slow
 def test_HT23_HT24_metrics_urls_serve_only_health_and_metrics(kind: Kind) -> None:
     port = Port()
     metrics = f"127.0.0.1:{port.number}"
@@ -199,6 +202,7 @@ def test_HT23_HT24_metrics_urls_serve_only_health_and_metrics(kind: Kind) -> Non
         port.release()
 
 
+@pytest.mark.slow
 def test_HT23_metrics_urls_respond_without_quorum(kind: Kind, tmp_path: Path) -> None:
     """An operator can see there what the member is waiting for, before it accepts clients."""
     port, absent = Port(), Port()
@@ -241,6 +245,7 @@ def test_HT25_HT26_peer_urls_serve_members_and_version_but_not_health(api: Side)
         assert get_at(peer, path).status == 404
 
 
+@pytest.mark.slow
 def test_HT27_unix_socket_client_url_serves_grpc_and_http(
     kind: Kind, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

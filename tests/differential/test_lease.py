@@ -153,6 +153,7 @@ def test_L22_WE12_leases_never_expire_early_and_each_gets_its_own_revision(api: 
     assert [api(LeaseTimeToLiveRequest(ID=lease)).TTL for lease in (one, two)] == [-1, -1]
 
 
+@pytest.mark.slow
 def test_L26_restart_resets_lease_to_its_full_ttl(restartable: Side) -> None:
     lease = restartable.grant(100)
     restartable.put("a", lease=lease)

@@ -79,6 +79,7 @@ def test_MA3_status_lists_active_alarms_as_errors(fresh: Side) -> None:
     assert text.split() == ["memberID:11417610130673999598", "alarm:CORRUPT"]
 
 
+@pytest.mark.slow
 def test_MA7_MA8_MA9_MA14_alarms_are_activated_listed_deactivated_and_survive_restart(restartable: Side) -> None:
     assert alarms(restartable) == []
     assert alarms(restartable, ACTIVATE, NONE, 5) == []
@@ -139,6 +140,7 @@ def populated(fresh: Side) -> Side:
     return fresh
 
 
+@pytest.mark.slow
 def test_MA13_L6_nospace_alarm_rejects_puts_and_grants_but_allows_deletes_and_reads(populated: Side) -> None:
     alarms(populated, ACTIVATE, NOSPACE, 5)
     assert {name: populated.status(request) for name, request in WRITES.items()} == dict.fromkeys(
@@ -182,6 +184,7 @@ def small_quota(kind: Kind) -> Iterator[Side]:
         yield side
 
 
+@pytest.mark.slow
 def test_P2_MA14_MA15_exceeding_quota_raises_nospace_until_disarmed(small_quota: Side) -> None:
     status, puts = OK, 0
     while status == OK and puts < 40:
@@ -273,6 +276,7 @@ def test_MA31_unknown_downgrade_action_is_rejected(api: Side) -> None:
     assert api.status(request) == Status(Code.UNKNOWN, "etcdserver: unknown method")
 
 
+@pytest.mark.slow
 @differs("X30")
 def test_MA32_status_reports_downgrade_in_progress(fresh: Side) -> None:
     fresh(DowngradeRequest(action=ENABLE, version="3.6.0"))

@@ -84,6 +84,7 @@ def test_M3_added_member_id_is_hash_of_its_urls_and_the_current_second(fresh: Si
     assert added.ID in [int.from_bytes(sha1(text.encode()).digest()[:8], "big") for text in texts]
 
 
+@pytest.mark.slow
 def test_M3_M4_repeated_member_add_is_rejected_as_duplicate_id_or_url(fresh: Side) -> None:
     """Rejected by id within the same second, then by URL. The learner limit would be checked last."""
     wait_until(lambda: time.time() % 1 < 0.3, "the beginning of a second")
@@ -145,6 +146,7 @@ def test_M15_only_voter_cannot_be_removed_even_without_strict_reconfig_check(kin
         assert members(api) == [first_member]
 
 
+@pytest.mark.slow
 def test_M20_member_update_changes_peer_urls_and_rejects_urls_in_use(fresh: Side) -> None:
     assert request_change(fresh, MemberUpdateRequest(ID=UNKNOWN, peerURLs=[UNUSED_URL])) == errors.MEMBER_NOT_FOUND
     (first_member,) = members(fresh)
@@ -187,6 +189,7 @@ def test_M24_promote_rejects_unknown_member_voter_and_unready_learner(fresh: Sid
     assert request_change(fresh, MemberPromoteRequest(ID=add_learner(fresh).ID)) == errors.LEARNER_NOT_READY
 
 
+@pytest.mark.slow
 def test_M27_leadership_cannot_be_moved_to_a_learner(fresh: Side) -> None:
     learner = add_learner(fresh)
     assert fresh.status(MoveLeaderRequest(targetID=learner.ID)) == errors.BAD_LEADER_TRANSFEREE

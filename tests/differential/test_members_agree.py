@@ -9,7 +9,7 @@ from tests.calls import Api
 from tests.differential.side import put_op, range_op
 from tests.servers import SUBJECT, start_kvorum_cluster
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.mark.skipif(SUBJECT is Kind.ETCD, reason="Z5")

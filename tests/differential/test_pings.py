@@ -11,7 +11,7 @@ from loadtest.harness.launcher import Kind, Port
 from tests.servers import start
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 PINGS = 40
 

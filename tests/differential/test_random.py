@@ -15,7 +15,7 @@ from tests.differential.steps import Step, example_settings, sequences
 from tests.seeds import rounds
 from tests.servers import start_etcd, start_kvorum, start_proxy_and_gateway
 
-pytestmark = [pytest.mark.live, pytest.mark.rounds]
+pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.rounds]
 
 EXAMPLES = rounds(150)
 PROXY_EXAMPLES = rounds(60)

@@ -49,7 +49,7 @@ from tests.differential.steps import example_settings
 from tests.seeds import rounds
 from tests.servers import start_etcd, start_in_process, start_proxy_and_gateway
 
-pytestmark = [pytest.mark.live, pytest.mark.rounds]
+pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.rounds]
 
 EXAMPLES = rounds(100)
 

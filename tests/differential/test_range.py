@@ -203,6 +203,7 @@ def test_RS3_count_only_range_stream_is_one_message(api: Side) -> None:
     assert (part.count, len(part.kvs), part.header.revision) == (15, 0, api.revision)
 
 
+@pytest.mark.slow
 @differs("X3")
 @pytest.mark.parametrize(
     ("count", "size", "fields", "sizes"),
@@ -239,6 +240,7 @@ def test_RS10_empty_range_stream_is_one_message(api: Side) -> None:
     assert (part.count, len(part.kvs), part.header.revision) == (0, 0, api.revision)
 
 
+@pytest.mark.slow
 @differs("X3")
 def test_RS5_RS11_range_stream_reads_one_revision_or_fails_as_compacted(api: Side) -> None:
     fill(api, 40, 500_000)  # more than flow control lets pass at once

@@ -156,6 +156,7 @@ def test_V9_write_response_header_has_the_revision_of_the_write(api: Side) -> No
     assert api.delete("a").header.revision == put + 1
 
 
+@pytest.mark.slow
 def test_V10_V11_member_list_has_no_revision_and_some_maintenance_calls_no_header(api: Side) -> None:
     header = api(MemberListRequest(linearizable=True)).header
     assert header.revision == 0 and header.member_id

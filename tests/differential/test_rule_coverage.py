@@ -7,7 +7,7 @@ import pytest
 
 from tests.differential.routes import EXCLUSIVE_STORE_TESTS
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 RULE_COUNTS = {
     "P": 20,

@@ -33,7 +33,7 @@ from tests.node.raft.peers.certificates import Authority, Files
 from tests.servers import COMMON_FLAGS, start
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 GET = RangeRequest(key=b"a")
 OLD_REVISION_MESSAGES = (errors.AUTH_OLD_REVISION.message, "auth: revision in header is old")

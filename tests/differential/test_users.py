@@ -45,6 +45,7 @@ HASH = "JDJhJDA0JGRYM3FGZ3VDZkFoVVF2Yi8xOG1kbU9ELmZhdGZqN0EwLktGVnFPTFpIL2lZYlVN
 """The hash of the password `other`: bcrypt's text form in base64."""
 
 
+@pytest.mark.slow
 def test_A10_simple_token_is_16_random_letters_and_an_increasing_index(realm: Realm) -> None:
     realm.add_user("alice")
     first, second = (realm.token("alice", "secret") for _ in range(2))
@@ -53,6 +54,7 @@ def test_A10_simple_token_is_16_random_letters_and_an_increasing_index(realm: Re
     assert int(first[17:]) < int(second[17:])
 
 
+@pytest.mark.slow
 def test_A11_token_is_invalidated_by_password_change_or_user_delete_not_role_change(realm: Realm) -> None:
     alice = realm.new_user_client("alice", read(b"a"))
     realm(AuthRoleGrantPermissionRequest(name="alice", perm=read(b"b")))
@@ -121,6 +123,7 @@ def test_A36_A58_health_and_version_endpoints_need_no_token(realm: Realm) -> Non
         assert response.status == 200
 
 
+@pytest.mark.slow
 def test_A58_lease_expires_while_auth_is_enabled(realm: Realm) -> None:
     lease = realm(LeaseGrantRequest(TTL=1)).ID
     realm(PutRequest(key=b"a", lease=lease))
@@ -154,6 +157,7 @@ def as_unknown(status: Status) -> Status:
     return Status(Code.UNKNOWN, status.message)
 
 
+@pytest.mark.slow
 @differs("X3")
 def test_A21_RS13_range_stream_requires_read_permission(realm: Realm) -> None:
     alice = realm.new_user_client("alice", read(b"b"))

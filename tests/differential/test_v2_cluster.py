@@ -17,7 +17,7 @@ from tests.servers import COMMON_FLAGS, start, start_etcd_cluster, start_kvorum_
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 LENIENT = FLAGS | {"strict-reconfig-check": "false"}
 JSON = {"Content-Type": "application/json"}

@@ -15,7 +15,7 @@ from tests.seeds import rounds, seed
 from tests.servers import start_etcd, start_in_process
 from tests.v2 import FLAGS, V2
 
-pytestmark = [pytest.mark.live, pytest.mark.rounds]
+pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.rounds]
 
 SEED = seed()
 NAMES = ["a", "a", "b", "b", "c", "_h", "x%20y+", "%C3%A9%FF", "p%2Fq"]

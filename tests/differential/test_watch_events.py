@@ -60,6 +60,7 @@ def test_WE2_catch_up_response_header_has_the_current_revision(api: Side) -> Non
         assert event_batches(stream)[0].header.revision == now
 
 
+@pytest.mark.slow
 def test_WE3_catch_up_response_has_at_most_1000_revisions_and_splits_none(api: Side) -> None:
     first = api.revision + 1
     write = TxnRequest(success=[put_op(api.key("a")), put_op(api.key("b"))])
@@ -75,6 +76,7 @@ def test_WE3_catch_up_response_has_at_most_1000_revisions_and_splits_none(api: S
     assert all(max(one) < min(two) for one, two in itertools.pairwise(revisions))
 
 
+@pytest.mark.slow
 def test_WE5_slow_watcher_gets_every_event_exactly_once(api: Side) -> None:
     value, count = bytes(100_000), 300  # far more than flow control and any buffer of replies hold
     requests = [WatchRequest(create_request=WatchCreateRequest(key=api.key("a")))]
@@ -158,6 +160,7 @@ def test_WE12_revoke_deletes_all_lease_keys_at_one_revision_in_key_order(api: Si
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fragment", [True, False])
 def test_WE14_WE15_WE16_oversized_watch_response_is_fragmented_only_on_request(api: Side, fragment: bool) -> None:
     for name in "abcde":
@@ -225,6 +228,7 @@ def test_WP6_progress_request_gets_no_response_before_future_start_revision(api:
     assert seen[-1] == at + 2 and min(seen) >= at + 2
 
 
+@pytest.mark.slow
 @differs("X14")
 def test_WP5_WP8_events_after_progress_response_have_higher_revisions(api: Side) -> None:
     first = api.revision + 1
@@ -252,6 +256,7 @@ def fast_progress(kind: Kind) -> Iterator[Side]:
         yield side
 
 
+@pytest.mark.slow
 def test_WP1_WP2_periodic_progress_is_sent_only_to_progress_notify_watchers(fast_progress: Side) -> None:
     at = fast_progress.put("a").header.revision
     with fast_progress.watch() as stream:
@@ -267,6 +272,7 @@ def test_WP1_WP2_periodic_progress_is_sent_only_to_progress_notify_watchers(fast
         assert not any(is_progress(reply, 2) for reply in stream.replies)
 
 
+@pytest.mark.slow
 @differs("X13")
 def test_WP4_no_periodic_progress_before_future_start_revision(fast_progress: Side) -> None:
     at = fast_progress.put("a").header.revision

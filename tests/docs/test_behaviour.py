@@ -19,6 +19,7 @@ def test_rule_ids_are_unique_and_match_their_anchors() -> None:
     assert [pair for pair in ANCHORS if pair[0] != pair[1]] == []
 
 
+@pytest.mark.slow
 def test_every_cited_rule_id_is_documented() -> None:
     """Add a missing rule to the page, or an ordinary word that looks like a rule id to `citations.ORDINARY_WORDS`."""
     known = set(CODES)

@@ -20,7 +20,7 @@ from tests.docs.citations import ROOT
 from tests.kvorum.ctl.sessions import Shell
 from tests.servers import STABLE_LEADER
 
-pytestmark = [pytest.mark.live, pytest.mark.full]
+pytestmark = [pytest.mark.live, pytest.mark.full, pytest.mark.always]
 
 DEADLINE_S = 180
 PASSWORD = "correct horse"

@@ -45,6 +45,7 @@ def test_every_page_is_in_the_index_and_the_navigation() -> None:
     assert pages - set(LINK.findall((docs / "index.md").read_text())) == {"index.md"}
 
 
+@pytest.mark.slow
 def test_doc_pages_mentioned_in_code_exist() -> None:
     page_path = re.compile(r"\bdocs/[\w./-]+\w")
     files = [path for path in python_files() if path.parent != Path(__file__).parent]

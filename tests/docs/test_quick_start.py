@@ -55,6 +55,7 @@ def add_kvorum(shell, client_port, peer_port):
 
 
 @pytest.mark.full
+@pytest.mark.always
 def test_quick_start_prints_the_documented_output(tmp_path):
     text = "".join(sessions(PAGE))
     with ExitStack() as stack:

@@ -4,6 +4,7 @@ import random
 from collections import Counter
 from collections.abc import Callable
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -47,12 +48,14 @@ def test_lower_priority_endpoint_is_used_only_when_preferred_ones_are_inactive()
     assert set(picks(balancer, 6, 0, 2)) == {2}
 
 
+@pytest.mark.slow
 def test_picks_are_proportional_to_weights() -> None:
     counts = Counter(picks(Balancer(endpoints((0, 1), (0, 3), (0, 6)), seeded(1)), 20_000))
     for index, share in ((0, 0.1), (1, 0.3), (2, 0.6)):
         assert abs(counts[index] / 20_000 - share) < 0.02
 
 
+@pytest.mark.slow
 def test_zero_weight_endpoints_share_one_percent_of_picks() -> None:
     """One percent, shared round-robin among the endpoints of weight 0."""
     counts = Counter(picks(Balancer(endpoints((0, 0), (0, 10), (0, 0)), seeded(2)), 50_000))
@@ -65,6 +68,7 @@ def test_endpoint_formats_as_host_and_port() -> None:
     assert str(Endpoint("::1", 2379)) == "[::1]:2379"
 
 
+@pytest.mark.slow
 @given(
     priorities_and_weights=st.lists(st.tuples(st.integers(0, 3), st.integers(0, 2)), min_size=1, max_size=6),
     changes=st.lists(st.tuples(st.booleans(), st.integers(0, 5)), max_size=20),
@@ -87,6 +91,7 @@ def test_pick_is_always_an_active_endpoint_with_lowest_priority_value(
             assert priorities_and_weights[picked][0] == min(priorities_and_weights[other][0] for other in active)
 
 
+@pytest.mark.slow
 @given(draw=st.floats(0, 1, exclude_max=True), weights=st.lists(st.integers(1, 65535), min_size=1, max_size=5))
 def test_weighted_pick_follows_cumulative_weights(draw: float, weights: list[int]) -> None:
     picked = Balancer(endpoints(*((0, weight) for weight in weights)), lambda: draw).pick(range(len(weights)))

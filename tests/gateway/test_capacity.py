@@ -6,7 +6,7 @@ from kvorum.base.net import ping
 from tests.gateway.backends import Backend, GatewayProcess, kvorum_only, read_exactly, round_trip
 from tests.waiting import wait_for
 
-pytestmark = [pytest.mark.live, kvorum_only]
+pytestmark = [pytest.mark.live, pytest.mark.slow, kvorum_only]
 
 
 def report(member, pong, request=ping.CAPACITY_PING, pings=2):

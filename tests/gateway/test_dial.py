@@ -172,6 +172,7 @@ def test_known_addresses_stay_in_use_when_dns_fails(harness, backend, fault):
     assert fault != "hung" or len(harness.lookups) == 2
 
 
+@pytest.mark.slow
 def test_start_waits_for_no_hung_name_and_adds_a_record_that_appears(harness, backend):
     harness.hung_names = {"hung"}
     harness.start(backend.port, hung=[], late=[], infra0=["127.0.0.1"])
@@ -193,6 +194,7 @@ def test_address_that_leaves_dns_keeps_its_clients_and_gets_no_more(harness, bac
     assert harness.pool.states[0].received_bytes >= 3
 
 
+@pytest.mark.slow
 def test_server_that_accepts_nothing_but_responds_to_pings_keeps_its_idle_client(harness):
     """A reconnect storm fills the accept queue for many seconds."""
     with socket.create_server(("127.0.0.1", 0)) as listener:

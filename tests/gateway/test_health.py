@@ -78,6 +78,7 @@ def started(other="healthy"):
         yield model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", sorted(RESPONSES.keys() - {"no leader", "unresponsive"}))
 def test_server_that_responds_or_relays_keeps_its_connections(state):
     for other in RESPONSES:

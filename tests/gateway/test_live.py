@@ -79,6 +79,7 @@ class TestEndpoints:
             with GatewayProcess(tmp_path, flags) as gateway:
                 assert [connect_and_read(gateway) for _ in range(4)] == [b"a", b"b", b"a", b"b"]
 
+    @pytest.mark.slow
     def test_unreachable_endpoint_is_deactivated_and_later_reactivated(self, tmp_path: Path, unused_port: Port) -> None:
         """GW2: the same connection gets the next endpoint."""
         address = f"127.0.0.1:{unused_port.number}"
@@ -127,6 +128,7 @@ class TestEndpoints:
             assert [round_trip(gateway, b"x") for _ in range(3)] == [b"x"] * 3
             assert [line["host"] for line in gateway.wait_for_log("failed to resolve endpoint host")] == ["no..name"]
 
+    @pytest.mark.slow
     @kvorum_only
     def test_connections_to_a_hung_endpoint_are_closed_and_counted(self, tmp_path: Path, unused_port: Port) -> None:
         def get(path):
@@ -218,6 +220,7 @@ class TestForwarding:
             tls_socket.sendall(b"secret")
             assert tls_socket.recv(100) == b"SECRET"
 
+    @pytest.mark.slow
     def test_slow_reader_applies_backpressure_only_to_its_own_connection(self, tmp_path: Path) -> None:
         """The server sends 256 MiB, more than all buffers hold, so it advances only as the client reads."""
         chunk = bytes(range(256)) * 4096
@@ -277,6 +280,7 @@ class TestForwarding:
 
 
 class TestManyConnections:
+    @pytest.mark.slow
     def test_serves_500_concurrent_connections_without_leaking_fds(self, tmp_path: Path) -> None:
         count = 500
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -305,6 +309,7 @@ class TestManyConnections:
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
+    @pytest.mark.slow
     @kvorum_only
     def test_accepting_pauses_at_fd_limit_and_resumes(self, tmp_path: Path) -> None:
         with Backend() as backend, GatewayProcess(tmp_path, f"--endpoints={backend.address}", max_fds=64) as gateway:
@@ -330,6 +335,7 @@ class TestManyConnections:
             gateway.wait_for_log(RESUMED)
             assert round_trip(gateway, b"y") == b"y"
 
+    @pytest.mark.slow
     @kvorum_only
     @pytest.mark.parametrize("descriptors", [None, 96], ids=["", "few-descriptors"])
     def test_random_closes_and_resets_leak_no_fds(self, tmp_path: Path, descriptors: int | None) -> None:
@@ -396,6 +402,7 @@ class TestOutOfDescriptors:
         _, hard = resource.prlimit(gateway.process.pid, resource.RLIMIT_NOFILE)
         resource.prlimit(gateway.process.pid, resource.RLIMIT_NOFILE, (number, hard))
 
+    @pytest.mark.slow
     def test_accept_without_free_fd_pauses_then_resumes(self, tmp_path: Path) -> None:
         with Backend() as backend, GatewayProcess(tmp_path, f"--endpoints={backend.address}") as gateway:
             self.set_fd_limit(gateway, count_fds(gateway))
@@ -407,6 +414,7 @@ class TestOutOfDescriptors:
                 assert client.recv(1) == b"x"
             gateway.wait_for_log(RESUMED)
 
+    @pytest.mark.slow
     def test_dial_without_free_fd_does_not_deactivate_endpoint(self, tmp_path: Path) -> None:
         """That is not the endpoint's failure."""
         with Backend() as backend, GatewayProcess(tmp_path, f"--endpoints={backend.address}") as gateway:
@@ -419,6 +427,7 @@ class TestOutOfDescriptors:
             assert round_trip(gateway, b"x") == b"x"
             assert gateway.log_lines(DEACTIVATED) == []
 
+    @pytest.mark.slow
     def test_relay_buffers_in_memory_without_free_fd_for_a_pipe(self, tmp_path: Path) -> None:
         message = bytes(range(256)) * (1 << 17)
         with Backend() as backend, GatewayProcess(tmp_path, f"--endpoints={backend.address}") as gateway:
@@ -455,6 +464,7 @@ class TestStop:
             assert client.recv(1) == b""
             assert gateway.log_lines("stopping")[0]["connections"] == 1
 
+    @pytest.mark.slow
     def test_a_second_signal_does_not_wait_for_slow_readers(self, tmp_path: Path) -> None:
         started = threading.Event()
 

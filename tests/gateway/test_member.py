@@ -12,6 +12,7 @@ from tests.waiting import DEADLINE_S
 pytestmark = pytest.mark.live
 
 
+@pytest.mark.smoke
 def test_etcdctl_works_through_the_gateway(tmp_path: Path) -> None:
     member = Server(Kind.KVORUM, tmp_path)
     try:

@@ -96,6 +96,7 @@ def backend_name(connection):
     return connection.recv(1)
 
 
+@pytest.mark.slow
 def test_connections_move_only_when_the_other_cluster_is_active(tmp_path):
     with (
         contextlib.closing(FakeMember(b"a")) as source,
@@ -126,6 +127,7 @@ def test_connection_waiting_for_active_cluster_is_closed_at_deadline(tmp_path, m
             gateway.wait_for_log("no active endpoint; closing client connections")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", Kind, ids=lambda kind: kind.value)
 def test_a_probe_fails_for_corrupt_but_not_for_nospace(kind):
     with (

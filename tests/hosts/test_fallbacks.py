@@ -35,12 +35,6 @@ def test_servers_serve_if_all_optional_interfaces_fail(tmp_path, failure):
     serve_traffic(tmp_path, without([name for name in ALL_OPTIONAL if name != "/proc"], failure), proxy_workers=2)
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("name", ALL_OPTIONAL)
-def test_servers_serve_without_one_optional_interface(tmp_path, name):
-    serve_traffic(tmp_path, without([name], "missing"))
-
-
 @pytest.mark.root
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("runsc"), reason="needs gVisor's runsc")

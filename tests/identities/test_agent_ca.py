@@ -38,6 +38,7 @@ def dialer(tls, version="TLS1.3"):
     return client_context(ca=tls.ca, certificate=tls.certificate, key=tls.key, versions=(version, version))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["TLS1.2", "TLS1.3"])
 @pytest.mark.parametrize(
     ("name", "uris", "text"),
@@ -55,6 +56,7 @@ def test_other_name_or_mark_is_rejected(site, config, version, name, uris, text)
         handshake(listen_context(config.listen_tls), dialer(site.agent(name, uris=uris), version))
 
 
+@pytest.mark.slow
 def test_anchor_key_decides_also_in_a_resumed_session(site, config):
     listener = listen_context(config.listen_tls)
     namesake = sign(site.ca, site.secret.client_cas[0].certificate.subject, IS_CA, x509.SubjectKeyIdentifier(b"1"))
@@ -108,6 +110,7 @@ def put_once(address, tls, name="agent-1"):
         return put(channel, name)
 
 
+@pytest.mark.smoke
 @pytest.mark.live
 def test_agent_is_its_user_only_at_the_proxy_and_never_a_tenant(site):
     site.start_cluster()

@@ -18,7 +18,7 @@ from tests.identities.site import HOST, OK, Site, grpc_call, grpc_channel, http_
 from tests.servers import FAST_ELECTIONS
 from tests.waiting import wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 DENIED = "denied a client connection"
 

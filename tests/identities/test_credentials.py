@@ -263,6 +263,7 @@ def succeeding(channel, metadata=(), prefix=""):
     return found
 
 
+@pytest.mark.slow
 def test_proxys_credential_may_only_read_the_catalog_and_the_members_and_report(world):
     with world.channel(world.member, "proxy") as channel:
         assert succeeding(channel, [(OWN_CALL, "1")]) == OWN_CALLS
@@ -270,6 +271,7 @@ def test_proxys_credential_may_only_read_the_catalog_and_the_members_and_report(
         assert not succeeding(channel, [(OWN_CALL, "1")], keyspaces.path_prefix(world.entry.id, keyspaces.ANY_EPOCH))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", ["no name", "member", "plain proxy", "revoked user", "revoked proxy"])
 def test_unmarked_or_revoked_certificate_may_call_nothing(world, label):
     with world.channel(world.member, label) as channel:
@@ -280,6 +282,7 @@ ANY_USER = {methods.LEASE_GRANT, methods.MEMBER_LIST, methods.ALARM, methods.STA
 ANY_USER |= {methods.TIME_TO_LIVE, methods.LEASE_LEASES, methods.USAGE}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["root", "admin", "agent-1"])
 def test_forwarded_name_never_has_the_root_role_of_the_default_keyspace(world, name):
     with world.channel(world.member, "proxy") as channel:
@@ -288,6 +291,7 @@ def test_forwarded_name_never_has_the_root_role_of_the_default_keyspace(world, n
         assert succeeding(channel) <= ANY_USER
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", ["no name", "proxy"])
 def test_anonymous_client_of_a_proxy_gains_nothing_from_its_credential(world, label):
     with world.channel(world.proxy, label) as channel:
@@ -310,6 +314,7 @@ def test_relayed_renewal_acts_as_its_name_only_from_a_proxy(world, label, name, 
     client.revoke_lease(lease)
 
 
+@pytest.mark.slow
 def test_authority_selects_no_other_keyspace_for_a_tenant_and_carries_no_name_into_one(world):
     headers = {"Host": "localhost"}
     for label, keyspace in (("tenant", "shop"), ("root", "bank")):

@@ -19,7 +19,7 @@ from tests.servers import FAST_ELECTIONS
 from tests.upgrade.releases import WITH_JOIN, export_source_tree, use_source_tree
 from tests.waiting import wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture
@@ -207,6 +207,7 @@ def test_cutover_carries_identities_that_are_newer_than_the_standby(site):
         assert (put(server, agent), put(server, revoked)) == (OK, errors.CERTIFICATE_REVOKED)
 
 
+@pytest.mark.always
 @pytest.mark.full
 def test_identities_wait_for_the_last_member_of_a_rolling_upgrade(site, tmp_path):
     tree = export_source_tree(WITH_JOIN, tmp_path)

@@ -19,7 +19,7 @@ from tests.identities.steps import KEY, open_streams, other_cluster_flags, put, 
 from tests.upgrade.releases import WITH_IDENTITIES, export_source_tree, use_source_tree
 from tests.waiting import wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 REVOKED = errors.CERTIFICATE_REVOKED
 
@@ -143,6 +143,7 @@ def test_names_follow_a_restore_a_move_and_a_cutover(site):
             assert database.format == REVOKED_NAMES_FORMAT
 
 
+@pytest.mark.always
 @pytest.mark.full
 def test_names_wait_for_every_member_and_an_old_proxy_is_reported(site, tmp_path):
     tree = export_source_tree(WITH_IDENTITIES, tmp_path)

@@ -8,7 +8,7 @@ from tests.identities.site import Site
 from tests.kvorum.ctl.in_process import ctl
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 DENIED = "Error: etcdserver: permission denied\n"
 

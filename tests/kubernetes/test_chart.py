@@ -11,7 +11,7 @@ import pytest
 
 from tests.kubernetes.release import IMAGE, MEMBERS, CommandFailed, eventually, namespace, run
 
-pytestmark = [pytest.mark.live, pytest.mark.skipif(not IMAGE, reason="run by `make test-kubernetes`")]
+pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.skipif(not IMAGE, reason="run by `make test-kubernetes`")]
 
 DAMAGE_STORE = """
 import pathlib

@@ -6,7 +6,7 @@ import pytest
 
 from tests.kubernetes.release import IMAGE, MEMBERS, CommandFailed, eventually, namespace
 
-pytestmark = [pytest.mark.live, pytest.mark.skipif(not IMAGE, reason="run by `make test-kubernetes`")]
+pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.skipif(not IMAGE, reason="run by `make test-kubernetes`")]
 
 OPTIONS = {"auth": {"enabled": True}, "snapshots": {"schedule": "0 0 29 2 *", "size": "1Gi"}}
 

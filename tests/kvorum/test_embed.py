@@ -52,6 +52,7 @@ def test_pytest_examples_in_docs_pass_and_plugin_imports_no_server_code(tmp_path
     assert not list(temporary.iterdir())
 
 
+@pytest.mark.slow
 def test_embedded_server_exits_when_parent_is_killed_despite_a_forked_child(tmp_path):
     command = [sys.executable, "-c", PARENT, tmp_path]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
@@ -65,6 +66,7 @@ def test_embedded_server_exits_when_parent_is_killed_despite_a_forked_child(tmp_
         assert server.client().get("alive")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Server, Cluster])
 def test_failed_embedded_start_reports_cause_and_leaves_no_files_or_processes(kind, tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
@@ -77,6 +79,7 @@ def test_failed_embedded_start_reports_cause_and_leaves_no_files_or_processes(ki
     assert set(processes.children(os.getpid())) <= before
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("program", [[], [str(etcd_tool("etcd"))]], ids=["kvorum", "etcd"])
 def test_embedded_server_starts_with_auto_tls_and_error_log_level(program):
     with Server(

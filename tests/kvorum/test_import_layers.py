@@ -114,6 +114,7 @@ def imports(path, at_load=False):
     return parsed_imports(path)[not at_load]
 
 
+@pytest.mark.slow
 def test_no_module_imports_from_a_higher_layer():
     violations = [
         f"{module} imports {name}"
@@ -168,6 +169,7 @@ def test_every_entry_of_the_package_has_a_layer():
     assert {".".join(module.split(".")[:2]) for module, _ in modules()} <= set(LAYER_INDEX)
 
 
+@pytest.mark.slow
 def test_no_module_imports_from_a_test_file():
     paths = [path for folder in ("tests", "loadtest") for path in ROOT.joinpath(folder).rglob("*.py")]
     importers = {str(path.relative_to(ROOT)) for path in paths if TEST_FILE_IMPORT.search(path.read_text())}

@@ -12,7 +12,7 @@ from kvorum import __main__ as command
 from kvorum.node.flags.help import USAGE
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
 

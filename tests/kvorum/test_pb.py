@@ -140,6 +140,7 @@ def test_protobuf_json_names_are_default_camel_case() -> None:
             assert field.json_name == head + "".join(word[:1].upper() + word[1:] for word in rest)
 
 
+@pytest.mark.slow
 def test_committed_protobuf_code_is_up_to_date(tmp_path: Path) -> None:
     assert PROTO_FILES
     (tmp_path / "kvorum" / "pb").mkdir(parents=True)

@@ -57,6 +57,7 @@ def test_pure_python_messages_have_the_same_fields_as_protobuf(name):
         assert all(getattr(ours, value.name) == value.number for value in enum.values)
 
 
+@pytest.mark.slow
 @given(st.sampled_from(NAMES).flatmap(messages_of_type))
 def test_pure_python_messages_parse_and_serialize_like_protobuf(theirs):
     data = theirs.SerializeToString(deterministic=True)
@@ -92,6 +93,7 @@ def nested(parts):
     )
 
 
+@pytest.mark.slow
 @given(st.lists(PARTS | nested(PARTS), max_size=8).map(b"".join))
 def test_unknown_fields_are_skipped_like_protobuf(data):
     """A later version may send them in any order, and more than once."""
@@ -101,6 +103,7 @@ def test_unknown_fields_are_skipped_like_protobuf(data):
     assert dumps(ours) == dumps(theirs)
 
 
+@pytest.mark.slow
 @given(messages_of_type("RangeResponse"), st.data())
 def test_truncated_message_raises_decode_error_like_protobuf(theirs, data):
     whole = theirs.SerializeToString()

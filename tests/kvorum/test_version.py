@@ -13,7 +13,7 @@ from kvorum import __version__
 from tests.servers import start_kvorum
 from tests.waiting import DEADLINE_S
 
-pytestmark = [pytest.mark.live, pytest.mark.real_exec]
+pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.real_exec]
 
 
 def test_pyproject_takes_the_version_from_kvorum_version():

@@ -9,7 +9,7 @@ from loadtest.fleet.run import check_events
 from loadtest.generators import go_load
 from loadtest.harness.launcher import Kind
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture

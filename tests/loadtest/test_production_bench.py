@@ -25,7 +25,7 @@ from loadtest.suite.production_bench import STEPS, ProductionBench
 from loadtest.suite.targets import METRICS
 from loadtest.suite.v2_bench import V2Bench
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture(autouse=True)

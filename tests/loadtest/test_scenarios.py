@@ -19,7 +19,7 @@ from loadtest import run_scenario
 from loadtest.harness.launcher import Port, wait_until
 from tests.servers import start_kvorum
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 TIMEOUT_S = 120.0
 USERS = ("--headless", "--only-summary", "--users", "6", "--spawn-rate", "100", "--run-time", "3s")

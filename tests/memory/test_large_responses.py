@@ -26,7 +26,7 @@ from tests.metrics import proxy_metrics, read_metrics
 from tests.node.apply.reads.harness import ReadsUnderTest
 from tests.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 ALL = {"key": b"k", "range_end": b"l"}
 DATA = {b"k%04d" % number: random.Random(number).randbytes(50_000 if number % 2 else 70) for number in range(400)}

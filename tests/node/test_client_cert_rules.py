@@ -12,7 +12,7 @@ from tests.node.raft.peers.certificates import Authority, Files
 from tests.servers import start_kvorum
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def status(port: int, authority: Authority, client: Files) -> int | None:

@@ -14,7 +14,7 @@ from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.servers import FAST_ELECTIONS
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 REMOVED = "the member has been permanently removed from the cluster"
 

@@ -18,7 +18,7 @@ from loadtest.harness.proxies import Gateway, Proxy
 from tests import confined
 from tests.calls import Api
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def confine(server: Server, command: list[str]) -> list[str]:

@@ -77,6 +77,7 @@ def test_malformed_hashkv_request_is_rejected(body: str) -> None:
         read_hash_request(body.encode())
 
 
+@pytest.mark.slow
 @given(JSON)
 def test_arbitrary_json_is_parsed_or_raises_value_error(document: Any) -> None:
     body = orjson.dumps(document)

@@ -9,6 +9,8 @@ from kvorum import Client
 from loadtest.harness.launcher import Kind, running
 from tests.waiting import DEADLINE_S, wait_for
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.live
 @pytest.mark.parametrize("kind", Kind)

@@ -24,6 +24,7 @@ def wildcard(address):
     return address.replace("127.0.0.1", "0.0.0.0")
 
 
+@pytest.mark.smoke
 def test_member_proxy_and_gateway_work_with_intermediate_ca_over_ipv4_and_ipv6(tmp_path):
     root = Authority(tmp_path, "root")
     ca, sibling = Authority(tmp_path, "intermediate", root), Authority(tmp_path, "sibling", root)

@@ -36,6 +36,7 @@ def last_error(member: Server) -> str:
     return str(line["error"])
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", list(Kind))
 def test_three_members_bootstrap_via_v3_discovery_and_fourth_is_rejected(kind: Kind, tmp_path: Path) -> None:
     with running(kind) as service:
@@ -55,6 +56,7 @@ def test_three_members_bootstrap_via_v3_discovery_and_fourth_is_rejected(kind: K
             assert last_error(late) == "discovery: cluster is full"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [pytest.param(Kind.KVORUM, marks=pytest.mark.full), Kind.ETCD])
 def test_v3_discovery_works_with_auth_and_tls(kind: Kind, tmp_path: Path) -> None:
     cert = tmp_path / "cert.pem"

@@ -8,6 +8,8 @@ from kvorum.node.eligibility import DiskState, Fence, FenceCause, Finding, Probl
 from kvorum.node.identity import MemberIdentity
 from tests.node.identity_tables import documented_table
 
+pytestmark = pytest.mark.slow
+
 ID, OTHER = 0xA, 0xB
 BOTH = (False, True)
 

@@ -29,6 +29,7 @@ def test_fast_parser_recognises_compare_and_put_txns():
                 assert parse_guarded_put(guarded(*expected, else_get=else_get).SerializeToString()) == expected
 
 
+@pytest.mark.slow
 def test_fast_parser_accepts_only_valid_txns_and_agrees_with_protobuf():
     random = Random(2)
     recognised = 0

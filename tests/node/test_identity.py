@@ -78,6 +78,7 @@ def test_all_initial_members_write_same_bootstrap_entry() -> None:
     }
 
 
+@pytest.mark.slow
 @given(MEMBERS)
 def test_bootstrap_entry_encoding_matches_protobuf(members: list[InitialMember]) -> None:
     message = Founding(

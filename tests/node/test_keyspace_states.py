@@ -15,7 +15,7 @@ from tests.calls import OK, Api
 from tests.keyspaces import change
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 CREATE = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"a"))
 CLIENT_CALLS = (

@@ -356,5 +356,5 @@ class Restored(RuleBasedStateMachine):
         assert restarted.publish(publish(1, "3.9.0")) == copy.deepcopy(self.apply).publish(publish(1, "3.9.0"))
 
 
-TestRestored = Restored.TestCase
+TestRestored = pytest.mark.slow(Restored.TestCase)
 TestRestored.settings = settings(max_examples=rounds(60), stateful_step_count=25, deadline=None)

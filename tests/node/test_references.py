@@ -31,6 +31,8 @@ from tests.metrics import read_metrics
 from tests.servers import start_in_process, start_in_process_proxy
 from tests.waiting import DEADLINE_S, wait_for
 
+pytestmark = pytest.mark.slow
+
 ALL = {"key": b"k", "range_end": b"l"}
 SOURCES = ("cache", "disk", "apply")
 LIMITS = count(1_000_000)

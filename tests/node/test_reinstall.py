@@ -19,7 +19,7 @@ from loadtest.harness.proxies import Proxy
 from tests.servers import start_kvorum
 from tests.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def install(package):

@@ -156,6 +156,7 @@ def test_deleted_data_directory_is_not_created_again(member: Member) -> None:
     assert len(member.warnings) == 1 and not Path(member.config.data_dir).exists()
 
 
+@pytest.mark.slow
 def test_members_one_stage_apart_connect_and_the_old_secret_ends_up_rejected(tmp_path: Path) -> None:
     first, second, stale = (started(tmp_path / name) for name in "abc")
     secret = SECRET
@@ -224,6 +225,7 @@ def test_member_on_a_full_disk_starts_with_its_certificates_and_renews_later(mem
     assert member.has_current_certificates()
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_subprocess_issues_the_files_and_reports_a_bad_secret(tmp_path: Path) -> None:
     member = Member(tmp_path)

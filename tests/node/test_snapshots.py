@@ -14,7 +14,7 @@ from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.metrics import read_metrics
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 VALUE_BYTES = 1_000_000
 FLAGS = {"snapshot-count": "5", "snapshot-catchup-entries": "5", "max-wals": "1"}

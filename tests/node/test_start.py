@@ -18,7 +18,7 @@ from loadtest.harness.launcher import Port
 from tests.node.members import READY, ROOT, Member
 from tests.waiting import DEADLINE_S
 
-pytestmark = [pytest.mark.live, pytest.mark.real_exec]
+pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.real_exec]
 
 PEERS = "--listen-peer-urls=unix://p.sock"
 

@@ -7,7 +7,7 @@ import pytest
 
 from kvorum.node.processes.supervisor import ENTRY_POINTS
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 LARGE = ("wsproto", "http.client", "email", "html", "cryptography", "jwt", "bcrypt", "dns")
 """Heavy modules that few members need."""

@@ -15,7 +15,7 @@ from tests.node.members import ROOT
 from tests.node.raft.peers.certificates import Authority, Files
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

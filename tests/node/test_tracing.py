@@ -59,6 +59,7 @@ def collector() -> Iterator[Collector]:
     started.close()
 
 
+@pytest.mark.smoke
 def test_calls_of_traced_callers_reach_the_collector(collector: Collector, tmp_path: Path) -> None:
     flags = {
         "enable-distributed-tracing": "true",

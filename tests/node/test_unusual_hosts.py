@@ -21,6 +21,7 @@ def test_child_closes_descriptors_only_up_to_the_highest_open_one(monkeypatch):
     assert closed == [3, 4, *range(6, 13)]
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_paths_that_are_not_utf8_serve_save_verify_and_restore(tmp_path):
     parent = tmp_path / os.fsdecode(b"caf\xe9")

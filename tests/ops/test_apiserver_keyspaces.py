@@ -13,7 +13,11 @@ from loadtest.harness.launcher import wait_until
 from tests.ops.config_maps import CONFIG_MAPS, TIMEOUT_S, Writer, resource_versions
 from tests.ops.control_plane import MISSING, running_control_plane
 
-pytestmark = [pytest.mark.live, pytest.mark.skipif(bool(MISSING), reason=f"not on PATH: {', '.join(MISSING)}")]
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.full,
+    pytest.mark.skipif(bool(MISSING), reason=f"not on PATH: {', '.join(MISSING)}"),
+]
 
 
 def test_tenant_compacts_and_moves_while_another_exceeds_its_quota(tmp_path):

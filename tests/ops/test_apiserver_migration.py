@@ -16,7 +16,11 @@ from loadtest.harness.secure_cluster import disposable_cluster
 from tests.ops.config_maps import CONFIG_MAPS, TIMEOUT_S, Writer, resource_versions
 from tests.ops.control_plane import MISSING, running_control_plane
 
-pytestmark = [pytest.mark.live, pytest.mark.skipif(bool(MISSING), reason=f"not on PATH: {', '.join(MISSING)}")]
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.full,
+    pytest.mark.skipif(bool(MISSING), reason=f"not on PATH: {', '.join(MISSING)}"),
+]
 
 ROLES = "/apis/rbac.authorization.k8s.io/v1/clusterroles"
 

@@ -12,7 +12,7 @@ from cryptography import x509
 from ops.certificates import CertificateError, CertificateSpec, Validity, ensure_certificates, hosts_of
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 NOW = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
 MEMBER = CertificateSpec("infra0", ("10.0.0.10", "infra0.example.com"))

@@ -21,6 +21,7 @@ kubernetes_validate = pytest.importorskip("kubernetes_validate")
 HELM = os.environ.get("KVORUM_HELM") or shutil.which("helm")
 pytestmark = [
     pytest.mark.live,
+    pytest.mark.slow,
     pytest.mark.skipif(HELM is None, reason="needs helm on PATH or in KVORUM_HELM (conda-forge: kubernetes-helm)"),
 ]
 

@@ -19,7 +19,11 @@ from tests.ops.cluster_objects import CERT_MANAGER, nodes_and_volumes
 from tests.ops.control_plane import MISSING, ControlPlane, running_control_plane
 from tests.servers import FAST_ELECTIONS, SUBJECT
 
-pytestmark = [pytest.mark.live, pytest.mark.skipif(bool(MISSING), reason=f"not on PATH: {', '.join(MISSING)}")]
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.full,
+    pytest.mark.skipif(bool(MISSING), reason=f"not on PATH: {', '.join(MISSING)}"),
+]
 
 MANIFESTS = Path(__file__).parents[2] / "ops" / "kubernetes" / "kvorum.yaml"
 SIZE = 3

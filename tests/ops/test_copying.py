@@ -19,7 +19,7 @@ from tests.servers import start_in_process
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 DEFAULT_KEYSPACE_DATA = {"keys", "history", "leases", "users"}
 NAMED_KEYSPACE_DATA = {f"alpha {kind}" for kind in (*DEFAULT_KEYSPACE_DATA, "settings")}

@@ -21,7 +21,7 @@ from ops.kubernetes.start_member import Pods, choose_initial_cluster, login_of, 
 from tests.node.raft.peers.certificates import Authority
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
 START = ROOT / "ops" / "kubernetes" / "start_member.py"

@@ -21,7 +21,7 @@ from ops.local_cluster import ClusterError, prepare_folder
 from tests.servers import SUBJECT
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 PUT = {"key": "aw==", "value": "dg=="}
 GET = {"key": "aw=="}

@@ -9,8 +9,6 @@ import yaml
 from kvorum.node.config import Config
 from kvorum.node.flags import Start, parse
 
-kubernetes_validate = pytest.importorskip("kubernetes_validate")
-
 MANIFESTS = Path(__file__).parents[2] / "ops" / "kubernetes" / "kvorum.yaml"
 DOCUMENTS: list[dict[str, Any]] = list(yaml.safe_load_all(MANIFESTS.read_text()))
 SNAPSHOTS: list[dict[str, Any]] = list(yaml.safe_load_all(MANIFESTS.with_name("snapshots.yaml").read_text()))
@@ -21,6 +19,7 @@ def objects_of_kind(kind: str) -> dict[str, dict[str, Any]]:
     return {item["metadata"]["name"]: item for item in DOCUMENTS if item["kind"] == kind}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "document", [*DOCUMENTS, *SNAPSHOTS, BACKUP], ids=lambda item: f"{item['kind']}-{item['metadata']['name']}"
 )
@@ -28,7 +27,7 @@ def test_manifest_matches_kubernetes_schema(document: dict[str, Any]) -> None:
     if document["apiVersion"].startswith("cert-manager.io/"):
         assert set(document) == {"apiVersion", "kind", "metadata", "spec"}  # its schemas come with cert-manager
     else:
-        kubernetes_validate.validate(document, "1.31", strict=True)
+        pytest.importorskip("kubernetes_validate").validate(document, "1.31", strict=True)
 
 
 def test_references_between_manifests_resolve() -> None:

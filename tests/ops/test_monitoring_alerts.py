@@ -16,6 +16,7 @@ PROMTOOL = shutil.which("promtool")
 
 pytestmark = [
     pytest.mark.live,
+    pytest.mark.slow,
     pytest.mark.skipif(PROMTOOL is None, reason="needs promtool on PATH (Debian's package: prometheus)"),
 ]
 

@@ -22,7 +22,7 @@ from loadtest.harness.proxies import running_gateway, running_proxy
 from tests.calls import Api
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 FOLDER = Path(__file__).parents[2] / "ops" / "monitoring"
 PROMETHEUS = shutil.which("prometheus")

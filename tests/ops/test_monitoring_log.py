@@ -4,6 +4,10 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 PARTS = ("node", "proxy", "gateway", "kvorum/base/wire", "kvorum/base/runtime/systemd.py")

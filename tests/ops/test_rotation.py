@@ -24,7 +24,7 @@ from tests.kvorum.ctl.revert.backups import has_revision, wait_for_backup
 from tests.servers import COMMON_FLAGS
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 PAGE = Path(__file__).parents[2] / "docs" / "operations" / "security.md"
 SECTION = PAGE.read_text().partition("## Rotate root's password")[2].partition("\n## ")[0]

@@ -21,7 +21,7 @@ from loadtest.harness.launcher import Port, wait_until
 from ops.container import check_health
 from tests.node.raft.peers.certificates import Authority
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 90.0

@@ -15,7 +15,7 @@ from kvorum.base.telemetry.log import Level
 from kvorum.node.flags import Start, parse
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 UNITS = Path(__file__).parents[2] / "ops" / "systemd"
 

@@ -16,7 +16,7 @@ def start_pytest(proxy: str, rows: tuple[str, ...], **environment: str) -> subpr
     return subprocess.Popen(
         [sys.executable, "-m", "pytest", "--tb=short", "-p", "no:cacheprovider", *files],
         cwd=ROOT,
-        env={**os.environ, **environment, "KVORUM_PROXY": proxy, "KVORUM_FULL": "1", "KVORUM_FULL_ONLY": ""},
+        env={**os.environ, **environment, "KVORUM_PROXY": proxy, "KVORUM_FULL": "1"},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

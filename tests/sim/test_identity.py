@@ -16,6 +16,8 @@ from tests.sim.limits import small_limits
 from tests.sim.member import base_config
 from tests.sim.run import check_put_succeeds, random_settings
 
+pytestmark = pytest.mark.slow
+
 TABLE = documented_table("membership")
 
 REMOVALS = {

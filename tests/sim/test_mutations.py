@@ -57,6 +57,8 @@ from tests.sim.proxy import run as proxy_run
 from tests.sim.proxy.site import GUEST
 from tests.sim.run import run
 
+pytestmark = pytest.mark.slow
+
 Patch = pytest.MonkeyPatch
 SEEDS = {
     Theme.ANYTHING: 60,
@@ -430,19 +432,19 @@ PLANTED = [
     (forgets_its_removal_at_a_restart, Theme.JOIN, 2),
     (clone_votes_without_confirming_its_address, Theme.JOIN, 6),
 ]
-IN_MAKE_TEST = (
+IN_CI = (
     responds_before_wal_sync,
     applies_uncommitted_entries,
     rewrites_without_dropping_failed_pages,
     caches_revoked_permissions,
     v2_watch_misses_parent_deletion,
 )
-"""These tests check the simulator and not kvorum, so `make test` runs a sample. `make sim` runs all."""
+"""These tests check the simulator and not kvorum, so CI runs a sample. `make test-meta` runs all."""
 
 
 @pytest.mark.parametrize(
     ("plant", "theme", "first_seed"),
-    [pytest.param(*row, marks=() if row[0] in IN_MAKE_TEST else pytest.mark.full) for row in PLANTED],
+    [pytest.param(*row, marks=() if row[0] in IN_CI else (pytest.mark.full, pytest.mark.meta)) for row in PLANTED],
 )
 def test_simulator_detects_planted_fault(
     plant: Callable[[Patch], None], theme: Theme, first_seed: int, monkeypatch: Patch, record_property: Any
@@ -533,7 +535,8 @@ PLANTED_FOR_PROXIES = [
 ]
 
 
-@pytest.mark.full  # after any change of timing, a fault may need dozens of seeds
+@pytest.mark.full
+@pytest.mark.meta  # after any change of timing, a fault may need dozens of seeds
 @pytest.mark.parametrize(("plant", "symptom", "first_seed"), PLANTED_FOR_PROXIES)
 def test_proxy_simulator_detects_planted_fault(
     plant: Callable[[Patch], None], symptom: str, first_seed: int, monkeypatch: Patch, record_property: Any

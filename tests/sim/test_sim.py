@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from tests.seeds import FULL_ONLY, rounds
+from tests.seeds import rounds
 from tests.sim.faults import Theme
 from tests.sim.proxy import run as proxy_run
 from tests.sim.run import run
@@ -14,8 +14,7 @@ from tests.sim.seeds import describe, digest_with_hash_seed, run_seeds
 
 pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
-SEEDS_IN_MAKE_TEST = 4
-SEEDS = rounds(40, in_make_test=SEEDS_IN_MAKE_TEST)
+SEEDS = rounds(40, in_make_test=4)
 
 
 @pytest.mark.full
@@ -62,6 +61,7 @@ PROXY_KINDS = {
 }
 
 
+@pytest.mark.slow
 def test_proxies_serve_as_members_do_under_every_kind_of_operation_and_fault() -> None:
     counts = Counter[str]()
     for seed in PROXY_SEEDS:
@@ -73,6 +73,7 @@ def test_proxies_serve_as_members_do_under_every_kind_of_operation_and_fault() -
     pytest.fail(f"no seed has shown {PROXY_KINDS - counts.keys()}")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("seed", [13, pytest.param(9, marks=pytest.mark.full)])
 def test_same_proxy_seed_replays_identically(seed: int) -> None:
     """Also when the members' logs are traced."""
@@ -87,9 +88,10 @@ def test_simulated_proxies_violate_no_rule_under_random_faults() -> None:
 
 
 # Last, because it can use all cores if the other workers have finished.
+@pytest.mark.smoke
 def test_simulated_clusters_violate_no_invariant_under_random_faults() -> None:
     """`make sim SEEDS=…` runs more of them, `make sim SEED=…` one again, with its trace."""
-    seeds = range(1 + SEEDS_IN_MAKE_TEST if FULL_ONLY else 1, 1 + SEEDS)
+    seeds = range(1, 1 + SEEDS)
     report = run_seeds(seeds)
     assert report.seeds == len(seeds), "a process of the simulator ended early"
     assert not report.failures, "\n".join([*report.failures, report.summary()])

@@ -17,7 +17,7 @@ from tests.upgrade.harness import writing
 from tests.upgrade.releases import WITH_JOIN, export_source_tree, use_source_tree
 from tests.waiting import DEADLINE_S, wait_for
 
-pytestmark = [pytest.mark.live, pytest.mark.full]
+pytestmark = [pytest.mark.live, pytest.mark.full, pytest.mark.always]
 
 
 @pytest.mark.parametrize("members_first", [1, 3])

@@ -40,6 +40,7 @@ def enable_auth(db, password):
 
 
 @pytest.mark.full
+@pytest.mark.always
 def test_rolling_upgrade_keeps_data_and_gates_new_operations_until_last_member(cluster, tls, tmp_path):
     assert {release_of(member) for member in cluster.members} == {"0.7.0"}
     with Client(cluster.addresses[0], tls=tls, timeout=DEADLINE_S) as db:  # it waits for its only endpoint

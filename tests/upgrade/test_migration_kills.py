@@ -14,7 +14,7 @@ from tests.seeds import scaled, seed
 from tests.upgrade.releases import PREVIOUS, export_source_tree, use_source_tree
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 ROUNDS = scaled(3)
 BATCHES = 10 * ROUNDS

@@ -21,10 +21,11 @@ from tests.upgrade.releases import PREVIOUS, WITHOUT_AUTH, export_source_tree, u
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.mark.full
+@pytest.mark.always
 def test_users_are_rejected_until_every_member_supports_them(tmp_path):
     oldest, previous = export_source_tree(WITHOUT_AUTH, tmp_path), export_source_tree(PREVIOUS, tmp_path)
     with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:

@@ -11,7 +11,7 @@ from tests.commands import kvorumctl_command, output
 from tests.servers import COMMON_FLAGS, start_kvorum
 from tests.upgrade.releases import WITH_JOIN, export_source_tree, use_source_tree
 
-pytestmark = [pytest.mark.live, pytest.mark.full]
+pytestmark = [pytest.mark.live, pytest.mark.full, pytest.mark.always]
 
 
 def test_status_names_keyspaces_that_an_earlier_recovery_has_retired_but_not_moved_ones(tmp_path):

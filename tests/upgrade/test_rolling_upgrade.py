@@ -26,6 +26,7 @@ def cluster(tmp_path, tls):
 
 
 @pytest.mark.full
+@pytest.mark.always
 def test_rolling_upgrade_under_load_loses_no_write_event_lease_or_user(cluster, tls):
     assert {release_of(member) for member in cluster.members} == {"0.1.0"}
     with Client(cluster.addresses[0], tls=tls, timeout=DEADLINE_S) as db:  # it waits for its only endpoint

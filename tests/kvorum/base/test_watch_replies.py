@@ -45,6 +45,7 @@ def event(size_bytes: int, name: bytes = b"k") -> Event:
     return Event(kv=KeyValue(key=name, value=b"v" * size_bytes, mod_revision=7))
 
 
+@pytest.mark.slow
 @given(UINT64, UINT64, st.integers(0, 2**63 - 1), UINT64, INT64)
 def test_hand_encoded_watch_responses_equal_protobuf_serialization(
     cluster: int, member: int, revision: int, term: int, watch_id: int

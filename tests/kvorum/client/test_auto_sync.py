@@ -13,7 +13,7 @@ from loadtest.harness.launcher import Port, wait_until
 from tests.servers import STABLE_LEADER
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.mark.usefixtures("long_probes")

@@ -187,6 +187,7 @@ def test_raw_protobuf_unary_and_streaming_calls_work(db, server):
     assert sum(len(part.blob) for part in db.replies(api.SNAPSHOT, SnapshotRequest())) % 512 == 32
 
 
+@pytest.mark.slow
 def test_close_is_idempotent_and_later_calls_raise_closed(db, server):
     with db.__class__("127.0.0.1:1", timeout=0.5) as unreachable:
 

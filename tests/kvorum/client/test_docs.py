@@ -19,6 +19,7 @@ def run(codes, address):
     return names
 
 
+@pytest.mark.smoke
 def test_client_manual_examples_run(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     with running(SUBJECT) as server:
@@ -31,6 +32,7 @@ def test_client_manual_examples_run(tmp_path, monkeypatch, capsys):
     assert "host-1, busy" in output
 
 
+@pytest.mark.smoke
 def test_client_manual_mtls_example_runs(tmp_path, monkeypatch, capsys):
     authority = Authority(tmp_path, "ca")
     member, client = authority.certificate("member"), authority.certificate("client")

@@ -13,7 +13,7 @@ from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import SnapshotRequest
 from tests.servers import start_in_process, start_kvorum
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.mark.parametrize(

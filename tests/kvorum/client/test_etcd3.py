@@ -116,6 +116,7 @@ def test_etcd3_lease_reports_ttl_and_keys_and_can_be_refreshed_and_revoked(etcd)
     assert etcd.get("a") == (None, None)
 
 
+@pytest.mark.slow
 def test_etcd3_lock_keeps_python_etcd3_key_format_and_is_exclusive(etcd, monkeypatch):
     monkeypatch.setattr("kvorum.etcd3.locks.ENTER_TIMEOUT_S", 0.2)
     with etcd.lock("x", ttl=60) as lock:
@@ -169,6 +170,7 @@ def test_etcd3_empty_prefix_can_be_watched_but_empty_key_cannot(etcd):
         etcd.watch("")
 
 
+@pytest.mark.slow
 def test_etcd3_clients_connect_with_tls_credentials_and_name_override(tmp_path):
     ca = Authority(tmp_path, "ca")
     files = ca.certificate("both", ["member.test"])

@@ -13,7 +13,7 @@ from kvorum import Client
 from loadtest.harness.launcher import wait_until
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 EXAMPLES = Path(__file__).parents[3] / "docs" / "examples"
 

@@ -170,6 +170,7 @@ def test_single_lease_renewal_fails_over_from_leaderless_or_hung_member(failure)
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("callers", "timeout_s", "pause_s"), [(1, 0.3, 0), (64, 0.3, 0), (1, 0.3, 0.3), (1, 0.1, 0.3)])
 @pytest.mark.parametrize("is_cancelled", [False, True], ids=["deadline", "cancellation"])
 def test_client_whose_calls_keep_timing_out_fails_over_from_a_hung_member(callers, timeout_s, pause_s, is_cancelled):

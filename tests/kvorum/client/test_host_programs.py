@@ -9,7 +9,7 @@ import pytest
 from tests.servers import start_kvorum
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 GEVENT = "from gevent import monkey; monkey.patch_all()\n"
 TIMER = """

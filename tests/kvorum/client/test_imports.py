@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 IMPORTED_PACKAGES = {"google", "kvorum"}
 """Imported packages outside the standard library. protobuf is the only third-party one."""

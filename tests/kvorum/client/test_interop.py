@@ -13,7 +13,7 @@ from tests.clients.etcdctl import run
 from tests.servers import start_gateway, start_proxy
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.mark.parametrize("start", [start_proxy, start_gateway])

@@ -11,7 +11,7 @@ from kvorum.tools.source.catalog import CREATE
 from tests.servers import start_kvorum
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 OPERATOR = {"user": "root", "password": "secret", "timeout": DEADLINE_S}
 TENANT = {"keyspace": "guarded", "keyspace_user": "root", "keyspace_password": "secret"}

@@ -12,7 +12,7 @@ from loadtest.harness.launcher import Kind, Server
 from tests.servers import start_kvorum
 from tests.waiting import DEADLINE_S, poll_until
 
-pytestmark = [pytest.mark.live, pytest.mark.usefixtures("long_probes")]
+pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.usefixtures("long_probes")]
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,7 @@ from tests.kvorum.base.wire.serving import Serving
 from tests.servers import FAST_ELECTIONS, SUBJECT, start_etcd_cluster, start_kvorum_cluster
 from tests.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module", params=list(Kind), ids=lambda kind: kind.value)

@@ -14,7 +14,7 @@ from tests.kvorum.client import other_platform
 from tests.kvorum.client.doc_examples import examples
 from tests.waiting import DEADLINE_S
 
-pytestmark = [pytest.mark.live, pytest.mark.parametrize("platform", ["darwin", "win32"])]
+pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.parametrize("platform", ["darwin", "win32"])]
 
 IMPORT_ALL = """
 import importlib, pkgutil

@@ -10,7 +10,7 @@ from loadtest.harness.launcher import wait_until
 from tests.servers import start_gateway
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.mark.parametrize("max_dedicated_connections", [16, 0])

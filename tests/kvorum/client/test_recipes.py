@@ -13,6 +13,7 @@ from tests.waiting import DEADLINE_S, wait_for
 pytestmark = pytest.mark.live
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", ["snapshot", "serializable", "repeatable"])
 def test_atomic_function_retries_on_conflict_at_every_isolation_level(db, level):
     db.put("a", "100")
@@ -94,6 +95,7 @@ def test_double_barrier_participants_enter_and_leave_together(db):
         db.double_barrier("all", 3).leave()
 
 
+@pytest.mark.slow
 def test_queue_delivers_each_item_once_and_take_blocks_when_empty(db):
     queue = db.queue("jobs")
     assert queue.take_now() is None

@@ -9,7 +9,7 @@ from loadtest.harness.launcher import Kind
 from tests.servers import start, start_proxy
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def roll_back(server):

@@ -23,6 +23,7 @@ from tests.waiting import DEADLINE_S
 pytestmark = pytest.mark.live
 
 
+@pytest.mark.slow
 def test_nospace_error_is_marked_maybe_applied():
     with start_etcd({"quota-backend-bytes": "1"}) as server, Client(server.address, timeout=DEADLINE_S) as db:
         for write in (lambda: db.put("k", "v"), lambda: db.namespace("n/").put("k", "v"), lambda: db.grant_lease(60)):
@@ -47,6 +48,7 @@ def test_rejection_before_the_proposal_is_not_marked_maybe_applied(status):
     assert classify(api.PUT.path, *status, sent=True) is Action.FAIL
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_probes")
 @pytest.mark.parametrize("kind", Kind)
 def test_nospace_error_through_a_proxy_is_maybe_applied_only_with_etcd(kind):
@@ -65,6 +67,7 @@ def test_call_to_one_silent_member_names_only_that_member(tmp_path):
     assert target in str(raised.value) and default not in str(raised.value)
 
 
+@pytest.mark.slow
 def test_tls_client_closes_promptly_when_the_server_hangs(tmp_path):
     ca = Authority(tmp_path, "ca")
     files = ca.certificate("both")

@@ -8,7 +8,7 @@ from tests.node.raft.peers.certificates import Authority, Files
 from tests.servers import SUBJECT
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def test_new_connections_use_renewed_certificate_files(tmp_path):

@@ -8,7 +8,7 @@ from kvorum import Compacted, Delete, Put
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def summarize(change):

@@ -112,6 +112,7 @@ def unresponsive():
         yield f"127.0.0.1:{listener.getsockname()[1]}"
 
 
+@pytest.mark.slow
 def test_dial_timeout_limits_the_login_at_an_unresponsive_endpoint(server, unresponsive):
     """Otherwise the command would wait for half a minute."""
     line = f"--endpoints={unresponsive} --user=u:up --dial-timeout=300ms --command-timeout=100s get open"
@@ -125,6 +126,7 @@ def test_zero_or_negative_command_timeout_fails_immediately(server, unresponsive
     assert (result.status, result.error) == (1, "Error: context deadline exceeded")
 
 
+@pytest.mark.slow
 def test_max_request_and_receive_bytes_flags_limit_message_size():
     error_prefix = "Error: rpc error: code = ResourceExhausted desc = "
     with start_etcd() as server:

@@ -63,6 +63,7 @@ def test_latency_percentiles_are_exact_for_known_samples():
     assert latencies.percentiles_ms() == {"min": 1, "p50": 500, "p90": 900, "p99": 990, "p99.9": 999, "max": 1000}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "expected", "writes"),
     [
@@ -96,6 +97,7 @@ def test_benchmark_range_honours_limit_and_consistency_flags(benchmark, monkeypa
     assert reads[7, True] == 30
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("output_format", ["simple", "table"])
 def test_benchmark_prints_text_results_and_honours_rate_limit(benchmark, output_format):
     started_at = time.monotonic()
@@ -128,6 +130,7 @@ def test_benchmark_with_invalid_flags_fails_and_writes_nothing(benchmark, db, li
     assert error in errors
 
 
+@pytest.mark.slow
 def test_benchmark_watch_fails_when_events_do_not_arrive(benchmark, monkeypatch):
     monkeypatch.setattr(AsyncWatchReplies, "next", lambda self: asyncio.Event().wait())
     monkeypatch.setattr("kvorum.ctl.subcommands.load.benchmark.Benchmark", lambda *args: Benchmark(*args[:-1], 0.0))
@@ -146,6 +149,7 @@ def test_failed_benchmark_cleanup_prints_the_prefix_to_delete(benchmark, db, mon
     assert db.delete(prefix=errors.split("del --prefix ")[1].strip()).count == 10
 
 
+@pytest.mark.slow
 def test_interrupted_benchmark_reports_results_and_cleans_up(server, db):
     with RunningCommand(server, "benchmark", "watch", "--rate=50", "-wjson", program=KVORUMCTL) as running:
         wait_until(lambda: db.count(prefix="") > 2, "the first write")
@@ -154,6 +158,7 @@ def test_interrupted_benchmark_reports_results_and_cleans_up(server, db):
     assert json.loads(out)["error"] == "interrupted" and counts(out)["put"] > 0
 
 
+@pytest.mark.slow
 def test_benchmark_works_with_mtls_and_a_user_limited_to_one_prefix(capfd):
     with running_secure_cluster(COMMON_FLAGS, ["app"]) as cluster:
         line = [*cluster.etcdctl(cluster.addresses, "benchmark", "watch")[1:], *SMALL, f"--user=app:{PASSWORD}"]

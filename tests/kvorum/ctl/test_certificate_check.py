@@ -22,6 +22,7 @@ def check(directory, case, flags):
     return ctl(SimpleNamespace(address="unused"), "certificate check " + flags.format(*cases()[case].write(directory)))
 
 
+@pytest.mark.slow
 def test_each_use_gets_its_own_verdict(tmp_path):
     status, out, _ = check(tmp_path, "Kubernetes recipe", f"{SERVER} {PEER} {CLIENT} -w json")
     verdicts = {result["used_as"]: not result["problems"] for result in json.loads(out)["certificates"]}
@@ -49,6 +50,7 @@ def test_result_names_the_cause(tmp_path, case, flags, status, text):
     assert result.status == status and text in result.out + result.errors
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_member_starts_with_a_warning_and_both_sides_explain_the_rejection(tmp_path):
     files = cases()["Kubernetes recipe"].write(tmp_path / "files")

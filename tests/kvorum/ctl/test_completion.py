@@ -15,7 +15,7 @@ from tests.clients.etcdctl import environment
 from tests.kvorum.ctl.side_by_side import KVORUMCTL
 from tests.kvorum.ctl.terminals import read
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 PROMPT = "type> "
 RC_LINES = {

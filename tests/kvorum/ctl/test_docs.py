@@ -33,6 +33,7 @@ def servers():
         yield server, other
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("session", sessions(PAGE), ids=lambda session: session.split()[2])
 def test_shell_sessions_in_tools_manual_print_the_documented_output(servers, tmp_path, session):
     server, other = servers
@@ -46,6 +47,7 @@ def test_shell_sessions_in_tools_manual_print_the_documented_output(servers, tmp
     shell.replay(session)
 
 
+@pytest.mark.slow
 def test_documented_environment_variables_connect_with_tls_and_auth(tmp_path):
     """The server has TLS and authentication enabled."""
     (script,) = re.findall(r"^```\n(export .*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
@@ -91,6 +93,7 @@ def test_every_command_line_in_the_docs_parses(page):
         assert invocation.command.run or not invocation.flags.arguments, line
 
 
+@pytest.mark.slow
 def test_every_flag_named_in_tools_manual_exists():
     """Covers the flags that docs/tools.md mentions without a command."""
 

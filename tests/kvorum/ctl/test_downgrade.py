@@ -6,7 +6,7 @@ from loadtest.harness.launcher import wait_until
 from tests.kvorum.ctl.side_by_side import KVORUMCTL, run
 from tests.servers import start_kvorum
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def test_downgrade_is_validated_enabled_and_canceled():

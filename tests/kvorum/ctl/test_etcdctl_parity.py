@@ -16,7 +16,7 @@ from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, OTHER_UNUSED_ADDRE
 from tests.member_changes import wait_for_previous_change
 from tests.servers import start_etcd
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 Line = str | tuple[str, str]
 

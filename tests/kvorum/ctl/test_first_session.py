@@ -13,6 +13,7 @@ pytestmark = pytest.mark.live
 README = Path(__file__).parents[3] / "README.md"
 
 
+@pytest.mark.smoke
 def test_readme_quick_start_prints_the_documented_output(tmp_path, capsys):
     (session,) = sessions(README)
     (program,) = re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)

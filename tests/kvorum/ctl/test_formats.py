@@ -152,6 +152,7 @@ def read_varint(message, offset):
     return sum((byte & 127) << 7 * number for number, byte in digits), end + 1
 
 
+@pytest.mark.slow
 def test_protobuf_decoding_helper_masks_random_ids():
     reply = RangeResponse(header=ResponseHeader(cluster_id=2**63, revision=300), kvs=[KeyValue(key=b"a")], count=1)
     assert decode_fields(reply.SerializeToString()) == [(1, [(1, "#"), (3, 300)]), (2, [(1, b"a")]), (4, 1)]

@@ -6,7 +6,7 @@ from kvorum import Client
 from tests.kvorum.ctl.side_by_side import KVORUMCTL, run
 from tests.servers import start_etcd, start_kvorum
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.mark.full

@@ -9,7 +9,7 @@ import pytest
 from tests.clients.etcdctl import environment
 from tests.kvorum.ctl.side_by_side import KVORUMCTL
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.mark.parametrize(

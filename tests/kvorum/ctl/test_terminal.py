@@ -14,7 +14,7 @@ from tests.kvorum.ctl.terminals import read
 from tests.servers import start_etcd
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

@@ -267,6 +267,7 @@ def test_watch_check_memory_is_bounded(history: History) -> None:
     assert len(check._seen) <= WatchCheck.COMPARE_THRESHOLD
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.lists(st.tuples(st.sampled_from([b"a", b"b", b"c"]), st.booleans()), min_size=1, max_size=3), min_size=2

@@ -53,6 +53,7 @@ def test_prefix_without_the_run_id_is_not_deleted(endpoints, tmp_path):
     assert "the prefix lacks the run's ID" in test.output
 
 
+@pytest.mark.smoke
 def test_example_reports_calls_and_event_delays_and_writes_only_under_the_prefix(endpoints, kvorum_server, tmp_path):
     with Client(kvorum_server.address, timeout=DEADLINE_S) as db:
         start = db.range(prefix="").revision
@@ -72,6 +73,7 @@ def test_example_reports_calls_and_event_delays_and_writes_only_under_the_prefix
     assert "Watch event" in (tmp_path / report).read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "fault", "error"),
     [
@@ -116,6 +118,7 @@ def test_event_delays_are_right_when_workers_clocks_differ_or_one_reports_late(f
     assert "Watch event (unknown write)" not in test.rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "send", "options"),
     [
@@ -289,6 +292,7 @@ class Violating(User):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [pytest.param((), marks=pytest.mark.full), ("--processes=2",)])
 def test_violation_survives_reset_stats_and_is_text_in_the_csv(options, endpoints, tmp_path):
     (locustfile := tmp_path / "violating.py").write_text(VIOLATING_USER)
@@ -512,6 +516,7 @@ class Subscriber(User):
 """
 
 
+@pytest.mark.slow
 def test_events_are_timed_when_the_code_gets_them_with_the_settings_of_locust_conf(endpoints, tmp_path):
     (tmp_path / "slow.py").write_text(SLOW_SUBSCRIBER)
     (tmp_path / "locust.conf").write_text("users = 1\nrun-time = 1h\nmax-p99 = 1400ms\nfigures = results.json\n")

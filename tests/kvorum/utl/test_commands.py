@@ -101,6 +101,7 @@ def test_offline_defrag_rejects_etcd_and_non_kvorum_data_dirs(
     assert "is an etcd data directory: use etcdutl" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_restore_onto_full_disk_reports_no_space_and_leaves_no_files(tmp_path: Path) -> None:
     """The error is one line, and no files are left behind."""

@@ -121,6 +121,7 @@ def member(tmp_path: Path) -> Iterator[Server]:
         yield server
 
 
+@pytest.mark.slow
 def test_migrate_replays_the_etcd_wal_after_kill_9(origin: Server, member: Server) -> None:
     origin.start()
     fill(origin.address)
@@ -167,6 +168,7 @@ def write_without_permission(address: str) -> None:
         api(PutRequest(key=b"last", value=b"1"), metadata=root)
 
 
+@pytest.mark.slow
 def test_migrate_keeps_writes_that_etcd_3_5_applied_without_permission(origin: Server, member: Server) -> None:
     """etcd 3.5 checks fewer permissions than kvorum, and clients rely on the writes that it acknowledged."""
     origin.start()
@@ -183,6 +185,7 @@ def test_migrate_keeps_writes_that_etcd_3_5_applied_without_permission(origin: S
     assert keys == [b"a1", b"a3", b"last", b"leased", b"nested", b"nobody's", b"under an alarm"]
 
 
+@pytest.mark.slow
 def test_migrate_ignores_a_torn_wal_tail_like_etcd(origin: Server, member: Server) -> None:
     """Etcd drops the last entry, too."""
     origin.start()
@@ -212,6 +215,7 @@ def backend(path: Path) -> dict[bytes, list[tuple[bytes, bytes]]]:
         return {name: list(found.rows(name)) for name in (b"auth", b"authRoles", b"authUsers", b"key", b"lease")}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("killed", [False, True])
 def test_migrate_keeps_users_and_roles_from_database_and_wal(origin: Server, tmp_path: Path, killed: bool) -> None:
     """They are migrated from the database and from the WAL alike, and appear unchanged in kvorum's snapshots.
@@ -248,6 +252,7 @@ def migration_error(source: Path, *flags: str | Path) -> str:
     return reason.removeprefix("Error: ")
 
 
+@pytest.mark.slow
 def test_migrate_rejects_running_missing_wal_less_and_kvorum_data_dirs(
     origin: Server, member: Server, tmp_path: Path
 ) -> None:
@@ -271,6 +276,7 @@ def test_migrate_rejects_running_missing_wal_less_and_kvorum_data_dirs(
     assert without.returncode == 0, without.stderr
 
 
+@pytest.mark.slow
 def test_migrate_reports_wal_gaps_missing_snapshots_and_unknown_entries(origin: Server, tmp_path: Path) -> None:
     origin.start()
     origin.stop()
@@ -301,6 +307,7 @@ def test_migrate_reports_wal_gaps_missing_snapshots_and_unknown_entries(origin: 
     assert '"last-term":1,"last-index":19}' in result.stderr
 
 
+@pytest.mark.slow
 def test_migrate_uses_a_received_snap_db_that_etcd_had_not_installed(
     origin: Server, member: Server, tmp_path: Path
 ) -> None:
@@ -323,6 +330,7 @@ def test_migrate_uses_a_received_snap_db_that_etcd_had_not_installed(
         assert list(api(LeaseTimeToLiveRequest(ID=LEASE, keys=True)).keys) == [b"leased"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("snapshot_count", "has_v2"), [("1", True), ("100000", True), ("1", False), ("100000", False)])
 def test_migrate_warns_that_v2_keys_are_not_migrated(
     origin: Server, member: Server, snapshot_count: str, has_v2: bool
@@ -366,6 +374,7 @@ def test_raft_term_starts_above_source_term_after_migrate_restore_or_salvage(ori
     assert term_after("salvaged", "snapshot", "restore", tmp_path / "migrated" / "data") > migrated
 
 
+@pytest.mark.slow
 def test_start_on_etcd_data_dir_fails_and_suggests_migrate(origin: Server, member: Server) -> None:
     origin.start()
     origin.stop()

@@ -37,6 +37,7 @@ def source(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         yield save(server.address, tmp_path_factory.mktemp("saved") / "snapshot.db"), server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [KVORUM, ETCD], ids=lambda kind: kind.value)
 def test_snapshot_restores_keys_history_and_leases_across_kvorum_and_etcd(
     source: tuple[Path, Server], kind: Kind, tmp_path: Path
@@ -62,6 +63,7 @@ def test_snapshot_restores_keys_history_and_leases_across_kvorum_and_etcd(
                 assert not api(RangeRequest(key=b"leased")).kvs
 
 
+@pytest.mark.smoke
 def test_users_in_kvorum_snapshot_are_restored_by_kvorum_and_etcd(tmp_path: Path) -> None:
     with running(KVORUM) as server:
         write_with_users(server.address)
@@ -101,6 +103,7 @@ def test_member_added_to_restored_cluster_receives_the_restored_data(
         wait_until(lambda: hash_kv(last.address) == expected, "the new member to have the store")
 
 
+@pytest.mark.slow
 def test_restore_with_bump_revision_compacts_all_earlier_revisions(source: tuple[Path, Server], tmp_path: Path) -> None:
     file, origin = source
     with closing(Server(KVORUM, tmp_path)) as member:
@@ -131,6 +134,7 @@ def bump_revision(file: Path, destination: Path) -> Path:
     return destination
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", [ETCD], indirect=True)
 def test_snapshot_with_bumped_revision_restores_identically_in_kvorum_and_etcd(
     source: tuple[Path, Server], tmp_path: Path
@@ -174,6 +178,7 @@ def damaged_copy(file: Path, destination: Path, change: str) -> Path:
     return destination
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
@@ -194,6 +199,7 @@ def test_restore_of_damaged_snapshot_fails_and_leaves_no_data_dir(
     assert not data_dir.exists()
 
 
+@pytest.mark.slow
 def test_snapshot_without_checksum_is_restored_with_skip_hash_check(
     source: tuple[Path, Server], tmp_path: Path
 ) -> None:
@@ -202,6 +208,7 @@ def test_snapshot_without_checksum_is_restored_with_skip_hash_check(
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.slow
 def test_restore_rejects_used_directories_and_inconsistent_flags(source: tuple[Path, Server], tmp_path: Path) -> None:
     (tmp_path / "used").mkdir()
     (tmp_path / "used" / "file").write_bytes(b"")

@@ -30,6 +30,7 @@ def file(saved: tuple[Path, tuple[int, int, int]]) -> Path:
     return saved[0]
 
 
+@pytest.mark.slow
 def test_snapshot_status_matches_etcdutl(file: Path) -> None:
     """Only live keys are counted, as in 3.7. etcdutl 3.5 counts all rows and reports no version."""
     ours, theirs = (json.loads(tool(kind, "snapshot", "status", file, "-w", "json").stdout) for kind in Kind)
@@ -38,6 +39,7 @@ def test_snapshot_status_matches_etcdutl(file: Path) -> None:
     assert ours == theirs
 
 
+@pytest.mark.smoke
 def test_snapshot_status_prints_simple_json_fields_and_table_formats(file: Path) -> None:
     def printed(*arguments: str) -> str:
         result: subprocess.CompletedProcess[str] = tool(KVORUM, "snapshot", "status", file, *arguments)
@@ -66,6 +68,7 @@ def test_snapshot_status_prints_simple_json_fields_and_table_formats(file: Path)
     assert len(top) == len(names) == len(row) == len(bottom)
 
 
+@pytest.mark.smoke
 def test_offline_hashkv_matches_the_member_and_leaves_the_file_unchanged(
     saved: tuple[Path, tuple[int, int, int]],
 ) -> None:
@@ -89,6 +92,7 @@ def test_offline_hashkv_matches_the_member_and_leaves_the_file_unchanged(
     assert (failed.returncode, failed.stderr) == (1, "Error: mvcc: required revision has been compacted\n")
 
 
+@pytest.mark.slow
 def test_snapshot_status_rejects_empty_truncated_corrupt_and_missing_files(file: Path, tmp_path: Path) -> None:
     content = file.read_bytes()
     for name, data, reason in (
@@ -111,6 +115,7 @@ def test_snapshot_status_rejects_empty_truncated_corrupt_and_missing_files(file:
     assert missing.stderr == f"Error: stat {tmp_path}/missing: no such file or directory\n"
 
 
+@pytest.mark.slow
 def test_snapshot_status_rejects_missing_argument_and_unknown_format(file: Path) -> None:
     for arguments, code, reason in (
         ([], 128, "snapshot status requires exactly one argument"),

@@ -12,7 +12,7 @@ from loadtest.harness.launcher import Kind, running, wait_until
 from tests.calls import Api
 from tests.kvorum.utl.commands import save
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 WRITERS = 4
 

@@ -18,7 +18,7 @@ from loadtest.messages import put_request, range_request
 from loadtest.suite.loads import LOADS, fill, measure_fan_out, run_builtin_load
 from tests.calls import Api
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 PUT, RANGE = b"/etcdserverpb.KV/Put", b"/etcdserverpb.KV/Range"
 

@@ -9,7 +9,7 @@ from loadtest.harness.cluster import Cluster, RejectedError, call_json, running_
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 PUT = {"key": "aw==", "value": "dg=="}
 

@@ -15,7 +15,7 @@ import pytest
 from loadtest.harness.launcher import Port, wait_until
 from loadtest.harness.peer_links import PeerLinks, socket_inode
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 QUIET_S = 0.2  # a failure to block would show within microseconds
 

@@ -3,12 +3,16 @@
 import argparse
 from types import SimpleNamespace
 
+import pytest
+
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import PutRequest, WatchResponse
 from loadtest.harness.launcher import Kind, wait_until
 from loadtest.latency import slow_watcher
 from loadtest.suite.loads import PUT, RANGE
 from tests.kvorum.base.wire.serving import Echo, Serving
+
+pytestmark = pytest.mark.slow
 
 SECONDS = 0.5
 

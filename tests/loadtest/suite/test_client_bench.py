@@ -11,7 +11,7 @@ from loadtest.suite.client_bench import COMPARISONS, ClientBench, other_clients_
 from loadtest.suite.loads import QUICK
 from loadtest.suite.targets import METRICS, Result
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

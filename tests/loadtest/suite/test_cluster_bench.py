@@ -16,7 +16,7 @@ from loadtest.suite.targets import CASES, METRICS
 from tests.calls import Api
 from tests.servers import start_etcd_cluster
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 SIZES = QUICK._replace(share=0.01, idle_s=0.1)
 

@@ -6,7 +6,7 @@ from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import running_gateway
 from loadtest.suite.gateway_bench import measure_byte_stream, running_sink
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.mark.parametrize("kind", Kind)

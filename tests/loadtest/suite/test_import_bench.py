@@ -9,7 +9,7 @@ from loadtest.suite.import_bench import CASES, ImportBench
 from loadtest.suite.loads import QUICK
 from loadtest.suite.targets import METRICS
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def test_only_kvorum_import_is_measured_without_other_libraries():

@@ -15,7 +15,7 @@ from loadtest.suite.proxy_bench import CASE_LOADS, FAN_OUTS, WATCHERS, ProxyBenc
 from loadtest.suite.targets import CASES, METRICS, Result, median_results
 from tests.servers import start_kvorum
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 SIZES = Sizes(share=0.001, puts_fan_out=2, connections_fan_out=3, idle_s=0.1, fill_keys=100)
 

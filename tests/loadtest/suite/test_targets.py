@@ -50,6 +50,7 @@ def test_goals_are_stricter_than_targets() -> None:
             assert figure.goal > figure.target if figure.higher else figure.goal < figure.target
 
 
+@pytest.mark.slow
 @pytest.mark.live  # on its first use, matplotlib starts fc-list to find the fonts
 def test_table_json_and_plot_include_every_result(tmp_path: Path) -> None:
     results = [Result(FASTER, 200.0, 100.0), Result(SMALL, 181.5, 20.0), Result(CHEAPER, 1.0, 0.0)]

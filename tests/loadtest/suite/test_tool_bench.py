@@ -8,7 +8,7 @@ from loadtest.suite.loads import QUICK
 from loadtest.suite.targets import METRICS
 from loadtest.suite.tool_bench import CASES, ToolBench
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def test_kvorumctl_and_etcdctl_are_both_measured(kvorum_server):

@@ -93,6 +93,7 @@ def serve_random_reads(member, names, has_auth, state):
     return replies, counts, [keyspace.usage(0).reads for keyspace in keyspaces]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_auth", [False, True])
 @pytest.mark.parametrize(("names", "state"), [("", 0), *(("ab", state) for state in range(5))])
 def test_loop_for_gets_gives_the_replies_and_counts_of_the_general_path(members, monkeypatch, names, has_auth, state):
@@ -159,6 +160,7 @@ def single_key_delete(patch):
     patch.setattr(store.Store, "begin_delete_range", delete_range)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("turn_off", [unshared_execution, guarded_put, authorized_put, single_key_delete])
 def test_fast_write_gives_the_responses_events_and_rows_of_the_general_path(members, monkeypatch, turn_off):
     fast = execute_random_writes(members[0])
@@ -166,6 +168,7 @@ def test_fast_write_gives_the_responses_events_and_rows_of_the_general_path(memb
     assert execute_random_writes(members[1]) == fast
 
 
+@pytest.mark.slow
 def test_point_lookups_give_the_response_of_a_scan(members, monkeypatch):
     member = members[0]
     member.fill(b"")

@@ -40,6 +40,7 @@ def member(tmp_path):
     member.shell.close()
 
 
+@pytest.mark.slow
 def test_named_keyspace_responds_like_default_and_is_isolated_from_others(member):
     member.machine.keyspaces.caches = CachePool(30_000)
     before, keyspace, after = (member.create(name) for name in "abc")
@@ -155,6 +156,7 @@ def test_auto_compaction_follows_per_keyspace_retention(member):
     assert [member.describe(address).compact_revision for address in spaces] == [4, -1]
 
 
+@pytest.mark.slow
 def test_keyspace_deletion_frees_rows_memory_and_name(member):
     keyspace, other = member.create("a"), member.create("b")
     member.fill(keyspace, other, b"")
@@ -173,6 +175,7 @@ def test_keyspace_deletion_frees_rows_memory_and_name(member):
     assert member.create("a") != keyspace and member.read(keyspace, Op.RANGE, ALL) == errors.NO_KEYSPACE
 
 
+@pytest.mark.slow
 def test_imported_keyspace_has_same_contents_and_hash_as_source(member):
     member.fill(b"")
     expected = member.contents(b"")
@@ -281,6 +284,7 @@ def test_unknown_operation_in_a_keyspace_stops_the_member(member):
         member.machine.step()
 
 
+@pytest.mark.slow
 def test_keyspace_replacement_is_atomic_and_requires_complete_import_and_active_target(member):
     old, other = member.create("a"), member.create("b")
     member.fill(old)

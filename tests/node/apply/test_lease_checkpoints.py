@@ -149,6 +149,7 @@ def ttl(member: MemberUnderTest) -> int:
     return LeaseTimeToLiveResponse.FromString(body).TTL
 
 
+@pytest.mark.slow
 def test_leader_proposes_checkpoint_and_clears_it_before_keep_alive_reply(member: MemberUnderTest) -> None:
     member.set_leader(MEMBER, single_voter=True)
     grant(member, 5, ttl_s=1000)

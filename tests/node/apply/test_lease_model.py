@@ -12,7 +12,7 @@ from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, LEASE_TABLE, MAX_CL
 from tests.node.apply.lessors import listed_leases
 from tests.seeds import rounds
 
-pytestmark = pytest.mark.rounds
+pytestmark = [pytest.mark.rounds, pytest.mark.slow]
 
 ELECTION_S = 1.0
 SLOT_S = 0.25

@@ -90,6 +90,7 @@ def writes(monkeypatch: pytest.MonkeyPatch) -> FailingWrites:
     return FailingWrites(monkeypatch)
 
 
+@pytest.mark.slow
 def test_checkpoint_request_from_raft_returns_path_index_and_members(
     apply: ApplyUnderTest, clock: MonotonicClock
 ) -> None:
@@ -256,6 +257,7 @@ def test_L22_next_revoke_batch_is_proposed_without_timer(tmp_path: Path, monkeyp
     apply.close()
 
 
+@pytest.mark.slow
 def test_long_write_backlog_is_sliced_and_does_not_block_reads(
     apply: ApplyUnderTest, clock: MonotonicClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -513,6 +515,7 @@ def test_compaction_slice_is_retried_on_full_disk(tmp_path: Path, writes: Failin
     under_test.close()
 
 
+@pytest.mark.slow
 def test_C8_compaction_resumes_after_restart(apply: ApplyUnderTest, tmp_path: Path) -> None:
     apply.become_leader()
     puts = [PutRequest(key=b"%d" % (number % 10)) for number in range(300)]

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -170,6 +171,7 @@ def test_release_for_single_voter_returns_all_waiting_reads() -> None:
     assert under_test.ready(10) == []
 
 
+@pytest.mark.slow
 def test_waiting_reads_are_bounded_in_count_and_bytes(monkeypatch) -> None:
     monkeypatch.setattr(shares, "clients", 1 << 20)
     under_test = ReadIndexUnderTest()
@@ -231,6 +233,7 @@ def test_split_separates_linearizable_from_serializable_reads_in_order() -> None
     )
 
 
+@pytest.mark.slow
 @given(
     key=st.binary(max_size=200) | st.just(b"8\x01") | st.just(b"k8\x01"),
     range_end=st.binary(max_size=3) | st.just(b"8\x01"),
@@ -247,6 +250,7 @@ def test_range_waits_for_read_index_unless_serializable(
     assert split_linearizable(data, len(SKIPPED)) == ((None, data) if serializable else (data, None))
 
 
+@pytest.mark.slow
 @given(body=st.binary(max_size=20) | st.just(b"\x388"))
 def test_split_routes_malformed_range_to_exactly_one_queue(body: bytes) -> None:
     data = frame(record(0, Op.RANGE, body))

@@ -8,7 +8,7 @@ import pytest
 from kvorum.node.flags import Exit, parse
 from tests.node.flags.etcd_binary import ERROR_MESSAGES, run_etcd
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def run_kvorum(arguments: tuple[str, ...], environ: Mapping[str, str]) -> tuple[int, str]:

@@ -31,6 +31,7 @@ class TestDefaults:
         assert bare.feature_gates == {"TxnModeWriteWithSharedBuffer", "FastLeaseKeepAlive"}
         assert bare.wal_path == "default.kvorum/member/wal"
 
+    @pytest.mark.slow
     def test_every_flag_accepts_its_default_value(self) -> None:
         for flag in FLAGS.values():
             if flag.name not in ("config-file", "version", "listen-client-urls"):
@@ -428,6 +429,7 @@ class TestChecks:
         """S17, S34, S36."""
         assert error(*arguments) == ("discovery failed", text)
 
+    @pytest.mark.slow
     def test_every_supported_flag_affects_config(self) -> None:
         """A flag that is accepted but ignored is worse than a missing one."""
         for flag in FLAGS.values():

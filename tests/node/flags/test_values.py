@@ -89,6 +89,7 @@ def test_duration_is_formatted_as_in_go(duration_ns: int, text: str) -> None:
     assert format_duration(duration_ns) == text
 
 
+@pytest.mark.slow
 @given(st.integers(-(2**63) + 1, 2**63 - 1))
 def test_formatted_duration_round_trips(duration_ns: int) -> None:
     assert parse_duration_ns(format_duration(duration_ns)) == duration_ns

@@ -28,7 +28,7 @@ from tests.node.front.corruption_checker import CheckerUnderTest
 from tests.servers import COMMON_FLAGS
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 PERIODIC = {"corrupt-check-time": "50ms"}
 COMPACTION = {"feature-gates": "CompactHashCheck=true", "compact-hash-check-time": "50ms"}

@@ -12,7 +12,7 @@ from tests.calls import OK, Api
 from tests.node.front.auth.fakes import NO_THREAD
 from tests.servers import start_kvorum_cluster
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def test_password_queue_is_fair_across_keyspaces():

@@ -95,6 +95,7 @@ def keep_alive(stream: KeepAliveStream, lease_id: int) -> int:
     return stream.wait(lambda replies: replies[before:])[0].TTL
 
 
+@pytest.mark.smoke
 def test_P18_P19_acknowledged_write_is_visible_on_every_member(cluster: Cluster) -> None:
     with connected(cluster.members) as apis:
         for number in range(30):
@@ -109,6 +110,7 @@ def test_P18_P19_acknowledged_write_is_visible_on_every_member(cluster: Cluster)
             assert chunk.range_response.kvs[0].value == value
 
 
+@pytest.mark.smoke
 def test_L12_L13_L17_lease_requests_work_on_any_member(cluster: Cluster) -> None:
     with connected(followers_first(cluster)) as apis, contextlib.ExitStack() as stack:
         streams = [stack.enter_context(api.keep_alive()) for api in apis]
@@ -125,6 +127,7 @@ def test_L12_L13_L17_lease_requests_work_on_any_member(cluster: Cluster) -> None
         assert all({lease.ID for lease in api(LeaseLeasesRequest()).leases} >= {1, 2, 3} for api in apis)
 
 
+@pytest.mark.slow
 def test_L22_lease_granted_via_follower_expires(cluster: Cluster) -> None:
     with connected(followers_first(cluster)) as apis:
         granted = apis[0](LeaseGrantRequest(TTL=1))
@@ -132,6 +135,7 @@ def test_L22_lease_granted_via_follower_expires(cluster: Cluster) -> None:
         wait_until(lambda: apis[2](RangeRequest(key=b"gone soon")).count == 0, "the lease to end", DEADLINE_S)
 
 
+@pytest.mark.slow
 def test_MA19_grpc_health_is_not_serving_during_defrag_with_feature_gate(cluster: Cluster) -> None:
     with connected(cluster.members) as apis:
         states = [iter(api.stream(HealthCheckRequest())) for api in apis]
@@ -141,6 +145,7 @@ def test_MA19_grpc_health_is_not_serving_during_defrag_with_feature_gate(cluster
         assert statuses == [HealthCheckResponse.NOT_SERVING, HealthCheckResponse.SERVING]
 
 
+@pytest.mark.slow
 def test_MA32_downgrade_can_be_enabled_and_cancelled_via_any_member(cluster: Cluster) -> None:
     with connected(followers_first(cluster)) as apis:
 
@@ -158,6 +163,7 @@ def test_MA32_downgrade_can_be_enabled_and_cancelled_via_any_member(cluster: Clu
         wait_until(lambda: all_report(DowngradeInfo(), "3.7.0"), "all to know of that", DEADLINE_S)
 
 
+@pytest.mark.slow
 def test_HT16_every_member_exports_cluster_metrics(cluster: Cluster) -> None:
     with connected(cluster.members) as apis:
         for api in apis:
@@ -171,6 +177,7 @@ def test_HT16_every_member_exports_cluster_metrics(cluster: Cluster) -> None:
                 assert found[name].samples or name in LAZY_SERIES, name
 
 
+@pytest.mark.slow
 def test_HT16_leader_and_follower_metrics_reflect_role_and_traffic(cluster: Cluster) -> None:
     members = followers_first(cluster)
     ids = [f"{status(member).member_id:x}" for member in members]
@@ -213,6 +220,7 @@ def test_HT16_leader_and_follower_metrics_reflect_role_and_traffic(cluster: Clus
         assert rejections == leads, "counted where it is decided"
 
 
+@pytest.mark.slow
 def test_HT16_stream_receive_failures_are_counted(cluster: Cluster) -> None:
     member = cluster.members[0]
     before = Scrape(member).by_label("etcd_network_server_stream_failures_total", "API", "Type")
@@ -229,6 +237,7 @@ def test_HT16_stream_receive_failures_are_counted(cluster: Cluster) -> None:
     }
 
 
+@pytest.mark.slow
 def test_HT16_killed_peer_stays_known_but_inactive_in_metrics(cluster: Cluster) -> None:
     stopped, _, leader = followers_first(cluster)
     remote = f"{status(stopped).member_id:x}"

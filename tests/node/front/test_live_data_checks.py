@@ -9,7 +9,7 @@ from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.node.corruption import alarms, corrupt_a_value, log_count
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 CORRUPT = (15, "etcdserver: corrupt cluster")
 PUT = {"key": "aw==", "value": "dmFsdWU="}

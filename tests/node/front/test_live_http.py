@@ -107,6 +107,7 @@ def sample(name: str, **labels: str) -> Sample:
     return name, frozenset(labels.items())
 
 
+@pytest.mark.slow
 def test_ht1_to_ht15_health_version_and_404_endpoints_respond(client: http.client.HTTPConnection) -> None:
     health = get(client, "/health")
     assert (health.status, health.reason, health.body) == (200, "OK", b'{"health":"true","reason":""}')
@@ -124,6 +125,7 @@ def test_ht1_to_ht15_health_version_and_404_endpoints_respond(client: http.clien
     assert (lost.status, lost.reason, lost.body) == (404, "Not Found", b"404 page not found\n")
 
 
+@pytest.mark.slow
 def test_ht16_metrics_match_requests_made(client: http.client.HTTPConnection) -> None:
     before = metrics(client)
     for number in range(5):
@@ -177,6 +179,7 @@ def test_ht16_concurrent_scrapes_all_succeed(server: Server) -> None:
     assert statuses == [200] * 10
 
 
+@pytest.mark.slow
 @pytest.mark.real_exec
 def test_ht17_debug_vars_reports_cmdline_raft_status_and_memory() -> None:
     with start_kvorum() as server, closing(http.client.HTTPConnection(server.address, timeout=DEADLINE_S)) as client:
@@ -214,6 +217,7 @@ def test_json_gateway_serves_put_range_and_txn(client: http.client.HTTPConnectio
     }
 
 
+@pytest.mark.slow
 def test_large_json_range_response_is_complete(client: http.client.HTTPConnection, server: Server) -> None:
     """So large that it is converted to JSON off the event loop; the next response on the connection must follow it."""
     for number in range(50):
@@ -334,6 +338,7 @@ def test_j27_websocket_watch_behaves_as_in_etcd(kind: Kind, request: pytest.Fixt
         assert watch.at_end()
 
 
+@pytest.mark.slow
 def test_j27_closing_websocket_closes_watch_stream(client: http.client.HTTPConnection, server: Server) -> None:
     before = metrics(client)[sample("etcd_debugging_mvcc_watch_stream_total")]
     with contextlib.closing(Socket(server, "/v3/watch")) as watch:
@@ -358,6 +363,7 @@ def test_j27_invalid_websocket_handshake_returns_400(client: http.client.HTTPCon
     assert (reply.status, reply.reason) == (400, "Bad Request")
 
 
+@pytest.mark.slow
 def test_shutdown_closes_websockets_and_completes_or_drops_scrapes() -> None:
     """A scrape in flight at shutdown gets a response or a closed connection; the member exits cleanly."""
     with start_kvorum() as server:
@@ -377,6 +383,7 @@ def test_shutdown_closes_websockets_and_completes_or_drops_scrapes() -> None:
             assert page == b"" or b"etcd_server_has_leader" in page
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("curl") is None, reason="no curl")
 @pytest.mark.parametrize("version", ["--http2", "--http1.1"])
 def test_ht21_tls_listener_serves_pages_and_json_over_http1_and_http2(secure: str, version: str) -> None:

@@ -14,7 +14,7 @@ from loadtest.harness.launcher import wait_until
 from tests.servers import start_kvorum, start_kvorum_cluster
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module", params=["jwt", "simple"])

@@ -15,7 +15,7 @@ from tests.calls import Api
 from tests.servers import start_kvorum
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 HELD = RangeRequest(key=b"lock/", range_end=b"lock0", count_only=True)
 

@@ -19,7 +19,7 @@ from tests.calls import Api
 from tests.kvorum.base.wire.peer import Frame, Peer, data, message, request_fields, split
 from tests.servers import COMMON_FLAGS, start_kvorum, start_kvorum_cluster, start_proxy
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def received(file: IO[bytes]) -> Iterator[Frame]:

@@ -14,7 +14,7 @@ from loadtest.harness.cluster import Cluster
 from tests.calls import OK, Api
 from tests.servers import start_kvorum_cluster
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 ROLE = "role"
 

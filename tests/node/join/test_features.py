@@ -118,6 +118,7 @@ def test_repaired_standby_takes_over_in_a_cutover_and_a_keyspace_moves_from_it(t
             assert target.ctl("--keyspace=shop get cart") == "cart\n2\n"
 
 
+@pytest.mark.always
 def test_earlier_release_adopts_join_with_a_rolling_restart(tmp_path):
     tree = export_source_tree(WITH_PARKING, tmp_path)
     with machines(tmp_path, secure=False) as cluster:

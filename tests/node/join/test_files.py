@@ -45,6 +45,7 @@ def contents(directory):
     return sorted((path.name, path.read_text()) for path in directory.rglob("*") if path.is_file())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wal_dir", ["", "wal", "data"])
 def test_discard_resumes_after_a_crash_at_any_step_and_keeps_one_whole_copy(tmp_path, wal_dir, monkeypatch):
     steps_left = 0

@@ -18,6 +18,7 @@ pytestmark = pytest.mark.live
 NO_CLUSTER = "run `kvorumctl cluster init`"
 
 
+@pytest.mark.smoke
 def test_members_wait_for_init_and_a_wiped_member_rejoins_under_a_new_id(tmp_path):
     with machines(tmp_path) as cluster:
         first, second, third = cluster.members

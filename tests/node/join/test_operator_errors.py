@@ -14,7 +14,7 @@ from tests.node.join.damage import DAMAGES, fill
 from tests.node.join.machines import checked_writes, machines, restore
 from tests.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 full = pytest.mark.full
 
 NO_CLUSTER = "run `kvorumctl cluster init`"

@@ -59,6 +59,7 @@ class InboxUnderTest:
         return [(frame.sender, frame.data[HEADER_BYTES:]) for frame in self.inbox.read(read_queue=True)]
 
 
+@pytest.mark.slow
 @given(
     steps=st.lists(st.sampled_from(["small", "large", "queue", "datagrams", "read"]), max_size=80),
     senders=st.lists(st.integers(0, 1), min_size=80, max_size=80),
@@ -139,6 +140,7 @@ def test_datagram_send_fails_without_receiver_or_when_socket_is_full() -> None:
         datagrams.close()
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(["small", "large", "queue", "datagrams", "read"])), st.integers(0, 4))
 def test_large_frames_arrive_intact_through_a_shared_buffer_that_may_be_full(steps, max_datagrams):
     buffer = FrameBuffer(3 * DATAGRAM_BYTES)

@@ -46,6 +46,7 @@ def test_inlet_raises_on_repeated_overlapping_or_lost_frame(start: int) -> None:
         inlet.accept(start, start + 1)
 
 
+@pytest.mark.slow
 @given(
     window=st.integers(1, 1000),
     sizes=st.lists(st.integers(0, 300), max_size=60),
@@ -110,6 +111,7 @@ def wait_data(links: Links, frames: int) -> list[bytes]:
     return got
 
 
+@pytest.mark.slow
 def test_frames_arrive_in_order_and_consuming_returns_credit(pair: tuple[Links, Links]) -> None:
     raft, apply = pair
     outlet = raft.outlet(Process.APPLY, Kind.ENTRIES)

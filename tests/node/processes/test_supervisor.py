@@ -56,6 +56,7 @@ def member(make_member: MakeMember) -> Member:
 
 
 class TestStart:
+    @pytest.mark.slow
     def test_every_child_gets_ids_run_dir_listeners_and_title(self, member: Member) -> None:
         member.start("--front-workers=2")
         reports = {name: member.report(name) for name in ("apply0", "raft0", "watch0", "front0", "front1")}
@@ -112,6 +113,7 @@ class TestStart:
             [first.id, list(first.peer_urls)] for first in identity.members if first.name == "b"
         ]
 
+    @pytest.mark.slow
     def test_restart_with_other_initial_flags_keeps_member_and_cluster_ids(self, member: Member) -> None:
         """S40."""
         member.start("--initial-cluster-token=t")
@@ -156,6 +158,7 @@ class TestOneFaultDomain:
             served = int(client.recv(100))
         assert served == member.report("front0")["incarnation"] != before["incarnation"]
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("role", ROLES)
     def test_child_missing_heartbeats_restarts_all_processes(self, make_member: MakeMember, role: str) -> None:
         member = make_member(heartbeat_timeout_s=2.0)
@@ -167,6 +170,7 @@ class TestOneFaultDomain:
         failure = next(line for line in member.lines() if line["level"] == "error")
         assert failure["reason"] == "no heartbeat for 2 s"
 
+    @pytest.mark.slow
     def test_paused_supervisor_does_not_restart_healthy_children(self, make_member: MakeMember) -> None:
         """Heartbeats sent meanwhile are read before the timeout is checked."""
         member = make_member(
@@ -181,6 +185,7 @@ class TestOneFaultDomain:
         assert member.wait_exit_status() == 0
         assert member.count(READY) == 1
 
+    @pytest.mark.slow
     def test_member_that_was_paused_as_a_whole_is_not_restarted(self, make_member: MakeMember) -> None:
         member = make_member(heartbeat_timeout_s=3.0)
         member.start()
@@ -196,6 +201,7 @@ class TestOneFaultDomain:
         assert member.wait_exit_status() == 0
         assert member.count(READY) == 1
 
+    @pytest.mark.slow
     def test_busy_child_is_not_restarted(self, make_member: MakeMember) -> None:
         member = make_member(heartbeat_timeout_s=2.0)
         member.start()
@@ -214,6 +220,7 @@ class TestOneFaultDomain:
         assert (restart_line["level"], restart_line["reason"]) == ("info", "told to ask for another generation")
         assert not [line for line in member.lines() if line["level"] in ("warn", "error")]
 
+    @pytest.mark.slow
     def test_force_new_cluster_applies_only_until_first_ready_generation(self, member: Member) -> None:
         """S41: members that join it later must not be dropped because a process fails."""
         member.order_children("die-once-watch")
@@ -231,6 +238,7 @@ class TestOneFaultDomain:
         assert (failure["process"], failure["reason"]) == ("apply", "told to die (exited with 3)")
         assert not failure["was-ready"]
 
+    @pytest.mark.slow
     @pytest.mark.parametrize(
         ("order", "reason"),
         [("die-watch", "watch: told to die (exited with 3)"), ("raise-raft", "raft: RuntimeError: told to raise")],
@@ -245,6 +253,7 @@ class TestOneFaultDomain:
         assert lines[-1]["error"].startswith(reason)
         assert READY not in member.messages()
 
+    @pytest.mark.slow
     def test_child_exception_is_logged_with_traceback(self, member: Member) -> None:
         member.order_children("raise-apply")
         member.launch()
@@ -276,6 +285,7 @@ class TestStop:
         assert not run_dir.exists()
         assert not (member.directory / "k.sock").exists()
 
+    @pytest.mark.slow
     def test_child_ignoring_stop_is_killed_and_further_signals_are_ignored(self, make_member: MakeMember) -> None:
         member = make_member(stop_timeout_s=2.0)
         member.order_children("linger-raft")
@@ -311,6 +321,7 @@ class TestStop:
         assert lines[logged + 1]["msg"] == "data-dir used by this member must be removed"
         assert [line["role"] for line in lines if line["msg"] == "child stops"] == ["front", "raft", "apply", "watch"]
 
+    @pytest.mark.slow
     def test_children_die_with_their_supervisor(self, member: Member) -> None:
         member.start()
         member.record_pids()
@@ -443,6 +454,7 @@ class TestInitialCheck:
         assert run("linger-apply") == ExitStatus(signal.SIGTERM)
         assert not (tmp_path / "report-raft0").exists()
 
+    @pytest.mark.slow
     def test_passing_initial_corrupt_check_starts_member(
         self, run: Callable[[str], ExitStatus], tmp_path: Path
     ) -> None:
@@ -451,6 +463,7 @@ class TestInitialCheck:
 
 
 class TestLock:
+    @pytest.mark.slow
     def test_second_member_on_same_data_dir_exits_1(self, member: Member, make_member: MakeMember) -> None:
         """Q9."""
         member.start()

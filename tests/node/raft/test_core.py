@@ -95,6 +95,7 @@ class TestConfig:
 
 
 class TestCodec:
+    @pytest.mark.slow
     @given(st.lists(st.tuples(st.sampled_from(ChangeType), ids), max_size=5), st.sampled_from(Transition), st.binary())
     def test_conf_change_round_trips(
         self, changes: list[tuple[ChangeType, int]], transition: Transition, context: bytes
@@ -106,6 +107,7 @@ class TestCodec:
         assert encode_change(ConfChange()) == b""
         assert decode_change(b"").leaves_joint
 
+    @pytest.mark.slow
     @given(st.tuples(*[st.lists(ids, max_size=4).map(tuple)] * 4), st.booleans())
     def test_conf_state_round_trips(self, sets: tuple[tuple[int, ...], ...], auto_leave: bool) -> None:
         state = ConfState(sets[0], sets[1], sets[2], sets[3], auto_leave)
@@ -147,6 +149,7 @@ class TestCodec:
 
 
 class TestTracker:
+    @pytest.mark.slow
     @given(members, members, st.dictionaries(st.integers(1, 9), st.integers(0, 20)))
     def test_tracker_commit_index_matches_joint_quorum_calculation(
         self, incoming: frozenset[int], outgoing: frozenset[int], acked: dict[int, int]
@@ -161,6 +164,7 @@ class TestTracker:
 
 
 class TestInflights:
+    @pytest.mark.slow
     @given(
         st.integers(1, 4),
         st.integers(1, 30),
@@ -223,6 +227,7 @@ class TestProgress:
 class TestLog:
     """The log against a plain list, whatever part of it is on disk."""
 
+    @pytest.mark.slow
     @given(st.data())
     def test_raft_log_matches_list_model(self, data: st.DataObject) -> None:
         storage = MemoryStorage()

@@ -10,7 +10,7 @@ from tests import seeds
 from tests.node.raft.core_chaos import ChaosGroup
 from tests.seeds import rounds
 
-pytestmark = pytest.mark.rounds
+pytestmark = [pytest.mark.rounds, pytest.mark.slow]
 
 FIRST = seeds.seed(0)
 SEEDS = rounds(80)

@@ -201,6 +201,7 @@ def test_proposals_over_held_bytes_limit_are_rejected(group: Group, monkeypatch:
     assert group[B].take_replies() == [(5, code, text.encode()), (6, code, text.encode())]
 
 
+@pytest.mark.slow
 def test_burst_of_large_writes_waits_for_a_slow_quorum_at_the_smallest_memory_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -316,6 +317,7 @@ def test_leader_with_stalled_apply_transfers_leadership(group: Group) -> None:
     assert group.leader() == C
 
 
+@pytest.mark.slow
 def test_leader_keeps_leadership_if_apply_is_stalled_on_all_members(group: Group) -> None:
     """One request can take many seconds; when the first has executed it, the others are given time to do so, too."""
     leader = group.elect(A)
@@ -523,6 +525,7 @@ def test_malformed_proposal_from_peer_is_dropped(group: Group, entry: Entry) -> 
     assert leader.log.has("dropped a malformed proposal")
 
 
+@pytest.mark.slow
 def test_queued_responses_are_bounded_while_follower_wal_disk_is_full(group: Group) -> None:
     group.elect(A)
     follower = group[B]
@@ -570,6 +573,7 @@ def test_leader_with_full_wal_disk_transfers_leadership(group: Group) -> None:
     assert len(data(leader.entries())) == accepted + 1
 
 
+@pytest.mark.slow
 def test_leader_stays_and_serves_reads_if_all_wal_disks_are_full(group: Group) -> None:
     """It still knows the commit index, so it can serve reads."""
     leader = group.elect(A)
@@ -592,6 +596,7 @@ def test_leader_stays_and_serves_reads_if_all_wal_disks_are_full(group: Group) -
     assert len(data(leader.entries())) == accepted + 1, "the proposal that waited for space is logged too"
 
 
+@pytest.mark.slow
 def test_stopping_leader_forwards_the_proposals_that_arrive_during_the_transfer(group: Group) -> None:
     leader = group.elect(A)
     leader.driver.transfer_leadership()

@@ -53,6 +53,7 @@ def test_leader_stays_if_transfer_would_not_avoid_hung_disks(group, hung):
     assert len(data(group[A].entries())) == 1
 
 
+@pytest.mark.slow
 def test_follower_with_hung_disk_retains_bounded_number_of_responses(group):
     hang(group, B)
     group[A].propose(proposal())

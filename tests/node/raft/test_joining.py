@@ -113,6 +113,7 @@ def test_request_does_not_count_after_a_rejection(leader):
     assert leader.request() == BEHIND
 
 
+@pytest.mark.slow
 def test_leader_forgets_the_oldest_of_too_many_newcomers(leader):
     leader.write()
     assert {leader.request(D + number) for number in range(MAX_MEMBERS + 1)} == {BEHIND}

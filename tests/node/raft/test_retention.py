@@ -23,6 +23,7 @@ def write_segments(group, count, *, flushed=True):
             group[A].send_control(Kind.FLUSHED, FLUSHED.pack(group[A].wal.last_index))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("max_wals", "segments"), [(1, 5), (5, 5), (8, 8), (0, 20)])
 def test_wal_with_large_entries_is_trimmed_according_to_max_wals(tmp_path, max_wals, segments):
     with closing(Group(tmp_path, f"--max-wals={max_wals}")) as group:
@@ -31,6 +32,7 @@ def test_wal_with_large_entries_is_trimmed_according_to_max_wals(tmp_path, max_w
         assert leader.wal.segment_count == segments
 
 
+@pytest.mark.slow
 def test_entries_that_the_store_has_not_flushed_are_retained(tmp_path):
     with closing(Group(tmp_path)) as group:
         leader = group.elect(A)
@@ -39,6 +41,7 @@ def test_entries_that_the_store_has_not_flushed_are_retained(tmp_path):
         assert 1 < leader.wal.first_index <= 11
 
 
+@pytest.mark.slow
 def test_follower_that_fails_every_snapshot_transfer_does_not_pin_the_wal(tmp_path):
     with closing(Group(tmp_path)) as group:
         leader = group.elect(A)
@@ -58,6 +61,7 @@ def test_follower_that_fails_every_snapshot_transfer_does_not_pin_the_wal(tmp_pa
         assert leader.wal.segment_count == 5
 
 
+@pytest.mark.slow
 def test_disk_pressure_shrinks_wal_to_one_segment_until_relieved(tmp_path):
     with closing(Group(tmp_path)) as group:
         leader = group.elect(A)
@@ -74,6 +78,7 @@ def test_disk_pressure_shrinks_wal_to_one_segment_until_relieved(tmp_path):
         assert leader.wal.segment_count == 5 and NEXT_SEGMENT_NAME in leader.disk.entries
 
 
+@pytest.mark.slow
 def test_wal_reuses_its_oldest_segment_when_the_disk_has_no_space_for_another(tmp_path):
     with closing(Group(tmp_path)) as group:
         leader = group.elect(A)
@@ -108,6 +113,7 @@ def test_follower_without_space_for_a_snapshot_shrinks_its_wal(tmp_path):
         assert group[C].wal.segment_count == 1
 
 
+@pytest.mark.slow
 def test_log_is_not_compacted_past_a_checkpoint_that_is_being_created(tmp_path):
     with closing(Group(tmp_path, "--snapshot-count=4", "--snapshot-catchup-entries=1")) as group:
         leader = group.elect(A)

@@ -40,6 +40,7 @@ def _run(folder: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_trace_runner_reports_first_difference(tmp_path: Path) -> None:
     text = "# a comment\nvote cfg=(1) votes=(y)\n----\nVoteWon\n\nvote cfg=(1) votes=(n)\n----\nVoteWon\n"
     result = _run(_folder(tmp_path, text))
@@ -49,12 +50,14 @@ def test_trace_runner_reports_first_difference(tmp_path: Path) -> None:
     assert "0 of 1 passed" in result.stdout
 
 
+@pytest.mark.slow
 def test_trace_runner_passes_folder_of_matching_traces(tmp_path: Path) -> None:
     result = _run(_folder(tmp_path, "vote cfg=(1) votes=(y)\n----\nVoteWon\n"))
     assert result.returncode == 0
     assert "one.txt: passed" in result.stdout
 
 
+@pytest.mark.slow
 def test_trace_runner_fails_on_folder_without_traces(tmp_path: Path) -> None:
     assert _run(tmp_path).returncode == 2
 

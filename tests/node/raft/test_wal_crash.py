@@ -70,6 +70,7 @@ def written_log(sizes: list[int], *, segment_bytes: int = 1 << 16) -> tuple[Simu
     return disk, offsets
 
 
+@pytest.mark.slow
 def test_truncated_wal_without_size_record_opens_with_complete_records_only() -> None:
     sizes = [10, 700, 1300, 0, 33]
     disk, offsets = written_log(sizes)
@@ -104,6 +105,7 @@ def test_last_record_with_unwritten_sector_is_dropped_as_torn() -> None:
             assert all_entries(log) == [entry(1, size=10), entry(2, size=700)]
 
 
+@pytest.mark.slow
 @settings(max_examples=rounds(300), deadline=None)
 @given(st.data())
 def test_flipped_bit_before_last_record_is_rejected_with_file_and_offset(data: st.DataObject) -> None:
@@ -199,6 +201,7 @@ steps = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=rounds(400), deadline=None)
 @given(steps, st.integers(0, 2**32))
 def test_power_loss_preserves_synced_records_and_prefix_of_unsynced_ones(

@@ -80,6 +80,7 @@ class TestOnTheRealDisk:
         with WriteAheadLog.open(DiskDirectory(tmp_path), cache_bytes=0) as log:
             assert (all_entries(log), log.torn_tail) == (entries, None)
 
+    @pytest.mark.slow
     def test_write_beyond_a_hole_is_a_torn_tail(self, tmp_path: Path) -> None:
         with WriteAheadLog.create(DiskDirectory(tmp_path), METADATA) as log:
             log.append([entry(1)])
@@ -441,6 +442,7 @@ steps = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=rounds(150), deadline=None)
 @given(steps, st.sampled_from([0, 1500, 1 << 20]))
 def test_random_wal_operations_match_list_model(script: list[Step], cache_bytes: int) -> None:

@@ -35,6 +35,7 @@ def assert_rejected(segment):
     assert {file: file.read_bytes() for file in path.iterdir()} == before
 
 
+@pytest.mark.slow
 def test_truncated_last_segment_is_rejected(segments):
     for size in reversed(range(len(segments[-1].read_bytes().rstrip(b"\0")))):
         os.truncate(segments[-1], size)

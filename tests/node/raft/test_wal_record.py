@@ -36,6 +36,7 @@ def entry_bytes(entries: list[Entry], chain: int = 0, offset: int = 0, synced_of
     return b"".join(parts), chain
 
 
+@pytest.mark.slow
 @given(st.lists(entry_values, max_size=5), U64, U64, U64, st.binary(max_size=40))
 def test_every_record_type_round_trips(
     entries: list[Entry], term: int, vote: int, commit: int, conf_state: bytes
@@ -92,6 +93,7 @@ def test_newer_format_version_is_rejected() -> None:
         decode_segment_head(encode_segment_head(SegmentHead(2, 0, 0, 1, 0)))
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_flipped_bit_stops_reading_at_damaged_record(data: st.DataObject) -> None:
     entries = data.draw(st.lists(entry_values, min_size=1, max_size=4))
@@ -181,6 +183,7 @@ class TestTailClassification:
         for begin, end in ((512, 1024), (len(self.first), 512), (len(self.first), 1536)):
             assert self.classify(self.zeroed(segment, begin, end)) is TailEnd.DAMAGED
 
+    @pytest.mark.slow
     @given(st.randoms(use_true_random=False), st.integers(0, 4000))
     def test_random_bytes_after_last_record_are_corruption(self, random_source: random.Random, size: int) -> None:
         self.setup_method()

@@ -8,7 +8,7 @@ from loadtest.harness.launcher import Kind, wait_until
 from tests.node.corruption import alarms, corrupt_a_value, log_count
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 PASSED = "initial corruption checking passed; no corruption"
 GATE = {"feature-gates": "InitialCorruptCheck=true", "corrupt-check-time": "500ms"}

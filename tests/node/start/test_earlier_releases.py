@@ -39,6 +39,7 @@ HASH_OF_FORMAT_1 = (874968975, 73, 40)
 EVERYTHING = RangeRequest(key=b"\0", range_end=b"\0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [2, 3])
 def test_format_2_and_3_data_opens_and_large_values_end_up_in_blob_files(tmp_path: Path, number: int) -> None:
     """Written by 4bacb9e and by 0.3.0 from the same requests; the last writes are only in the WAL."""
@@ -59,6 +60,7 @@ def test_format_2_and_3_data_opens_and_large_values_end_up_in_blob_files(tmp_pat
         assert list(member.data_dir.glob("member/db/*.blob"))
 
 
+@pytest.mark.slow
 def test_format_4_replica_data_opens_intact(tmp_path: Path) -> None:
     """A replica of the format 3 data, by 0.5.0. Its last revision is half in the store, half in the WAL."""
     unpack(FORMAT_1.with_name("format_4.tar.xz"), tmp_path)
@@ -69,6 +71,7 @@ def test_format_4_replica_data_opens_intact(tmp_path: Path) -> None:
         assert (found.keys, found.leased_keys, found.users.revision) == (11, 1, 2)
 
 
+@pytest.mark.slow
 def test_format_5_data_with_named_keyspaces_opens_intact(tmp_path: Path) -> None:
     """The format 3 data and named keyspaces, by 0.6.0. The keyspace "logged" is only in the WAL."""
     unpack(FORMAT_1.with_name("format_5.tar.xz"), tmp_path)
@@ -94,6 +97,7 @@ def test_format_5_data_with_named_keyspaces_opens_intact(tmp_path: Path) -> None
         assert create_keyspace(member, "new").id == entries[-1].id + 1
 
 
+@pytest.mark.slow
 def test_format_6_data_with_v2_tree_opens_intact(tmp_path: Path) -> None:
     """The format 3 data and a v2 tree, by 0.7.0. The last three writes are only in the WAL."""
     unpack(FORMAT_1.with_name("format_6.tar.xz"), tmp_path)
@@ -112,6 +116,7 @@ def test_format_6_data_with_v2_tree_opens_intact(tmp_path: Path) -> None:
         assert [node["key"] for node in db.get("").json["node"]["nodes"]] == ["/logged", "/stored"]
 
 
+@pytest.mark.slow
 def test_format_7_data_completes_its_parked_requests(tmp_path: Path) -> None:
     """The format 3 data, by 0.11.0. A revocation of 60 keys is half written, and in the keyspace "alpha" a transaction
     that deletes 60 keys between two puts. A third put waits behind it."""
@@ -131,6 +136,7 @@ def test_format_7_data_completes_its_parked_requests(tmp_path: Path) -> None:
             assert (db.get("k59"), db.get("k59", revision=61).value, db.hash_keys().hash) == (None, b"v", 4080694248)
 
 
+@pytest.mark.slow
 def test_format_8_data_has_its_patterns_and_revocations(tmp_path: Path) -> None:
     """The format 3 data, by 0.21.0. Everything that is named "logged" is only in the WAL."""
     unpack(FORMAT_1.with_name("format_8.tar.xz"), tmp_path)
@@ -142,6 +148,7 @@ def test_format_8_data_has_its_patterns_and_revocations(tmp_path: Path) -> None:
             assert f"(prefix /{name}/{{user}}/) (per user)" in ctl(member, f"role get {name}").out
 
 
+@pytest.mark.smoke
 def test_format_9_data_has_its_revoked_names(tmp_path: Path) -> None:
     """The format 3 data, by 0.26.0. The member was killed right after it had revoked the name "logged"."""
     unpack(FORMAT_1.with_name("format_9.tar.xz"), tmp_path)
@@ -151,6 +158,7 @@ def test_format_9_data_has_its_revoked_names(tmp_path: Path) -> None:
         assert ctl(member, "certificate list").out.splitlines() == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 2, 3, 4])
 def test_data_of_older_format_becomes_default_keyspace(tmp_path: Path, number: int) -> None:
     unpack(FORMAT_1.with_name(f"format_{number}.tar.xz"), tmp_path)
@@ -171,6 +179,7 @@ def test_data_of_older_format_becomes_default_keyspace(tmp_path: Path, number: i
             assert database.format == 5
 
 
+@pytest.mark.smoke
 def test_format_1_data_opens_intact_and_migrates_to_format_3(tmp_path: Path) -> None:
     unpack(FORMAT_1, tmp_path)
     expected = {b"k%d" % number: b"%d" % (40 + number) for number in (0, *range(2, 10))}

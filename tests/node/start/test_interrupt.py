@@ -7,7 +7,7 @@ import pytest
 
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 SCRIPT = """
 import asyncio, signal, time

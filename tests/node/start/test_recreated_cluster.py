@@ -6,7 +6,7 @@ from loadtest.harness.cluster import call_json
 from loadtest.harness.launcher import wait_until
 from tests.servers import start_kvorum_cluster
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def test_wiping_members_one_by_one_with_new_token_forms_new_cluster():

@@ -76,6 +76,7 @@ class TestPages:
         with pytest.raises(ValueError):
             read_members(body)
 
+    @pytest.mark.slow
     @given(DOCUMENTS)
     def test_arbitrary_json_is_parsed_or_raises_value_error(self, document: Any) -> None:
         body = orjson.dumps(document, option=orjson.OPT_NON_STR_KEYS)

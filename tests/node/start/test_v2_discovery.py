@@ -19,7 +19,7 @@ from tests.node.raft.peers.certificates import Authority
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

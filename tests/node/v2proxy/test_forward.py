@@ -222,6 +222,7 @@ async def test_read_timeout_closes_watch_and_fails_unresponsive_member(rig):
     assert await status((await rig.send("GET /k"))[0]) == 502
 
 
+@pytest.mark.slow
 @in_loop
 async def test_write_timeout_returns_502(rig):
     await rig.start("--proxy-write-timeout=50")
@@ -231,6 +232,7 @@ async def test_write_timeout_returns_502(rig):
     assert b"timed out" in await client.readuntil(b"}")
 
 
+@pytest.mark.slow
 @in_loop
 async def test_slow_client_applies_backpressure_to_member(rig):
     await rig.start()
@@ -250,6 +252,7 @@ async def test_slow_client_applies_backpressure_to_member(rig):
     assert (received, last[-3:]) == (size, b"!\r\n")
 
 
+@pytest.mark.slow
 @in_loop
 async def test_per_request_and_total_body_limits_return_413_and_503(rig):
     await rig.start()

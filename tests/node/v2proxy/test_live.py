@@ -28,6 +28,7 @@ def proxy_of(member, directory, flags=None):
     return Server(Kind.KVORUM, directory, {"proxy": "on", "initial-cluster": f"m={member.peer_url}", **(flags or {})})
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", list(Kind))
 def test_v2_proxy_forwards_requests_and_watches_and_restarts_from_data_dir(kind, tmp_path):
     with running(kind, FLAGS) as member, Port() as port, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
@@ -108,6 +109,7 @@ def secure(server, authority, files):
     return server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", list(Kind))
 def test_v2_proxy_with_mtls_runs_anonymous_requests_as_its_certificate_user(kind, tmp_path):
     authority = Authority(tmp_path, "ca")

@@ -48,6 +48,7 @@ def without_prev(batch: list[tuple[bool, bytes, bytes, bytes | None]]) -> list[t
     return [(is_delete, key, kv, None) for is_delete, key, kv, _ in batch]
 
 
+@pytest.mark.slow
 @settings(max_examples=rounds(100), deadline=None)
 @given(
     numbers, numbers, changes, st.booleans(), st.lists(st.tuples(numbers, changes), max_size=3), st.binary(max_size=9)

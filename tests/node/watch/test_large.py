@@ -11,6 +11,7 @@ from kvorum.node.watch.registry import Registry
 from tests.node.watch.assembly import World, revisions
 
 
+@pytest.mark.slow
 def test_large_revision_is_delivered_in_slices_before_later_revisions():
     requests, sent = [], []
     registry = Registry(requests.append, 16 << 20)

@@ -1,5 +1,7 @@
 """A catch-up runs at the pace of its readers: nothing is read in vain, and no reader delays another."""
 
+import pytest
+
 from kvorum.node.watch import catchup
 from kvorum.node.watch.catchup import SLICE_BYTES
 from tests.node.watch.assembly import World, revisions
@@ -57,6 +59,7 @@ def test_hung_front_delays_no_other_front():
     assert revisions(hung.take()) == all_revisions(world)
 
 
+@pytest.mark.slow
 def test_watcher_becomes_live_although_each_round_trip_brings_a_large_slice():
     world = world_with_history()
     world.registry.resize(8 << 20)
@@ -73,6 +76,7 @@ def test_watcher_becomes_live_although_each_round_trip_brings_a_large_slice():
     assert revisions(client.take()) == all_revisions(world)
 
 
+@pytest.mark.slow
 def test_watchers_far_apart_on_one_range_each_get_their_own_revisions_and_then_share_the_scan(monkeypatch):
     monkeypatch.setattr(catchup, "MAX_REVISIONS", 30)
     world = world_with_history()

@@ -24,6 +24,7 @@ def is_range(key_range: Range) -> bool:
 ranges = st.tuples(keys, ends).filter(is_range)
 
 
+@pytest.mark.slow
 @settings(max_examples=rounds(200), deadline=None)
 @given(st.lists(st.tuples(ranges, st.booleans()), max_size=60), st.lists(keys, max_size=20))
 def test_match_returns_exactly_ranges_containing_key(steps: list[tuple[Range, bool]], probe_keys: list[bytes]) -> None:
@@ -56,6 +57,7 @@ def check(node: _Node[int] | None) -> int:
     return node.height
 
 
+@pytest.mark.slow
 def test_range_tree_stays_balanced_for_any_insertion_order() -> None:
     for order in (range(600), reversed(range(600)), (number * 7919 % 600 for number in range(600))):
         index: RangeIndex[int] = RangeIndex()

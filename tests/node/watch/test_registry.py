@@ -134,6 +134,7 @@ def test_history_is_forwarded_undecoded_only_to_watchers_that_get_the_same_event
     assert not any(event.HasField("prev_kv") for reply in first.replies for event in reply.events)
 
 
+@pytest.mark.slow
 def test_thousand_resuming_watchers_share_one_history_scan_and_its_bytes() -> None:
     world = World()
     clients = [world.fronts[0].open() for _ in range(1000)]
@@ -168,6 +169,7 @@ def test_catch_up_of_too_many_ranges_requests_history_of_all_keys() -> None:
         world.run()
 
 
+@pytest.mark.slow
 def test_live_watchers_are_not_delayed_by_catching_up_watchers() -> None:
     world = World()
     live, late = world.fronts[0].open(), world.fronts[0].open()
@@ -193,6 +195,7 @@ def test_live_watchers_are_not_delayed_by_catching_up_watchers() -> None:
     assert events_of(late) == list(range(2, 20_002))
 
 
+@pytest.mark.slow
 def test_repeated_old_revision_watches_do_not_starve_catch_up() -> None:
     world = World(ring_bytes=0)
     steady, restless = world.fronts[0].open(), world.fronts[0].open()
@@ -230,6 +233,7 @@ def test_catch_up_slice_with_too_many_matches_is_split_without_loss(monkeypatch:
         assert got == {number: list(range(start, start + 300)) for number in range(7)}
 
 
+@pytest.mark.slow
 def test_X16_events_are_not_queued_for_front_without_credit() -> None:
     world = World(fronts=2, window_bytes=1 << 20)
     slow, quick = world.fronts[0].open(mark_bytes=1 << 40), world.fronts[1].open(mark_bytes=1 << 40)

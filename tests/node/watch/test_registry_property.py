@@ -14,7 +14,7 @@ from tests.node.watch.client_steps import create_identical, finish, play
 from tests.node.watch.oracle import StreamOracle
 from tests.seeds import rounds
 
-pytestmark = pytest.mark.rounds
+pytestmark = [pytest.mark.rounds, pytest.mark.slow]
 
 OPERATIONS = [
     *("put", "put", "put", "put", "txn", "txn", "delete", "compact"),

@@ -60,6 +60,7 @@ def read(api: Api, key: bytes, *, serializable: bool = True, range_end: bytes = 
     return [kv.value for kv in api(RangeRequest(key=key, range_end=range_end, serializable=serializable)).kvs]
 
 
+@pytest.mark.slow
 def test_cache_hits_are_counted_and_writes_through_proxy_invalidate(
     api: Api, bypass: Api, cache_counters: CacheCounters
 ) -> None:
@@ -119,6 +120,7 @@ def test_delivered_watch_event_invalidates_cached_reads(api: Api, bypass: Api) -
         assert read(api, b"cache/watched/a") == read(api, b"cache/watched/", range_end=b"cache/watched0") == [b"2"]
 
 
+@pytest.mark.slow
 def test_write_bypassing_proxy_is_seen_after_entry_expires(api: Api, bypass: Api) -> None:
     bypass(PutRequest(key=b"cache/aged", value=b"1"))
     assert read(api, b"cache/aged") == [b"1"]
@@ -126,6 +128,7 @@ def test_write_bypassing_proxy_is_seen_after_entry_expires(api: Api, bypass: Api
     wait_until(lambda: read(api, b"cache/aged") == [b"2"], "the cache entry to expire")
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_write_through_one_worker_invalidates_all_workers_caches(kvorum_server: Server) -> None:
     with start_proxy([kvorum_server.address], {"workers": "2"}) as proxy, ExitStack() as stack:

@@ -33,6 +33,8 @@ from tests.proxy.cache.assembly import PREFIX, ListClient, ListWorld
 from tests.proxy.watch.assembly import ProxyClient
 from tests.seeds import rounds, seed
 
+pytestmark = pytest.mark.slow
+
 STEPS = 600
 TOKENS = ("a", "b", "c", "d")
 OPTIONS: list[dict[str, Any]] = [

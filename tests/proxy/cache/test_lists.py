@@ -235,6 +235,7 @@ def test_idle_list_releases_its_response_and_watch(world: ListWorld) -> None:
     assert (world.pools.lists.size_bytes, world.upstream_watches, world.hub.sessions) == (0, 0, {})
 
 
+@pytest.mark.slow
 def test_reads_and_events_do_not_grow_with_the_fleet() -> None:
     """Agents join over the same time, each with its own token and a write outside the range."""
 

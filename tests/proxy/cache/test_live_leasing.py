@@ -21,7 +21,7 @@ from tests.calls import Api
 from tests.metrics import proxy_metrics
 from tests.servers import start_proxy
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 PREFIX = "leasing/"
 FLAGS = {"experimental-leasing-prefix": PREFIX}

@@ -36,7 +36,7 @@ from kvorum.proxy.cache.range_cache import MAX_AGE_S, RangeCache
 from kvorum.proxy.cache.shared import SharedInvalidations, region_bytes
 from tests.seeds import rounds
 
-pytestmark = pytest.mark.rounds
+pytestmark = [pytest.mark.rounds, pytest.mark.slow]
 
 KEYS = (b"a", b"a/1", b"a/2", b"a/2/x", b"b", b"b/1", b"c")
 RANGES = ((b"a", b"b"), (b"a/", b"a0"), (b"b", b"c"), (b"\0", b"\0"), (b"a/2", b"c"), (b"b", b"\0"))

@@ -131,6 +131,7 @@ def rejects_as_a_proxy(monkeypatch):
     monkeypatch.setattr(GrpcProtocol, "deny", lambda protocol, status: protocol.connection.reject(status.message))
 
 
+@pytest.mark.slow
 def test_revoked_proxy_backs_off_and_recovers(rejects_as_a_proxy):
     @with_members(1)
     async def run(upstream, member):

@@ -73,6 +73,7 @@ async def test_member_error_is_forwarded_unchanged(upstream: Upstream, member: F
             raise AssertionError("no error")
 
 
+@pytest.mark.slow
 @with_members(1)
 async def test_slow_stream_reader_does_not_block_other_calls(upstream: Upstream, member: FakeMember) -> None:
     async with running_front(upstream) as front:
@@ -239,6 +240,7 @@ async def test_forwarded_calls_create_no_cyclic_garbage(
             gc.enable()
 
 
+@pytest.mark.slow
 @with_members(1)
 async def test_burst_of_abandoned_reads_is_cancelled_without_losing_the_connection(
     upstream: Upstream, member: FakeMember

@@ -105,6 +105,7 @@ EVENTS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(EVENTS, st.randoms(use_true_random=False))
 def test_current_endpoint_is_always_listed_and_serving_if_any_is_up(
     events: list[tuple[str, object]], rng: random.Random

@@ -179,6 +179,7 @@ def test_proxy_stays_with_a_busy_member(monkeypatch, layout, load):
     check()
 
 
+@pytest.mark.slow
 @for_layouts
 @for_faults
 def test_proxy_stays_through_an_election_although_its_member_resumes_last(monkeypatch, layout, fault):
@@ -211,6 +212,7 @@ def test_second_address_of_a_name_is_reached(monkeypatch, fault):
     check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["no leader", "hung", "stopped", "hung process"])
 def test_redialing_in_an_outage_leaves_no_reference_cycles(monkeypatch, fault):
     @with_members(2)

@@ -12,7 +12,7 @@ from loadtest.harness.proxies import running_proxy
 from tests.kvorum.base.wire.peer import InterleavingClient
 from tests.servers import kvorum_server
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 __all__ = ["kvorum_server"]
 

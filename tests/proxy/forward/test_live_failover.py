@@ -22,7 +22,7 @@ from tests.calls import Api
 from tests.servers import start_gateway, start_kvorum, start_kvorum_cluster, start_proxy
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

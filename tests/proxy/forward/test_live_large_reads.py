@@ -20,7 +20,7 @@ from tests.kvorum.base.wire.peer import ServerPeer
 from tests.metrics import read_metrics
 from tests.servers import start_kvorum, start_proxy
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 KEYS = [b"k%03d" % number for number in range(80)]
 VALUE = bytes(range(256)) * 2048

@@ -11,7 +11,7 @@ from tests.calls import Api
 from tests.servers import start_kvorum_cluster
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 REQUESTS = (
     rpc.StatusRequest(),

@@ -19,6 +19,7 @@ from tests.calls import Api
 from tests.servers import start_proxy
 
 
+@pytest.mark.slow
 def test_put_range_and_delete_are_forwarded_to_member(api: Api, direct: Api) -> None:
     put = api(PutRequest(key=b"unary/a", value=b"1"))
     assert direct(RangeRequest(key=b"unary/a")).kvs[0].mod_revision == put.header.revision
@@ -43,6 +44,7 @@ def test_unknown_method_is_unimplemented(api: Api) -> None:
     assert status.code == Code.UNIMPLEMENTED
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_proxy_raises_fd_soft_limit_to_hard_limit(kvorum_server: Server) -> None:
     soft, hard = resource.prlimit(os.getpid(), resource.RLIMIT_NOFILE)

@@ -198,6 +198,7 @@ def test_probe_status_is_classified_as_serving_or_not(status: tuple[int, str], i
     assert is_healthy_status(*status) == is_serving
 
 
+@pytest.mark.slow
 def test_endpoint_is_not_switched_when_no_member_is_healthy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvorum.base.upstream.prober.TICK_S", 0.02)
 

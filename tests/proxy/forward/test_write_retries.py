@@ -119,6 +119,7 @@ def test_request_arrival_time_uses_uncached_clock_under_uvloop():
                 assert arrivals[-1] >= sent_at
 
 
+@pytest.mark.slow
 @with_members(1)
 async def test_proxy_reports_every_failure_of_a_sent_write_as_not_retryable(upstream, member: FakeMember):
     failures = {

@@ -214,6 +214,7 @@ def test_console_pages_are_served_and_other_paths_fall_through(harness):
     assert harness.get("/metrics").reply == b"another page"
 
 
+@pytest.mark.slow
 def test_json_calls_create_no_cyclic_garbage():
     harness = HttpHarness(FILE.replace("requests_per_second: 2, keys: 5", "watches: 5"))
 

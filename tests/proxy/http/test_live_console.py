@@ -53,6 +53,7 @@ def namespaces_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
+@pytest.mark.smoke
 def test_json_api_and_usage_show_each_tenant_only_its_own_data(
     kvorum_server: Server, namespaces_file: Path, direct: Api
 ) -> None:
@@ -72,6 +73,7 @@ def test_json_api_and_usage_show_each_tenant_only_its_own_data(
             assert reply.status == 403
 
 
+@pytest.mark.slow
 def test_usage_endpoint_reports_proxy_totals_without_tenants(proxy: Server) -> None:
     browser = Browser(proxy, proxy.address)
     before = browser.request_json("/console/api/use")
@@ -81,6 +83,7 @@ def test_usage_endpoint_reports_proxy_totals_without_tenants(proxy: Server) -> N
     assert after["requests"] == int(str(before["requests"])) + 1
 
 
+@pytest.mark.slow
 def test_disabling_console_also_disables_json_api(kvorum_server: Server) -> None:
     with start_proxy([kvorum_server.address], {"enable-console": "false"}) as proxy:
         for path in ("/console/", "/console/api/use", "/v3/kv/range"):

@@ -8,7 +8,7 @@ import pytest
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def call(server, path, request=None):

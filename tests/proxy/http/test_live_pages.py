@@ -72,6 +72,7 @@ def test_proxy_metrics_path_serves_the_proxys_own_metrics(proxy: Server, api: Ap
     assert b"# TYPE etcd_grpc_proxy_watchers_coalescing_total gauge\n" in page
 
 
+@pytest.mark.slow
 def test_health_and_member_metrics_fail_when_member_is_down(tmp_path_factory: pytest.TempPathFactory) -> None:
     with start_kvorum() as member:
         metrics = Server(SUBJECT, tmp_path_factory.mktemp("ports"))  # for its ports alone
@@ -92,6 +93,7 @@ def test_health_and_member_metrics_fail_when_member_is_down(tmp_path_factory: py
             metrics.close()
 
 
+@pytest.mark.slow
 def test_sigterm_closes_streams_and_exits_with_the_signal(kvorum_server: Server) -> None:
     with start_proxy([kvorum_server.address]) as proxy, Api(proxy.address) as api:
         api(PutRequest(key=b"pages/b"))
@@ -101,6 +103,7 @@ def test_sigterm_closes_streams_and_exits_with_the_signal(kvorum_server: Server)
             assert stream.wait_closed().message == "etcdserver: server stopped"
 
 
+@pytest.mark.slow
 def test_metrics_sum_over_workers_and_killed_worker_is_restarted(kvorum_server: Server) -> None:
     with start_proxy([kvorum_server.address], {"workers": "2"}) as proxy:
         assert isinstance(proxy, Proxy)

@@ -2,10 +2,14 @@
 
 import asyncio
 
+import pytest
+
 from kvorum import errors
 from kvorum.proxy.metrics.workers import READY_WORKERS, WorkerMetrics
 from tests import virtual_time
 from tests.proxy.fake_member import with_members
+
+pytestmark = pytest.mark.slow
 
 
 @with_members(2)

@@ -21,6 +21,8 @@ from tests.calls import Api, status_of
 from tests.servers import start_in_process, start_in_process_proxy, start_proxy
 from tests.waiting import DEADLINE_S, wait_for
 
+pytestmark = pytest.mark.slow
+
 FILE = """
 operator: {user: root, password: p}
 tenants:

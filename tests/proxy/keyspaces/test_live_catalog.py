@@ -117,6 +117,7 @@ def open_streams(channel):
         yield streams
 
 
+@pytest.mark.slow
 def test_console_needs_a_token_and_its_own_origin_even_with_roots_certificate(deployment, root):
     east, tls = deployment.clusters[0], deployment.tls("root")
     member, login = f"https://{east.addresses[0]}", json.dumps({"name": "root", "password": PASSWORD}).encode()
@@ -138,6 +139,7 @@ def test_console_needs_a_token_and_its_own_origin_even_with_roots_certificate(de
     assert "user name is empty" in http(f"{api}/v3/watch", tls, b'{"create_request": %s}' % key)[1]
 
 
+@pytest.mark.smoke
 def test_revoked_certificate_and_removed_identity_lose_streams_and_connections(deployment, proxy):
     old, new = deployment.tls("old"), deployment.tls("new")
     deployment.run(0, "create", "alpha", "--common-name=old", "--common-name=new", "--weight=3", "--watches=9")
@@ -297,6 +299,7 @@ def login(channel, user):
     return rpc.AuthenticateResponse.FromString(reply).token
 
 
+@pytest.mark.slow
 def test_member_serves_keyspace_metrics_only_to_operators(deployment, root):
     provision(root, "secretive")
     east = deployment.clusters[0]
@@ -316,6 +319,7 @@ def test_member_serves_keyspace_metrics_only_to_operators(deployment, root):
         assert status == 200 and "etcd_server_has_leader 1" in page and ("secretive" in page) == sees_keyspaces
 
 
+@pytest.mark.slow
 def test_no_operator_rpc_serves_a_tenant_or_a_user_without_the_root_role(deployment, proxy, root):
     entry, east, tls = provision(root, "walker"), deployment.clusters[0], deployment.tls("walker")
     root.add_user("plain", PASSWORD)
@@ -390,6 +394,7 @@ def test_operator_login_comes_from_the_environment(deployment, root):
         wait_until(lambda: get(client) == "OK", "the tenant")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "flags", "error"),
     [

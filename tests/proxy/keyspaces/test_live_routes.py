@@ -30,7 +30,7 @@ from tests.long_probes import long_probes
 from tests.servers import start_proxy
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 __all__ = ["long_probes"]
 

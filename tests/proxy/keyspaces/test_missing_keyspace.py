@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from kvorum.embed.ports import Port
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest
@@ -10,6 +12,8 @@ from tests.keyspaces import create_keyspace
 from tests.kvorum.ctl.in_process import ctl
 from tests.servers import start_in_process, start_in_process_proxy
 from tests.waiting import wait_for
+
+pytestmark = pytest.mark.slow
 
 READ = RangeRequest(key=b"k", serializable=True)
 

@@ -205,6 +205,7 @@ def test_renewal_without_a_response_does_not_delay_those_of_another_client(proxy
     assert blocked_stream.responses == [(3, 0)]
 
 
+@pytest.mark.slow
 def test_L7_L8_responses_are_in_request_order(proxy: Proxy) -> None:
     handler, stream = proxy.open_client_stream()
     other, other_stream = proxy.open_client_stream()

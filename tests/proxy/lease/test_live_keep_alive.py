@@ -19,7 +19,7 @@ from tests.calls import OK, Api, KeepAliveStream
 from tests.servers import start_kvorum, start_proxy
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def renew(stream: KeepAliveStream, lease: int) -> int:

@@ -314,6 +314,7 @@ class ModelMember:
 keep_alives = st.tuples(st.floats(0.0, 1.5), st.integers(1, 4), st.sampled_from((1, 2, 3, 99)))
 
 
+@pytest.mark.slow
 @settings(max_examples=rounds(150), deadline=None)
 @given(st.lists(keep_alives, max_size=60), st.floats(0.0, 0.09))
 def test_coalescing_never_shortens_a_lease_and_limits_renewal_rate(

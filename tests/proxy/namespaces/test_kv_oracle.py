@@ -28,7 +28,7 @@ from tests.node.apply.mvcc.store import outcome
 from tests.node.apply.mvcc.strategies import DELETES, PUTS, RANGES, txns
 from tests.seeds import rounds
 
-pytestmark = pytest.mark.rounds
+pytestmark = [pytest.mark.rounds, pytest.mark.slow]
 
 PREFIXES = (b"t/", b"\xff", b"a\xff", b"a", b"\0")
 

@@ -37,6 +37,7 @@ def test_W8_watch_of_empty_key_watches_the_zero_byte_key() -> None:
     assert namespace.watch_interval(b"", b"z") == (b"t/\0", b"t/z")
 
 
+@pytest.mark.slow
 @given(PREFIXES, SHORT_BYTES, SHORT_BYTES, SHORT_BYTES)
 def test_prefixed_range_covers_same_keys_and_none_outside_namespace(
     prefix: bytes, key: bytes, range_end: bytes, candidate: bytes
@@ -51,6 +52,7 @@ def test_prefixed_range_covers_same_keys_and_none_outside_namespace(
     assert not covers(*prefixed, prefix)
 
 
+@pytest.mark.slow
 @given(PREFIXES, SHORT_BYTES, SHORT_BYTES, st.booleans(), st.booleans(), SHORT_BYTES)
 def test_range_in_reply_is_clipped_to_namespace(
     prefix: bytes, key: bytes, range_end: bytes, key_inside: bool, end_inside: bool, candidate: bytes
@@ -62,6 +64,7 @@ def test_range_in_reply_is_clipped_to_namespace(
         assert (stripped is not None and covers(*stripped, candidate)) == covers(key, range_end, prefix + candidate)
 
 
+@pytest.mark.slow
 @given(PREFIXES, SHORT_BYTES.filter(bool), SHORT_BYTES)
 def test_permission_range_round_trips_through_prefixing(prefix: bytes, key: bytes, range_end: bytes) -> None:
     namespace = Namespace(prefix)

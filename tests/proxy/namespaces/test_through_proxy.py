@@ -89,6 +89,7 @@ def test_lease_time_to_live_lists_only_keys_in_namespace(namespaced: Api, direct
     assert list(namespaced(LeaseTimeToLiveRequest(ID=lease, keys=True)).keys) == [b"leased"]
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_LE22_locks_and_elections_are_within_the_namespace(namespaced_etcd: Api, etcd_server: Server) -> None:
     api = namespaced_etcd
@@ -111,6 +112,7 @@ def test_LE22_locks_and_elections_are_within_the_namespace(namespaced_etcd: Api,
     assert not api(RangeRequest(key=b"\0", range_end=b"\0")).kvs
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_role_permissions_are_prefixed_and_filtered(namespaced_etcd: Api, etcd_server: Server) -> None:
     api = namespaced_etcd

@@ -15,7 +15,7 @@ from tests.differential.realm import Realm
 from tests.servers import start, start_proxy
 from tests.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 OWN_CALLS = {"endpoints-auto-sync-interval": "50ms", "resolver-prefix": "proxies", "resolver-ttl": "3"}
 OPERATOR = {"operator-user": "operator:secret"}

@@ -196,6 +196,7 @@ def pair(request: pytest.FixtureRequest, kvorum_server: Server, etcd_server: Ser
     yield kind, kvorum_server if kind is Kind.KVORUM else etcd_server
 
 
+@pytest.mark.slow
 def test_PX1_member_list_returns_the_proxy_itself(pair: tuple[Kind, Server]) -> None:
     kind, member = pair
     flags = {"advertise-client-url": "proxy.test:1"}
@@ -209,6 +210,7 @@ def test_PX1_member_list_returns_the_proxy_itself(pair: tuple[Kind, Server]) -> 
             assert not reply.HasField("header")
 
 
+@pytest.mark.slow
 def test_PX1_member_list_returns_members_without_advertise_url(pair: tuple[Kind, Server]) -> None:
     kind, member = pair
     with (
@@ -219,6 +221,7 @@ def test_PX1_member_list_returns_members_without_advertise_url(pair: tuple[Kind,
         assert api(MemberListRequest()).members == direct(MemberListRequest()).members
 
 
+@pytest.mark.slow
 def test_PX25_GP9_member_list_returns_all_registered_proxies(pair: tuple[Kind, Server]) -> None:
     kind, member = pair
     flags = {"resolver-prefix": "___proxies", "resolver-ttl": "60", "namespace": "reg/"}

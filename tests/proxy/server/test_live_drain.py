@@ -28,7 +28,7 @@ from tests.clients.etcdctl import RunningCommand
 from tests.servers import SUBJECT, start_proxy
 from tests.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 DRAINING = '{"health":"false","reason":"the proxy is draining"}'
 PAUSED = "paused accepting connections"

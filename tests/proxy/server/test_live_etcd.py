@@ -28,7 +28,7 @@ from tests.calls import Api
 from tests.servers import start_proxy
 from tests.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

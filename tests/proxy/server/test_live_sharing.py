@@ -65,7 +65,13 @@ def proxy(realm: Realm) -> Iterator[Server]:
         yield server
 
 
-@pytest.mark.parametrize("value_bytes", [10, 100_000, 900_000])
+@pytest.mark.parametrize(
+    "value_bytes",
+    [
+        pytest.param(10, marks=pytest.mark.smoke),
+        *(pytest.param(size, marks=pytest.mark.slow) for size in (100_000, 900_000)),
+    ],
+)
 def test_list_is_shared_only_with_callers_that_may_read_all_of_it(
     realm: Realm, proxy: Server, value_bytes: int
 ) -> None:
@@ -88,6 +94,7 @@ def test_list_is_shared_only_with_callers_that_may_read_all_of_it(
         assert api.status(LIST) == errors.USER_EMPTY
 
 
+@pytest.mark.slow
 def test_relayed_renewals_are_each_authorized_as_their_caller(realm: Realm, proxy: Server) -> None:
     lease = realm(LeaseGrantRequest(TTL=600)).ID
     realm(PutRequest(key=b"k0", lease=lease))

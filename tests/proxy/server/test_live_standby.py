@@ -18,7 +18,7 @@ from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
 from tests.long_probes import long_probes
 from tests.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 __all__ = ["long_probes"]
 

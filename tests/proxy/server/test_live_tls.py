@@ -15,7 +15,7 @@ from tests.node.raft.peers.certificates import Authority, Files
 from tests.servers import SUBJECT
 from tests.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

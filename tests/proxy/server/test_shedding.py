@@ -12,6 +12,8 @@ from kvorum.proxy.server.shedding import shed_while_unreachable
 from tests import virtual_time
 from tests.node.apply.fakes import LogCapture
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = frames.settings({})
 DISMISSAL = SETTINGS + frames.goaway(0, frames.ErrorCode.NO_ERROR, b"")
 

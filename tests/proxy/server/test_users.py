@@ -25,6 +25,8 @@ from tests.calls import OK, Api
 from tests.differential.realm import Realm, read, read_write
 from tests.servers import start_in_process, start_in_process_proxy
 
+pytestmark = pytest.mark.slow
+
 Proxy = Callable[..., Server]
 
 

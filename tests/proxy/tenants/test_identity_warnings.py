@@ -33,6 +33,7 @@ def test_validation_quotes_each_mistake_and_nothing_else(tmp_path, capfd):
     assert [record.get("authority") or record["name"] for record in records] == [*MISTAKES, "ann, bob"]
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_proxy_warns_at_its_start_and_at_a_reload(tmp_path):
     flags = {"namespaces-file": str(write_file(tmp_path, authorities=["*.first"]))}

@@ -12,7 +12,7 @@ from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.servers import COMMON_FLAGS
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 FILE = f"""reader: {{user: counter, password: {PASSWORD}}}
 tenants:

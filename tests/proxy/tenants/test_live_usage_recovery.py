@@ -11,7 +11,7 @@ from tests.calls import Api
 from tests.servers import start_kvorum, start_proxy
 from tests.waiting import wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 FILE = """
 tenants:

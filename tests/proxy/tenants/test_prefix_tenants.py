@@ -144,6 +144,7 @@ def test_status_member_list_alarm_list_and_lease_grant_are_allowed(connect_tenan
         alpha(request)
 
 
+@pytest.mark.slow
 def test_key_and_byte_limits_reject_growth_until_deletes_free_quota(connect_tenant: Connect, direct: Api) -> None:
     small = connect_tenant("small")
     for key in (b"a", b"b", b"c"):
@@ -192,6 +193,7 @@ def test_two_proxies_agree_on_tenant_storage_usage(
         small(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
 
 
+@pytest.mark.slow
 def test_request_rate_limit_rejects_only_that_tenant(connect_tenant: Connect) -> None:
     slow, beta = connect_tenant("slow"), connect_tenant("beta")
     statuses = [slow.status(RangeRequest(key=b"a")) for _ in range(20)]
@@ -246,6 +248,7 @@ def watch_count(name: str, connect_tenant: Connect) -> float:
     return float(next(line.removeprefix(prefix) for line in page.splitlines() if line.startswith(prefix)))
 
 
+@pytest.mark.slow
 def test_watch_of_all_keys_sees_only_own_tenants_events(connect_tenant: Connect) -> None:
     everything_request = WatchRequest(create_request=WatchCreateRequest(range_end=b"\0", prev_kv=True))
     alpha, beta = connect_tenant("alpha"), connect_tenant("beta")
@@ -298,6 +301,7 @@ def test_reload_closes_only_watches_of_changed_or_removed_tenants(
             wait_for(lambda: connect_tenant("slow").status(RangeRequest(key=b"a")).code != Code.PERMISSION_DENIED)
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_several_workers_share_limits_and_reload_together(kvorum_server: Server, tmp_path: Path) -> None:
     path = tmp_path / "tenants.yaml"
@@ -317,6 +321,7 @@ def test_several_workers_share_limits_and_reload_together(kvorum_server: Server,
             api.close()
 
 
+@pytest.mark.slow
 def test_a_reload_drops_no_connection(connect_tenant: Connect, tenants_proxy: Server, namespaces_file: Path) -> None:
     alpha, small = connect_tenant("alpha"), connect_tenant("small")
     alpha(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
@@ -345,6 +350,7 @@ def test_a_reload_drops_no_connection(connect_tenant: Connect, tenants_proxy: Se
         alpha(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_worker_restarts_while_namespaces_file_is_invalid(kvorum_server: Server, tmp_path: Path) -> None:
     path = tmp_path / "tenants.yaml"
@@ -363,6 +369,7 @@ def test_worker_restarts_while_namespaces_file_is_invalid(kvorum_server: Server,
         assert "a worker failed" not in log.read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_invalid_namespaces_file_fails_startup(tmp_path: Path) -> None:
     path = tmp_path / "broken.yaml"

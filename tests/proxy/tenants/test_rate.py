@@ -1,5 +1,6 @@
 """The limit on requests per second."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -53,6 +54,7 @@ def test_lowered_rate_caps_the_remaining_burst() -> None:
     assert [rate.take(0.0) for _ in range(3)] == [True, True, False]
 
 
+@pytest.mark.slow
 @given(st.floats(0.1, 1000), st.lists(st.floats(0, 0.5), max_size=200))
 def test_admitted_requests_never_exceed_rate_plus_burst(limit: float, pauses: list[float]) -> None:
     rate = RequestRate(limit)

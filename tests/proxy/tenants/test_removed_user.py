@@ -9,6 +9,8 @@ from tests.calls import Api
 from tests.servers import start_in_process, start_in_process_proxy
 from tests.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 FILE = "tenants: [{name: a, namespace: a/, default: true, users: [%s]}, {name: b, namespace: b/, users: [%s]}]"
 
 

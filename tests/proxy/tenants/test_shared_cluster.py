@@ -151,6 +151,7 @@ def test_explicit_lease_ids_collide_across_tenants(alpha: Api, beta: Api) -> Non
     beta(LeaseRevokeRequest(ID=grant.ID))
 
 
+@pytest.mark.slow
 def test_compaction_applies_to_all_tenants_and_keeps_current_keys(alpha: Api, beta: Api, direct: Api) -> None:
     with alpha.watch() as alpha_stream, beta.watch() as beta_stream:
         streams = ((alpha, alpha_stream), (beta, beta_stream))

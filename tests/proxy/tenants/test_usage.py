@@ -255,5 +255,5 @@ class UsageMachine(RuleBasedStateMachine):
             assert counters(self.usage) == (len(self.cluster.keys), size, 0, 0)
 
 
-TestUsageStaysWithinLimits = UsageMachine.TestCase
+TestUsageStaysWithinLimits = pytest.mark.slow(UsageMachine.TestCase)
 TestUsageStaysWithinLimits.settings = settings(max_examples=rounds(100), stateful_step_count=40, deadline=None)

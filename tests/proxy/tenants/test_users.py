@@ -110,6 +110,7 @@ def forged_token(algorithm: str) -> str:
     return b".".join([*parts, base64.urlsafe_b64encode(signature).rstrip(b"=")]).decode()
 
 
+@pytest.mark.slow
 def test_authenticated_user_gets_its_tenants_namespace_and_limits(users_proxy: Server, cluster: Server) -> None:
     with (
         connect(users_proxy.address, login(users_proxy.address, "alice")) as alice,
@@ -139,6 +140,7 @@ def test_wrong_password_gets_the_members_auth_error(users_proxy: Server) -> None
         assert api.status(AuthenticateRequest(name="alice", password="wrong")) == errors.AUTH_FAILED
 
 
+@pytest.mark.slow
 def test_token_issued_by_member_is_accepted_and_forged_ones_are_not(users_proxy: Server, cluster: Server) -> None:
     # A JWT names its user and the cluster verifies it; a simple token is probed.
     with connect(users_proxy.address, login(cluster.address, "bob")) as bob:

@@ -13,6 +13,7 @@ def world() -> ProxyWorld:
     return ProxyWorld(ring_bytes=100_000)
 
 
+@pytest.mark.slow
 def test_ten_thousand_watches_of_a_key_are_one_upstream_watch_on_one_stream(world: ProxyWorld) -> None:
     clients = [world.open() for _ in range(100)]
     for _ in range(100):
@@ -226,6 +227,7 @@ def test_client_progress_requests_are_coalesced_upstream(world: ProxyWorld) -> N
     assert world.upstream.streams[0].requests <= sent + 3
 
 
+@pytest.mark.slow
 def test_many_future_start_watches_get_right_events_with_bounded_memory(world: ProxyWorld) -> None:
     open_watch(world)
     client = world.open(mark_bytes=1 << 40)

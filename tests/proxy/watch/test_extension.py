@@ -136,11 +136,13 @@ def await_events(stream, count):
     assert stream.status is None
 
 
+@pytest.mark.slow
 def test_W24_watch_with_an_invalid_token_gets_an_oversized_revision(realm, old_watch):
     realm(rpc.DeleteRangeRequest(**ALL))
     await_events(old_watch, 3)
 
 
+@pytest.mark.slow
 def test_W24_busy_watch_with_an_invalid_token_moves_to_another_stream(realm, old_watch, monkeypatch):
     streams = set()
 
@@ -156,6 +158,7 @@ def test_W24_busy_watch_with_an_invalid_token_moves_to_another_stream(realm, old
     assert upstream_stream.Purpose.BUSY in streams
 
 
+@pytest.mark.slow
 def test_relay_that_waits_for_a_slot_keeps_renewing_the_pin_of_its_revision(renewals, realm, old_watch, monkeypatch):
     monkeypatch.setattr(RelaySlots, "acquire", lambda self, start: self.waiting.setdefault(start))
     monkeypatch.setattr(event_feed, "PINNED_BYTES", 1)

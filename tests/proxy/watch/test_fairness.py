@@ -26,6 +26,7 @@ def world(request, monkeypatch):
     return kind(ring_bytes=50_000 if request.param == "member-history" else 1 << 30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value_bytes", [500, pytest.param(3200, marks=pytest.mark.full)])
 def test_no_watch_starves_on_a_stream_read_at_half_the_event_rate(world, value_bytes):
     client = world.fronts[0].open(16 << 10)
@@ -64,6 +65,7 @@ def test_no_watch_starves_on_a_stream_read_at_half_the_event_rate(world, value_b
     assert received == written
 
 
+@pytest.mark.slow
 def test_watch_with_small_events_does_not_share_the_lag_of_large_ones(world):
     client = world.fronts[0].open(16 << 10)
     for watch_id in range(1, QUIET + 1):

@@ -143,6 +143,7 @@ STATES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", STATES)
 def test_direct_writes_equal_the_normal_path(state):
     def result(min_streams):

@@ -28,7 +28,7 @@ from tests.proxy.watch.messages import create, events_of
 from tests.servers import start_kvorum, start_kvorum_cluster, start_proxy
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 PREFIX, END = b"live-watch/", b"live-watch0"
 

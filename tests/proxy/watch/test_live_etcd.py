@@ -24,7 +24,7 @@ from tests.calls import Api
 from tests.proxy.watch.messages import create, events_of
 from tests.servers import start_etcd, start_proxy
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 PASSWORD = "p"
 

@@ -7,7 +7,7 @@ from kvorum.pb.rpc_pb2 import PutRequest, WatchRequest
 from tests.calls import Api
 from tests.servers import start_kvorum, start_proxy
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 CREATE = WatchRequest(create_request={"key": b"k"})
 

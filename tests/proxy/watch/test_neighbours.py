@@ -71,6 +71,7 @@ def steps_until_progress(world, client, load):
     raise AssertionError("no progress")
 
 
+@pytest.mark.slow
 def test_stream_of_creates_does_not_stop_the_progress_of_others(world):
     quiet, creator = open_watch(world), world.open(1 << 30)
 
@@ -99,6 +100,7 @@ def test_long_catch_up_does_not_delay_the_progress_of_a_resumed_watch(world, mon
     assert len(revisions(lagging.take())) < len(written)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("busy_keys", [1, 3])
 @pytest.mark.parametrize("max_sessions", [1, hub.MAX_SESSIONS])
 def test_busy_watches_do_not_delay_others_and_get_each_event_once(world, monkeypatch, busy_keys, max_sessions):

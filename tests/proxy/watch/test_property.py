@@ -19,7 +19,7 @@ from tests.node.watch.oracle import StreamOracle
 from tests.proxy.watch.assembly import ProxyWorld
 from tests.seeds import rounds
 
-pytestmark = pytest.mark.rounds
+pytestmark = [pytest.mark.rounds, pytest.mark.slow]
 
 OPERATIONS = [
     *("put", "put", "put", "put", "txn", "txn", "delete", "compact"),

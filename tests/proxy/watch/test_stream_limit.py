@@ -2,10 +2,14 @@
 
 import contextlib
 
+import pytest
+
 from kvorum.pb.rpc_pb2 import PutRequest, WatchRequest
 from kvorum.proxy.watch.session import WatchSession
 from tests.calls import Api
 from tests.servers import start_in_process, start_in_process_proxy
+
+pytestmark = pytest.mark.slow
 
 MAX_STREAMS = 16
 

@@ -41,11 +41,16 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
     def run(self, function, *args):
         """Calls the function now, with this as the running loop."""
         previous = asyncio._get_running_loop()
+        # From Python 3.14 on, a thread has one current task for all its loops, and no other task can run inside it.
+        if task := previous and asyncio.current_task(previous):
+            asyncio._leave_task(previous, task)
         asyncio._set_running_loop(self)
         try:
             return function(*args)
         finally:
             asyncio._set_running_loop(previous)
+            if task:
+                asyncio._enter_task(previous, task)
 
     def spawn(self, coroutine) -> asyncio.Task:
         """Starts a task that nothing awaits."""

@@ -45,6 +45,7 @@ KEYS = st.binary(min_size=1, max_size=40) | st.builds(bytes.ljust, st.binary(min
 VALUES = st.binary(max_size=60) | st.integers(3900, 9000).map(bytes)
 
 
+@pytest.mark.slow
 @settings(max_examples=rounds(150), deadline=None)
 @given(st.dictionaries(st.binary(min_size=1, max_size=12), st.dictionaries(KEYS, VALUES, max_size=60), max_size=5))
 def test_written_buckets_read_back_unchanged(tmp_path_factory, buckets):
@@ -115,6 +116,7 @@ def test_one_valid_meta_page_is_enough(large):
     assert contents(large) == whole
 
 
+@pytest.mark.slow
 @settings(max_examples=rounds(300), deadline=None)
 @given(data=st.data())
 def test_corrupted_file_is_read_or_rejected_without_looping(tmp_path_factory, data):

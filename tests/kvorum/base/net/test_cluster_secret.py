@@ -35,6 +35,7 @@ def test_secret_is_read_however_an_editor_saved_it(data: bytes) -> None:
     assert ClusterSecret.parse(data).encode() == TEXT
 
 
+@pytest.mark.slow
 def test_no_truncated_secret_is_accepted_at_any_stage() -> None:
     secret = SECRET
     for _ in range(3):
@@ -45,6 +46,7 @@ def test_no_truncated_secret_is_accepted_at_any_stage() -> None:
         secret = secret.rotated(NOW_S)
 
 
+@pytest.mark.slow
 def test_changed_character_is_rejected_or_changes_nothing() -> None:
     for index in range(0, len(TEXT), 3):
         damaged = TEXT[:index] + ("A" if TEXT[index] != "A" else "B") + TEXT[index + 1 :]

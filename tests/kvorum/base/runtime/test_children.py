@@ -9,7 +9,7 @@ import pytest
 from kvorum.base.runtime.children import Children
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 SCRIPT = """
 import os

@@ -94,6 +94,7 @@ def test_old_cycle_is_freed_after_lasting_growth(policy, monkeypatch):
     assert cycle() is None
 
 
+@pytest.mark.slow
 def test_no_other_server_module_controls_the_collector():
     root = Path(__file__).parents[4]
     folders = ("node", "proxy", "gateway", "kvorum/base", "kvorum/server")

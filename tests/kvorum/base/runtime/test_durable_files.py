@@ -75,6 +75,7 @@ def test_contents_and_directory_entries_are_synced_before_success(write, tmp_pat
     assert [path for path in (out, *out.rglob("*")) if synced.get(path.stat().st_ino) != state(path)] == []
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.parametrize(("name", "content"), [("cert", b""), ("key", bytes(200))], ids=["empty", "zeros"])
 def test_self_signed_file_that_lost_its_content_is_generated_again(tmp_path, name, content):

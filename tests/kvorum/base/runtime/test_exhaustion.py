@@ -21,7 +21,7 @@ from loadtest.harness.peer_links import holds_socket
 from tests.servers import start_kvorum, start_proxy
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 WEBSOCKET = {"Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Version": "0"}
 

@@ -15,7 +15,7 @@ from kvorum.base.net.resolver import ResolveFailed
 from kvorum.base.runtime.exit import exit_by_signal, is_permanent
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def test_missing_resolver_configuration_is_temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

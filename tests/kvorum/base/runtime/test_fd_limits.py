@@ -18,7 +18,7 @@ from loadtest.harness import processes
 from loadtest.harness.launcher import Kind, Server, wait_until
 from loadtest.harness.proxies import Proxy
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 WARNING = "80% of file descriptors are used"
 UNUSED_ENDPOINTS = ["127.0.0.1:1"]

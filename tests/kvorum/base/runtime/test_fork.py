@@ -10,7 +10,7 @@ import pytest
 
 from kvorum.base.runtime.fork import ForkedProcess
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 LOADED = {"by": "the parent"}
 

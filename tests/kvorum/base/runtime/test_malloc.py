@@ -9,7 +9,7 @@ from loadtest.harness import processes
 from loadtest.harness.launcher import wait_until
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 BURST = """
 from kvorum.base.runtime import malloc

@@ -67,6 +67,7 @@ def test_world_writable_tmpdir_without_sticky_bit_is_not_used(short_dir: Path) -
     assert Path("/tmp") in safe_temp_dirs({})
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_tmpdir_owned_by_another_user_is_not_used(short_dir: Path) -> None:
     os.chown(short_dir, 12345, 12345)

@@ -17,7 +17,7 @@ from loadtest.harness.launcher import Kind, Server
 from loadtest.harness.proxies import Gateway, Proxy
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 UNUSED_ENDPOINTS = ["127.0.0.1:1"]
 

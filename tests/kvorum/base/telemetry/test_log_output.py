@@ -13,6 +13,8 @@ from kvorum.base.telemetry import log
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.slow
+
 LINES = 2000
 
 

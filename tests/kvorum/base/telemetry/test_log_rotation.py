@@ -265,6 +265,7 @@ for number in range(3_000):
 """
 
 
+@pytest.mark.slow
 def test_concurrent_processes_rotate_one_log_file_without_losing_lines(tmp_path: Path) -> None:
     path = tmp_path / "k.log"
     writers = [

@@ -50,6 +50,7 @@ def test_rotation_keeps_a_link_and_rotates_its_target(tmp_path: Path) -> None:
     assert target.read_bytes() == b"d\n"
 
 
+@pytest.mark.slow
 def test_audit_lines_of_several_processes_do_not_mix_in_a_pipe() -> None:
     program = """
 import os

@@ -11,7 +11,7 @@ from kvorum.base.wire.client import Channel, RpcError
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.mark.parametrize(

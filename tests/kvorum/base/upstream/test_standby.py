@@ -3,6 +3,8 @@
 import asyncio
 from unittest.mock import patch
 
+import pytest
+
 from kvorum.base.protocol.methods import LOCK, PUT, RANGE, WATCH
 from kvorum.base.upstream import standby
 from kvorum.base.wire.admission.accounts import CALL_BYTES
@@ -32,6 +34,7 @@ async def test_write_rejected_by_frozen_cluster_is_resent_once_after_replica_pro
     assert await watch.end == (Code.UNAVAILABLE, "another cluster is active")
 
 
+@pytest.mark.slow
 @with_members(1)
 async def test_write_to_unpromoted_replica_returns_the_rejection_before_its_deadline(upstream, replica):
     await call_upstream(upstream, RANGE)
@@ -39,6 +42,7 @@ async def test_write_to_unpromoted_replica_returns_the_rejection_before_its_dead
     assert await call_upstream(upstream, PUT, timeout_s=1) == (Code.UNAVAILABLE, IS_REPLICA.message.encode())
 
 
+@pytest.mark.slow
 @with_members(1)
 async def test_burst_of_large_writes_outlasts_a_frozen_cluster(upstream, source):
     reject(source, IS_FROZEN)

@@ -138,6 +138,7 @@ def client(authority: Authority, files: Files | None = None) -> ssl.SSLContext:
     return context
 
 
+@pytest.mark.slow
 def test_missing_untrusted_disallowed_or_revoked_client_cert_is_rejected_and_logged(
     run: Any, ca: Authority, server_files: Files, tmp_path: Path
 ) -> None:
@@ -299,6 +300,7 @@ def test_renewed_certificate_is_served_from_the_next_handshake(run: Any, ca: Aut
     run(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_updated_crl_rejects_new_and_resumed_handshakes_but_not_open_connections(
     run: Any, version: ssl.TLSVersion, ca: Authority, server_files: Files, tmp_path: Path

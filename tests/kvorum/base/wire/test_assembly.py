@@ -50,6 +50,7 @@ def received(call):
     return [len(item.args[0]) for item in call.handler.on_message.call_args_list]
 
 
+@pytest.mark.slow
 def test_interleaved_large_messages_all_arrive_within_the_limit():
     server = Server()
     calls = [server.open(LARGE, 10, LARGE) for _ in range(20)]
@@ -131,6 +132,7 @@ def test_call_that_resumes_with_a_large_window_buffered_gets_it_in_bounded_piece
     assert b"".join(piece for piece, _ in pieces) == body
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_relay", [False, True])
 def test_throttled_windows_of_a_proxy_shrink_further_only_with_many_streams(is_relay):
     peer = ClientPeer(ClientLimits(is_relay=is_relay, throttle_bytes=4096 * KIB)).started()

@@ -482,6 +482,7 @@ def test_closing_the_channel_cancels_open_and_later_calls() -> None:
         run(test)
 
 
+@pytest.mark.slow
 def test_slow_stream_reader_applies_backpressure_without_blocking_other_calls() -> None:
     sent = 0
 

@@ -195,6 +195,7 @@ class Reader:
             self.messages = self.messages[5 + size :]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize("window", [20_000, 1 << 30])
 def test_slow_client_gets_all_fan_out_messages_in_order(loop: str, window: int) -> None:

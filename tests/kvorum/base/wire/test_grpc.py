@@ -51,6 +51,7 @@ def test_arbitrary_bytes_decode_as_grpc_message_without_error(raw: bytes) -> Non
     assert isinstance(codec.decode_status_message(raw), str)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.from_regex(r"[a-z][a-z0-9_.-]{0,10}-bin", fullmatch=True), st.lists(st.binary(), min_size=1)))
 def test_binary_metadata_round_trips(metadata: dict[str, list[bytes]]) -> None:
     metadata = {name: values for name, values in metadata.items() if not name.startswith("grpc-")}
@@ -71,6 +72,7 @@ def test_non_utf8_text_metadata_is_kept_as_surrogates() -> None:
         value.encode()
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.binary(max_size=300), st.booleans()), max_size=6), st.integers(1, 50))
 def test_message_reader_reassembles_plain_and_gzip_messages_from_any_chunking(
     messages: list[tuple[bytes, bool]], step: int

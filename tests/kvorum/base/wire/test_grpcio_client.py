@@ -116,6 +116,7 @@ def test_grpcio_unary_call_echoes_messages_of_every_size(channel: grpc.Channel, 
     assert unary(channel, "Echo")(message[:size], timeout=DEADLINE_S) == message[:size]
 
 
+@pytest.mark.slow
 def test_grpcio_500_concurrent_calls_succeed_and_are_counted(channel: grpc.Channel, serving: Serving) -> None:
     call = unary(channel, "Echo")
     futures = [call.future(b"%d" % number, timeout=DEADLINE_S) for number in range(500)]
@@ -125,11 +126,13 @@ def test_grpcio_500_concurrent_calls_succeed_and_are_counted(channel: grpc.Chann
     assert serving.call(lambda: serving.streams_open) == 0
 
 
+@pytest.mark.slow
 def test_grpcio_server_streaming_call_gets_all_messages(channel: grpc.Channel) -> None:
     call = channel.unary_stream("/t.S/List", identity, identity)
     assert list(call(b"3000", timeout=DEADLINE_S)) == [b"%d" % number for number in range(3000)]
 
 
+@pytest.mark.slow
 def test_grpcio_client_streaming_call_delivers_all_messages(channel: grpc.Channel) -> None:
     call = channel.stream_unary("/t.S/Sum", identity, identity)
     assert call((b"%d" % number for number in range(1000)), timeout=DEADLINE_S) == b"499500"
@@ -141,6 +144,7 @@ def test_grpcio_bidirectional_stream_echoes_messages_in_order(channel: grpc.Chan
     assert list(call(iter(messages), timeout=DEADLINE_S)) == messages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", LOOPS)
 def test_fast_grpcio_ping_pong_is_not_treated_as_a_control_frame_flood(loop: str) -> None:
     """grpcio sends WINDOW_UPDATEs and a PING for each message, thousands a second, which exceeds the burst limit."""
@@ -254,6 +258,7 @@ def test_message_above_the_size_limit_returns_resource_exhausted(channel: grpc.C
     assert caught.value.details() == "grpc: received message larger than max (2200010 vs. 2097152)"
 
 
+@pytest.mark.slow
 def test_gzip_bomb_returns_resource_exhausted(channel: grpc.Channel) -> None:
     with pytest.raises(grpc.RpcError) as caught:
         unary(channel, "Echo")(b"\0" * 50_000_000, compression=grpc.Compression.Gzip, timeout=DEADLINE_S)

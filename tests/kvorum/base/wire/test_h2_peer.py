@@ -140,6 +140,7 @@ class H2Client:
             assert after > before or not set(self.expected) - self.ended, "stuck"
 
 
+@pytest.mark.slow
 @given(st.lists(STEP, max_size=12))
 @settings(max_examples=rounds(60), deadline=None)
 def test_server_loses_no_data_in_random_exchanges_with_h2_client(steps: list[tuple[Any, ...]]) -> None:

@@ -137,6 +137,7 @@ def test_resets_of_calls_timing_out_together_keep_the_connection() -> None:
     assert not peer.core.streams
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout", [b"", b"20m", b"2S"])
 def test_backlog_of_resets_after_a_server_pause_keeps_the_connection(timeout: bytes) -> None:
     peer = started_peer()
@@ -171,6 +172,7 @@ def test_late_data_on_thousands_of_refused_streams_keeps_the_connection() -> Non
     assert peer.core.alive
 
 
+@pytest.mark.slow
 def test_late_resets_of_more_finished_calls_than_a_burst_keep_the_connection() -> None:
     peer = started_peer(ServerLimits(control_frames_burst=100))
     ids = range(1, 4_001, 2)
@@ -264,6 +266,7 @@ def test_hpack_bomb_header_blocks_are_not_cached() -> None:
     assert len(peer.core._heads.by_block) <= 1
 
 
+@pytest.mark.slow
 def test_request_header_caches_are_bounded() -> None:
     peer = ServerPeer().started()
     for number in range(2_000):

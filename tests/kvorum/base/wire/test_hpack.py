@@ -49,6 +49,7 @@ def test_huffman_decoder_rejects_eos_and_bad_padding() -> None:
             huffman.decode(coded)
 
 
+@pytest.mark.slow
 @given(BLOCKS)
 def test_decoder_reads_blocks_encoded_by_the_hpack_package(blocks: list[tuple[list[hpack.Field], int | None]]) -> None:
     encoder = oracle.Encoder()
@@ -60,6 +61,7 @@ def test_decoder_reads_blocks_encoded_by_the_hpack_package(blocks: list[tuple[li
         assert decoder.table_size <= 4096
 
 
+@pytest.mark.slow
 @given(BLOCKS)
 def test_encoder_output_is_read_by_the_hpack_package(blocks: list[tuple[list[hpack.Field], int | None]]) -> None:
     encoder = Encoder()
@@ -71,6 +73,7 @@ def test_encoder_output_is_read_by_the_hpack_package(blocks: list[tuple[list[hpa
         assert [tuple(field) for field in decoder.decode(encoder.encode(fields), raw=True)] == fields
 
 
+@pytest.mark.slow
 @given(st.lists(FIELD, max_size=8))
 def test_stateless_header_blocks_do_not_change_the_dynamic_table(fields: list[hpack.Field]) -> None:
     decoder = oracle.Decoder()

@@ -191,6 +191,7 @@ def test_slow_client_applies_backpressure_to_the_response_writer(serving: Servin
     assert octets.endswith(b"0\r\n\r\n")
 
 
+@pytest.mark.slow
 def test_paused_handler_applies_backpressure_to_the_request_body(serving: Serving, site: Site) -> None:
     with connect(serving) as connection:
         size = 50_000_000

@@ -118,6 +118,7 @@ def test_http2_head_response_has_content_length_and_no_body(harness: Http2Harnes
     assert (head[b"content-length"], content) == (b"5", b"")
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 20_000), max_size=5))
 def test_request_body_chunks_are_delivered_in_order_then_the_end(sizes: list[int]) -> None:
     harness = Http2Harness()
@@ -202,6 +203,7 @@ def test_response_before_end_of_request_body_resets_stream_with_no_error(harness
     assert harness.site.events == []
 
 
+@pytest.mark.slow
 def test_request_that_ends_after_its_response_gets_a_ping_that_wakes_curl(harness: Http2Harness) -> None:
     harness.site.reads_body = True
     for stream_id in range(1, 10_000, 2):  # its acknowledgements must not count as a flood

@@ -86,6 +86,7 @@ class Server:
                 self.peer.core.refill_output()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["member", "keyspace", "proxy"])
 def test_lists_of_a_dropped_range_wait_before_they_are_executed_until_the_pressure_ends(kind):
     server = Server(kind)

@@ -236,6 +236,7 @@ def test_reset_flood_is_reported_with_the_peer_address() -> None:
         assert reports == [(f"127.0.0.1:{connection.getsockname()[1]}", "too many resets")]
 
 
+@pytest.mark.slow
 def test_peer_that_floods_settings_without_reading_acks_is_disconnected() -> None:
     with Serving(unary=UNARY, limits=ServerLimits(control_frames_burst=2**31)) as serving:
         with socket.create_connection(("127.0.0.1", serving.port), DEADLINE_S) as connection:
@@ -247,6 +248,7 @@ def test_peer_that_floods_settings_without_reading_acks_is_disconnected() -> Non
         serving.wait(lambda: serving.server.connections_open == 0)
 
 
+@pytest.mark.slow
 def test_server_stops_reading_from_a_peer_that_does_not_read_responses() -> None:
     """Its requests stay in the socket buffers, and other connections are served meanwhile."""
     limits = ServerLimits(queued_bytes=4 * 1024 * 1024)
@@ -342,6 +344,7 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         server.terminate()
 
 
+@pytest.mark.slow
 @needs_etcd
 def test_wire_client_works_against_etcd(etcd: str) -> None:
     async def test() -> None:
@@ -434,6 +437,7 @@ def test_tcp_keepalive_is_enabled_before_the_client_sends_anything(loop: str) ->
         assert serving.call(lambda: keepalive_options(accepted._transport)) == KEEPALIVE_OPTIONS
 
 
+@pytest.mark.slow
 def test_tcp_notsent_lowat_falls_back_to_its_number_if_python_lacks_the_constant() -> None:
     """conda builds Python with the headers of an older Linux."""
     program = "import socket; vars(socket).pop('TCP_NOTSENT_LOWAT', None)"

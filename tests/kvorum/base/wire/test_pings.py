@@ -95,6 +95,7 @@ def test_ping_connection_reports_readiness_and_is_served_nothing_else(tmp_path, 
     virtual_time.run(test)
 
 
+@pytest.mark.slow
 def test_shedding_server_rejects_grpc_connections_and_serves_http():
     async def test():
         async with serving() as (server, address, connect):

@@ -86,6 +86,7 @@ def test_window_is_extended_by_the_announced_message_size_when_growth_is_disable
     assert [round_trips_to_deliver(member, client, 1_000_000) for _ in range(2)] == [2, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("respond_every", [1, 7])
 @pytest.mark.parametrize(("calls", "size_bytes"), [(8, 1_500_000), (100, 100 * KIB), (500, 20 * KIB)])
 def test_interleaved_burst_succeeds_within_the_memory_limits(calls, size_bytes, respond_every):
@@ -99,6 +100,7 @@ def test_interleaved_burst_succeeds_within_the_memory_limits(calls, size_bytes, 
     assert client.core.windows.unfinished_bytes == 0 and client.core.windows.stream_window >= 65_535
 
 
+@pytest.mark.slow
 def test_bursts_of_several_connections_share_the_limit_on_executing_writes():
     member = Member()
     clients = [member.connect() for _ in range(6)]
@@ -110,6 +112,7 @@ def test_bursts_of_several_connections_share_the_limit_on_executing_writes():
     assert member.peak_bytes <= 8 * MIB
 
 
+@pytest.mark.slow
 def test_compressed_writes_wait_without_being_decompressed():
     member = Member()
     client = member.connect()

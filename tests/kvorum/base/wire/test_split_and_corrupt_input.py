@@ -99,6 +99,7 @@ def output(peer: Peer) -> bytes:
     )
 
 
+@pytest.mark.slow
 def test_server_input_split_at_any_byte_gives_the_same_result() -> None:
     whole = Log()
     peer, octets = server_exchange(whole)
@@ -174,6 +175,7 @@ def client_exchange(replies: ReplyLines) -> tuple[ClientPeer, bytes]:
     return peer, b"".join(octets)
 
 
+@pytest.mark.slow
 def test_client_input_split_at_any_byte_gives_the_same_result() -> None:
     expected = [
         b"one",
@@ -216,6 +218,7 @@ def mutate(octets: bytes, mutations: list[tuple[int, str, int]]) -> bytes:
     return bytes(damaged)
 
 
+@pytest.mark.slow
 @given(st.lists(MUTATION, min_size=1, max_size=6), st.integers(1, 400))
 @settings(max_examples=rounds(400), deadline=None)
 def test_corrupt_input_never_raises_in_the_server(mutations: list[tuple[int, str, int]], step: int) -> None:
@@ -233,6 +236,7 @@ def test_corrupt_input_never_raises_in_the_server(mutations: list[tuple[int, str
     assert set(cancelled) <= opened
 
 
+@pytest.mark.slow
 @given(st.lists(MUTATION, min_size=1, max_size=6), st.integers(1, 400))
 @settings(max_examples=rounds(400), deadline=None)
 def test_corrupt_input_never_raises_in_the_client(mutations: list[tuple[int, str, int]], step: int) -> None:

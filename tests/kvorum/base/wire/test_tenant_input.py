@@ -4,6 +4,8 @@ import asyncio
 import gzip
 from types import SimpleNamespace
 
+import pytest
+
 from kvorum.base.tenancy.time_slices import SLICE_S, TimeSlices
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientStream, UnaryClientCall
@@ -138,6 +140,7 @@ def test_connection_beyond_tenants_limit_is_closed():
     serve(check)
 
 
+@pytest.mark.slow
 def test_trusted_connection_survives_relayed_resets():
     def check(server, _state):
         for is_trusted in (False, True):

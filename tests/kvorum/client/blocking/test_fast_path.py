@@ -17,7 +17,7 @@ from loadtest.harness.launcher import Port
 from tests.servers import start_etcd
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from kvorum.client.blocking import watch_connection
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 class Interrupted(Exception):

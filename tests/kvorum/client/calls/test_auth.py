@@ -10,7 +10,7 @@ from loadtest.harness.launcher import Kind
 from tests.servers import start
 from tests.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module", params=list(Kind), ids=lambda kind: kind.value)

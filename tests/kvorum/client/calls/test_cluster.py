@@ -14,7 +14,7 @@ from tests.member_changes import wait_for_previous_change
 from tests.servers import STABLE_LEADER
 from tests.waiting import DEADLINE_S, wait_for
 
-pytestmark = [pytest.mark.live, pytest.mark.usefixtures("long_probes")]
+pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.usefixtures("long_probes")]
 
 
 @pytest.fixture(params=list(Kind), ids=lambda kind: kind.value)

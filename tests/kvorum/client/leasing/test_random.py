@@ -24,6 +24,8 @@ from kvorum.pb.rpc_pb2 import (
 )
 from tests.kvorum.client.leasing.world import World, put
 
+pytestmark = pytest.mark.slow
+
 KEYS = (b"a", b"a/1", b"a/2", b"b")
 
 

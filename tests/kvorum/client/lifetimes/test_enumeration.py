@@ -136,6 +136,7 @@ def test_recipe_cancelled_at_each_await_leaves_nothing_and_works_again(kind, add
     at_each_point(lambda point: run_async(kind, address, admin, partial(disturb, point)), kind, stride)
 
 
+@pytest.mark.slow
 @strides(7)
 @pytest.mark.parametrize("kind", ASYNC)
 def test_client_cancelled_from_each_await_on_cleans_up_before_it_closes(kind, address, admin, stride):
@@ -171,6 +172,7 @@ def failing_call(point, fault):
         yield
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["rejected", pytest.param("unanswered", marks=pytest.mark.full)])
 @pytest.mark.parametrize("kind", ASYNC)
 def test_recipe_failing_at_each_call_leaves_nothing_and_works_again(kind, address, admin, fault):
@@ -208,6 +210,7 @@ def interrupting(point, exception):
         sys.settrace(previous)
 
 
+@pytest.mark.slow
 @strides(31)
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore::ResourceWarning")
 @pytest.mark.parametrize("kind", BLOCKING)

@@ -12,7 +12,7 @@ from tests.node.raft.peers.certificates import Authority
 from tests.servers import SUBJECT
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 GEVENT = "from gevent import monkey; monkey.patch_all()\n"
 

@@ -32,6 +32,7 @@ def other_thread():
     pool.shutdown(wait=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lock", "write_lock", "campaign"])
 def test_threads_that_share_a_lock_take_turns_and_the_holder_cannot_reenter(db, kind):
     lock, fences = getattr(db, kind)("n", ttl=TTL, wait=DEADLINE_S), []

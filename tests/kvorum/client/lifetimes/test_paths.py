@@ -12,7 +12,7 @@ from tests.kvorum.client.lifetimes.scenarios import TTL
 from tests.servers import start_gateway, start_kvorum_cluster, start_proxy
 from tests.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ from kvorum import AsyncClient, Client, Closed, LockError, LockLost, LockTimeout
 from tests.clients.etcdctl import RunningCommand
 from tests.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def test_lock_is_mutually_exclusive_with_increasing_fencing_tokens(db):

@@ -66,6 +66,7 @@ def site(shared_site):
     return shared_site
 
 
+@pytest.mark.smoke
 def test_compacted_keys_are_reverted_from_the_backup(site):
     assert ctl(site.server, site.command.replace("'' --prefix", "team/a")).out.endswith("Reverted 1 key.\n")
     site.db.put("new", "1")
@@ -94,6 +95,7 @@ def test_hint_for_a_rerun_repeats_the_time_that_selected_the_revision(site):
     assert result.status == 1 and f"again with {flag} retries" in result.errors, result
 
 
+@pytest.mark.slow
 def test_each_tenant_of_a_proxy_gets_only_its_own_keys(site, tmp_path):
     (tmp_path / "tenants").write_text(
         "tenants: [{name: a, keyspace: alpha, authorities: [127.0.0.1]}, {name: t, namespace: team/, default: true}]"
@@ -113,6 +115,7 @@ def test_each_tenant_of_a_proxy_gets_only_its_own_keys(site, tmp_path):
     assert list(contents(site.db)) == [b"team/a", b"team/\xff"]
 
 
+@pytest.mark.slow
 def test_wrong_key_damaged_object_or_missing_moment_changes_nothing(site, tmp_path):
     (tmp_path / "key").write_text("0" * 64)
     damaged = shutil.copytree(site.url, tmp_path / "damaged")

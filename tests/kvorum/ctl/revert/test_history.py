@@ -62,6 +62,7 @@ def intercept_writes(monkeypatch, handle):
     monkeypatch.setattr(AsyncClient, "call", call)
 
 
+@pytest.mark.slow
 def test_key_that_never_existed_gets_a_hint_to_add_prefix(server, db):
     revision = db.put("app/a", "old").revision
     result = ctl(server, f"revert app/ --to-revision={revision}")
@@ -69,6 +70,7 @@ def test_key_that_never_existed_gets_a_hint_to_add_prefix(server, db):
     assert ctl(server, f"revert app/a --to-revision={revision}").errors == ""
 
 
+@pytest.mark.slow
 def test_differences_are_shown_and_written_in_one_revision_after_confirmation(server, db):
     for key in ("k/changed", "k/same", "k/rewritten", b"k/\xff\n", "outside"):
         revision = db.put(key, "old").revision
@@ -108,6 +110,7 @@ def test_single_key_is_reverted_without_its_prefix_and_reported_as_json(server, 
     assert contents(db) == {b"k": (b"old", 0)}
 
 
+@pytest.mark.slow
 @pytest.mark.rounds
 def test_random_history_is_reverted_to_any_revision(server, db):
     keys = [bytes(random.choices(b"\0a/\xff", k=random.randint(1, 3))) for _ in range(40)]
@@ -147,6 +150,7 @@ def test_keys_changed_after_they_were_shown_are_named_and_a_rerun_converges(serv
     assert contents(db) == expected
 
 
+@pytest.mark.slow
 def test_keys_whose_lease_is_gone_are_named_and_not_made_permanent(server, db):
     alive, gone, expiring = (db.grant_lease(600) for _ in range(3))
     for key, lease in (("alive", alive), ("gone", gone), ("taken", gone), ("expiring", expiring)):
@@ -167,6 +171,7 @@ def test_keys_whose_lease_is_gone_are_named_and_not_made_permanent(server, db):
     assert ctl(server, f"{command} --make-permanent").out.startswith("Nothing to revert")
 
 
+@pytest.mark.slow
 def test_request_size_limit_splits_the_transaction_after_another_prompt(server, db):
     db.put("x" * 3000, "v" * (MAX_BYTES - 4000))  # a put fits, but not with the key repeated in a guard
     revision = fill(db, 6, "v" * 8000)
@@ -180,6 +185,7 @@ def test_request_size_limit_splits_the_transaction_after_another_prompt(server, 
     assert list(contents(db).values()) == [(b"v" * 8000, 0)] * 6
 
 
+@pytest.mark.slow
 def test_lost_requests_and_responses_and_rate_limits_write_each_key_once(server, db, monkeypatch):
     revision = fill(db, 25)
     db.delete(prefix="")
@@ -262,6 +268,7 @@ def test_transaction_above_the_grpc_message_limit_is_split(kind):
                 assert db.count(prefix="") == 100
 
 
+@pytest.mark.slow
 def test_user_needs_permissions_only_on_the_range(server, db):
     shared = db.grant_lease(600)
     db.put("foreign", "1", lease=shared)

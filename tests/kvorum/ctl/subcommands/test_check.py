@@ -66,6 +66,7 @@ def test_prometheus_samples_are_parsed_and_summed_by_label():
     assert sum_series(parse(page), "b", x="1") == 25
 
 
+@pytest.mark.slow
 def test_check_perf_and_datascale_run_and_clean_up_their_keys(capfdbinary):
     with start_kvorum() as server:
         endpoints = f"--endpoints={server.address}"

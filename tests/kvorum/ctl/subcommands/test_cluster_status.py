@@ -74,6 +74,7 @@ def test_endpoints_that_do_not_describe_one_cluster_are_rejected(endpoints, text
         combine(endpoints)
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_status_of_etcd_and_invalid_arguments():
     with start_etcd() as server:
@@ -85,6 +86,7 @@ def test_status_of_etcd_and_invalid_arguments():
             assert ctl(server, f"cluster status {flag}").status == status
 
 
+@pytest.mark.smoke
 @pytest.mark.live
 def test_status_follows_a_secure_cluster_from_waiting_to_healthy_to_a_lost_quorum(tmp_path):
     with machines(tmp_path) as cluster:

@@ -39,6 +39,7 @@ def expected(server, table):
     return table if server.kind is Kind.KVORUM else {prefix: row[:2] for prefix, row in table.items() if row[0]}
 
 
+@pytest.mark.slow
 def test_prefixes_include_their_folders_and_are_sorted_by_size(server):
     table = {
         "": (6, 622, 3, 213),

@@ -85,6 +85,7 @@ def test_expired_certificate_is_kept_and_its_entry_outlasts_the_next_revocation(
     run(f"certificate unrevoke --serial={serial} {keyspace}", 1)
 
 
+@pytest.mark.slow
 @BOTH_LISTS
 def test_full_list_names_the_command_that_makes_room(run, monkeypatch, tenant, keyspace):
     for module in ("base.tenancy.tenant_settings", "node.apply.machine.auth.revocations"):
@@ -136,6 +137,7 @@ def test_eight_parallel_revocations_all_succeed(run, server):
     assert sorted(listed(run)) == names
 
 
+@pytest.mark.slow
 def test_keyspace_without_a_retention_gets_a_warning_and_a_notice(run):
     def notices():
         return " ".join(one["text"] for one in json.loads(run("cluster status -w json").out)["notices"])
@@ -148,6 +150,7 @@ def test_keyspace_without_a_retention_gets_a_warning_and_a_notice(run):
     assert not run("keyspace create kubernetes --auto-compaction-retention=0").errors
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.parametrize("keyspace", ["", "--keyspace=shop"])
 def test_password_change_warns_only_for_a_user_without_a_password(run, keyspace):

@@ -53,6 +53,7 @@ def target_flags(server):
     return f"--to={server.address} --to-user=root:operator --freeze-timeout=30s"
 
 
+@pytest.mark.slow
 def test_oversized_role_name_is_rejected_so_cluster_snapshot_still_works(clusters, tmp_path):
     east, _ = clusters
     ctl(east, "keyspace create roles")
@@ -69,6 +70,7 @@ def test_oversized_role_name_is_rejected_so_cluster_snapshot_still_works(cluster
     ctl(east, f"snapshot save {tmp_path}/all.db")
 
 
+@pytest.mark.smoke
 def test_keyspace_is_created_used_updated_and_deleted_with_quota_enforced(clusters):
     east, _ = clusters
     assert (
@@ -148,6 +150,7 @@ def follow_until_verified(server, line):
             follower.communicate()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["unseeded", "seeded"])
 def test_keyspace_over_its_quota_moves_with_its_latest_settings(clusters, name):
     east, west = clusters
@@ -163,6 +166,7 @@ def test_keyspace_over_its_quota_moves_with_its_latest_settings(clusters, name):
     wait_until(lambda: list_keyspaces(west, name)[0]["alarms"] == ["NOSPACE"], "the alarm")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("resolution", ["finish", "abort"])
 def test_interrupted_keyspace_move_can_be_finished_or_aborted(clusters, resolution):
     east, west = clusters
@@ -188,6 +192,7 @@ def test_interrupted_keyspace_move_can_be_finished_or_aborted(clusters, resoluti
     assert states == ([["active"], []] if resolution == "abort" else [[], ["active"]])
 
 
+@pytest.mark.smoke
 def test_etcd_snapshot_is_imported_and_live_etcd_is_followed_into_a_keyspace(clusters, tmp_path):
     east, _ = clusters
     with start_etcd() as etcd, etcd.client() as old:
@@ -225,6 +230,7 @@ def logged_requests(server, name):
     return [(line["request"], line["operator"]) for line in lines if line["keyspace"] == name]
 
 
+@pytest.mark.slow
 def test_operator_can_snapshot_and_reset_password_without_a_keyspace_login(clusters, tmp_path):
     east, _ = clusters
     ctl(east, "keyspace create locked")
@@ -264,6 +270,7 @@ def backup(clusters, tmp_path_factory):
     return path
 
 
+@pytest.mark.slow
 def test_keyspace_restore_replaces_data_keeps_settings_and_fails_watches(clusters, backup):
     east, _ = clusters
     ctl(east, "keyspace create restored --quota=5MB --auto-compaction-retention=1")
@@ -286,6 +293,7 @@ def test_keyspace_restore_replaces_data_keeps_settings_and_fails_watches(cluster
     assert logged_requests(east, "restored")[-1] == ("restore", "root")
 
 
+@pytest.mark.slow
 def test_keyspace_restore_rejects_unfinished_copy_and_warns_of_retired_one(clusters, backup):
     east, _ = clusters
     ctl(east, "keyspace create intact")
@@ -295,6 +303,7 @@ def test_keyspace_restore_rejects_unfinished_copy_and_warns_of_retired_one(clust
     assert [one["epoch"] for one in list_keyspaces(east, "intact")] == [1]
 
 
+@pytest.mark.slow
 def test_keyspace_import_bumps_the_revision_or_warns_about_missed_events(clusters, backup):
     east, _ = clusters
     line = f"{backup} --from-keyspace=saved"
@@ -310,6 +319,7 @@ def test_keyspace_import_bumps_the_revision_or_warns_about_missed_events(cluster
     assert "revision 4, with 3 keys" in result.stdout and "misses events" in result.stderr
 
 
+@pytest.mark.slow
 def test_snapshot_status_and_hashkv_report_each_keyspace_of_a_cluster_snapshot(clusters, backup, tmp_path):
     _, west = clusters
 
@@ -336,6 +346,7 @@ def test_snapshot_status_and_hashkv_report_each_keyspace_of_a_cluster_snapshot(c
         assert text in tool(Kind.KVORUM, "snapshot", "status", backup, f"-w={output_format}").stdout
 
 
+@pytest.mark.slow
 def test_externally_signed_jwt_with_the_documented_claims_is_valid_only_in_its_keyspace(tmp_path):
     (tmp_path / "secret").write_bytes(secret := bytes(range(64)))
     with start_in_process({"auth-token": f"jwt,sign-method=HS256,priv-key={tmp_path}/secret"}) as server:

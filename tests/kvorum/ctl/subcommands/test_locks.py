@@ -50,6 +50,7 @@ def test_interrupted_lock_waiter_removes_its_key(server):
             assert keys(server, "busy/") == [held]
 
 
+@pytest.mark.slow
 def test_lock_runs_program_with_lock_variables_and_returns_its_exit_code(server):
     line = "lock job -- sh -c 'echo $ETCD_LOCK_KEY $ETCD_LOCK_REV; exit 7'"
     ours, theirs = (run(program, server, line) for program in (KVORUMCTL, ETCDCTL))
@@ -64,6 +65,7 @@ def test_lock_runs_program_with_lock_variables_and_returns_its_exit_code(server)
     assert keys(server, "job/") == []
 
 
+@pytest.mark.slow
 def test_lock_exits_1_when_its_key_is_deleted_or_lease_revoked(server):
     with RunningCommand(server, "lock", "taken", program=KVORUMCTL) as holder:
         (held,) = holder.wait_lines(2).split()
@@ -78,6 +80,7 @@ def test_lock_exits_1_when_its_key_is_deleted_or_lease_revoked(server):
         assert holder.wait_exited() == 1
 
 
+@pytest.mark.slow
 def test_lock_without_a_program_outlives_its_key_like_etcdctl(server):
     for program in (KVORUMCTL, ETCDCTL):
         with RunningCommand(server, "lock", "unwatched", program=program) as holder:
@@ -85,6 +88,7 @@ def test_lock_without_a_program_outlives_its_key_like_etcdctl(server):
             assert holder.interrupt() == 0
 
 
+@pytest.mark.slow
 def test_watch_does_not_import_asyncio(server):
     """Importing asyncio would take longer than everything else that it does before waiting."""
     run(ETCDCTL, server, "put b 1")
@@ -97,6 +101,7 @@ def test_watch_does_not_import_asyncio(server):
     assert "asyncio" not in loaded
 
 
+@pytest.mark.slow
 def test_elect_listen_follows_leadership_from_etcdctl_to_kvorumctl(server):
     with RunningCommand(server, "elect", "-l", "office", program=KVORUMCTL) as observer:
         with RunningCommand(server, "elect", "office", "one", program=ETCDCTL) as first:
@@ -132,6 +137,7 @@ def test_losing_the_lock_is_reported_while_the_program_runs(server, tmp_path):
         assert holder.wait_lines(2).endswith("finished\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("setup", "outcome"), [(":", "Terminated"), ("trap '' TERM", "Killed")])
 def test_terminate_on_loss_sends_sigterm_then_sigkill(server, setup, outcome):
     script = f"{setup}; echo $ETCD_LOCK_KEY; exec sleep 60"

@@ -59,6 +59,7 @@ def test_make_mirror_copies_keys_according_to_prefix_flags(servers, clients, fla
     assert keys(mirror) == names
 
 
+@pytest.mark.slow
 def test_second_make_mirror_run_writes_only_changed_keys(servers, clients):
     source, mirror = clients
     for number in range(300):
@@ -115,6 +116,7 @@ def test_make_mirror_fails_if_destination_has_extra_keys(servers, clients):
     assert (result.status, result.error[:17]) == (1, "Error: 1 keys of ")
 
 
+@pytest.mark.slow
 def test_make_mirror_follows_changes_and_resumes_after_restart(servers, clients):
     source, mirror = clients
     source.put("a", "1")
@@ -160,6 +162,7 @@ def test_check_after_interrupt_includes_the_transaction_in_flight(servers, clien
     assert asyncio.run(asyncio.wait_for(run_mirror(), 60)) == (0, after + 1)
 
 
+@pytest.mark.slow
 def test_make_mirror_recopies_when_its_resume_revision_is_compacted(servers, clients):
     source, mirror = clients
     source.put("p/a", "1")
@@ -205,6 +208,7 @@ def test_lease_expired_only_at_destination_is_restored_with_its_keys(servers, cl
             assert {item.lease for item in mirror.scan(prefix="leased/")} == {lease.id}
 
 
+@pytest.mark.slow
 def test_lease_expired_at_destination_between_runs_is_restored(servers, clients):
     source, mirror = clients
     lease = source.grant_lease(600)
@@ -258,6 +262,7 @@ def test_mirror_batch_holds_each_key_once_and_is_limited_in_count_and_size():
     assert batch.has_capacity_for(b"c", 1)
 
 
+@pytest.mark.slow
 def test_make_mirror_once_resumes_with_changes_since_the_last_run(servers, clients):
     source, mirror = clients
     for name in "abc":
@@ -280,6 +285,7 @@ def test_make_mirror_once_copies_from_the_given_revision(servers, clients):
     assert keys(mirror) == {"a": "1"}
 
 
+@pytest.mark.slow
 def test_keys_missing_from_source_are_listed_and_removed_with_prune(servers, clients):
     source, mirror = clients
     source.put("p/a", "1")
@@ -321,6 +327,7 @@ def test_make_mirror_survives_a_compaction_between_two_pages(servers, clients, m
     assert keys(mirror) == {"b": "2", "c": "1", "d": "1", "e": "1", "stranger": "stays"}
 
 
+@pytest.mark.slow
 def test_rolled_back_source_overwrites_the_mirror_only_with_prune(servers, clients):
     _, mirror = clients
     with start_kvorum() as server, Client(server.address, timeout=DEADLINE_S) as source:

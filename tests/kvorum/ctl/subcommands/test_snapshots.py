@@ -13,6 +13,7 @@ from tests.servers import start_etcd, start_kvorum
 pytestmark = pytest.mark.live
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("start", [start_etcd, start_kvorum])
 def test_saved_snapshot_is_private_and_readable_by_etcdutl(start, tmp_path):
     path = tmp_path / "s.db"
@@ -26,6 +27,7 @@ def test_saved_snapshot_is_private_and_readable_by_etcdutl(start, tmp_path):
     assert json.loads(subprocess.check_output(tool))["revision"] == 4
 
 
+@pytest.mark.slow
 def test_failed_snapshot_save_exits_like_etcdctl_and_leaves_no_file(tmp_path):
     with start_etcd() as server:
         for line in (
@@ -39,6 +41,7 @@ def test_failed_snapshot_save_exits_like_etcdctl_and_leaves_no_file(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_snapshot_save_does_not_overwrite_pipes_or_directories(tmp_path):
     """Otherwise the snapshot would replace a device file."""
     os.mkfifo(tmp_path / "pipe")
@@ -53,6 +56,7 @@ def test_snapshot_save_does_not_overwrite_pipes_or_directories(tmp_path):
         assert (tmp_path / "pipe").is_fifo()
 
 
+@pytest.mark.slow
 def test_snapshot_save_follows_a_symlink(tmp_path):
     (tmp_path / "latest").symlink_to(tmp_path / "s.db")
     with start_etcd() as server:

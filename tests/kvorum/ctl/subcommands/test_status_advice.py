@@ -31,7 +31,7 @@ from tests.ops.restoring import restored
 from tests.servers import start_kvorum
 from tests.waiting import wait_for
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 class Operator:

@@ -71,6 +71,7 @@ def test_top_shows_learner_role_without_read_latency():
     assert found["errors"].startswith("no metrics: ")
 
 
+@pytest.mark.smoke
 def test_top_prints_one_table_for_kvorum_and_for_etcd():
     for start in (start_kvorum, start_etcd):
         with start() as server:

@@ -40,6 +40,7 @@ def watch_with_both_tools(server, lines, *arguments, stdin=""):
     return outputs
 
 
+@pytest.mark.slow
 def test_watch_prints_the_same_events_as_etcdctl_in_every_format(server):
     for line in ("put w/a 1", "put w/a 2", "put w/b x", "del w/a", "put v 1"):
         assert run(ETCDCTL, server, line).status == 0
@@ -60,6 +61,7 @@ def test_watch_prints_the_same_events_as_etcdctl_in_every_format(server):
     assert sorted(ours.split("\n")) == sorted(theirs.split("\n"))
 
 
+@pytest.mark.slow
 def test_watch_fails_with_same_exit_code_and_error_as_etcdctl(server):
     run(ETCDCTL, server, "put c 1")
     run(ETCDCTL, server, "put c 2")
@@ -92,6 +94,7 @@ def write(server, line):
     return json.loads(run(ETCDCTL, server, f"{line} -w json").out)["header"]["revision"]
 
 
+@pytest.mark.slow
 def test_watch_exits_1_when_its_program_fails(server):
     revision = write(server, "put p 1")
     for program in (KVORUMCTL, ETCDCTL):
@@ -109,6 +112,7 @@ def parse_watch(*arguments, **environment):
     return parse_watch_spec(parse(WATCH.flags, arguments), environment)
 
 
+@pytest.mark.slow
 def test_watch_format_flag_prints_custom_lines(server):
     revision = write(server, "put f 'a b'")
     assert run(ETCDCTL, server, "del f").status == 0

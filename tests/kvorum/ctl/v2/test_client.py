@@ -119,6 +119,7 @@ def test_exec_watch_reports_a_program_that_cannot_start():
     assert result == (1, "", "cannot start the program for index 50: /missing/program: no such file or directory\n")
 
 
+@pytest.mark.slow
 def test_v2_watch_survives_server_restart_and_updatedir_changes_ttl(tmp_path):
     with start_kvorum(FLAGS) as server:
         url = f"http://{server.address}"
@@ -135,6 +136,7 @@ def test_v2_watch_survives_server_restart_and_updatedir_changes_ttl(tmp_path):
             assert re.search(r"TTL: (9\d\d|1000)\n", tool(url, f"-o extended ls {name}").out)
 
 
+@pytest.mark.slow
 def test_v2_commands_work_over_a_unix_socket(tmp_path):
     url = f"unix://{tmp_path}/s"
     with start_kvorum({**FLAGS, "listen-client-urls": url, "advertise-client-urls": url}):

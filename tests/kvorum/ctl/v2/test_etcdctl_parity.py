@@ -12,7 +12,7 @@ from tests.servers import start
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 KINDS = list(Kind)
 

@@ -313,6 +313,7 @@ def test_credentials_from_an_alias_are_not_filters(tmp_path, capsys, before, aft
     assert len(out.splitlines()) == count and ("ignoring --" in errors) == ("root" in before) and "secret" not in errors
 
 
+@pytest.mark.slow
 def test_non_ascii_key_prints_in_an_ascii_locale(tmp_path):
     (path := tmp_path / "audit.log").write_text(text_of([line(0, ops=[put('käse"\\x0a')])]))
     environment = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}

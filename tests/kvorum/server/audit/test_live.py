@@ -118,6 +118,7 @@ def post(site, path, body, headers=None):
         return json.load(response)
 
 
+@pytest.mark.smoke
 def test_range_delete_of_a_tenant_is_traced_to_its_user_and_certificate(site, capsys):
     with site.client("shop", "alice") as shop:
         shop.put("cart/1", VALUE)
@@ -132,6 +133,7 @@ def test_range_delete_of_a_tenant_is_traced_to_its_user_and_certificate(site, ca
     assert find(site.member_log, method="DeleteRange", keyspace="shop", revision=revision).get("certificate") is None
 
 
+@pytest.mark.slow
 def test_prefix_tenant_is_logged_with_the_keys_of_the_cluster(site):
     with site.client("blog", "root") as blog:
         blog.txn(then=[Put(b"post\n\x1b[2J\xff", VALUE)])
@@ -139,6 +141,7 @@ def test_prefix_tenant_is_logged_with_the_keys_of_the_cluster(site):
     assert (line["user"], line["ops"]) == ("root", [{"op": "put", "key": r"/blog/post\x0a\x1b[2J\xff"}])
 
 
+@pytest.mark.slow
 def test_proxy_logs_unknown_and_rate_limited_clients(site):
     for name in ("stranger", "slow", "slow", "slow"):
         with site.deployment.client(site.proxy, name) as client, pytest.raises(EtcdError):
@@ -147,6 +150,7 @@ def test_proxy_logs_unknown_and_rate_limited_clients(site):
     assert find(site.proxy_log, lambda line: "over its limit" in line.get("error", ""))["result"] == "denied"
 
 
+@pytest.mark.slow
 def test_denied_reads_watches_and_logins_are_logged_but_allowed_reads_are_not(site):
     site.root.get("allowed")
     with site.cluster.client(site.cluster.addresses, "guest") as guest, site.client("blog", "guest") as proxied:
@@ -165,6 +169,7 @@ def test_denied_reads_watches_and_logins_are_logged_but_allowed_reads_are_not(si
     assert not any(map(has_key("allowed"), lines_of(site.member_log)))
 
 
+@pytest.mark.slow
 def test_call_that_the_router_denies_names_the_keyspace_by_its_id(site):
     with pytest.raises(HTTPError) as denied:
         post(site, "/console/api/keyspace/v3/kv/put", {"key": "aw=="}, {"Grpc-Metadata-Kvorum-Keyspace": "/ks/abc.1"})
@@ -172,12 +177,14 @@ def test_call_that_the_router_denies_names_the_keyspace_by_its_id(site):
     find(site.member_log, has_key("k"), keyspace="id:abc", result="denied")
 
 
+@pytest.mark.slow
 def test_administrative_calls_name_their_subject(site):
     assert find(site.member_log, method="UserAdd", name="guest")["user"] == "root"
     assert find(site.member_log, method="Provision", keyspace="shop")["user"] == "root"
     assert find(site.logs, is_joined, method="UserGrantRole", keyspace="shop", name="alice")["role"] == "root"
 
 
+@pytest.mark.slow
 def test_json_gateway_and_console_calls_are_logged_without_their_tokens(site):
     token = post(site, "/v3/auth/authenticate", {"name": "root", "password": PASSWORD})["token"]
     post(site, "/v3/kv/put", {"key": "anNvbg=="}, {"Authorization": token})
@@ -194,6 +201,7 @@ def test_json_gateway_and_console_calls_are_logged_without_their_tokens(site):
     assert not [text for text in (token, inner) if text in site.member_log.read_text()]
 
 
+@pytest.mark.slow
 def test_websocket_call_is_logged(site):
     host, _, port = site.cluster.addresses[0].partition(":")
     websocket = WSConnection(ConnectionType.CLIENT)
@@ -211,6 +219,7 @@ def test_websocket_call_is_logged(site):
         assert line["client"] == "{}:{}".format(*connection.getsockname())
 
 
+@pytest.mark.slow
 def test_lock_is_logged_with_the_revisions_of_its_writes(site):
     with site.client("shop", "alice") as shop:
         locked = shop.call(api.Method(methods.LOCK, LockRequest, LockResponse), LockRequest(name=b"mutex"))
@@ -220,6 +229,7 @@ def test_lock_is_logged_with_the_revisions_of_its_writes(site):
         assert [(item["op"], item["key"]) for item in line["ops"]] == [(op, locked.key.decode())]
 
 
+@pytest.mark.slow
 def test_revocation_names_its_caller_and_all_deleted_keys(site):
     keys = [f"leased/{number:04}" for number in range(400)]  # enough for several steps and lines
     with site.client("shop", "alice") as shop:
@@ -237,6 +247,7 @@ def test_revocation_names_its_caller_and_all_deleted_keys(site):
     assert (who(line), line["certificate"], line["revision"]) == ("alice", "shop", revision)
 
 
+@pytest.mark.slow
 def test_v2_writes_and_expiry_are_logged_without_unverified_names(site):
     v2 = V2(site.cluster.addresses[0], site.cluster.tls, auth=("mallory", PASSWORD))
     index = v2.call("POST", "keys/queue", form={"value": VALUE, "ttl": 1}).index

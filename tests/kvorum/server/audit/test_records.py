@@ -182,6 +182,7 @@ def test_malformed_request_is_logged_as_failed(log):
     assert log.lines()[0]["result"] == "failed"
 
 
+@pytest.mark.slow
 def test_lines_are_bounded_whatever_the_request(log):
     huge = rpc.TxnRequest(success=[delete(b"\xff" * 5000)] * 20)
     log.call(methods.TXN, huge, errors.TIMEOUT)

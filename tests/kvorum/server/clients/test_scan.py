@@ -12,6 +12,8 @@ from kvorum.pb.clients_pb2 import ClientQuery, ServerProcess
 from kvorum.server.clients import scan
 from tests import virtual_time
 
+pytestmark = pytest.mark.slow
+
 GET_HEADERS = bytes.fromhex("000006 01 05 00000001 828684 010168")
 PING, ACK = (frames.ping(PROBE_PING, ack=ack) for ack in (False, True))
 WINDOW_S = 0.1

@@ -23,7 +23,7 @@ from tests.http_fake import FakeExchange, run_inline
 from tests.servers import start_etcd
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

@@ -116,6 +116,7 @@ def test_j5_bytes_are_encoded_as_padded_standard_base64() -> None:
     assert encode(mvcc_pb2.KeyValue(key=b"\xfb\xff")) == b'{"key":"+/8="}'
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=50), st.booleans(), st.booleans())
 def test_j5_random_bytes_round_trip_in_every_base64_variant(data: bytes, url_safe: bool, padded: bool) -> None:
     text: str = orjson.loads(encode(mvcc_pb2.KeyValue(key=b"x", value=data))).get("value", "")
@@ -231,6 +232,7 @@ messages = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(messages)
 @settings(max_examples=rounds(200))
 def test_encoding_agrees_with_the_protobuf_library_and_decodes_back(message: Message) -> None:

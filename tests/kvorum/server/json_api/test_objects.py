@@ -75,6 +75,7 @@ json_values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.dictionaries(st.text(), json_values, max_size=3), max_size=4), st.integers(1, 9))
 def test_random_json_objects_survive_chunking(values: list[object], step: int) -> None:
     body = b"\n".join(orjson.dumps(value) for value in values)

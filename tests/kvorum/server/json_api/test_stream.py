@@ -383,6 +383,7 @@ def test_disconnect_during_large_response_encoding_drops_queued_responses() -> N
     assert (watch.exchange.reply, watch.thread.pending) == (b"", [])
 
 
+@pytest.mark.slow
 def test_stream_fails_when_service_ignores_backpressure_and_fills_the_queue() -> None:
     watch = LargeWatch()
     size = QUEUE_BYTES // 8

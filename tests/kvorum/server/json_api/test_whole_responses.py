@@ -116,6 +116,7 @@ def skip(serving, seconds, steps=1):
         serving.wait(lambda until=until: time.monotonic() > until)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [UNARY, STREAM, PAGE])
 @pytest.mark.parametrize(("version", "connection"), [("1.1", "close"), ("1.1", "keep-alive"), ("1.0", "close")])
 def test_slow_reader_gets_the_whole_response(serving, path, version, connection):
@@ -127,6 +128,7 @@ def test_slow_reader_gets_the_whole_response(serving, path, version, connection)
     assert ENCODED in body and (path != STREAM or body.endswith(b'"ZW5k"}}\n'))
 
 
+@pytest.mark.slow
 def test_half_closed_client_gets_all_pipelined_responses(serving):
     sock = serving.send(b"".join(post(path, connection="keep-alive") for path in (PAGE, PAGE, UNARY, STREAM)))
     socket.socket.shutdown(sock, socket.SHUT_WR)
@@ -139,6 +141,7 @@ def test_input_after_the_last_request_does_not_interrupt_its_response(serving):
         assert ENCODED in response.read()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("path", "version"), [(UNARY, "1.1"), (STREAM, "1.1"), (STREAM, "1.0"), (PAGE, "1.0")])
 def test_stalled_reader_is_dropped_and_sees_the_failure(serving, path, version):
     with response_of(serving.send(post(path, version))) as response:
@@ -149,6 +152,7 @@ def test_stalled_reader_is_dropped_and_sees_the_failure(serving, path, version):
             response.read()
 
 
+@pytest.mark.slow
 def test_memory_limit_drops_stalled_readers_but_not_active_ones(serving):
     serving.site.pool.ledger.short_bytes = 0
     with response_of(serving.send(post(UNARY))) as active, response_of(serving.send(post(UNARY))) as stalled:
@@ -161,6 +165,7 @@ def test_memory_limit_drops_stalled_readers_but_not_active_ones(serving):
             stalled.read()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [UNARY, STREAM])
 def test_slow_websocket_gets_whole_messages(serving, path):
     client, messages = WSConnection(ConnectionType.CLIENT), [""]
@@ -181,6 +186,7 @@ def test_slow_websocket_gets_whole_messages(serving, path):
     pytest.fail("the connection ended without a close frame")
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")
 @pytest.mark.parametrize("serving", ["plain"], indirect=True)
@@ -191,6 +197,7 @@ def test_http2_client_gets_the_whole_response(serving, path):
     assert ENCODED in subprocess.run(command, capture_output=True, check=True, timeout=DEADLINE_S).stdout
 
 
+@pytest.mark.slow
 def test_slow_http2_reader_gets_the_whole_response_of_a_retired_connection(serving):
     client, body = h2.connection.H2Connection(), bytearray()
     client.initiate_connection()

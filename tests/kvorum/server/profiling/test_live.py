@@ -73,6 +73,7 @@ def cpu_by_process(profile):
     return totals
 
 
+@pytest.mark.slow
 @pytest.mark.real_exec
 def test_cpu_time_of_a_helper_process_appears_under_its_name():
     program = (
@@ -86,6 +87,7 @@ def test_cpu_time_of_a_helper_process_appears_under_its_name():
     assert ("backup", "main") in {(used.process, used.thread) for used in times.used()}
 
 
+@pytest.mark.slow
 def test_profile_at_shutdown_has_all_processes_their_functions_and_threads():
     flags = {"enable-pprof": "true", "bcrypt-cost": "10"}  # a second front could exit before it has responded
     with start_kvorum(flags) as server, Api(server.address) as api, profile_in_progress(server, 300) as connection:
@@ -130,12 +132,14 @@ def test_manuals_commands_show_a_profile_with_mtls_and_authentication(tmp_path):
     assert "Type: cpu" in result.stdout, result.stderr
 
 
+@pytest.mark.slow
 def test_one_profile_runs_at_a_time_on_all_fronts_until_its_client_leaves(member):
     with profile_in_progress(member, 300):
         assert {get(member.address, f"{PROFILE}1") for _ in range(12)} == {(409, b"another profile is in progress\n")}
     wait_for(lambda: get(member.address, f"{PROFILE}1")[0] == 200)
 
 
+@pytest.mark.slow
 def test_unreachable_process_is_named_in_a_comment(member):
     path = Path(member.data_dir, "member/run/profile-raft")
     hidden = path.rename(path.with_name("hidden"))
@@ -147,11 +151,13 @@ def test_unreachable_process_is_named_in_a_comment(member):
     assert cpu_by_process(profile).keys() - {"supervisor"} == PROCESSES - {"raft"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", ["0", "-1", "301", "1.5", "soon", "9" * 5000], ids=lambda text: text[:5])
 def test_bad_duration_is_rejected(member, seconds):
     assert get(member.address, PROFILE + seconds) == (400, b"seconds must be a whole number from 1 to 300\n")
 
 
+@pytest.mark.slow
 def test_other_routes_explain_what_is_served(member):
     for path, expected in (("", 200), ("/", 200), ("/heap", 501), ("/goroutine?debug=2", 501), ("/trace", 501)):
         status, body = get(member.address, f"/debug/pprof{path}")
@@ -160,6 +166,7 @@ def test_other_routes_explain_what_is_served(member):
     assert get(member.address, f"{PROFILE}1", "POST")[0] == 405
 
 
+@pytest.mark.smoke
 def test_only_root_gets_a_profile_once_authentication_is_enabled():
     with start_kvorum(FLAGS) as server, Api(server.address) as api:
         for name in ("root", "ann"):
@@ -173,6 +180,7 @@ def test_only_root_gets_a_profile_once_authentication_is_enabled():
         assert get(server.address, f"{PROFILE}1", Authorization=root)[0] == 200
 
 
+@pytest.mark.slow
 def test_member_without_the_flag_has_no_route_and_no_sockets():
     with start_kvorum() as server:
         assert get(server.address, f"{PROFILE}1")[0] == 404
@@ -180,6 +188,7 @@ def test_member_without_the_flag_has_no_route_and_no_sockets():
     assert names and not [name for name in names if name.startswith("profile")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2])
 def test_proxy_serves_a_profile_of_all_workers_only_at_its_metrics_address(member, tmp_path, workers):
     proxy = Proxy(Kind.KVORUM, tmp_path, [member.address], {"enable-pprof": "true", "workers": str(workers)})

@@ -43,6 +43,7 @@ def by_function(samples):
     return totals
 
 
+@pytest.mark.slow
 def test_time_goes_to_the_function_that_computes_and_not_to_one_that_waits():
     def wait():
         time.sleep(0.1)
@@ -56,6 +57,7 @@ def test_time_goes_to_the_function_that_computes_and_not_to_one_that_waits():
     assert [(f"{__name__}.spin", __file__)] in [[frame[:2] for frame in stack] for stack, _ in samples]
 
 
+@pytest.mark.slow
 def test_long_native_call_counts_in_full():
     def native():
         hashlib.pbkdf2_hmac("sha256", b"password", b"salt", 300_000)
@@ -83,6 +85,7 @@ def test_signal_during_the_handler_does_not_take_the_sample(monkeypatch):
     assert "interrupted" not in by_function(samples)
 
 
+@pytest.mark.slow
 def test_native_time_before_a_callback_goes_to_the_caller():
     """An event loop's own work would otherwise appear in the first line of its callbacks."""
 

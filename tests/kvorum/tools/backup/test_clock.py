@@ -21,6 +21,7 @@ async def write_each_second(world, count, times):
         times[revision] = now_ms() - 500
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error_ms", [MONTH_MS, -MONTH_MS], ids=["ahead", "behind"])
 @pytest.mark.parametrize("restarts", ["", "before", "after", "before and after"])
 @simulated
@@ -58,6 +59,7 @@ async def test_wrong_clock_prunes_nothing_and_times_are_right_after_its_correcti
     assert "the clock of `backup follow` was" in warning
 
 
+@pytest.mark.slow
 @simulated
 async def test_time_without_a_running_writer_expires_nothing(clusters):
     world = BackupWorld(clusters, "a")
@@ -105,6 +107,7 @@ def test_calendar_replaces_the_offsets_of_wrong_eras(eras, expected):
     assert [calendar.unix_ms(era.start_ms) - era.start_ms for era in built] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize("is_monotonic_fast", [True, False], ids=["both clocks are fast", "only the wall clock"])
 @simulated

@@ -88,6 +88,7 @@ def test_export_outside_the_backup_fails_and_keeps_an_existing_file(backup, tmp_
     assert [path.read_text() for path in tmp_path.glob("old.db*")] == ["old"]
 
 
+@pytest.mark.slow
 def test_wrong_key_missing_object_and_wrong_place_are_named(backup, tmp_path):
     assert "not a regular file" in offline(f"export {backup} {tmp_path}", 128)
     assert "No such file or directory" in offline(f"export {backup} {tmp_path}/missing/new.db", 1)
@@ -131,6 +132,7 @@ def test_command_retries_temporary_errors_until_its_timeout(backup, tmp_path, mo
     assert "HTTP 503 SlowDown (retried for" in errors and "damaged" not in errors
 
 
+@pytest.mark.slow
 def test_list_and_export_of_a_copy_without_its_last_changes_warn_and_end_earlier(backup, tmp_path):
     for path in sorted((tmp_path / "backup/changes").glob("*/*"))[-2:]:
         path.unlink()

@@ -13,6 +13,8 @@ from tests.kvorum.tools.backup.snapshots import live_keys, opened
 from tests.kvorum.tools.backup.world import BackupWorld, fail_snapshots, following
 from tests.kvorum.tools.replication.harness import simulated
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("retention_ms", [600_000, 20_000], ids=["one base", "a new base meanwhile"])
 @simulated

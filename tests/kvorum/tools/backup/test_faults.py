@@ -27,7 +27,7 @@ from tests.kvorum.tools.backup.snapshots import SourceRecord
 from tests.seeds import rounds, seed
 from tests.servers import start
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 ALL = rpc.RangeRequest(key=b"\0", range_end=b"\0")
 LEASES = 5

@@ -31,6 +31,7 @@ FORMAT_1_COMMIT = "b92d90c"
 AT_REVISION_31 = "2026-12-27T00:39:03.278Z"
 
 
+@pytest.mark.smoke
 def test_fixture_of_format_2_verifies_and_has_its_times_and_settings(tmp_path):
     unpack(Path(__file__).with_name("format_2.tar.xz"), tmp_path)
     source = f"--from={tmp_path}/backup"
@@ -58,6 +59,7 @@ async def rewrite_in_format_1(bucket, last_time_error_ms):
             await objects.write(name, message.SerializeToString())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error_ms", [0, 30 * DAY_MS], ids=["right clock", "it ended with a wrong clock"])
 @simulated
 async def test_format_1_is_continued_and_pruned_on_time(clusters, tmp_path, error_ms):
@@ -82,6 +84,7 @@ async def test_format_1_is_continued_and_pruned_on_time(clusters, tmp_path, erro
 
 
 @pytest.mark.full
+@pytest.mark.always
 def test_running_writer_of_the_previous_release_is_taken_over_and_its_backup_exports(tmp_path):
     backup, tree = tmp_path / "backup", export_source_tree(FORMAT_1_COMMIT, tmp_path)
     old = [sys.executable, "-c", "from kvorum.ctl.command import main; main()", "backup"]

@@ -33,6 +33,7 @@ async def assert_stops_with_backup_intact(world, follow, message, directory):
     await world.assert_verifies()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("directory", "message"),
     [
@@ -78,6 +79,7 @@ async def test_index_without_a_needed_base_is_not_committed(clusters, tmp_path):
     await assert_stops_with_backup_intact(world, follow, "has lost its base", tmp_path)
 
 
+@pytest.mark.slow
 @simulated
 async def test_manifest_is_not_committed_before_its_changes_are_uploaded(clusters, tmp_path, monkeypatch):
     async def skip_upload(_writer):

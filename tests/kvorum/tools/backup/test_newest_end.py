@@ -14,6 +14,8 @@ from tests.kvorum.tools.backup.copies import copy_folders, states_of_a_running_b
 from tests.kvorum.tools.backup.world import Access, BackupWorld, following, inline
 from tests.kvorum.tools.replication.harness import simulated
 
+pytestmark = pytest.mark.slow
+
 
 async def write_steadily(world, count, pause_s=0.3):
     for _ in range(count):

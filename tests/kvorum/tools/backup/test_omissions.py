@@ -21,6 +21,7 @@ from tests.kvorum.tools.replication.harness import simulated
 from tests.kvorum.tools.replication.standby_world import propose
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stopped_s", [0, 30])
 @simulated
 async def test_export_at_the_time_of_a_deletion_has_the_keyspace(clusters, tmp_path, stopped_s):
@@ -39,6 +40,7 @@ async def test_export_at_the_time_of_a_deletion_has_the_keyspace(clusters, tmp_p
     assert await world.export_cluster(Target(time_ms=now_ms() - 3000), tmp_path) == (["b"], [])
 
 
+@pytest.mark.slow
 @simulated
 async def test_export_of_the_cluster_names_a_keyspace_without_a_base(clusters, tmp_path, monkeypatch):
     world, expected = BackupWorld(clusters, "a"), (["a"], ['keyspace "b" is missing, since it had no base yet'])
@@ -56,6 +58,7 @@ async def test_export_of_the_cluster_names_a_keyspace_without_a_base(clusters, t
     assert await world.export_cluster(Target(), tmp_path) == (["a", "b"], [])
 
 
+@pytest.mark.slow
 @simulated
 async def test_export_of_the_cluster_warns_of_an_expired_keyspace(clusters, tmp_path, monkeypatch):
     world = BackupWorld(clusters, "ab")
@@ -70,6 +73,7 @@ async def test_export_of_the_cluster_warns_of_an_expired_keyspace(clusters, tmp_
     assert await world.export_cluster(Target(time_ms=now_ms() - 8000), tmp_path) == (["b"], [])
 
 
+@pytest.mark.slow
 @simulated
 async def test_newest_moment_before_a_gap_is_retained_until_the_next_base(clusters, tmp_path, monkeypatch):
     world = BackupWorld(clusters, "a")
@@ -84,6 +88,7 @@ async def test_newest_moment_before_a_gap_is_retained_until_the_next_base(cluste
     assert [first for first, _ in await world.periods("a") if first <= 2] == []
 
 
+@pytest.mark.slow
 @simulated
 async def test_restore_that_only_undoes_a_change_of_users_is_a_gap(new_cluster, clusters, tmp_path):
     world, restored = BackupWorld([new_cluster(1), *clusters[1:]]), new_cluster(1)
@@ -101,6 +106,7 @@ async def test_restore_that_only_undoes_a_change_of_users_is_a_gap(new_cluster, 
         assert [role.name for role in file.users.roles] == [b"app"] and follow.follower.gaps == 1
 
 
+@pytest.mark.slow
 @simulated
 async def test_export_has_nothing_newer_than_its_moment_and_names_what_is_older(clusters, tmp_path, monkeypatch):
     world = BackupWorld(clusters, "ab")
@@ -123,6 +129,7 @@ async def test_export_has_nothing_newer_than_its_moment_and_names_what_is_older(
     assert role_ms < at_ms <= now_ms() and all(one.as_of_ms < role_ms - 4000 for one in older)
 
 
+@pytest.mark.slow
 @simulated
 async def test_v2_keys_are_dated_before_the_download_of_their_base(clusters, tmp_path, monkeypatch):
     snapshot, taken_ms = KeyspaceWire.snapshot, []
@@ -144,6 +151,7 @@ async def test_v2_keys_are_dated_before_the_download_of_their_base(clusters, tmp
     assert taken_ms[0] - 1000 < older.as_of_ms <= taken_ms[0]
 
 
+@pytest.mark.slow
 @simulated
 async def test_follower_that_cannot_log_in_is_not_ready_counts_that_and_recovers(clusters, monkeypatch):
     def reject(*_call):
@@ -174,6 +182,7 @@ async def test_proxy_among_the_endpoints_is_rejected(clusters):
     assert not world.bucket.objects
 
 
+@pytest.mark.slow
 @simulated
 async def test_keyspace_of_the_second_cluster_is_followed_once_its_name_is_free(clusters):
     world = BackupWorld(clusters, "a")
@@ -202,6 +211,7 @@ async def test_retired_keyspaces_are_reported(new_cluster, clusters, tmp_path):
     assert not names and 'keyspace "a" is missing, since it was not active' in warning
 
 
+@pytest.mark.slow
 @simulated
 async def test_verify_ignores_objects_that_are_pruned_meanwhile(clusters):
     world = BackupWorld(clusters, "a")

@@ -84,6 +84,7 @@ async def test_keyspaces_stay_in_the_backup_while_a_stranger_is_examined(new_clu
     assert await world.export_cluster(Target(), tmp_path) == (["a"], [])
 
 
+@pytest.mark.slow
 @simulated
 async def test_deleting_and_recreating_every_named_keyspace_is_no_wipe(new_cluster, clusters, tmp_path):
     world = BackupWorld([new_cluster(1), *clusters[1:]], "ab")
@@ -95,6 +96,7 @@ async def test_deleting_and_recreating_every_named_keyspace_is_no_wipe(new_clust
     assert await world.export_cluster(Target(), tmp_path) == (["a"], [])
 
 
+@pytest.mark.slow
 @is_running
 @simulated
 async def test_source_that_is_ahead_and_incomparable_suspends_pruning_until_confirmed(
@@ -120,6 +122,7 @@ async def test_source_that_is_ahead_and_incomparable_suspends_pruning_until_conf
     assert await world.periods("") == [(13, 13)]
 
 
+@pytest.mark.slow
 @simulated
 async def test_gap_after_a_compaction_needs_no_confirmation_if_an_old_key_remains(new_cluster, clusters, tmp_path):
     world = BackupWorld([new_cluster(1), *clusters[1:]])
@@ -131,6 +134,7 @@ async def test_gap_after_a_compaction_needs_no_confirmation_if_an_old_key_remain
     assert (await world.exported_keys(Target(), tmp_path))[1] == []
 
 
+@pytest.mark.slow
 @simulated
 async def test_confirmation_accepts_one_wipe_and_no_later_one(new_cluster, clusters, tmp_path):
     world = BackupWorld([new_cluster(1), *clusters[1:]], "a")
@@ -174,6 +178,7 @@ async def test_stranger_that_repeats_the_first_write_is_rejected_before_the_take
     assert world.bucket.objects == before
 
 
+@pytest.mark.slow
 @is_running
 @simulated
 async def test_source_that_is_ahead_and_shares_only_the_first_write_is_in_doubt(
@@ -193,6 +198,7 @@ async def test_source_that_is_ahead_and_shares_only_the_first_write_is_in_doubt(
     assert token_in(warning)
 
 
+@pytest.mark.slow
 @simulated
 async def test_source_that_was_compacted_at_the_last_revision_is_compared_by_its_keys(new_cluster, clusters, tmp_path):
     world = BackupWorld([new_cluster(1), *clusters[1:]])
@@ -206,6 +212,7 @@ async def test_source_that_was_compacted_at_the_last_revision_is_compared_by_its
     assert await world.exported_keys(Target(), tmp_path) == (real, [])
 
 
+@pytest.mark.slow
 @is_running
 @simulated
 async def test_equal_write_after_different_ones_proves_no_restore(new_cluster, clusters, tmp_path, is_running):
@@ -218,6 +225,7 @@ async def test_equal_write_after_different_ones_proves_no_restore(new_cluster, c
     assert await world.exported_keys(Target(), tmp_path) == (real, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_ahead", [False, True])
 @simulated
 async def test_equal_first_writes_do_not_permit_pruning_the_lost_keys(new_cluster, clusters, tmp_path, is_ahead):
@@ -233,6 +241,7 @@ async def test_equal_first_writes_do_not_permit_pruning_the_lost_keys(new_cluste
     assert token_in(*(await world.exported_keys(Target(), tmp_path))[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("later", ["no write", "a write", "a compacted write", "a compacted deletion"])
 @simulated
 async def test_restart_after_large_transactions_and_a_compaction_is_no_gap(new_cluster, clusters, tmp_path, later):
@@ -251,6 +260,7 @@ async def test_restart_after_large_transactions_and_a_compaction_is_no_gap(new_c
     assert (await world.backup()).warnings() == []
 
 
+@pytest.mark.slow
 @simulated
 async def test_wipe_of_a_second_cluster_is_not_taken_for_the_deletion_of_its_keyspaces(new_cluster, clusters):
     world = BackupWorld([new_cluster(1), *clusters[1:]])

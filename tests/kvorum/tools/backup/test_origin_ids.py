@@ -72,6 +72,7 @@ async def test_wiped_source_is_rejected_whatever_it_repeats(
     assert await world.exported_keys(Target(), tmp_path) == (real, [])
 
 
+@pytest.mark.slow
 @is_running
 @pytest.mark.parametrize("cluster_id", [1, 9], ids=["the same ID", "a new ID"])
 @simulated
@@ -90,6 +91,7 @@ async def test_restored_source_needs_no_confirmation_but_the_return_of_its_old_d
     assert await world.periods("") == [(2, 2), (6, 6)]
 
 
+@pytest.mark.slow
 @is_running
 @pytest.mark.parametrize("state", ["behind", "ahead", "compacted at the head", "compacted past it"])
 @simulated
@@ -107,6 +109,7 @@ async def test_reverted_disk_is_a_gap_and_suspends_pruning(new_cluster, clusters
     assert await world.periods("") == [(head, head), (revision, revision)]
 
 
+@pytest.mark.slow
 @simulated
 async def test_reverted_named_keyspaces_suspend_pruning_until_one_confirmation(new_cluster, clusters, tmp_path):
     current, reverted = (started(new_cluster(1), origin_id=7) for _ in range(2))
@@ -122,6 +125,7 @@ async def test_reverted_named_keyspaces_suspend_pruning_until_one_confirmation(n
     assert await world.periods("a") == [(1, 1)]
 
 
+@pytest.mark.slow
 @simulated
 async def test_source_that_has_replaced_all_keys_during_an_outage_needs_no_confirmation(
     new_cluster, clusters, tmp_path
@@ -135,6 +139,7 @@ async def test_source_that_has_replaced_all_keys_during_an_outage_needs_no_confi
     assert await world.periods("") == [(revision, revision)]
 
 
+@pytest.mark.slow
 @is_running
 @simulated
 async def test_backup_adopts_the_origin_after_an_upgrade_without_a_gap(new_cluster, clusters, tmp_path, is_running):
@@ -149,6 +154,7 @@ async def test_backup_adopts_the_origin_after_an_upgrade_without_a_gap(new_clust
     assert [(one.id, one.head.revision, one.origin.id) for one in (await world.backup()).timelines("")] == [(1, 7, 7)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_reverted", [False, True], ids=["deleted keys", "reverted"])
 @pytest.mark.parametrize("hot_key", [b"000", b"new"])
 @simulated

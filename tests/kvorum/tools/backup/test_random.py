@@ -16,7 +16,7 @@ from tests.kvorum.tools.replication.standby_world import Operator
 from tests.kvorum.tools.replication.world import simulate
 from tests.seeds import rounds
 
-pytestmark = pytest.mark.rounds
+pytestmark = [pytest.mark.rounds, pytest.mark.slow]
 
 NAMES = ("a", "b")
 

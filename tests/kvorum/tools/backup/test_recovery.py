@@ -48,6 +48,7 @@ def backed_up_time(source, name, has_state=lambda: True):
     return format_time(timelines(source.backup, name)[-1].current_ms)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", ["backup export --from={backup}", pytest.param("snapshot save", marks=pytest.mark.full)]
 )
@@ -131,6 +132,7 @@ def test_deleted_users_and_roles_are_read_from_an_imported_copy(source, tmp_path
     run(source, "--keyspace=shop --keyspace-user=app:old get app/key")
 
 
+@pytest.mark.smoke
 def test_export_prints_the_age_of_its_v2_keys(source, tmp_path):
     written_ms = time.time_ns() // 10**6
     V2(source.server.address).call("PUT", "keys/late", form={"value": "v2"}, headers={"Connection": "close"})
@@ -142,6 +144,7 @@ def test_export_prints_the_age_of_its_v2_keys(source, tmp_path):
         assert file.has_v2_tree or (parse_time_ms(older["as_of"], 0) <= written_ms and older["age_seconds"] > 0)
 
 
+@pytest.mark.slow
 def test_backup_is_ready_only_while_it_can_log_in(source):
     def get(path):
         try:

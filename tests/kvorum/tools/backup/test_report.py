@@ -17,7 +17,7 @@ from tests.auth import enable_auth
 from tests.servers import start_etcd, start_kvorum
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def report(address, age_ms, timeout=30.0, user=None, password=None):

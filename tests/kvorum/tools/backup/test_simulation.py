@@ -55,6 +55,7 @@ def steps(count=STEPS):
     return sorted(random.Random(1).sample(range(count), rounds(count, in_make_test=1)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", Access.FAULTS)
 def test_backup_is_complete_after_a_store_fault_at_any_step(clusters, tmp_path, fault):
     for step in steps(STORE_STEPS):
@@ -62,12 +63,14 @@ def test_backup_is_complete_after_a_store_fault_at_any_step(clusters, tmp_path, 
         assert first.crashed or STORE_STEPS / 2 < first.store.calls < 2 * STORE_STEPS
 
 
+@pytest.mark.slow
 def test_backup_is_complete_after_a_lost_response_of_the_source_at_any_step(clusters, tmp_path):
     for step in steps():
         first = simulate(run_with_fault(clusters, tmp_path, step, faults={step: "lost response"}))
         assert STEPS / 2 < len(first.calls) < 2 * STEPS
 
 
+@pytest.mark.slow
 @simulated
 async def test_follower_sends_only_reads_and_idle_keyspaces_cost_no_calls(clusters):
     world = BackupWorld(clusters, [f"k{number}" for number in range(8)])
@@ -82,6 +85,7 @@ async def test_follower_sends_only_reads_and_idle_keyspaces_cost_no_calls(cluste
     await follow.stop()
 
 
+@pytest.mark.slow
 @simulated
 async def test_time_selects_no_later_write_and_states_what_may_be_missing(clusters, tmp_path):
     world, rng, written = BackupWorld(clusters, "a"), random.Random(1), {2: 0}
@@ -111,6 +115,7 @@ async def test_time_selects_no_later_write_and_states_what_may_be_missing(cluste
             await world.export("a", target, tmp_path)
 
 
+@pytest.mark.slow
 @simulated
 async def test_export_has_the_leases_users_and_settings_of_its_time(clusters, tmp_path):
     world = BackupWorld(clusters, "a")
@@ -142,6 +147,7 @@ async def test_export_has_the_leases_users_and_settings_of_its_time(clusters, tm
     assert (await world.export("a", Target(revision=revision), tmp_path)).leases() == {1: 1000, 3: 60}
 
 
+@pytest.mark.slow
 @simulated
 async def test_source_history_buffers_an_outage_of_the_store_in_bounded_memory(clusters, tmp_path, monkeypatch):
     monkeypatch.setattr(writer, "BUFFER_BYTES", 20_000)
@@ -165,6 +171,7 @@ async def test_source_history_buffers_an_outage_of_the_store_in_bounded_memory(c
     await follow.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False], ids=["running", "stopped"])
 @simulated
 async def test_backup_follows_created_restored_moved_deleted_and_recreated_keyspaces(clusters, tmp_path, is_running):
@@ -271,6 +278,7 @@ async def test_another_cluster_is_rejected_without_a_change_to_the_backup(cluste
     assert len((await world.backup()).index.runs) == 1
 
 
+@pytest.mark.slow
 @simulated
 async def test_new_writer_fences_the_old_one_at_any_time(clusters, tmp_path):
     world, rng = BackupWorld(clusters, "a"), random.Random(2)
@@ -317,6 +325,7 @@ async def test_writer_stops_when_its_location_is_emptied(clusters):
         follow.task.result()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "is_locked", [pytest.param(False, marks=pytest.mark.full), True], ids=["unlocked", "object lock"]
 )
@@ -344,6 +353,7 @@ async def test_pruning_keeps_every_retained_moment_and_nothing_older(clusters, t
     await world.assert_verifies()
 
 
+@pytest.mark.slow
 @simulated
 async def test_backup_that_was_stopped_for_longer_than_its_retention_keeps_its_last_moments(clusters, tmp_path):
     world = BackupWorld(clusters, "a")
@@ -358,6 +368,7 @@ async def test_backup_that_was_stopped_for_longer_than_its_retention_keeps_its_l
     await world.assert_exports("a", Target(revision=revision), tmp_path)
 
 
+@pytest.mark.slow
 @simulated
 async def test_new_base_is_due_when_changes_outweigh_the_last(clusters, monkeypatch):
     monkeypatch.setattr(bases, "MIN_CHANGES_BYTES", 10 * bases.OBJECT_COST_BYTES)
@@ -369,6 +380,7 @@ async def test_new_base_is_due_when_changes_outweigh_the_last(clusters, monkeypa
     assert all(verdict.bases >= 3 for verdict in await world.assert_verifies())
 
 
+@pytest.mark.slow
 @simulated
 async def test_each_missing_or_altered_object_is_named_and_never_yields_a_wrong_export(clusters, tmp_path):
     world = BackupWorld(clusters, "a")
@@ -401,6 +413,7 @@ async def test_each_missing_or_altered_object_is_named_and_never_yields_a_wrong_
     assert not list(tmp_path.glob("*.part"))
 
 
+@pytest.mark.slow
 @simulated
 async def test_verify_reports_an_event_that_differs_from_the_source(clusters):
     world = BackupWorld(clusters, "a")
@@ -419,6 +432,7 @@ async def test_verify_reports_an_event_that_differs_from_the_source(clusters):
     assert len(verdict.problems) == 1 and "HashKV at revision 3" in verdict.problems[0]
 
 
+@pytest.mark.slow
 @simulated
 async def test_release_without_named_keyspaces_is_backed_up(clusters, tmp_path, monkeypatch):
     world, deliver = BackupWorld(clusters), BackupWorld.deliver

@@ -28,6 +28,7 @@ async def assert_is_current(world, directory):
     await world.assert_verifies()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", ["none", "with the reserve", "without a reserve"])
 @simulated
 async def test_full_store_is_pruned_once_a_base_expires(clusters, tmp_path, restart):
@@ -54,6 +55,7 @@ async def test_full_store_is_pruned_once_a_base_expires(clusters, tmp_path, rest
     await follow.stop()
 
 
+@pytest.mark.slow
 @simulated
 async def test_full_store_without_an_expired_base_is_reported_and_a_shorter_retention_helps(clusters, tmp_path):
     world = BackupWorld(clusters, "a")
@@ -72,6 +74,7 @@ async def test_full_store_without_an_expired_base_is_reported_and_a_shorter_rete
     await follow.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("limit", "listing_s"), [(0, 0), (20, 0), (inf, 40)], ids=["empty", "short", "slow"])
 @simulated
 async def test_backup_continues_prunes_and_exports_whatever_the_store_lists(clusters, tmp_path, limit, listing_s):
@@ -103,6 +106,7 @@ async def bucket_with_manifests(sequences, format_number, floor=0, index_sequenc
     return bucket, objects
 
 
+@pytest.mark.slow
 @simulated
 async def test_newest_of_a_year_of_manifests_takes_few_reads_and_survives_the_loss_of_any_other_object():
     floor = 2_500_001 * manifests.FLOOR_STEP
@@ -171,6 +175,7 @@ async def test_reader_retries_for_minutes_and_reports_its_progress(clusters):
     assert 5 < len(log) < 12
 
 
+@pytest.mark.slow
 @simulated
 async def test_failing_deletes_are_not_taken_for_locks_and_do_not_suspend_the_fence(clusters, monkeypatch):
     def fail(_access, _name):
@@ -188,6 +193,7 @@ async def test_failing_deletes_are_not_taken_for_locks_and_do_not_suspend_the_fe
     assert not isinstance(raised.value, WrongBackup)
 
 
+@pytest.mark.slow
 @simulated
 async def test_commit_interval_bounds_the_puts_and_the_loss(clusters, tmp_path):
     world = BackupWorld(clusters, "a")

@@ -17,7 +17,7 @@ from kvorum.tools.source.splitting import WHOLE_BYTES, WatchSplitter
 from tests.servers import start_etcd
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 value_sizes = st.lists(st.integers(0, 300), min_size=1, max_size=4)
 

@@ -89,6 +89,7 @@ async def test_second_replicator_takes_over_only_after_the_first_has_died(kind):
     assert (world.replica.history, world.replica.auth_revision) == (world.source.history, world.source.auth_revision)
 
 
+@pytest.mark.slow
 @simulated
 async def test_replicator_resumes_after_aborted_cutover_and_exits_after_promotion():
     world = quiet_world(Etcd)
@@ -108,6 +109,7 @@ async def test_replicator_resumes_after_aborted_cutover_and_exits_after_promotio
         await Process(world).abort()
 
 
+@pytest.mark.slow
 @both_sources
 @simulated
 async def test_replica_lag_grows_during_source_outage_and_backlog_is_copied_afterwards(kind):

@@ -132,6 +132,7 @@ def test_gracefully_stopped_etcd_renews_no_lease_after_replica_promotion(tmp_pat
             etcd.members[0].wait_exited()
 
 
+@pytest.mark.smoke
 def test_standby_replica_follows_cuts_over_and_old_source_can_be_force_promoted():
     with start_kvorum_cluster(1) as source, running_replica(source) as replica, root_client(source) as old:
         with Port() as port, following(replica, source, f"--listen-metrics=127.0.0.1:{port.number}") as follower:

@@ -21,6 +21,8 @@ from tests.kvorum.tools.replication.harness import ROUNDS
 from tests.kvorum.tools.replication.tenants import Tenants
 from tests.kvorum.tools.replication.world import simulate, wait_finished
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def clusters(tmp_path_factory):

@@ -146,6 +146,7 @@ def compacted(revision):
     return f"the source has compacted its history up to revision {revision}, past the replica"
 
 
+@pytest.mark.slow
 @both_modes
 def test_follow_seeds_once_and_resumes_after_a_signal(site, mode):
     standby = [*STANDBY_START, "a: Verified revision 2: HashKV N", "Stopped"]
@@ -169,6 +170,7 @@ def test_replica_behind_a_compaction_is_replaced_after_its_successor_was_hashed(
     site.assert_replaced(followed)
 
 
+@pytest.mark.slow
 @both_modes
 def test_diverged_replica_is_kept_until_reseed(site, mode, followed):
     (entry,) = site.world.target.entries()
@@ -187,6 +189,7 @@ def test_diverged_replica_is_kept_until_reseed(site, mode, followed):
     site.assert_replaced(followed)
 
 
+@pytest.mark.slow
 @both_modes
 def test_replica_is_kept_until_reseed_after_a_forced_promotion_of_the_source(site, mode, followed):
     site.force_promotion()
@@ -200,6 +203,7 @@ def test_replica_is_kept_until_reseed_after_a_forced_promotion_of_the_source(sit
     site.assert_replaced(followed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["one"])
 @pytest.mark.parametrize("was_forced", [False, True])
 def test_follow_deletes_a_spare_replica_only_if_it_has_the_same_history(site, mode, followed, was_forced, monkeypatch):
@@ -214,6 +218,7 @@ def test_follow_deletes_a_spare_replica_only_if_it_has_the_same_history(site, mo
     assert (code, followed in site.ids, f"Warning: {MAY_HOLD_LOST_WRITES}" in log) == (0, was_forced, was_forced)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["one"])
 def test_follow_of_a_source_that_hides_restores_keeps_one_old_replica(site, mode, followed, monkeypatch):
     for module in (seed, lost_writes):
@@ -225,6 +230,7 @@ def test_follow_of_a_source_that_hides_restores_keeps_one_old_replica(site, mode
         assert len(site.ids) == 2 and followed in site.ids
 
 
+@pytest.mark.slow
 @both_modes
 def test_move_replaces_a_replica_behind_a_compaction(site, mode, followed):
     site.compact_past_replica()
@@ -301,6 +307,7 @@ def test_failed_move_keeps_its_replica_if_the_source_was_forced_during_the_impor
     site.assert_kept(*forced_during_import)
 
 
+@pytest.mark.slow
 @both_modes
 def test_deletion_at_the_source_deletes_the_replica_only_for_all_keyspaces(site, mode, followed):
     site.do_during_command(site.world.change, "a", "DELETE")

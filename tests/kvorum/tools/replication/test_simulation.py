@@ -13,6 +13,8 @@ from kvorum.tools.source.operator_client import OperatorClient
 from tests.kvorum.tools.replication.harness import ROUNDS, quiet_world, simulated
 from tests.kvorum.tools.replication.world import Etcd, Kvorum, Process, World, simulate, wait_finished
 
+pytestmark = pytest.mark.slow
+
 both_sources = pytest.mark.parametrize("kind", [Kvorum, Etcd])
 
 

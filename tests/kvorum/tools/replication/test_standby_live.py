@@ -17,7 +17,7 @@ from tests.keyspaces import wait_for_catalogs
 from tests.servers import start_etcd
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def for_all(target, action, *flags, source=None):

@@ -34,6 +34,7 @@ def changes(operator):
     return [request for _, _, request in operator.calls if type(request) not in READS]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False], ids=["running", "stopped"])
 @simulated
 async def test_standby_follows_created_restored_moved_deleted_and_recreated_keyspaces(
@@ -66,6 +67,7 @@ async def test_standby_follows_created_restored_moved_deleted_and_recreated_keys
     await operator.stop()
 
 
+@pytest.mark.slow
 @simulated
 async def test_idle_keyspaces_get_no_calls_of_their_own_and_are_reported_as_caught_up(clusters):
     world = StandbyWorld(clusters, [f"k{number}" for number in range(12)])
@@ -85,6 +87,7 @@ async def test_idle_keyspaces_get_no_calls_of_their_own_and_are_reported_as_caug
     await operator.stop()
 
 
+@pytest.mark.slow
 @simulated
 async def test_standby_of_members_without_partial_lists_reads_whole_catalogs(clusters, monkeypatch):
     def list_as_before(self, body, free_bytes, list_page=named.Keyspaces.list_page):
@@ -102,6 +105,7 @@ async def test_standby_of_members_without_partial_lists_reads_whole_catalogs(clu
     await operator.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("side", ["source", "target"])
 @simulated
 async def test_failing_keyspace_is_never_reported_as_caught_up_and_stops_no_other(clusters, monkeypatch, side):
@@ -126,6 +130,7 @@ async def test_failing_keyspace_is_never_reported_as_caught_up_and_stops_no_othe
     await operator.stop()
 
 
+@pytest.mark.slow
 @simulated
 async def test_write_that_the_polled_member_has_parked_counts_as_lag(clusters, monkeypatch):
     def deliver(scope, name, request, deliver=StandbyWorld.deliver):
@@ -149,6 +154,7 @@ async def test_write_that_the_polled_member_has_parked_counts_as_lag(clusters, m
     await operator.stop()
 
 
+@pytest.mark.slow
 @simulated
 async def test_restarted_replicator_reports_the_stored_lag_of_a_replica_that_it_cannot_follow(clusters):
     world = StandbyWorld(clusters)
@@ -196,6 +202,7 @@ async def test_large_seeds_are_bounded_and_delay_no_small_keyspace(clusters, mon
     await operator.stop()
 
 
+@pytest.mark.slow
 @simulated
 async def test_backlog_beyond_the_shared_limit_closes_watches_and_is_copied_later(clusters, monkeypatch):
     admitted = []
@@ -259,6 +266,7 @@ async def test_identities_swapped_between_two_polls_reach_the_replicas(clusters,
     assert [world.target.entries(one)[0].settings.common_names for one in "ab"] == [["y"], ["x"]]
 
 
+@pytest.mark.slow
 @simulated
 async def test_identity_of_a_foreign_keyspace_is_left_out_and_retried_rarely(clusters):
     world = StandbyWorld(clusters, "")
@@ -273,6 +281,7 @@ async def test_identity_of_a_foreign_keyspace_is_left_out_and_retried_rarely(clu
     await operator.stop()
 
 
+@pytest.mark.slow
 @simulated
 async def test_source_restored_from_an_older_backup_deletes_no_replica_until_reseed(clusters):
     world = StandbyWorld(clusters)
@@ -297,6 +306,7 @@ async def test_source_restored_from_an_older_backup_deletes_no_replica_until_res
     await operator.stop()
 
 
+@pytest.mark.slow
 @simulated
 async def test_source_replaced_by_an_empty_cluster_with_its_id_deletes_no_replica(clusters, monkeypatch, tmp_path):
     world = StandbyWorld(clusters)
@@ -314,6 +324,7 @@ async def test_source_replaced_by_an_empty_cluster_with_its_id_deletes_no_replic
     assert all(world.revisions(world.target, name) == world.acknowledged[name] for name in "abc")
 
 
+@pytest.mark.slow
 @simulated
 async def test_source_cut_over_to_another_cluster_keeps_replicas_which_are_not_promoted(clusters):
     world = StandbyWorld(clusters)
@@ -330,6 +341,7 @@ async def test_source_cut_over_to_another_cluster_keeps_replicas_which_are_not_p
     await operator.stop()
 
 
+@pytest.mark.slow
 @simulated
 async def test_foreign_keyspaces_at_the_target_are_left_alone(clusters):
     world = StandbyWorld(clusters, "")
@@ -397,6 +409,7 @@ async def test_second_replicator_and_bad_clusters_are_rejected_without_a_change(
     assert not changes(second) and not changes(same)
 
 
+@pytest.mark.slow
 @simulated
 async def test_cutover_continues_past_a_failing_keyspace_and_replicator_exits_after_the_rerun(clusters):
     world = StandbyWorld(clusters)
@@ -517,6 +530,7 @@ async def faulty_drain(clusters, seed, faults):
     return operator.calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault", [pytest.param(fault, marks=() if fault == "crash" else pytest.mark.full) for fault in Operator.FAULTS]
 )

@@ -90,6 +90,7 @@ def put(key, revision, created=0, version=1):
     return Event(kv=KeyValue(key=key, create_revision=created or revision, mod_revision=revision, version=version))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_promoted_replica_has_same_rows_as_source(source, replica, seed):
     rng = random.Random(seed)
@@ -207,6 +208,7 @@ def test_failover_drops_leases_and_bumps_the_revision(replica):
         assert follower.data() == replica.data()
 
 
+@pytest.mark.slow
 def test_restored_keyspace_is_retired_and_forced_promotion_can_keep_leases(source, replica):
     for copy, ttl in ((source, 30), (replica, 60)):
         with copy.restored(f"restored-{ttl}") as restored:

@@ -134,6 +134,7 @@ def tiny_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvorum.node.apply.machine.state_machine.SLICE_BYTES", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("tiny_slices")
 @pytest.mark.parametrize("seed", range(3))
 def test_crash_inside_entry_neither_repeats_nor_skips_requests(tmp_path: Path, seed: int) -> None:

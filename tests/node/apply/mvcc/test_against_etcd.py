@@ -27,7 +27,7 @@ from tests.calls import Api
 from tests.node.apply.mvcc.store import StoreUnderTest
 from tests.servers import start_etcd
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 STEPS = 500
 KEYS = [b"a", b"a\0", b"ab", b"b", b"c", b"d", b"\xff"]

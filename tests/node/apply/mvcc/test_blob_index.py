@@ -93,6 +93,7 @@ def test_damage_anywhere_in_a_record_gives_the_value_or_an_error(database, tmp_p
     assert errors >= 11  # the bytes of the value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_garbage", [False, True])
 def test_values_survive_the_rewrite_of_their_file_and_the_indexer_follows_it(database, has_garbage):
     indexer = BlobIndexer(database, lambda: 0.0)
@@ -112,6 +113,7 @@ def test_values_survive_the_rewrite_of_their_file_and_the_indexer_follows_it(dat
     assert database.blob_index.read(list(rows)) == list(rows.values())
 
 
+@pytest.mark.slow
 def test_files_are_indexed_only_after_lookups_of_an_eighth_of_their_size(database):
     indexer = BlobIndexer(database, lambda: 0.0)
     for first in (2, 1000):  # earlier lookups do not count for the second file

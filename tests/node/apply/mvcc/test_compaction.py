@@ -212,6 +212,7 @@ def test_empty_store_reports_nonzero_size(tmp_path: Path) -> None:
     store.store.close()
 
 
+@pytest.mark.slow
 def test_size_in_use_stays_near_live_data_under_steady_overwrites(tmp_path: Path) -> None:
     """The size that the quota counts, while each round overwrites a fifth of the keys and compacts."""
     store = StoreUnderTest(tmp_path / "db")

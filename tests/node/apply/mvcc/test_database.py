@@ -170,6 +170,7 @@ def test_defragment_shrinks_the_files(database: FailingDatabase) -> None:
     assert list(database.scan(b"k", b"l")) == []
 
 
+@pytest.mark.slow
 def test_requests_create_no_reference_cycles(tmp_path: Path) -> None:
     """Hot processes switch the cyclic collector off: no request may leave a cycle behind."""
     store = StoreUnderTest(tmp_path / "db")

@@ -80,6 +80,7 @@ def test_value_is_stored_once_and_only_format_3_has_blob_files(store):
     assert store.database.unlisted_files() == []
 
 
+@pytest.mark.slow
 def test_blob_migration_resumes_after_crash_at_every_step(store, tmp_path, monkeypatch):
     """A copy of the open database is what a kill leaves, both before and after the step is flushed."""
     monkeypatch.setattr(migration, "SLICE_BYTES", 3 * SIZE)
@@ -117,6 +118,7 @@ def test_blob_migration_resumes_after_crash_at_every_step(store, tmp_path, monke
                 running.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_committed", [False, True])
 def test_sliced_range_keeps_values_overwritten_and_compacted_meanwhile(migrated, is_committed):
     fill(migrated, range(1100))
@@ -275,6 +277,7 @@ def test_damaged_blob_file_fails_reads_with_file_name(migrated, damage):
     assert migrated.get(*ALL, keys_only=True).count == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_paginated_range_under_writes_is_consistent_and_reads_history_once(migrated, seed, monkeypatch):
     random = Random(seed)
@@ -335,6 +338,7 @@ def test_compaction_scans_whole_store_only_if_hash_check_is_enabled(migrated, ha
     assert (migrated.store.compaction.hash_of(migrated.revision) is not None) == hashes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_compaction_by_history_walk_and_by_full_scan_give_same_rows_and_size(tmp_path, seed, monkeypatch):
     results = []
@@ -369,6 +373,7 @@ def history_with_previous(store, revision):
     return store.store.history(revision, max_rows=1000, max_bytes=1 << 30, want_prev=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_revisions", [4, 1000])
 def test_catch_up_finds_the_same_events_with_and_without_the_table_of_large_puts(migrated, monkeypatch, max_revisions):
     monkeypatch.setattr(large_puts, "MAX_BYTES", 45 * max_revisions)

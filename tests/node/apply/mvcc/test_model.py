@@ -38,7 +38,7 @@ from tests.node.apply.mvcc.strategies import (
 from tests.node.transactions import guarded
 from tests.seeds import rounds
 
-pytestmark = pytest.mark.rounds
+pytestmark = [pytest.mark.rounds, pytest.mark.slow]
 
 
 class StoreMachine(RuleBasedStateMachine):

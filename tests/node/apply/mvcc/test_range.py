@@ -265,6 +265,7 @@ def test_sliced_past_range_fails_if_compacted_midway(large: StoreUnderTest) -> N
 # --- RangeStream -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fields", [{}, {"sort_target": "VALUE", "sort_order": "DESCEND"}], ids=["keys", "sorted"])
 def test_range_over_large_values_uses_byte_bounded_slices(tmp_path: Path, fields: dict[str, Any]) -> None:
     """Rows can be 1.5 MiB, so a slice bounded only by row count would take a tenth of a second."""
@@ -318,6 +319,7 @@ def test_stream_chunk_size_doubles_from_ten_rows(large: StoreUnderTest) -> None:
     assert [kv for message in messages for kv in message.kvs] == list(large.get(b"\0", b"\0").kvs)
 
 
+@pytest.mark.slow
 def test_stream_chunks_are_smaller_for_large_values(tmp_path: Path) -> None:
     """RS4: large rows end a message early."""
     store = StoreUnderTest(tmp_path / "db")

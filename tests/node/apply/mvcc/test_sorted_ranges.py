@@ -76,6 +76,7 @@ def test_sorted_response_above_its_share_is_rejected(db, monkeypatch, target, li
     assert raised.value.status.code == Code.OUT_OF_RANGE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fields", [{}, {"limit": 3000, "min_mod_revision": 5}, {"revision": 60}], ids=str)
 def test_descending_range_of_any_size_is_read_in_pieces_from_one_revision(tmp_path, monkeypatch, fields):
     monkeypatch.setattr(shares, "whole_response", 1000)

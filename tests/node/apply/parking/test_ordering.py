@@ -238,6 +238,7 @@ def test_lagging_follower_raises_no_alarm_for_a_quota_that_was_raised_since(memb
     assert not member.shell.links.take(Process.RAFT, Kind.PROPOSALS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crashes", [False, True])
 def test_large_parked_requests_leave_the_memory_and_do_not_stop_the_log(member, noisy, monkeypatch, crashes):
     quiet = member.create("quiet")
@@ -302,6 +303,7 @@ def random_change(rng):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(rounds(24, in_make_test=1)))
 def test_requests_that_overtake_parked_ones_have_the_results_of_strict_log_order(tmp_path, seed):
     rng = random.Random(seed)

@@ -25,6 +25,7 @@ def finish_writes(member):
         member.run_once()
 
 
+@pytest.mark.slow
 def test_later_requests_do_not_wait_for_the_ranges_of_a_transaction(member, noisy):
     txn = member.submit(noisy, PUT_AND_READS)
     put, read = member.submit(noisy, rpc.PutRequest(key=b"next")), member.query(noisy, Op.RANGE, ALL)
@@ -38,6 +39,7 @@ def test_later_requests_do_not_wait_for_the_ranges_of_a_transaction(member, nois
     assert {one.response_range.count for one in response.responses[1:]} == {KEYS + 1}
 
 
+@pytest.mark.slow
 def test_compaction_keeps_the_history_of_an_unfinished_response(member, noisy):
     past = {"request_range": {"key": b"\0", "range_end": b"\0", "revision": 11}}
     txn = member.submit(noisy, rpc.TxnRequest(success=[*PUT_AND_READS.success, past]))
@@ -102,6 +104,7 @@ def random_operations(rng, keys, revision, depth=0):
     return operations
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(rounds(16, in_make_test=2)))
 def test_postponed_ranges_see_what_they_would_have_seen_within_the_write(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)

@@ -298,6 +298,7 @@ def test_cancelled_reads_cost_nothing_more(member, noisy):
     assert not {running, waiting} & member.responses.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weight", [1, 3])
 def test_busy_keyspaces_share_time_by_weight_whatever_their_requests(member, weight):
     heavy, light = member.create("heavy"), member.create("light", settings={"weight": weight})
@@ -385,6 +386,7 @@ def large_request(rng):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(rounds(24, in_make_test=3)))
 def test_rows_and_responses_do_not_depend_on_steps_or_crashes(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)

@@ -131,6 +131,7 @@ def test_replies_carry_request_sequence_and_ranges_are_counted(under_test: Reads
 # slices and bounds
 
 
+@pytest.mark.slow
 def test_long_range_is_sliced_and_does_not_block_short_reads(under_test: ReadsUnderTest) -> None:
     """Invariant 9."""
     under_test.fill(5000)
@@ -165,6 +166,7 @@ def take_pieces(under_test: ReadsUnderTest, whole: int, before: int) -> bytes:
     return found
 
 
+@pytest.mark.slow
 def test_large_reply_is_sent_in_pieces_interleaved_with_small_replies(under_test: ReadsUnderTest) -> None:
     under_test.fill(20, size=1_000_000)
     whole = under_test.machine.store.range(get(b"k", b"l")[1])
@@ -185,6 +187,7 @@ def test_large_reply_is_sent_in_pieces_interleaved_with_small_replies(under_test
     assert under_test.long_reads == 0
 
 
+@pytest.mark.slow
 def test_large_sorted_ranges_are_built_one_at_a_time(under_test: ReadsUnderTest, monkeypatch) -> None:
     monkeypatch.setattr(shares, "whole_response", 4 << 20)
     under_test.fill(4000, size=900)
@@ -200,6 +203,7 @@ def test_large_sorted_ranges_are_built_one_at_a_time(under_test: ReadsUnderTest,
     assert sum(read._output_rows for read in reads) == 3 * 4000
 
 
+@pytest.mark.slow
 def test_large_reply_pieces_use_separate_flow_control_credit(under_test: ReadsUnderTest) -> None:
     """Data queued in a front's inbox delays every small reply behind it."""
     window_bytes = 3 << 20
@@ -239,6 +243,7 @@ def test_unread_response_stops_at_its_credit_and_is_reset_only_when_it_delays_a_
     assert not store.mvcc.pins and not under_test.reads.sender.held_bytes
 
 
+@pytest.mark.slow
 def test_long_range_ignores_concurrent_writes(under_test: ReadsUnderTest) -> None:
     under_test.fill(3000)
     under_test.clock.step_s = 0.001
@@ -297,6 +302,7 @@ def test_A19_queued_long_read_is_authorized_when_it_starts(under_test: ReadsUnde
     assert [(code, text) for _, code, text in under_test.take_replies()] == [error_reply(errors.PERMISSION_DENIED)]
 
 
+@pytest.mark.slow
 def test_long_reads_do_not_start_without_flow_control_credit(under_test: ReadsUnderTest) -> None:
     under_test.fill(1500)
     under_test.links = FakeLinks(2, credit_bytes=1)
@@ -548,6 +554,7 @@ def large_values(under_test: ReadsUnderTest) -> ReadsUnderTest:
     return under_test
 
 
+@pytest.mark.slow
 def test_range_is_deferred_only_if_reply_is_large(large_values: ReadsUnderTest) -> None:
     for request, code in (
         (RangeRequest(key=b"k", range_end=b"l", limit=16), DEFERRED),
@@ -570,6 +577,7 @@ def send_lists(under_test, limits, first=0):
     under_test.reads.on_frame(unpack_frame(pack_frame(FRONT, Kind.READS, 0, reads)))
 
 
+@pytest.mark.slow
 def test_burst_of_lists_of_small_values_is_built_within_its_share(under_test, monkeypatch) -> None:
     monkeypatch.setattr(shares, "lists", 1 << 20)
     under_test.fill(5000, size=100)
@@ -588,6 +596,7 @@ def test_burst_of_lists_of_small_values_is_built_within_its_share(under_test, mo
         assert len(RangeResponse.FromString(short_list[2]).kvs) == 1100 + burst
 
 
+@pytest.mark.slow
 def test_cancelled_list_frees_its_part_of_the_share(under_test, monkeypatch) -> None:
     monkeypatch.setattr(shares, "lists", 200_000)
     under_test.fill(5000, size=100)
@@ -610,6 +619,7 @@ def run_streams(under_test, count, **options):
     return codes, messages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [0, -1])
 def test_RS4_streams_send_smaller_messages_only_while_they_exceed_their_share(under_test, monkeypatch, limit) -> None:
     under_test.fill(6000, size=100)
@@ -622,6 +632,7 @@ def test_RS4_streams_send_smaller_messages_only_while_they_exceed_their_share(un
     assert run_streams(under_test, 1, limit=limit) == ([0], [unlimited])
 
 
+@pytest.mark.slow
 def test_sorted_streams_beyond_their_share_fail_before_their_first_message(under_test, monkeypatch) -> None:
     under_test.fill(3000, size=100)
     monkeypatch.setattr(shares, "whole_response", 2 << 20)
@@ -633,6 +644,7 @@ def test_sorted_streams_beyond_their_share_fail_before_their_first_message(under
     assert run_streams(under_test, 1, sort_target="MOD") == ([Code.OUT_OF_RANGE], [[]])
 
 
+@pytest.mark.slow
 def test_sorted_stream_counts_the_values_that_it_holds(under_test, monkeypatch) -> None:
     under_test.fill(1000, size=800)
     for share_bytes, options, code in (
@@ -644,6 +656,7 @@ def test_sorted_stream_counts_the_values_that_it_holds(under_test, monkeypatch) 
         assert run_streams(under_test, 1, **options)[0] == [code]
 
 
+@pytest.mark.slow
 def test_stalled_sorted_stream_affects_only_large_sorts_and_then_yields_its_memory(under_test, monkeypatch) -> None:
     under_test.fill(3000, size=100)
     monkeypatch.setattr(shares, "whole_response", 800_000)
@@ -663,6 +676,7 @@ def test_stalled_sorted_stream_affects_only_large_sorts_and_then_yields_its_memo
     assert first == (9, *error_reply(errors.RESPONSE_NOT_READ)) and last[:2] == (0, 0)
 
 
+@pytest.mark.slow
 def test_gets_per_iteration_are_limited_by_reply_bytes(large_values: ReadsUnderTest) -> None:
     for _ in range(2):
         large_values.reads.on_frame(reads_frame(*[get(b"k000000")] * 3))
@@ -671,12 +685,14 @@ def test_gets_per_iteration_are_limited_by_reply_bytes(large_values: ReadsUnderT
         assert len(large_values.take_replies()) == count
 
 
+@pytest.mark.slow
 def test_stream_of_large_values_has_bounded_messages(large_values: ReadsUnderTest) -> None:
     messages = [reply[2] for reply in large_values.request((Op.RANGE_STREAM, get(b"k", b"l")[1]))]
     assert max(map(len, messages)) < 4 << 20
     assert sum(len(RangeStreamResponse.FromString(message).range_response.kvs) for message in messages) == 20
 
 
+@pytest.mark.slow
 def test_stream_released_mid_message_repeats_no_key(large_values: ReadsUnderTest) -> None:
     request = RangeRequest(key=b"k", range_end=b"l", limit=3, keys_only=True).SerializeToString()
     stream = large_values.machine.store.begin_range_stream(request, 1 << 20)

@@ -85,6 +85,7 @@ def test_interleaved_readers_get_the_events_of_the_write(db, monkeypatch, seed):
             received += data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fits_share", [False, True])
 def test_watchers_that_keep_pace_share_one_read_and_release_its_pin(db, monkeypatch, fits_share):
     db.txn([RequestOp(request_put={"key": b"k%03d" % number, "value": b"v" * 100}) for number in range(500)])
@@ -102,6 +103,7 @@ def test_watchers_that_keep_pace_share_one_read_and_release_its_pin(db, monkeypa
     assert shared._recent_bytes <= events.RECENT_BYTES
 
 
+@pytest.mark.slow
 def test_stopped_watchers_of_other_ranges_do_not_size_the_revision_again(db, monkeypatch):
     monkeypatch.setattr(events, "MAX_VERSIONS", 10)
     db.txn([RequestOp(request_put={"key": b"k%03d" % number, "value": b"v"}) for number in range(500)])
@@ -137,6 +139,7 @@ def test_previous_values_of_imported_keys_are_complete(
     assert 0 < shared.held_bytes < len(span) / 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_cached_rows_of_a_deletion_give_the_same_events_as_history(db, monkeypatch, seed):
     random = Random(seed)

@@ -75,6 +75,7 @@ def test_write_in_the_range_causes_one_more_encoding(under_test, encoded, keys):
     assert len(encoded) == 2
 
 
+@pytest.mark.slow
 def test_waiting_read_shares_only_a_list_that_is_not_older_than_its_arrival(under_test, encoded):
     under_test.fill(3000, 200)
     before = expected(under_test, LIST)
@@ -90,6 +91,7 @@ def test_waiting_read_shares_only_a_list_that_is_not_older_than_its_arrival(unde
     assert len(encoded) == 2
 
 
+@pytest.mark.slow
 def test_list_above_the_front_copy_limit_is_encoded_once_and_sent_in_pieces(under_test, encoded, monkeypatch):
     monkeypatch.setattr(sliced, "MAX_FRONT_COPY_BYTES", 0)
     under_test.fill(3000, 1000)
@@ -127,6 +129,7 @@ def test_retained_lists_are_limited_and_expire_in_the_front_too(under_test):
     assert (under_test.reads.lists.by_key, under_test.shared_bodies[FRONT]) == ({}, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_responses_equal_unshared_reads_under_writes_and_compactions(under_test, encoded, monkeypatch, seed):
     rng, store = random.Random(seed), under_test.machine.store

@@ -25,7 +25,7 @@ from tests.node.apply.fakes import LogCapture
 from tests.node.apply.snapshots.harness import puts, run_in_thread
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 class BlockedExport:

@@ -22,7 +22,7 @@ from tests.node.apply.mvcc.store import finish
 from tests.node.apply.snapshots.harness import puts, run_in_thread
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 def hash_kv(machine: MachineUnderTest) -> tuple[int, int]:

@@ -143,6 +143,7 @@ VALID_FILE = content(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=rounds(60), deadline=None)
 @given(
     changes=st.lists(

@@ -91,6 +91,7 @@ def tree(tmp_path):
         yield Tree(database)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", range(rounds(6)))
 def test_random_writes_expiry_and_restarts_agree_with_a_model_and_leave_no_rows(member, number):
     rng = random.Random(f"{seed()} {number}")
@@ -170,6 +171,7 @@ def test_lost_ttl_sweep_proposal_is_retried(member):
     assert member.keys() == {}
 
 
+@pytest.mark.slow
 def test_removing_a_directory_and_each_sweep_write_a_bounded_number_of_rows(tree):
     database = tree._database
 
@@ -378,6 +380,7 @@ def test_listing_a_queue_scans_no_deleted_rows(member, monkeypatch, stuck):
             member.call(Action.DELETE, job)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_bytes", [3000, 1 << 20])
 def test_children_cache_never_changes_listing_result(tree, monkeypatch, max_bytes):
     monkeypatch.setattr("kvorum.node.apply.v2.children.HEAD_ROWS", 4)

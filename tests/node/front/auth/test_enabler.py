@@ -58,6 +58,7 @@ def test_flag_is_rejected_if_root_could_not_log_in(flags):
     assert not isinstance(result, Start) and "--enable-auth requires" in str(result)
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_new_cluster_denies_the_first_request_of_a_client_without_permissions(tmp_path):
     with machines(tmp_path, flags={"enable-auth": "true"}) as cluster, ThreadPoolExecutor() as pool:

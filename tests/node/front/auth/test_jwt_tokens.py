@@ -162,6 +162,7 @@ def test_cached_jwt_is_evicted_on_expiry(keys: dict[str, tuple[str, str]]) -> No
     assert front.tokens.cached_user(text) is None and front.tokens.epoch != epoch
 
 
+@pytest.mark.slow
 def test_unusable_jwt_keys_fail_startup(keys: dict[str, tuple[str, str]], tmp_path: Path) -> None:
     (tmp_path / "empty").touch()
     (tmp_path / "text").write_text("no key")

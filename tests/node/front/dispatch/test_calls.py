@@ -255,6 +255,7 @@ def test_oversized_proposal_gets_its_own_batch() -> None:
     assert [batch.size for _, _, payload in h.sent for batch in iter_batches(payload)] == [1, 1, 1]
 
 
+@pytest.mark.slow
 def test_proposal_over_pending_limit_waits_for_a_response() -> None:
     h = Harness()
     for n in range(module.MAX_PROPOSALS + 1):
@@ -280,6 +281,7 @@ def test_logins_and_health_checks_have_twice_the_read_limit(
     assert h.sink.take() == [(n, *errors.REQUEST_TOO_MANY_REQUESTS) for n in (2, 5)]
 
 
+@pytest.mark.slow
 def test_P5_urgent_proposal_gets_own_batch_and_extra_capacity() -> None:
     h = Harness()
     h.make_busy()
@@ -313,6 +315,7 @@ def propose_burst(h: Harness, count: int) -> int:
     return len(h.calls.table)
 
 
+@pytest.mark.slow
 def test_burst_of_large_writes_waits_without_a_timeout_while_small_ones_pass() -> None:
     h = Harness(timeout_s=7.0)
     assert propose_burst(h, 100) == 32

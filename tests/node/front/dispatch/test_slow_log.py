@@ -269,6 +269,7 @@ def test_logged_request_text_is_truncated() -> None:
     assert text.endswith(" ...")
 
 
+@pytest.mark.slow
 def test_p20_live_member_logs_every_call_above_threshold() -> None:
     """With a threshold that every call exceeds; --metrics=extensive also records them in a histogram."""
     flags = {"warning-unary-request-duration": "1us", "metrics": "extensive"}

@@ -193,6 +193,7 @@ def test_metric_values_are_formatted_as_in_go(value: float, text: str) -> None:
     assert 'kvorum_process_up{process="raft"} 1\n' in page
 
 
+@pytest.mark.slow
 def test_grpc_counters_exist_for_every_method_and_code() -> None:
     paths = [*METHODS, "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"]
     routes = {path: Route(path) for path in paths}
@@ -315,6 +316,7 @@ def test_counter_without_total_suffix_keeps_its_name() -> None:
     )
 
 
+@pytest.mark.slow
 def test_front_process_does_not_import_prometheus_client() -> None:
     code = "import sys, kvorum.node.front.process; sys.exit('prometheus_client' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], timeout=DEADLINE_S).returncode == 0

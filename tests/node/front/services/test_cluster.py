@@ -90,6 +90,7 @@ def test_member_remove_promote_and_update_are_sent_to_raft_with_member_id() -> N
         assert (sent_op, MemberChange.FromString(body)) == (op, change)
 
 
+@pytest.mark.slow
 def test_P3_member_change_over_request_size_limit_is_rejected() -> None:
     front = Front()
     urls = [f"http://{'a' * 60}.{'b' * 60}.{'c' * 60}.example:{port}" for port in range(1, 15_000)]

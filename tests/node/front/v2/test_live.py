@@ -35,6 +35,7 @@ def db(server):
         yield db
 
 
+@pytest.mark.slow
 def test_directory_gets_a_ttl_and_expires_in_one_event(db):
     index = db.set("/ttl/a/b").index
     with db.open("keys/ttl/a/b") as existing, db.open("keys/ttl/a/absent") as absent:
@@ -84,6 +85,7 @@ def test_watch_history_skips_hidden_nodes_and_unrelated_directories(db):
     assert db.get("/h/other", wait="true", waitIndex=start).json["action"] == "set"
 
 
+@pytest.mark.slow
 def test_streaming_watch_continues_from_history_to_live_events(db):
     indexes = [db.set("/s", number).index for number in range(3)]
     with db.open("keys/s", {"stream": "true", "waitIndex": indexes[0]}) as watch:
@@ -91,6 +93,7 @@ def test_streaming_watch_continues_from_history_to_live_events(db):
         assert [watch.next()["node"]["modifiedIndex"] for _ in indexes] == indexes
 
 
+@pytest.mark.slow
 def test_slow_streaming_watcher_catches_up_or_is_closed_without_gaps(db):
     with db.open("keys/slow", {"stream": "true"}) as late, db.open("keys/slow", {"stream": "true"}) as lost:
         indexes = [db.set("/slow", "v" * 500_000).index for _ in range(30)]
@@ -102,6 +105,7 @@ def test_slow_streaming_watcher_catches_up_or_is_closed_without_gaps(db):
         assert db.set("/slow").index == late.next()["node"]["modifiedIndex"]
 
 
+@pytest.mark.slow
 def test_recursive_listing_of_40_mb_is_complete(db):
     for number in range(600):
         db.set(f"/large/{number % 20}/{number}", "v" * (100_000 if number < 400 else 1))
@@ -127,6 +131,7 @@ def test_disk_space_of_deleted_values_is_reclaimed():
         wait_until(lambda: blob_bytes() < 70e6, "the reclaimer")
 
 
+@pytest.mark.slow
 def test_requests_over_depth_key_value_and_form_limits_are_rejected(db):
     deepest = "/d" * MAX_DEPTH
     assert db.set(deepest).status == db.set("/" + "k" * (MAX_PATH_BYTES - 1)).status == 201
@@ -149,6 +154,7 @@ def test_requests_over_depth_key_value_and_form_limits_are_rejected(db):
     assert "72 bytes" in db.call("PUT", "auth/users/u", json={"user": "u", "password": "p" * 73}).json["message"]
 
 
+@pytest.mark.slow
 def test_raising_v2_index_closes_waiting_watches(db):
     with db.open("keys/raised") as watch:
         index = db.get("").index + 5000
@@ -159,6 +165,7 @@ def test_raising_v2_index_closes_waiting_watches(db):
     assert db.call("POST", "keys/raised").json["node"]["key"] == f"/raised/{index + 1:020}"
 
 
+@pytest.mark.slow
 def test_v2_password_and_certificate_auth_work_in_mtls_cluster():
     with running_deployment(1, 3, FLAGS | {"bcrypt-cost": "4"}) as deployment, ExitStack() as stack:
         (cluster,) = deployment.clusters
@@ -197,6 +204,7 @@ def test_v2_password_and_certificate_auth_work_in_mtls_cluster():
         assert len(cluster.members[0].log_records("the v2 API is open")) == 1
 
 
+@pytest.mark.slow
 def test_snapshot_restores_v2_data_in_kvorum_and_v3_data_in_etcd(tmp_path):
     with start_kvorum(FLAGS) as source, V2(source.address) as db:
         source.client().put("v3", "kept")

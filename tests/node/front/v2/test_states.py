@@ -15,7 +15,7 @@ from tests.servers import start_in_process
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

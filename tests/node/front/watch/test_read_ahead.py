@@ -38,6 +38,7 @@ def read_revisions(world: World, peer: ServerPeer) -> list[int]:
     return [event.kv.mod_revision for response in read_all(world, peer) for event in response.events]
 
 
+@pytest.mark.slow
 def test_history_read_ahead_is_bounded_and_loses_no_events() -> None:
     world = World()
     revisions = [world.put(value=bytes(READ_AHEAD_BYTES // 50)) for _ in range(100)]

@@ -314,6 +314,7 @@ def test_W21_closing_stream_removes_its_watches(world: World, client: Client) ->
     assert (len(deliveries.streams), deliveries.watches, deliveries.events) == (1, 1, 1)
 
 
+@pytest.mark.slow
 def test_W22_5000_identical_watches_share_one_registration_and_all_get_event(world: World, client: Client) -> None:
     for _ in range(50):
         for _ in range(100):

@@ -221,6 +221,7 @@ def test_at_most_one_periodic_progress_query_is_pending(world: World, client: Cl
     assert len(world.fronts[0].deliveries._pending_markers) == 1
 
 
+@pytest.mark.slow
 def test_closed_streams_do_not_accumulate_in_progress_timer(world: World) -> None:
     front = world.fronts[0]
     long_lived = front.open()

@@ -62,11 +62,13 @@ def equal(got: list[Message], sent: list[Message]) -> bool:
 batches = st.lists(messages(), min_size=1, max_size=4)
 
 
+@pytest.mark.slow
 @given(batches)
 def test_message_batch_round_trips(sent: list[Message]) -> None:
     assert equal(decode(b"".join(encode(sent))), sent)
 
 
+@pytest.mark.slow
 @given(batches, st.data())
 def test_truncated_batch_decodes_as_prefix_or_is_rejected(sent: list[Message], data: st.DataObject) -> None:
     encoded = b"".join(encode(sent))
@@ -79,6 +81,7 @@ def test_truncated_batch_decodes_as_prefix_or_is_rejected(sent: list[Message], d
             decode(encoded[:cut])
 
 
+@pytest.mark.slow
 @given(batches, st.data())
 def test_corrupted_batch_decodes_consistently_or_is_rejected(sent: list[Message], data: st.DataObject) -> None:
     encoded = bytearray(b"".join(encode(sent)))

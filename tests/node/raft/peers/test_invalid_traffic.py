@@ -69,6 +69,7 @@ def test_garbage_after_http2_preface_closes_only_that_connection() -> None:
     run(lambda: assert_peers_unaffected(attack))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flood", [frames.settings({}), frames.frame(0x77, 0, 0, b"")], ids=["SETTINGS", "frames of an unknown type"]
 )
@@ -111,6 +112,7 @@ async def open_and_close(stream: OpenedStream) -> None:
     await poll_until(lambda: stream.end_status is not None)
 
 
+@pytest.mark.slow
 def test_unknown_senders_cannot_grow_metric_labels_without_bound() -> None:
     async def test() -> None:
         m1, m2 = TestMember(1, [Endpoint.tcp()]), TestMember(2, [Endpoint.tcp()])

@@ -38,6 +38,7 @@ def peer_of(member: TestMember, other: TestMember) -> Peer:
     return member.transport._peers[other.id]
 
 
+@pytest.mark.slow
 def test_entries_over_queue_limit_are_dropped_and_peer_is_reported_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         peer, "PROBE_TIMEOUT_S", 60.0
@@ -74,6 +75,7 @@ def test_entries_over_queue_limit_are_dropped_and_peer_is_reported_unreachable(m
     run(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("follows", ["empty append", "proposal"])
 def test_large_messages_neither_drop_the_next_one_nor_delay_a_probe(follows: str) -> None:
     async def test() -> None:
@@ -96,6 +98,7 @@ def test_large_messages_neither_drop_the_next_one_nor_delay_a_probe(follows: str
     run(test)
 
 
+@pytest.mark.slow
 def test_heartbeats_and_forwards_overtake_queued_entries() -> None:
     async def test() -> None:
         m1, m2 = TestMember(1, [Endpoint.tcp()]), TestMember(2, [Endpoint.tcp()])
@@ -117,6 +120,7 @@ def test_heartbeats_and_forwards_overtake_queued_entries() -> None:
     run(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["messages", "forwards"])
 def test_control_message_and_forward_queues_are_bounded(kind: str) -> None:
     async def test() -> None:
@@ -159,6 +163,7 @@ def test_control_message_and_forward_queues_are_bounded(kind: str) -> None:
     run(test)
 
 
+@pytest.mark.slow
 def test_connection_to_stalled_peer_is_replaced_after_probe_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "PROBE_INTERVAL_S", 0.01)
 

@@ -60,11 +60,13 @@ async def assert_cannot_connect(one_tls: PeerTls, two_tls: PeerTls) -> tuple[Tes
     return m1, m2
 
 
+@pytest.mark.slow
 def test_peers_with_certificates_from_same_ca_exchange_messages(member: Files, trusted_ca: Authority) -> None:
     tls = settings(member, trusted_ca)
     run(lambda: assert_exchange_works((Endpoint.tcp("https"), tls), (Endpoint.tcp("https"), tls)))
 
 
+@pytest.mark.slow
 def test_peer_tls_works_over_unix_sockets(member: Files, trusted_ca: Authority, tmp_path: Path) -> None:
     tls = settings(member, trusted_ca)
     run(
@@ -74,6 +76,7 @@ def test_peer_tls_works_over_unix_sockets(member: Files, trusted_ca: Authority, 
     )
 
 
+@pytest.mark.slow
 def test_separate_peer_client_certificate_is_accepted(member: Files, trusted_ca: Authority) -> None:
     caller = trusted_ca.certificate("caller", ["127.0.0.1"])
     tls = settings(
@@ -86,6 +89,7 @@ def test_separate_peer_client_certificate_is_accepted(member: Files, trusted_ca:
     run(lambda: assert_exchange_works((Endpoint.tcp("https"), tls), (Endpoint.tcp("https"), tls)))
 
 
+@pytest.mark.slow
 def test_peer_auto_tls_encrypts_without_verifying_certificates(trusted_ca: Authority, other_ca: Authority) -> None:
     m1 = settings(trusted_ca.certificate("elsewhere", ["192.0.2.1"]), trusted_ca)
     m2 = settings(other_ca.certificate("elsewhere", ["192.0.2.2"]), other_ca)
@@ -146,6 +150,7 @@ def test_dialer_rejects_server_certificate_for_other_host(member: Files, trusted
     run(test)
 
 
+@pytest.mark.slow
 def test_listener_rejects_client_certificate_for_other_ip_unless_san_check_is_skipped(
     member: Files, trusted_ca: Authority
 ) -> None:
@@ -330,6 +335,7 @@ def test_client_certificate_sans_must_match_remote_address(
     assert (rejection is None) is is_accepted
 
 
+@pytest.mark.slow
 def test_revoked_certificate_is_rejected_by_listener_and_dialer(
     member: Files, trusted_ca: Authority, tmp_path: Path
 ) -> None:
@@ -350,6 +356,7 @@ def test_revoked_certificate_is_rejected_by_listener_and_dialer(
     run(test)
 
 
+@pytest.mark.slow
 def test_allowed_cn_without_ca_file_verifies_against_system_cas(
     member: Files, trusted_ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -365,6 +372,7 @@ def test_allowed_cn_without_ca_file_verifies_against_system_cas(
     run(test)
 
 
+@pytest.mark.slow
 def test_rotated_peer_certificate_is_used_without_restart(
     member: Files, trusted_ca: Authority, other_ca: Authority
 ) -> None:

@@ -96,6 +96,7 @@ def test_appends_over_one_mebibyte_are_split_into_batches() -> None:
     run(test)
 
 
+@pytest.mark.slow
 def test_single_16_mib_entry_is_delivered() -> None:
     async def test() -> None:
         m1, m2 = TestMember(1, [Endpoint.tcp()]), TestMember(2, [Endpoint.tcp()])

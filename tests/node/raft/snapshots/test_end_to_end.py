@@ -26,7 +26,7 @@ from tests.node.raft.snapshots.harness import Follower, SenderPoolUnderTest
 from tests.node.raft.snapshots.snapshots import FOLLOWER, LEADER, TERM
 from tests.waiting import poll_until
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 MIB = 1 << 20
 

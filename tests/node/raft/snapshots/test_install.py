@@ -141,6 +141,7 @@ def test_accepted_snapshot_replaces_database(tmp_path: Path, apply_first: bool) 
     assert list(member.snap.iterdir()) == []
 
 
+@pytest.mark.slow
 @ORDERS
 def test_install_survives_crash_at_every_step_and_again_during_recovery(tmp_path: Path, apply_first: bool) -> None:
     pairs = 0

@@ -198,6 +198,7 @@ def test_receive_metrics_count_inflight_failed_and_successful_transfers(
     assert metrics()["etcd_server_snapshot_apply_in_progress_total"] == 1
 
 
+@pytest.mark.slow
 def test_per_sender_receive_metrics_are_bounded(receiver: ReceiverUnderTest, checkpoint: Path) -> None:
     for member in range(100, 100 + SENDERS_MAX + 5):
         sender = SenderUnderTest(receiver, sender=member)

@@ -41,7 +41,7 @@ from tests.node.raft.snapshots.snapshots import (
 )
 from tests.waiting import poll_until
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 MIB = 1 << 20
 MARK = b"this mark is somewhere in the middle of the largest of the files"

@@ -125,6 +125,7 @@ def test_arbitrary_bytes_decode_or_raise_malformed(data: bytes) -> None:
             continue
 
 
+@pytest.mark.slow
 @given(st.integers(0, 400), st.integers(0, 255))
 def test_corrupted_header_is_rejected_or_still_well_formed(at: int, byte: int) -> None:
     data = bytearray(encode_header(SNAP, FILES))
@@ -163,6 +164,7 @@ def test_out_of_order_or_malformed_chunk_is_rejected(message: bytes, expected: F
         decode_chunk(message, expected, HEADER)
 
 
+@pytest.mark.slow
 @given(st.integers(_CHUNK.size, _CHUNK.size + 99), st.integers(1, 255))
 def test_corrupted_chunk_data_is_detected(at: int, flip: int) -> None:
     message = bytearray(encode_chunk(FilePosition(2, 0), bytes(100)))

@@ -55,6 +55,7 @@ def run(phases, *, timeout=b"1S", path=PUT, settings=None):
     return results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [1.5, 3])
 def test_overloaded_server_completes_its_capacity_in_time_and_then_recovers(factor):
     overload, _, afterwards = run([(12, factor * 1000, 1000), (3, 500, 1000), (1, 500, 1000)])
@@ -156,6 +157,7 @@ def test_single_miss_after_a_ramp_inherits_nothing_although_the_timeout_is_longe
     assert queue.admits(30.0, 0.0, 10.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"path": LEASE_REVOKE}, {"settings": {frames.IS_RELAY: 1}}], ids=str)
 def test_revocations_and_a_proxys_calls_are_not_shed(options):
     assert run([(3, 3000, 1000)], **options)[0][1] == 0
@@ -222,6 +224,7 @@ def test_call_is_timed_until_its_large_response_has_left(transit_s, is_shed):
     assert bool(caller.rejected) == is_shed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("outcome", "input_delay_s", "is_shed"),
     [
@@ -313,12 +316,14 @@ def run_at_a_busy_server(rate, *, backlog=0):
     return in_time, caller.rejected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [1500, 3000])
 def test_calls_that_queue_in_the_socket_are_rejected_so_that_the_others_complete_in_time(rate):
     in_time, rejected = run_at_a_busy_server(rate)
     assert in_time > 0.8 * 6000 and rejected
 
 
+@pytest.mark.slow
 def test_lasting_backlog_in_the_socket_that_fits_in_the_deadline_is_not_rejected():
     in_time, rejected = run_at_a_busy_server(1000, backlog=500)
     assert in_time > 0.95 * 6000 and not rejected

@@ -14,6 +14,8 @@ from kvorum.pb.rpc_pb2 import DeleteRangeRequest, TxnRequest, WatchRequest
 from tests.kvorum.base.wire.admission.world import POOL_BYTES, STEP_S, TIMED_OUT, Client, World
 from tests.seeds import rounds
 
+pytestmark = pytest.mark.slow
+
 CREATE = WatchRequest(create_request={"key": b"k"}).SerializeToString()
 PROGRESS = WatchRequest(progress_request={}).SerializeToString()
 RELEASES = (

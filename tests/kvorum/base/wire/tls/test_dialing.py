@@ -97,6 +97,7 @@ def test_mismatch_of_the_loopback_address_names_the_remedy(server):
         read_metrics(f"{host}:{port}", http_context(TLS(ca)), DEADLINE_S)
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.real_exec
 def test_gevent_accepts_only_a_matching_host(server):

@@ -38,6 +38,7 @@ def handshake_error(purpose, tested, plain, host):
     return ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("purpose", [SERVER, CLIENT], ids=lambda purpose: purpose.name)
 def test_handshake_check_and_startup_agree_and_explain_each_difference(files, purpose):
     for name, case in cases().items():
@@ -87,6 +88,7 @@ def test_expiry_and_common_name_are_read_without_a_warning(files, name):
     assert common_name(certificate) == "leaf"
 
 
+@pytest.mark.slow
 def test_blank_line_anywhere_loses_no_certificate(files, tmp_path):
     for index, path in enumerate(files["comments"]):
         lines, paths = path.read_bytes().splitlines(keepends=True), list(files["comments"])

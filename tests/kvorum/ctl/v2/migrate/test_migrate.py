@@ -107,6 +107,7 @@ def fill(v2):
         v2.call("POST", "keys/queue", form={"value": number})
 
 
+@pytest.mark.slow
 def test_migrate_into_v2_copies_tree_and_ttls_and_is_idempotent(pair):
     fill(pair.source)
     flags, index = "--into v2 --hidden session/_in/deep/", pair.target.get("/").index
@@ -126,6 +127,7 @@ def test_migrate_into_v2_copies_tree_and_ttls_and_is_idempotent(pair):
     assert pair.keys() == {}
 
 
+@pytest.mark.slow
 def test_migrate_into_v3_maps_keys_to_prefix_and_ttls_to_leases(pair):
     fill(pair.source)
     flags, empty = "--into v3 --dest-prefix old --hidden /session/_in", {"/empty": "empty_directory"}
@@ -148,6 +150,7 @@ def test_migrate_into_v3_maps_keys_to_prefix_and_ttls_to_leases(pair):
     assert pair.keys() == keys
 
 
+@pytest.mark.slow
 def test_migrate_into_v2_reports_conflicts_unless_overwrite_is_set(pair):
     for key in ("/value", "/ttl", "/is-key/child", "/is-dir", "/dir-ttl/child"):
         pair.source.set(key, "new")
@@ -184,6 +187,7 @@ def test_migrate_into_v3_reports_existing_and_raced_keys_unless_overwrite_is_set
     assert [kv.value for kv in pair.keys().values()] == [b"new"] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("into", ["v2", "v3"])
 def test_migrate_reports_oversized_binary_and_missing_keys_as_not_copied(pair, into):
     long = "/" + "n" * 200_000
@@ -224,6 +228,7 @@ def test_late_migrate_write_does_not_revive_an_expired_directory(pair):
     assert (outcomes, tree(pair.target)) == ([(Reason.EXPIRED, "/gone/k", "")], {})
 
 
+@pytest.mark.slow
 def test_migrate_rerun_continues_after_a_failure(pair, monkeypatch):
     fill(pair.source)
     copy = V2Target.copy
@@ -266,6 +271,7 @@ def test_migrate_reports_invalid_flags_and_unusable_endpoints(servers, line, sta
     assert error in result.error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.full)])
 def test_migrate_from_kvorum_works_with_mtls_and_auth_on_both_sides(tmp_path, size):
     with (
@@ -300,6 +306,7 @@ def test_migrate_from_kvorum_works_with_mtls_and_auth_on_both_sides(tmp_path, si
         assert (result.status, result.out.startswith("Copied: 1,"), '"user app"' in result.out) == (0, True, True)
 
 
+@pytest.mark.slow
 def test_migrate_reports_target_auth_that_is_weaker_than_the_source():
     with start_etcd(FLAGS) as source, start_in_process(FLAGS) as target, closing(Pair(source, target)) as pair:
         revoke = {"role": "guest", "revoke": {"kv": {"read": ["/*"], "write": ["/*"]}}}
@@ -343,6 +350,7 @@ def test_migrate_copies_kvorum_v2_tree_above_the_listing_limit():
         assert pair.migrate("--into v3") == (0, 48, 0, {})
 
 
+@pytest.mark.slow
 def test_migrate_continues_after_target_aborts_an_oversized_upload(servers, pair, tmp_path):
     with secure_cluster(Kind.KVORUM, tmp_path / "target", 1, {"max-request-bytes": "1000"}) as (_, urls, ca, files):
         tls = f"--cacert {ca} --cert {files.certificate} --key {files.key}"
@@ -359,6 +367,7 @@ def test_migrate_warns_when_source_and_target_are_the_same_cluster(servers, pair
     assert command(f"{pair.line} --into v2").error == ""
 
 
+@pytest.mark.slow
 def test_migrate_can_write_into_the_v2_tree_of_a_replica():
     with (
         start_etcd_cluster(1, FLAGS) as source,

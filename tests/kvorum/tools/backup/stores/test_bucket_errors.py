@@ -183,6 +183,7 @@ def test_invalid_setting_is_a_permanent_error(server, variable, value, message, 
     assert message in str(error)
 
 
+@pytest.mark.slow
 def test_private_ca_is_trusted_only_through_the_ca_bundle(tmp_path, monkeypatch):
     validity = Validity(datetime.datetime.now(datetime.UTC), 2, 1)
     ensure_certificates(tmp_path, [CertificateSpec("server", ("127.0.0.1",))], validity)

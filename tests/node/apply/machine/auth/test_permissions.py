@@ -21,6 +21,7 @@ ALL = sorted({key[:length] for key in LONG for length in range(1, 5)})
 """Every key of up to four of these letters: between any two ends of ranges lie some."""
 
 
+@pytest.mark.slow
 @given(st.lists(RANGES, max_size=5), RANGES)
 def test_range_is_permitted_iff_all_its_keys_are(granted, requested):
     inside = all(any(covers(*grant, key) for grant in granted) for key in ALL if covers(*requested, key))
@@ -30,12 +31,14 @@ def test_range_is_permitted_iff_all_its_keys_are(granted, requested):
     assert Intervals(granted).parity(requested[0]) % 2 == any(covers(*grant, requested[0]) for grant in granted)
 
 
+@pytest.mark.slow
 @given(st.lists(RANGES, max_size=5), st.sets(KEYS, max_size=6))
 def test_key_set_is_permitted_iff_each_key_is(granted, keys):
     intervals = Intervals(granted)
     assert intervals.covers_all(keys) == all(intervals.covers(key, b"") for key in keys)
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.lists(RANGES, max_size=3), min_size=2, max_size=2),
     st.lists(st.tuples(st.booleans(), KEYS, st.integers(0, 2)), max_size=30),

@@ -102,6 +102,7 @@ def check_against_model(random, intervals, parity, ranges):
     return unions
 
 
+@pytest.mark.slow
 @pytest.mark.rounds
 @pytest.mark.parametrize(("is_cache_small", "max_expanded"), [(False, 32), (True, 32), (False, 0), (True, 1)])
 def test_verdicts_match_the_model_after_every_change(monkeypatch, is_cache_small, max_expanded):
