@@ -17,15 +17,14 @@ ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
 # $(call tests,WORKERS,MARKERS). The files stay in order, because those of a folder share their servers.
 tests = $(BIN)/python -m pytest -n $(1) --dist loadfile --no-loadscope-reorder -m '$(2)' $(ARGS) $(ALLOW_EMPTY)
 
-# $(call stage,MARKERS,TIMED_WORKERS). The timed tests follow the others, also after a failure.
-stage = $(call tests,$(or $(JOBS),4),$(1) and not timed); status=$$?; $(call tests,$(2),$(1) and timed) && exit $$status
-
 QUICK = not slow and not timed and not full
 
 # Each release runs the next part of the full tier (tests/parts.py) with new seeds, so a local run predicts CI.
-PARTS = 1
+PARTS = 9
 RELEASES = $(shell grep -c '^\#\# [0-9]' CHANGELOG.md)
 PART ?= $(shell expr $(RELEASES) % $(PARTS) + 1)
+IN_PART = part(number=$(PART))
+PART_VARIABLES = KVORUM_FULL=1 KVORUM_SEED=$(or $(SEED),$(RELEASES))
 
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
@@ -33,7 +32,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # The subcommands of `python -m loadtest` that are also targets.
 LOAD_TESTS = bench cutover fleet moves neighbours overload restarts soak stack standby
 
-.PHONY: FORCE $(LOAD_TESTS) backup docs reference run cluster tenants test test-full test-slow test-always test-part test-meta test-smoke test-extra test-root test-fast test-pauses test-kubernetes lint types types-portable quick-tests proto loadtest crash damage sim upgrade test-lowest clean help
+.PHONY: FORCE $(LOAD_TESTS) backup docs reference run cluster tenants test test-full test-slow test-timed test-always test-part test-part-timed test-part-root test-meta test-smoke test-extra test-root test-fast test-pauses test-kubernetes lint types types-portable quick-tests proto loadtest crash damage sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -66,25 +65,37 @@ quick-tests: $(VENV)/installed-test
 test-full: $(VENV)/installed-test-full lint types types-portable  ## every test, with all random cases
 	export KVORUM_FULL=1; $(call tests,$(or $(JOBS),4),not timed); status=$$?; $(call tests,0,timed) && exit $$status
 
-test-slow: $(VENV)/installed-test-full  ## the tests marked `slow` or `timed`
-	$(call tests,$(or $(JOBS),4),slow and not timed and not full); status=$$?; \
-	  $(call tests,$(if $(filter 1,$(JOBS)),0,2),timed and not full) && exit $$status
+test-slow: $(VENV)/installed-test-full  ## the tests marked `slow`
+	$(call tests,$(or $(JOBS),4),slow and not timed and not full)
+
+test-timed: $(VENV)/installed-test-full  ## the tests marked `timed`, which need an idle machine
+	$(call tests,$(or $(JOBS),2),timed and not full)
 
 test-always: $(VENV)/installed-test-full  ## the `full` tests of every CI run: rolling upgrades and the manual's procedures
-	export KVORUM_FULL=1; $(call stage,always,0)
+	KVORUM_FULL=1 $(call tests,$(or $(JOBS),2),always and not timed)
+
+# Not every part has all three kinds of tests.
+test-part test-part-timed test-part-root: ALLOW_EMPTY = || test $$? = 5
+CHECK_PART = $(if $(filter $(PART),$(shell seq $(PARTS))),,$(error PART must be from 1 to $(PARTS)))
 
 test-part: $(VENV)/installed-test-full  ## one part of the other `full` tests and random cases; PART=N selects it
-	export KVORUM_FULL=1 KVORUM_SEED=$(RELEASES); $(call stage,part(number=$(PART)),0)
+	$(CHECK_PART)$(PART_VARIABLES) $(call tests,$(or $(JOBS),2),$(IN_PART) and not timed)
+
+test-part-timed: $(VENV)/installed-test-full  ## the timed tests of that part
+	$(CHECK_PART)$(PART_VARIABLES) $(call tests,0,$(IN_PART) and timed)
+
+test-part-root: $(VENV)/installed-test  ## the tests of that part that need root
+	$(CHECK_PART)$(PART_VARIABLES) $(call tests,0,$(IN_PART) and root)
 
 test-meta: $(VENV)/installed-test  ## the tests of tests: planted faults, and the differential tests against etcd
-	export KVORUM_FULL=1; $(call stage,meta,0)
+	KVORUM_FULL=1 $(call tests,$(or $(JOBS),2),meta)
 
-test-root: $(VENV)/installed-test  ## the tests that need root, except those of other parts
-	KVORUM_FULL=1 $(call tests,0,root and (not part or part(number=$(PART))))
+test-root: $(VENV)/installed-test  ## the tests that need root; MARKERS=EXPRESSION selects fewer
+	KVORUM_FULL=1 $(call tests,0,root$(if $(MARKERS), and $(MARKERS)))
 
 test-extra:  ## what `make test-full` adds to `make test`
-	$(MAKE) types-portable test-slow test-always test-meta
-	for part in $$(seq $(PARTS)); do $(MAKE) test-part PART=$$part || exit; done
+	$(MAKE) types-portable test-slow test-timed test-always test-meta
+	for part in $$(seq $(PARTS)); do $(MAKE) test-part test-part-timed PART=$$part || exit; done
 
 test-smoke: $(VENV)/installed-test  ## one end-to-end test per feature
 	$(call tests,$(or $(JOBS),3),smoke and $(QUICK))
@@ -154,11 +165,11 @@ upgrade:  ## constraints.txt with the newest versions that pyproject.toml allows
 	$(MAKE) $(VENV)/installed-test-full $(VENV)/installed-docs CONSTRAINTS=
 	{ sed -n '/^#/p' constraints.txt; $(BIN)/python -m pip freeze --all --exclude-editable --exclude pip; } > $(VENV)/constraints.txt
 	mv $(VENV)/constraints.txt constraints.txt
-	$(MAKE) test test-slow
+	$(MAKE) test test-slow test-timed
 
 test-lowest: $(VENV)/installed  ## the quick and slow tests with the lowest versions that pyproject.toml allows
 	$(BIN)/python -m ops.lowest_versions > .lowest.txt
-	$(MAKE) test test-slow VENV=.venv-lowest CONSTRAINTS=.lowest.txt
+	$(MAKE) test test-slow test-timed VENV=.venv-lowest CONSTRAINTS=.lowest.txt
 
 clean:  ## remove the environment and all caches
 	rm -rf .mypy_cache .ruff_cache .pytest_cache *.egg-info build site .cache

@@ -47,9 +47,11 @@ def test_stages_and_parts_add_up_to_the_whole_collection(tmp_path):
     for test, markers in json.loads((tmp_path / "tests").read_text()).items():
         files[frozenset(markers.items())].add(ROOT / test.partition("::")[0])
     assert len(set().union(*files.values())) > 700
-    ordinary = expressions("test", "test-slow")
-    full = expressions("test-always", "test-meta") + [e for n in PARTS for e in expressions("test-part", f"PART={n}")]
-    as_root = [expression for number in PARTS for expression in expressions("test-root", f"PART={number}")]
+    ordinary = expressions("test", "test-slow", "test-timed")
+    full, as_root = expressions("test-always", "test-meta"), expressions("test-root", "MARKERS=not part and not timed")
+    for number in PARTS:
+        full += expressions("test-part", "test-part-timed", f"PART={number}")
+        as_root += expressions("test-part-root", f"PART={number}")
     everything, smoke = expressions("test-full"), expressions("test-smoke")
     assert ordinary[0] == QUICK
     is_ignored = cache(cannot_match)
@@ -65,7 +67,7 @@ def test_stages_and_parts_add_up_to_the_whole_collection(tmp_path):
         assert count(everything) == 1, paths
         assert count(ordinary) == (not has["full"]), paths
         assert count(full) == (has["full"] or has["rounds"]), paths
-        assert bool(count(as_root)) == has["root"], paths
+        assert count(as_root) == has["root"], paths
         assert count(smoke) == (has["smoke"] and not has["full"]), paths
 
 

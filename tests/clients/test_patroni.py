@@ -15,7 +15,7 @@ from tests.clients.patroni import SCOPE, TTL_S, Patroni, postgres_bin_dir
 from tests.servers import COMMON_FLAGS, FAST_ELECTIONS, SUBJECT
 from tests.v2 import FLAGS, V2
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.full]
 
 DEADLINE_S = 120.0
 LEADER = f"/service/{SCOPE}/leader"
@@ -34,7 +34,6 @@ def restrict_to_patroni(v2):
     assert v2.get(LEADER).status == 401
 
 
-@pytest.mark.full
 def test_postgresql_fails_over_before_and_after_losing_the_etcd_leader(tmp_path):
     bin_dir = postgres_bin_dir()
     with disposable_cluster(SUBJECT, COMMON_FLAGS | FAST_ELECTIONS | FLAGS) as cluster, contextlib.ExitStack() as stack:
@@ -95,7 +94,6 @@ def test_postgresql_fails_over_before_and_after_losing_the_etcd_leader(tmp_path)
         fail_over(second, first, 2)
 
 
-@pytest.mark.full
 def test_postgresql_survives_the_loss_of_a_proxy_and_fails_over_through_another(tmp_path):
     bin_dir = postgres_bin_dir()
     with disposable_cluster(SUBJECT, COMMON_FLAGS, size=1) as cluster, contextlib.ExitStack() as stack:

@@ -66,6 +66,7 @@ def test_transient_io_error_fails_read_but_is_not_corruption(sst, name):
         assert list(database.scan(b"c", b"d")) == ROWS
 
 
+@pytest.mark.slow
 def test_a_corrupt_checkpoint_is_not_sent_to_a_follower(sst):
     flip_bit(sst, sst.read_bytes().index(b"<500>"))
     with pytest.raises(ReadFailed, match=sst.name):

@@ -190,6 +190,7 @@ def check(actual, expected):
     assert actual == {"root without its role": DENIED}.get(expected, ANONYMOUS if ANONYMOUS in expected else expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", TABLE)
 def test_credential_acts_only_as_the_table_says(world, label):
     for server, expected in zip((world.member, world.proxy, world.plain), TABLE[label], strict=False):
@@ -201,6 +202,7 @@ def test_credential_acts_only_as_the_table_says(world, label):
     assert identity(json_reader(world.member, world.certificates[label], root="/console/api")) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", [label for label, row in TABLE.items() if row[4].endswith(ANONYMOUS)])
 def test_token_takes_precedence_and_stays_in_the_certificates_keyspace(world, label):
     expected = TABLE[label][4].replace(ANONYMOUS, "alice")
@@ -214,6 +216,7 @@ def test_token_takes_precedence_and_stays_in_the_certificates_keyspace(world, la
     assert identity(json_reader(world.proxy, world.certificates[label], {"Authorization": token})) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", TABLE)
 def test_only_a_proxys_credential_can_supply_a_name_and_only_to_a_member(world, label):
     metadata = [(FORWARDED_USER, b"admin"), (OWN_CALL, "1")]
@@ -324,6 +327,7 @@ def test_authority_selects_no_other_keyspace_for_a_tenant_and_carries_no_name_in
         assert identity(json_reader(world.proxy, tls, headers | {"Authorization": token})) == f"{keyspace}: alice"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", ["tenant", "revoked user", "user"])
 def test_clients_are_listed_only_for_root(world, label):
     assert (

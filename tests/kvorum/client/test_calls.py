@@ -28,6 +28,7 @@ from tests.waiting import DEADLINE_S, wait_for
 pytestmark = pytest.mark.live
 
 
+@pytest.mark.slow
 def test_get_returns_value_and_revisions_of_the_put(db):
     assert db.get("a") is None
     first = db.put("a", "x")

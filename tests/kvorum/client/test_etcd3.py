@@ -26,6 +26,7 @@ def etcd(db, server):
         yield client
 
 
+@pytest.mark.slow
 def test_etcd3_get_put_replace_and_delete_match_python_etcd3(etcd):
     assert etcd.get("a") == (None, None)
     etcd.put("a", "x")

@@ -334,6 +334,7 @@ def test_snapshot_stream_fails_over_before_its_first_response():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_snapshot_stream_is_not_retried_after_its_first_response():
     async def scenario():
         async with members(2) as started, AsyncClient([one.address for one in started]) as db:

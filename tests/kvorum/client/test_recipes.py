@@ -28,6 +28,7 @@ def test_atomic_function_retries_on_conflict_at_every_isolation_level(db, level)
     assert (db.get("a").text, db.get("b").text) == ("80", "20")
 
 
+@pytest.mark.slow
 def test_atomic_function_reads_its_own_writes_and_deletes(db):
     db.put("a", "x")
 

@@ -58,6 +58,7 @@ def unused_address():
         yield f"127.0.0.1:{port.number}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
     [

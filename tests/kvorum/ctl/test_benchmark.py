@@ -84,6 +84,7 @@ def test_benchmark_issues_expected_writes_and_cleans_up_in_batches(benchmark, db
     assert Counter(len(item.value) for item in db.range(prefix=PREFIX, revision=first + writes).items)[100] == 10
 
 
+@pytest.mark.slow
 def test_benchmark_range_honours_limit_and_consistency_flags(benchmark, monkeypatch):
     reads, read = Counter(), AsyncClient.range
 

@@ -90,6 +90,7 @@ def test_secret_issue_with_a_keyspace_writes_no_certificate(server, monkeypatch,
     assert not (tmp_path / "root").exists()
 
 
+@pytest.mark.slow
 def test_script_for_one_keyspace_can_still_manage_it(server, monkeypatch):
     assert ctl(server, "--keyspace=shop keyspace create shop --auto-compaction-retention=1h")[::2] == (0, "")
     monkeypatch.setenv("KVORUMCTL_KEYSPACE", "shop")

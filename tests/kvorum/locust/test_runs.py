@@ -73,12 +73,11 @@ def test_example_reports_calls_and_event_delays_and_writes_only_under_the_prefix
     assert "Watch event" in (tmp_path / report).read_text()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "fault", "error"),
     [
-        ("watch_fan_out", "lose_last_event", "an event was lost"),
-        pytest.param("fleet", "lose_first_event", "an event was lost", marks=pytest.mark.full),
+        pytest.param("watch_fan_out", "lose_last_event", "an event was lost", marks=pytest.mark.slow),
+        pytest.param("fleet", "lose_first_event", "an event was lost", marks=pytest.mark.smoke),
         pytest.param("fleet", "repeat_events", "an event was duplicated", marks=pytest.mark.full),
     ],
 )

@@ -65,6 +65,7 @@ def test_kvorumutl_rejects_invalid_arguments_with_exit_code_and_message(
     assert capsys.readouterr().err.startswith(f"Error: {message}")
 
 
+@pytest.mark.slow
 def test_offline_defrag_shrinks_the_database_and_rejects_a_locked_data_dir(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -199,6 +199,7 @@ def test_imported_keyspace_has_same_contents_and_hash_as_source(member):
     member.fill(keyspace, b"", seed=3)
 
 
+@pytest.mark.slow
 def test_cluster_snapshot_restores_named_keyspaces_as_retired(member, tmp_path):
     keyspace = member.create("a", settings={"quota_bytes": 10**9})
     member.create("unfinished", importing=True)

@@ -158,6 +158,7 @@ def test_ht16_metrics_match_requests_made(client: http.client.HTTPConnection) ->
     assert processes == {"raft": 1, "apply": 1, "watch": 1, "front0": 1}
 
 
+@pytest.mark.slow
 def test_ht16_metrics_are_gzipped_if_accepted(client: http.client.HTTPConnection) -> None:
     reply = get(client, "/metrics", Accept_Encoding="gzip")
     assert reply.headers["Content-Encoding"] == "gzip"

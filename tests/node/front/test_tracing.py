@@ -279,6 +279,7 @@ def test_each_watch_of_a_stream_has_a_span() -> None:
     assert watches.take_finished() == ["a", "c"]
 
 
+@pytest.mark.slow
 def test_watch_spans_per_stream_are_bounded() -> None:
     watches = Watches()
     for _ in range(MAX_SPANS + 5):

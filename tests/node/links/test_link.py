@@ -77,6 +77,7 @@ def test_credit_window_bounds_in_flight_bytes_and_all_frames_arrive(
     assert arrived == sizes
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=100), st.integers(0, 1 << 60))
 def test_frame_round_trips_through_pack_and_unpack(payload: bytes, start: int) -> None:
     frame = unpack_frame(pack_frame(Process.RAFT, Kind.ENTRIES, start, payload))
@@ -151,6 +152,7 @@ def test_control_frames_use_separate_socket(pair: tuple[Links, Links]) -> None:
     assert wait_data(raft, 1) == [b"data"]
 
 
+@pytest.mark.slow
 def test_send_does_not_block_without_reader(pair: tuple[Links, Links]) -> None:
     _, apply = pair
     for _ in range(5000):

@@ -72,6 +72,7 @@ class TestStart:
             assert report["listeners"] == served.get(name.rstrip("01") if "front" in name else name, [])
             assert report["title"] == f"kvorum-{name if name.startswith('front') else name[:-1]}"
 
+    @pytest.mark.slow
     def test_startup_logs_etcd_ready_and_serving_messages(self, member: Member) -> None:
         """SL6, SL8, SL9."""
         member.start("--listen-metrics-urls=unix://metrics.sock")
@@ -86,6 +87,7 @@ class TestStart:
         assert lines[messages.index("serving metrics")]["address"] == "unix://metrics.sock"
         assert {line["level"] for line in lines} <= {"info", "warn"}
 
+    @pytest.mark.slow
     def test_systemd_is_notified_only_once_across_restarts(self, member: Member, tmp_path: Path) -> None:
         """S54."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as daemon:
@@ -128,6 +130,7 @@ class TestStart:
 
 
 class TestOneFaultDomain:
+    @pytest.mark.slow
     @pytest.mark.parametrize("role", ROLES)
     def test_killed_child_restarts_all_processes(self, member: Member, role: str) -> None:
         member.start()
@@ -146,6 +149,7 @@ class TestOneFaultDomain:
         assert failure["reason"] == "killed by signal 9"
         assert failure["process"] == ("front0" if role == "front" else role)
 
+    @pytest.mark.slow
     def test_client_connections_stay_queued_across_process_restart(self, member: Member) -> None:
         member.start()
         os.kill(member.report("front0")["pid"], signal.SIGSTOP)
@@ -209,6 +213,7 @@ class TestOneFaultDomain:
         assert member.wait_exit_status() == 0
         assert member.count(READY) == 1
 
+    @pytest.mark.slow
     def test_requested_restart_is_not_logged_as_failure(self, member: Member) -> None:
         member.start()
         first = member.report("raft0")
@@ -231,6 +236,7 @@ class TestOneFaultDomain:
         member.wait_for(READY, 2)
         assert not member.report("raft0")["force_new_cluster"]
 
+    @pytest.mark.slow
     def test_child_failure_during_startup_is_retried(self, member: Member) -> None:
         member.order_children("die-once-apply")
         member.start()
@@ -264,6 +270,7 @@ class TestOneFaultDomain:
 
 
 class TestStop:
+    @pytest.mark.slow
     @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
     def test_signal_stops_child_processes_in_order(self, member: Member, number: signal.Signals) -> None:
         """S49, S50; the terminal's Ctrl-C reaches the children too."""
@@ -300,6 +307,7 @@ class TestStop:
         assert set(killed["processes"]) == {"raft", "apply", "watch"}
         assert member.all_exited()
 
+    @pytest.mark.slow
     def test_sigterm_stops_member_that_is_not_yet_ready(self, member: Member) -> None:
         member.order_children("long-apply")
         member.launch()
@@ -308,6 +316,7 @@ class TestStop:
         assert member.wait_exit_status() == -signal.SIGTERM
         assert READY not in member.messages()
 
+    @pytest.mark.slow
     def test_removed_member_exits_0(self, member: Member) -> None:
         """S53, M18."""
         member.start()
@@ -475,6 +484,7 @@ class TestLock:
         assert last["error"] == "data directory d is in use by another process (d/member/lock is locked)"
         assert member.count(READY) == 1
 
+    @pytest.mark.slow
     def test_every_child_holds_data_dir_lock(self, member: Member) -> None:
         member.start()
         lock = (member.data_dir / "member" / "lock").stat()

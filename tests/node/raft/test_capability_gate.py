@@ -73,6 +73,7 @@ def test_capability_gate_checks_record_flags_and_internal_proposals(group):
     assert len(group[A].take_replies(Process.APPLY)) == 1
 
 
+@pytest.mark.slow
 def test_member_without_published_capabilities_is_probed_on_each_connection(group):
     publish(group, LEGACY)
     assert request(group, Op.USER_ADD) == [1], "the request waits for the probe"

@@ -132,6 +132,7 @@ class TestCodec:
         with pytest.raises(ValueError, match="1 members in"):
             decode_conf_state(state[:-1])
 
+    @pytest.mark.slow
     @given(st.integers(0, 1 << 63), st.integers(0, 1 << 63), st.integers(0, 2), st.binary(max_size=300))
     def test_encoded_size_equals_protobuf_size_of_entry(self, term: int, index: int, type_: int, data: bytes) -> None:
         def varint(value: int) -> bytes:

@@ -554,6 +554,7 @@ def fill_log(leader: RaftUnderTest, group: Group) -> int:
     return accepted - 1
 
 
+@pytest.mark.slow
 def test_leader_with_full_wal_disk_transfers_leadership(group: Group) -> None:
     leader = group.elect(A)
     leader.disk.free_bytes = 0

@@ -60,6 +60,7 @@ def test_every_record_type_round_trips(
     assert (reader.offset, reader.chain) == (len(data), chain)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=40), st.integers(0, 2**32 - 1))
 def test_record_is_8_byte_aligned_and_starts_and_ends_with_nonzero_byte(payload: bytes, chain: int) -> None:
     record, _ = encode(RecordType.METADATA, payload, chain, 0)

@@ -99,7 +99,10 @@ def in_loop(test):
             await test(rig)
             assert [line for line in rig.lines if line["level"] == "error"] == []
 
-    return lambda: run(test_with_rig, "uvloop")
+    def run_test():  # pytest cannot put a marker on a lambda.
+        run(test_with_rig, "uvloop")
+
+    return run_test
 
 
 @in_loop

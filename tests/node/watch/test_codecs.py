@@ -82,6 +82,7 @@ def test_revision_marker_gap_and_history_items_round_trip(
     assert rejected == History(one, two, one, 5, True, [])
 
 
+@pytest.mark.slow
 @settings(max_examples=rounds(100), deadline=None)
 @given(
     st.one_of(

@@ -33,6 +33,7 @@ def test_large_revision_is_delivered_in_slices_before_later_revisions():
     assert (registry.revision, registry.pending_events, registry.has_backlog) == (3, 0, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_synced", [True, False])
 def test_large_revision_crosses_each_link_in_small_frames(is_synced):
     world = World(ring_bytes=1000)

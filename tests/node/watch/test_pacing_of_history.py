@@ -33,6 +33,7 @@ def test_slow_reader_has_each_slice_read_once():
     assert world.store.reads == SLICES
 
 
+@pytest.mark.slow
 def test_readers_that_keep_up_share_one_scan_and_a_stalled_one_delays_none():
     world = world_with_history()
     stalled, *clients = [world.fronts[0].open(mark_bytes=size) for size in (1000, 1 << 30, 1 << 30, 1 << 30)]
@@ -43,6 +44,7 @@ def test_readers_that_keep_up_share_one_scan_and_a_stalled_one_delays_none():
     assert world.store.reads == SLICES and world.registry.unsynced_count == 0
 
 
+@pytest.mark.slow
 def test_hung_front_delays_no_other_front():
     world = world_with_history(fronts=2)
     hung, client = (front.open(mark_bytes=1 << 30) for front in world.fronts)

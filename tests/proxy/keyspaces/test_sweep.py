@@ -5,6 +5,8 @@ import gc
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import pytest
+
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.proxy.cache.shared import open_shared, remove_unmapped
 from kvorum.proxy.forward.pools import Pools
@@ -25,6 +27,7 @@ def test_shared_cache_file_is_removed_only_when_no_worker_maps_it(tmp_path):
     assert not path.exists()
 
 
+@pytest.mark.slow
 def test_recreating_a_keyspace_many_times_leaks_bounded_objects_and_files(tmp_path):
     async def recreate():
         config = Mock(workers=2, serializable_ordering=False, endpoints=())

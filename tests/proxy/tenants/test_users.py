@@ -126,6 +126,7 @@ def test_authenticated_user_gets_its_tenants_namespace_and_limits(users_proxy: S
         alice(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
 
 
+@pytest.mark.slow
 def test_user_without_tenant_and_anonymous_caller_are_rejected(users_proxy: Server) -> None:
     with (
         connect(users_proxy.address, login(users_proxy.address, "eve")) as eve,

@@ -106,6 +106,7 @@ def types(content: bytes) -> set[int]:
     return found
 
 
+@pytest.mark.slow
 @settings(max_examples=rounds(200), deadline=None)
 @given(changes=st.lists(st.tuples(st.integers(0, 1200), st.integers(0, 255)), min_size=1, max_size=3))
 def test_corrupted_wal_is_rejected_or_read_as_valid_prefix(changes: list[tuple[int, int]]) -> None:

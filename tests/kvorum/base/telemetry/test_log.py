@@ -121,6 +121,7 @@ def test_fatal_lines_are_exempt_from_sampling() -> None:
     assert len(recorder.lines) == 150
 
 
+@pytest.mark.slow
 def test_log_sampling_tracks_a_bounded_number_of_messages() -> None:
     recorder = LogRecorder()
     for number in range(10_000):
@@ -129,6 +130,7 @@ def test_log_sampling_tracks_a_bounded_number_of_messages() -> None:
     assert len(recorder.log._counts) <= 4096
 
 
+@pytest.mark.slow
 def test_log_file_is_appended_to_by_several_processes(tmp_path: Path) -> None:
     path = tmp_path / "k.log"
     path.write_text("before\n")
@@ -143,6 +145,7 @@ def test_log_file_is_appended_to_by_several_processes(tmp_path: Path) -> None:
     assert [orjson.loads(line)["msg"] for line in lines[1:]] == ["first", "x", "third"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("output", "stream"), [("default", 2), ("stderr", 2), ("stdout", 1)])
 def test_default_stderr_and_stdout_outputs_write_to_the_right_stream(output: str, stream: int) -> None:
     script = "from kvorum.base.telemetry.log import Logger, LogSettings; "

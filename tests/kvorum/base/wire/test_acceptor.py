@@ -249,6 +249,7 @@ def test_at_the_descriptor_limit_clients_are_served_and_new_connections_wait_or_
     run(test)
 
 
+@pytest.mark.slow
 def test_unreadable_renewed_certificate_is_used_once_it_becomes_readable(
     run: Any, ca: Authority, server_files: Files
 ) -> None:
@@ -279,6 +280,7 @@ def test_unreadable_renewed_certificate_is_used_once_it_becomes_readable(
     run(test)
 
 
+@pytest.mark.slow
 def test_renewed_certificate_is_served_from_the_next_handshake(run: Any, ca: Authority, server_files: Files) -> None:
     async def test() -> None:
         async with listening(
@@ -330,6 +332,7 @@ def test_updated_crl_rejects_new_and_resumed_handshakes_but_not_open_connections
     run(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("leaf_days", "intermediate_days"), [(0.1, 1), (1, 0.1)], ids=["leaf", "intermediate"])
 def test_session_is_not_resumed_after_its_chain_has_expired(
     run, leaf_days, intermediate_days, ca, server_files, tmp_path, monkeypatch

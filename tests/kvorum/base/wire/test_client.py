@@ -110,6 +110,7 @@ def test_client_unary_call_echoes_messages_of_every_size(address: str, loop: str
     run(test, loop)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", LOOPS)
 def test_client_multiplexes_300_concurrent_calls(address: str, loop: str) -> None:
     async def test() -> None:
@@ -165,6 +166,7 @@ def test_client_raises_rpc_error_with_server_code_and_message(address: str) -> N
     run(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", LOOPS)
 def test_client_bidirectional_stream_echoes_messages_in_order(address: str, loop: str) -> None:
     async def test() -> None:

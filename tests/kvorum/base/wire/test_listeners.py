@@ -104,6 +104,7 @@ def test_mtls_client_is_served_and_handler_sees_its_common_name(files: Files, lo
         run(test, loop)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["1.1", "2"])
 def test_A55_json_call_shows_its_certificate_but_has_no_name_for_authentication(files: Files, version: str) -> None:
     peers = []
@@ -288,6 +289,7 @@ BINARIES = Path(ETCD.origin).parent / "etcdbin" if ETCD is not None and ETCD.ori
 needs_etcd = pytest.mark.skipif(not (BINARIES / "etcdctl").exists(), reason="etcd's tools are not installed")
 
 
+@pytest.mark.slow
 @needs_etcd
 @pytest.mark.parametrize("tls", [False, True])
 def test_etcdctl_works_against_the_wire_server(files: Files, tls: bool) -> None:

@@ -476,6 +476,7 @@ def test_only_a_proxys_watch_backlog_leaves_its_calls_and_medium_replies_unaffec
     assert harness.budget.has_capacity("shop", on(peer.core), MIB) == is_served
 
 
+@pytest.mark.slow
 def test_clients_stall_later_if_the_kernel_hides_their_progress(harness: BudgetHarness, monkeypatch) -> None:
     backlogs = Output.backlogs
     monkeypatch.setattr(Output, "backlogs", lambda self: [one._replace(is_coarse=True) for one in backlogs(self)])

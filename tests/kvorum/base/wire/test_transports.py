@@ -260,6 +260,7 @@ def test_closed_tls_connection_lingers_while_the_kernel_holds_its_output(
     run(test, "uvloop")
 
 
+@pytest.mark.slow
 def test_interleaved_partial_and_corrupt_records_never_reach_another_session(contexts: Contexts) -> None:
     rng = random.Random(2)
 

@@ -51,6 +51,7 @@ def test_threads_that_share_a_lock_take_turns_and_the_holder_cannot_reenter(db, 
     assert db.count(prefix="n/") == 0
 
 
+@pytest.mark.slow
 def test_tasks_that_share_a_lock_take_turns(db, server):
     async def work(client, lock):
         async with lock:

@@ -97,6 +97,7 @@ def test_differences_are_shown_and_written_in_one_revision_after_confirmation(se
     assert ctl(server, command) == (0, f"Nothing to revert to revision {revision}.\n", "")
 
 
+@pytest.mark.slow
 def test_single_key_is_reverted_without_its_prefix_and_reported_as_json(server, db):
     db.put("k2", "old")
     revision = db.put("k", "old").revision
@@ -126,6 +127,7 @@ def test_random_history_is_reverted_to_any_revision(server, db):
         assert contents(db) == states[revision]
 
 
+@pytest.mark.slow
 def test_keys_changed_after_they_were_shown_are_named_and_a_rerun_converges(server, db):
     revision = fill(db, 25)
     expected = contents(db)

@@ -60,6 +60,7 @@ def test_prefixes_include_their_folders_and_are_sorted_by_size(server):
     assert "PREFIX" in ctl(server, "du -w table").out
 
 
+@pytest.mark.slow
 def test_proxy_counts_only_its_namespace(server):
     with start_proxy([server.address], {"namespace": "a/"}) as proxy:
         table = {"": (4, 418, 1, 105), "x/": (2, 210, 1, 105), "y/": (1, 105, 0, 0)}
@@ -90,6 +91,7 @@ def test_user_gets_only_the_ranges_that_it_may_read(server):
             root.disable_auth()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", [Kind.KVORUM], indirect=True, scope="module")
 def test_keyspace_is_counted_separately_over_several_pages(server):
     create_keyspace(server, "alpha")

@@ -48,6 +48,7 @@ def listed(run):
     return [line.split(",")[0] for line in run("certificate list").out.splitlines()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_list_gets_a_directory_per_name_and_evenly_spread_expiry(run, encoding):
     Path("names").write_bytes("b\r\n\r\n# rack 2\r\n c \r\nb\r\nd".encode(encoding))
@@ -58,6 +59,7 @@ def test_list_gets_a_directory_per_name_and_evenly_spread_expiry(run, encoding):
         assert max_days - 10.01 < (certificate(name).not_valid_after_utc.timestamp() - time.time()) / DAY_S < max_days
 
 
+@pytest.mark.slow
 def test_expiry_is_also_spread_before_that_of_the_ca(run):
     run(f"{ISSUE} a b c --validity=9000d --spread=900d")
     assert (certificate("a").not_valid_after_utc - certificate("c").not_valid_after_utc).days > 100
@@ -72,6 +74,7 @@ def test_bad_list_issues_nothing(run):
     assert not Path("out").exists()
 
 
+@pytest.mark.slow
 @BOTH_LISTS
 def test_expired_certificate_is_kept_and_its_entry_outlasts_the_next_revocation(run, tenant, keyspace):
     with patch("kvorum.ctl.subcommands.cluster.secret.time") as clock:

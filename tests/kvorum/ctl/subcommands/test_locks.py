@@ -26,6 +26,7 @@ def keys(server, prefix):
         return [item.name for item in db.scan(prefix=prefix)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), [(KVORUMCTL, ETCDCTL), (ETCDCTL, KVORUMCTL)])
 def test_lock_is_handed_over_between_kvorumctl_and_etcdctl(server, first, second):
     with RunningCommand(server, "lock", "deploy", program=first) as holder:
@@ -41,6 +42,7 @@ def test_lock_is_handed_over_between_kvorumctl_and_etcdctl(server, first, second
     assert keys(server, "deploy/") == []
 
 
+@pytest.mark.slow
 def test_interrupted_lock_waiter_removes_its_key(server):
     with RunningCommand(server, "lock", "busy", program=KVORUMCTL) as holder:
         (held,) = holder.wait_lines(2).split()
@@ -150,6 +152,7 @@ def test_terminate_on_loss_sends_sigterm_then_sigkill(server, setup, outcome):
     assert f"signal: {outcome}" in holder.errors
 
 
+@pytest.mark.slow
 def test_terminate_on_loss_also_kills_child_processes(server):
     script = "sleep 60 & echo $ETCD_LOCK_KEY $!; wait"
     with RunningCommand(

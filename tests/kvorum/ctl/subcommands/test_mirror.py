@@ -190,6 +190,7 @@ def test_mirrored_lease_keeps_id_and_ttl_and_is_revoked_with_the_source(servers,
         wait_until(lambda: mirror.get("leased") is None, "the key to be deleted")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("written", [False, True], ids=["quiet", "written"])
 def test_lease_expired_only_at_destination_is_restored_with_its_keys(servers, clients, written):
     """This happens when the mirror is unreachable for longer than the TTL."""
@@ -225,6 +226,7 @@ def test_lease_expired_at_destination_between_runs_is_restored(servers, clients)
         wait_until(lambda: mirror.get("leased") is None, "the key to be deleted")
 
 
+@pytest.mark.slow
 def test_make_mirror_rejects_bad_arguments_like_etcdctl(servers):
     for line in ("make-mirror", "make-mirror a b", "make-mirror --no-dest-prefix --dest-prefix=x 127.0.0.1:1"):
         ours, theirs = (run(program, servers[0], line) for program in (KVORUMCTL, ETCDCTL))

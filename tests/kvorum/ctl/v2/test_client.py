@@ -46,6 +46,7 @@ def test_v2_write_with_unknown_outcome_is_not_retried(failure, line):
     assert result.error.endswith(f"{MAYBE_APPLIED}\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("failure", "line"), [*((failure, "get k") for failure in FAILURES), ("silence", "watch k")])
 def test_v2_read_fails_over_to_the_next_endpoint(failure, line):
     with scripted_server(FAILURES[failure]) as (first, _), scripted_server(EVENT) as (second, _):
@@ -207,6 +208,7 @@ def test_v2_srv_discovery_uses_only_https_unless_insecure(monkeypatch, flag, url
     assert access.server_name == name
 
 
+@pytest.mark.slow
 def test_every_v2_command_has_a_handler_and_help():
     for path in all_command_paths((ROOT,)):
         name = Invocation(path, None).name

@@ -165,6 +165,7 @@ async def test_repeated_first_write_does_not_excuse_the_loss_of_the_named_keyspa
     assert await world.export_cluster(Target(), tmp_path) == (["a", "b"], [])
 
 
+@pytest.mark.slow
 @simulated
 async def test_stranger_that_repeats_the_first_write_is_rejected_before_the_takeover(new_cluster, clusters):
     world = BackupWorld([new_cluster(1), *clusters[1:]])

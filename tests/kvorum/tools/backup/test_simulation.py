@@ -213,6 +213,7 @@ async def test_backup_follows_created_restored_moved_deleted_and_recreated_keysp
         await world.export_cluster(Target(time_ms=gap_ms), tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("writes", "cluster_id"), [(1, 1), (2, 1), (3, 1), (2, 9)])
 @simulated
 async def test_source_restored_without_a_revision_bump_gets_a_new_base(
@@ -264,6 +265,7 @@ async def test_cluster_that_has_lost_its_data_cannot_replace_the_backup(new_clus
     assert sorted((one.name, one.head.revision, one.ended_ms) for one in timelines) == [("", 3, 0), ("a", 2, 0)]
 
 
+@pytest.mark.slow
 @simulated
 async def test_another_cluster_is_rejected_without_a_change_to_the_backup(clusters):
     world = BackupWorld(clusters, "abc")
@@ -315,6 +317,7 @@ async def test_writer_that_was_cut_off_cannot_commit_or_prune_after_a_takeover(c
     await world.assert_verifies()
 
 
+@pytest.mark.slow
 @simulated
 async def test_writer_stops_when_its_location_is_emptied(clusters):
     world = BackupWorld(clusters)

@@ -50,6 +50,7 @@ async def test_promotion_waits_for_etcd_to_drain_open_streams_after_its_ports_cl
     assert world.replica.active and not world.violations
 
 
+@pytest.mark.slow
 @simulated
 async def test_promotion_waits_for_etcd_peer_port_while_another_listener_drains():
     world = quiet_world(Etcd)

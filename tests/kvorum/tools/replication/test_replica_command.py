@@ -156,12 +156,14 @@ def test_follow_seeds_once_and_resumes_after_a_signal(site, mode):
     site.assert_kept(replica_id)
 
 
+@pytest.mark.slow
 @both_modes
 def test_reseed_replaces_a_healthy_replica_only_for_one_keyspace(site, mode, followed):
     assert site.replica("follow --reseed", mode)[0] == 0
     {"one": site.assert_replaced, "all": site.assert_kept}[mode](followed)
 
 
+@pytest.mark.slow
 @both_modes
 def test_replica_behind_a_compaction_is_replaced_after_its_successor_was_hashed(site, mode, followed):
     site.compact_past_replica()

@@ -167,6 +167,7 @@ async def test_restarted_replicator_reports_the_stored_lag_of_a_replica_that_it_
     await operator.stop()
 
 
+@pytest.mark.slow
 @simulated
 async def test_long_queue_of_the_default_keyspace_delays_no_named_one(clusters):
     def deliver(scope, name, request, deliver=StandbyWorld.deliver):
@@ -227,6 +228,7 @@ async def test_backlog_beyond_the_shared_limit_closes_watches_and_is_copied_late
     await operator.stop()
 
 
+@pytest.mark.slow
 @simulated
 async def test_replica_of_a_full_keyspace_follows_and_gets_its_quota_at_a_failover(clusters):
     world = StandbyWorld(clusters, "")
@@ -243,6 +245,7 @@ async def test_replica_of_a_full_keyspace_follows_and_gets_its_quota_at_a_failov
     assert operator.log[-1] == "All replicas were promoted"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["follow", "cutover"])
 @simulated
 async def test_identities_swapped_between_two_polls_reach_the_replicas(clusters, command):
@@ -387,6 +390,7 @@ def test_replica_of_a_missing_keyspace_is_deleted_only_if_its_source_is_intact(s
     assert bool(plan_keyspace(source, [], [replica], {}, ()).deleted) == is_deleted
 
 
+@pytest.mark.slow
 @simulated
 async def test_second_replicator_and_bad_clusters_are_rejected_without_a_change(clusters):
     world = StandbyWorld(clusters)

@@ -46,6 +46,7 @@ def finish(read):
     return pieces
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", FIELDS)
 @pytest.mark.parametrize("order", ["ASCEND", "DESCEND"])
 @pytest.mark.parametrize("limit", [20, 600])

@@ -459,6 +459,7 @@ def test_new_leader_does_not_expire_a_lease_whose_renewal_is_parked(member, nois
     assert rpc.LeaseTimeToLiveResponse.FromString(ttl).TTL > 590
 
 
+@pytest.mark.slow
 def test_parked_revocation_of_an_expired_lease_is_not_proposed_again(member, noisy):
     member.call(noisy, rpc.LeaseGrantRequest(ID=1, TTL=1))
     member.time += 0.9

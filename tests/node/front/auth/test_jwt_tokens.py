@@ -115,6 +115,7 @@ def encoded(part: object) -> str:
     return base64.urlsafe_b64encode(json.dumps(part).encode()).rstrip(b"=").decode()
 
 
+@pytest.mark.slow
 def test_a16_malformed_unsigned_expired_or_forged_jwt_is_rejected(keys: dict[str, tuple[str, str]]) -> None:
     private, public = keys["RS256"]
     front = Front(settings("RS256", private))

@@ -4,6 +4,8 @@ import asyncio
 import shutil
 from types import SimpleNamespace
 
+import pytest
+
 from kvorum.node.front.console.cluster import REPORT
 from kvorum.node.front.console.member_clients import MemberClients
 from kvorum.node.tls import server_context
@@ -17,6 +19,7 @@ def respond_with_report(call, head, message):
     call.reply(b'{"term": 3}')
 
 
+@pytest.mark.slow
 def test_console_connections_to_members_use_rotated_certificates(tmp_path):
     """Both members get certificates from another CA while they run."""
     before, after = Authority(tmp_path, "before"), Authority(tmp_path, "after")

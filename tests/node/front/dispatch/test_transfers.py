@@ -137,6 +137,7 @@ def test_lists_complete_in_order_and_a_huge_one_lets_the_others_pass(front):
     assert front.completed == [*pages, huge]
 
 
+@pytest.mark.slow
 def test_short_list_and_other_keyspace_do_not_wait_for_long_lists(front):
     for _ in range(40):
         front.list(40)

@@ -119,6 +119,7 @@ def test_dialer_rejects_server_certificate_from_untrusted_ca(
     run(test)
 
 
+@pytest.mark.slow
 def test_listener_rejects_client_certificate_from_untrusted_ca(
     member: Files, trusted_ca: Authority, other_ca: Authority
 ) -> None:
@@ -132,6 +133,7 @@ def test_listener_rejects_client_certificate_from_untrusted_ca(
     run(test)
 
 
+@pytest.mark.slow
 def test_listener_rejects_peer_without_client_certificate(member: Files, trusted_ca: Authority) -> None:
     async def test() -> None:
         await assert_cannot_connect(
@@ -141,6 +143,7 @@ def test_listener_rejects_peer_without_client_certificate(member: Files, trusted
     run(test)
 
 
+@pytest.mark.slow
 def test_dialer_rejects_server_certificate_for_other_host(member: Files, trusted_ca: Authority) -> None:
     async def test() -> None:
         elsewhere = trusted_ca.certificate("elsewhere", ["192.0.2.1", "elsewhere.example"])

@@ -157,6 +157,7 @@ class TestDisk:
             done(ZeroDivisionError())
 
 
+@pytest.mark.slow
 def test_chunks_queued_for_disk_are_bounded(receiver: ReceiverUnderTest, tmp_path: Path) -> None:
     big = make_checkpoint(tmp_path / "big", {"000001.sst": 6 * QUEUE_BYTES})
     sender = SenderUnderTest(receiver)

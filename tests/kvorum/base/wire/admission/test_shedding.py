@@ -63,6 +63,7 @@ def test_overloaded_server_completes_its_capacity_in_time_and_then_recovers(fact
     assert afterwards == (500, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "phases",
     [

@@ -73,6 +73,7 @@ def test_go_gives_the_recorded_verdicts(files, tmp_path):
     }
 
 
+@pytest.mark.slow
 def test_manual_lists_each_difference():
     page = (ROOT / "docs/operations/own-certificates.md").read_text()
     assert not [

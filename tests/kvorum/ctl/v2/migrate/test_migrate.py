@@ -169,6 +169,7 @@ def test_migrate_into_v2_reports_conflicts_unless_overwrite_is_set(pair):
     assert contents(pair.target) == contents(pair.source) | {"/is-dir": (None, False), "/is-dir/kept": ("old", False)}
 
 
+@pytest.mark.slow
 def test_migrate_into_v3_reports_existing_and_raced_keys_unless_overwrite_is_set(pair, monkeypatch):
     for key in ("/a", "/b", "/raced"):
         pair.source.set(key, "new")

@@ -48,6 +48,7 @@ def server(monkeypatch):
         yield server
 
 
+@pytest.mark.slow
 def test_missing_object_is_absent_before_and_after_a_read_has_worked(server):
     for _ in range(2):
         assert [asyncio.run(server.objects.exists(name)) for name in ("a/2", "a/4", "a/1")] == [False, False, True]

@@ -189,6 +189,7 @@ def test_agents_share_intervals_while_the_cache_evicts_by_size(monkeypatch, temp
         assert 0 < len(users._permissions) <= max_cached
 
 
+@pytest.mark.slow
 def test_many_per_user_permissions_are_expanded_only_for_a_denial(monkeypatch):
     monkeypatch.setattr(permissions_module, "MAX_CALLERS_BYTES", 100_000)
     users = fleet(*(per_user("agent", "READWRITE", b"/%d/{user}/%d" % divmod(n, 10), b"") for n in range(200)))
