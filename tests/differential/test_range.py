@@ -40,6 +40,7 @@ def test_R1_R2_unknown_sort_option_is_rejected_after_the_empty_key_check(api: Si
     assert api.status(RangeRequest(**fields)) == errors.EMPTY_KEY  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("five_keys")
 @pytest.mark.parametrize(
     ("fields", "names", "more"),

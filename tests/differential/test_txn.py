@@ -133,6 +133,7 @@ def case_ops(api: Side, case: str) -> list[RequestOp]:
     return ops
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "passes"),
     [

@@ -339,6 +339,7 @@ def test_clients_are_listed_only_for_root(world, label):
     assert http_call(world.member.address, world.certificates[label], "/console/api/clients")[0] in (0, 400, 403)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", [label for label in TABLE if label != "peer"])
 def test_no_other_credential_is_valid_on_a_peer_port(world, label):
     """A peer port trusts only the peer CA, so this needs no server."""

@@ -44,6 +44,7 @@ def listed(member, **fields):
     return Catalog.FromString(member.read(b"", Op.KEYSPACE_LIST, ListRequest(**fields)))
 
 
+@pytest.mark.slow
 def test_identity_belongs_to_one_name_until_its_last_copy_gives_it_up(member):
     taken = 'kvorum: keyspace "a" has the common name "cn"'
     first, other = provision(member, "a", common_names=["cn"]), provision(member, "b", authorities=["cn"])
@@ -93,6 +94,7 @@ def test_operations_of_earlier_releases_store_tenant_settings_unchecked(member):
     assert 'keyspace "b" has' in provision(member, "c", common_names=["cn"])
 
 
+@pytest.mark.slow
 def test_page_ends_at_its_size_limit(member):
     for number in range(18):
         provision(member, f"k{number}", common_names=[f"{number}.{index}".ljust(255, "x") for index in range(64)])

@@ -37,6 +37,7 @@ def apply(apply: ApplyUnderTest, clock: MonotonicClock) -> ApplyUnderTest:
     return apply
 
 
+@pytest.mark.slow
 def test_single_key_read_is_served_without_other_loop_work(apply: ApplyUnderTest) -> None:
     timeout_s = apply.apply.poll_timeout_s()
     apply.run_once(reads_frame(get(b"00001")))
@@ -53,6 +54,7 @@ def test_long_read_runs_without_waiting_for_timer(apply: ApplyUnderTest, read: t
         apply.run_once()
 
 
+@pytest.mark.slow
 def test_keep_alive_of_checkpointed_lease_proposes_immediately(apply: ApplyUnderTest) -> None:
     apply.run_once(reads_frame((Op.LEASE_KEEP_ALIVE, LeaseKeepAliveRequest(ID=5).SerializeToString())))
     ((op, _),) = apply.proposals()

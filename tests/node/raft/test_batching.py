@@ -95,6 +95,7 @@ def test_batching_resumes_while_a_follower_stays_down(group):
     assert near == [False] + 19 * [True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("op", [Op.LEASE_REVOKE, Op.ALARM])
 def test_deposed_leader_does_not_forward_its_lease_revokes(group, op):
     deposed, scheduled = group.elect(A), []

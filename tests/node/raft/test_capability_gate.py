@@ -66,6 +66,7 @@ def test_only_the_unsupported_requests_of_a_batch_are_rejected(group, at, known_
     assert request(group, Op.USER_ADD, at=at) == [1]
 
 
+@pytest.mark.slow
 def test_capability_gate_checks_record_flags_and_internal_proposals(group):
     publish(group, BARE)
     assert request(group, Op.PUT, user=INTERNAL_USER) == []

@@ -113,6 +113,7 @@ class TestCodec:
         state = ConfState(sets[0], sets[1], sets[2], sets[3], auto_leave)
         assert decode_conf_state(encode_conf_state(state)) == state
 
+    @pytest.mark.slow
     @given(st.binary(max_size=40))
     def test_arbitrary_bytes_decode_or_raise_value_error(self, data: bytes) -> None:
         decoders: tuple[Callable[[bytes], object], ...] = (decode_change, decode_conf_state)

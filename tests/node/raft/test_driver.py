@@ -323,6 +323,7 @@ def test_full_wal_disk_rejects_proposals_with_no_space_and_loses_no_index(
     raft.stop()
 
 
+@pytest.mark.slow
 def test_member_started_on_full_disk_becomes_leader_once_space_is_freed(child: ChildContext) -> None:
     disk = SimulatedDisk(free_bytes=SEGMENT_BYTES + KIB)
     before = RaftUnderTest(child, disk).start()

@@ -260,6 +260,7 @@ def test_read_grant_is_not_restored_between_queued_changes(tmp_path: Path) -> No
     child.lifeline.close()
 
 
+@pytest.mark.slow
 def test_learner_promotions_are_counted_only_on_leader(group: Group) -> None:
     leader = group.elect(A)
     learner = group.add(D, ()).start()

@@ -142,6 +142,7 @@ def test_follower_proposals_are_forwarded_and_applied_once(group: Group) -> None
         )
 
 
+@pytest.mark.slow
 def test_proposal_without_leader_waits_and_is_applied_once_after_election(group: Group) -> None:
     group.elect(A)
     group.network.partitioned = {A}
@@ -180,6 +181,7 @@ def test_P11_proposal_without_a_leader_is_rejected_at_the_request_timeout(group:
     assert [(code, text.decode()) for _, code, text in group[B].take_replies()] == [NEVER_PROPOSED]
 
 
+@pytest.mark.slow
 def test_proposals_that_waited_longer_than_the_request_timeout_are_not_proposed(group: Group) -> None:
     group.elect(A)
     group.network.partitioned = {A, B, C}
@@ -331,6 +333,7 @@ def test_leader_keeps_leadership_if_apply_is_stalled_on_all_members(group: Group
     assert leader.driver.term_and_commit[0] == term
 
 
+@pytest.mark.slow
 def test_leader_keeps_leadership_if_a_follower_has_applied_only_the_entry_before_a_long_request(group: Group) -> None:
     leader = group.elect(A)
     for _ in range(2):
@@ -343,6 +346,7 @@ def test_leader_keeps_leadership_if_a_follower_has_applied_only_the_entry_before
     assert (group.leader(), leader.driver.term_and_commit[0]) == (A, term)
 
 
+@pytest.mark.slow
 def test_slow_apply_after_idle_period_does_not_trigger_leader_transfer(group: Group) -> None:
     """Apply reports nothing while idle, and then takes more than a heartbeat for the first request."""
     leader = group.elect(A)
@@ -447,6 +451,7 @@ def test_forwarded_replies_are_dropped_if_front_has_no_credit(group: Group) -> N
     assert len(group[B].links.take(FRONT, Kind.REPLIES)) == 1
 
 
+@pytest.mark.slow
 def test_internal_proposal_made_without_leader_is_dropped_on_next_election(group: Group) -> None:
     """A lease that expired under the old leader may have been renewed by the new one."""
     group.elect(A)
@@ -460,6 +465,7 @@ def test_internal_proposal_made_without_leader_is_dropped_on_next_election(group
     assert data(group[A].entries()) == [batch(PutRequest(key=b"k", value=b"\0"), origin=FRONT, first=2)]
 
 
+@pytest.mark.slow
 def test_internal_proposal_queued_behind_sync_is_dropped_on_step_down(group: Group) -> None:
     leader = group.elect(A)
     leader.propose(proposal(first=2))  # the disk is busy with this one

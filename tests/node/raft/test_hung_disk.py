@@ -39,6 +39,7 @@ def test_leader_with_hung_disk_transfers_leadership_and_proposals_commit(group):
     assert len(data(group[A].entries())) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hung", [(B,), (A, B), (B, C), MEMBERS])
 def test_leader_stays_if_transfer_would_not_avoid_hung_disks(group, hung):
     term, _ = group[A].driver.term_and_commit

@@ -61,6 +61,7 @@ def after_power_loss(group: Group, member: int, random: Random) -> RaftUnderTest
     )
 
 
+@pytest.mark.slow
 def test_remaining_voter_leads_after_power_loss_following_follower_removal(two: Group) -> None:
     two.elect(A)
     remove(two, A, B)
@@ -72,6 +73,7 @@ def test_remaining_voter_leads_after_power_loss_following_follower_removal(two: 
         restarted.stop()
 
 
+@pytest.mark.slow
 def test_remaining_voter_leads_after_power_loss_following_leader_removal(two: Group) -> None:
     two.elect(A)
     remove(two, A, A)

@@ -68,6 +68,7 @@ class TestOnTheRealDisk:
             assert (log.first_index, log.last_index, log.torn_tail, log.ignored_files) == (1, 100, None, ())
             assert all_entries(log) == entries
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("reported_end", [None, 0, 4096], ids=["real", "all a hole", "data in a hole"])
     def test_open_skips_the_unwritten_end_but_no_entry(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reported_end: int | None

@@ -76,6 +76,7 @@ def test_revision_that_matches_many_ranges_is_delivered_in_slices():
     assert sorted(len(reply.events) for reply in client.take()) == [*range(1, 100), *[100] * 101]
 
 
+@pytest.mark.slow
 def test_front_delivers_tenants_burst_over_several_iterations():
     world, soon, done, ticks = World(), [], [], iter(range(10**6))
     front = world.fronts[0]

@@ -22,6 +22,7 @@ def all_revisions(world):
     return list(range(2, world.store.revision + 1))
 
 
+@pytest.mark.slow
 def test_slow_reader_has_each_slice_read_once():
     world = world_with_history()
     client = world.fronts[0].open(mark_bytes=256 << 10)

@@ -213,6 +213,7 @@ def test_repeated_old_revision_watches_do_not_starve_catch_up() -> None:
     assert world.registry.unsynced_count
 
 
+@pytest.mark.slow
 def test_catch_up_slice_with_too_many_matches_is_split_without_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catchup, "MAX_HITS", 100)
     for ring_bytes in (0, 1 << 24):

@@ -85,6 +85,7 @@ def test_cache_hits_are_counted_and_writes_through_proxy_invalidate(
     assert cache_counters.take() == (0, 6)
 
 
+@pytest.mark.slow
 def test_revoked_lease_keys_are_not_served_from_cache(api: Api, bypass: Api) -> None:
     lease = api(LeaseGrantRequest(TTL=600)).ID
     api(PutRequest(key=b"cache/leased", lease=lease))

@@ -117,6 +117,7 @@ def old_watch(realm, monkeypatch):
         yield stream
 
 
+@pytest.mark.slow
 def test_W24_first_progress_request_needs_no_valid_token(realm):
     realm.add_user("agent", roles=["root"])
     metadata = [("token", realm.token("agent", "secret"))]

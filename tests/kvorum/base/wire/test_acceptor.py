@@ -208,6 +208,7 @@ def test_plaintext_closed_and_timed_out_handshakes_are_logged_with_reason(
     run(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_siblings", [False, True])
 def test_at_the_descriptor_limit_clients_are_served_and_new_connections_wait_or_go_to_a_sibling(
     run: Any, ca: Authority, server_files: Files, monkeypatch: pytest.MonkeyPatch, has_siblings: bool
@@ -363,6 +364,7 @@ def test_session_is_not_resumed_after_its_chain_has_expired(
     run(test)
 
 
+@pytest.mark.slow
 def test_revoked_intermediate_ca_invalidates_its_certificates(
     run: Any, ca: Authority, server_files: Files, tmp_path: Path
 ) -> None:

@@ -111,6 +111,7 @@ def test_bulk_calls_and_other_calls_do_not_wait_for_each_others_whole_queue(is_b
     assert received(single) and sum(bool(received(call)) for call in many) == 3
 
 
+@pytest.mark.slow
 def test_call_that_resumes_with_a_large_window_buffered_gets_it_in_bounded_pieces():
     pieces, body = [], random.Random(1).randbytes(5 * MAX_PIECE_BYTES)
 

@@ -140,6 +140,7 @@ def test_client_sends_text_and_binary_metadata_and_rejects_invalid_names(address
     run(test)
 
 
+@pytest.mark.slow
 def test_metadata_larger_than_one_frame_is_sent() -> None:
     async def test() -> None:
         channel = Channel(f"127.0.0.1:{peer.serving.port}")

@@ -30,6 +30,7 @@ def garbage() -> list[str]:
     return [type(leaked).__name__ for leaked in gc.garbage]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("collector")
 def test_server_calls_and_connections_leave_no_reference_cycles() -> None:
     pool = pool_on()  # it lives as long as its process

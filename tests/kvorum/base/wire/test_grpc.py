@@ -88,6 +88,7 @@ def test_message_reader_reassembles_plain_and_gzip_messages_from_any_chunking(
     assert reader.held_bytes == 0
 
 
+@pytest.mark.slow
 def test_gunzip_rejects_oversized_and_corrupt_input() -> None:
     compressed = gzip.compress(b"\0" * 10_000_000)
     assert codec.gunzip(gzip.compress(b"x" * 100), 100) == b"x" * 100

@@ -138,6 +138,7 @@ def test_grpcio_client_streaming_call_delivers_all_messages(channel: grpc.Channe
     assert call((b"%d" % number for number in range(1000)), timeout=DEADLINE_S) == b"499500"
 
 
+@pytest.mark.slow
 def test_grpcio_bidirectional_stream_echoes_messages_in_order(channel: grpc.Channel) -> None:
     call = channel.stream_stream("/t.S/Chat", identity, identity)
     messages = [b"%d" % number * 1000 for number in range(200)]

@@ -287,6 +287,7 @@ class H2Server:
         self.exchange()
 
 
+@pytest.mark.slow
 @given(st.lists(CALL, max_size=12))
 @settings(max_examples=rounds(60), deadline=None)
 def test_client_loses_no_data_in_random_exchanges_with_h2_server(steps: list[tuple[Any, ...]]) -> None:

@@ -211,6 +211,7 @@ def test_mass_cancel_of_streams_that_got_responses_keeps_the_connection() -> Non
     assert reset_all(peer, ids)
 
 
+@pytest.mark.slow
 def test_mass_cancel_during_large_responses_keeps_the_connection() -> None:
     def large(call, head: Head, text: bytes) -> None:
         call.reply(b"x" * 100_000)

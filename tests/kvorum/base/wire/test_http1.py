@@ -181,6 +181,7 @@ def test_unread_request_body_is_discarded_up_to_the_limit_then_connection_closes
         assert response.endswith(b"no thanks") and b"\r\nconnection: close\r\n" in response.lower()
 
 
+@pytest.mark.slow
 def test_slow_client_applies_backpressure_to_the_response_writer(serving: Serving, site: Site) -> None:
     with connect(serving) as connection:
         connection.sendall(b"GET /flood HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")

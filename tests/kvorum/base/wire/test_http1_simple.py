@@ -25,6 +25,7 @@ FIELDS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.rounds
 def test_fast_path_parses_accepted_requests_exactly_like_h11():
     rng, accepted = random.Random(seed()), 0

@@ -176,6 +176,7 @@ def test_http1_is_served_over_tls_with_and_without_alpn(files: Files, loop: str)
             client.close()
 
 
+@pytest.mark.slow
 def test_configured_cipher_is_used_and_invalid_cipher_or_missing_file_raises(files: Files) -> None:
     context = server_context(files.server, files.server_key, ciphers="ECDHE-ECDSA-AES128-GCM-SHA256")
     with Serving(unary=UNARY, ssl=context) as serving:
@@ -382,6 +383,7 @@ def test_wire_client_works_against_etcd(etcd: str) -> None:
     run(test)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
 def test_curl_can_make_a_grpc_call_with_and_without_tls(files: Files, tmp_path: Path) -> None:
     (tmp_path / "body").write_bytes(b"\0\0\0\0\5hello")

@@ -319,6 +319,7 @@ def test_medium_reads_start_together_and_every_outcome_frees_their_reservations(
     assert (harness.budget._unsent, harness.budget._reserved_bytes, harness.pool.usage()["responses"]) == ({}, 0, 0)
 
 
+@pytest.mark.slow
 def test_reads_that_are_stuck_with_reservations_delay_other_clients_only_briefly(harness: BudgetHarness) -> None:
     stuck = [Lister(harness, f"stuck {number}").wait(100) for number in range(10)]
     assert sum(len(lister.started) for lister in stuck) * MIB <= POOL_BYTES / 2
@@ -352,6 +353,7 @@ def test_read_that_outgrows_its_reservation_gives_it_up_and_gets_a_slot(harness:
     assert lister.started == [(1, False), (1, True)] and not harness.budget._reserved_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("readers", [25, 100])
 def test_medium_reads_that_keep_a_proxy_busy_do_not_starve_its_large_read(harness, readers) -> None:
     lister, unread = Lister(harness, "shop"), []

@@ -131,6 +131,7 @@ async def listening(
 both = pytest.mark.parametrize("is_secure", [False, True], ids=["plain", "TLS"])
 
 
+@pytest.mark.slow
 @both
 def test_slow_readers_share_a_body_and_get_all_output_before_the_close(contexts: Contexts, is_secure: bool) -> None:
     body = random.Random(1).randbytes(2 << 20)

@@ -45,6 +45,7 @@ def run_indexer(indexer):
         indexer.run_slice()
 
 
+@pytest.mark.slow
 def test_flushed_large_values_need_no_lookup_and_all_others_get_one(database, monkeypatch):
     monkeypatch.setattr(blob_index, "MAX_OPEN_FILES", 1)
     indexed = write(database, range(2, 300), subs=(0, 2))
@@ -127,6 +128,7 @@ def test_files_are_indexed_only_after_lookups_of_an_eighth_of_their_size(databas
         assert all(database.blob_index.read(rows))
 
 
+@pytest.mark.slow
 def test_garbage_counts_toward_the_size_of_an_unindexed_file(database):
     rows = list(write(database, range(2, 1002)))
     database.flush()

@@ -65,6 +65,7 @@ def reclaim(store):
     return " ".join(call.kwargs["error"] for call in logger.error.call_args_list)
 
 
+@pytest.mark.slow
 def test_value_is_stored_once_and_only_format_3_has_blob_files(store):
     fill(store, range(200))
     store.database.defragment()
@@ -135,6 +136,7 @@ def test_sliced_range_keeps_values_overwritten_and_compacted_meanwhile(migrated,
     assert RangeResponse.FromString(finish(reading, 100)) == expected
 
 
+@pytest.mark.slow
 def test_large_range_knows_its_size_before_it_loads_a_value(migrated):
     fill(migrated, range(800))
     migrated.database.get_history = Mock(wraps=migrated.database.get_history)
@@ -167,6 +169,7 @@ def test_damaged_blob_file_is_not_rewritten_and_writes_continue(migrated, with_g
     fill(migrated, [1])
 
 
+@pytest.mark.slow
 def test_garbage_among_live_values_is_freed_if_the_disk_has_space(migrated, with_garbage, monkeypatch):
     expected = migrated.get(*ALL)
     with monkeypatch.context() as patched:

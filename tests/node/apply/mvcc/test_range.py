@@ -144,6 +144,7 @@ RANGES: dict[str, tuple[dict[str, Any], list[bytes], bool, int]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fields", "expected", "more", "count"), RANGES.values(), ids=RANGES.keys())
 def test_range_options_return_expected_keys_count_and_more(
     store: StoreUnderTest, fields: dict[str, Any], expected: list[bytes], more: bool, count: int
@@ -285,6 +286,7 @@ def test_range_over_large_values_uses_byte_bounded_slices(tmp_path: Path, fields
     opened.store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fields", [{}, {"limit": 30}, {"keys_only": True}, {"count_only": True}, {"revision": 700}])
 @pytest.mark.parametrize("target", ["VALUE", "MOD", "CREATE", "VERSION"])
 def test_stream_with_sort_target_but_no_order_matches_range(

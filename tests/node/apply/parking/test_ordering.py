@@ -57,6 +57,7 @@ def test_keep_alive_for_an_unknown_lease_passes_a_long_write(member, noisy):
     assert rpc.LeaseKeepAliveResponse.FromString(member.responses[unknown]).TTL == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_renewed", [True, False])
 def test_lease_expires_only_after_a_long_write_and_its_grace_period(member, noisy, is_renewed):
     member.call(noisy, rpc.LeaseGrantRequest(ID=1, TTL=1))
@@ -70,6 +71,7 @@ def test_lease_expires_only_after_a_long_write_and_its_grace_period(member, nois
     assert keyspace_at(member, noisy).lessor.exists(1) == is_renewed
 
 
+@pytest.mark.slow
 def test_lease_expires_although_its_keyspace_always_has_parked_requests(member, noisy):
     member.call(noisy, rpc.LeaseGrantRequest(ID=1, TTL=1))
     keyspace = keyspace_at(member, noisy)
@@ -139,6 +141,7 @@ def test_denied_shared_request_does_not_stop_the_log(secured, shared):
     assert create in secured.responses and secured.machine.default.queue
 
 
+@pytest.mark.slow
 def test_shared_request_is_allowed_by_a_parked_grant_of_the_root_role(secured):
     secured.submit(b"", rpc.AuthUserGrantRoleRequest(user="guest", role="root"), user=ROOT)
     alarm = secured.submit(b"", rpc.AlarmRequest(action="ACTIVATE", alarm="CORRUPT"), user=GUEST)
@@ -192,6 +195,7 @@ def update_quota(member, address, quota_bytes):
     return member.submit(operator(address), request)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crashes", [False, True])
 @pytest.mark.parametrize("is_alarm_parked", [False, True])
 def test_higher_quota_applies_at_once_and_disarms_in_log_order(tmp_path, is_alarm_parked, crashes):
@@ -257,6 +261,7 @@ def test_large_parked_requests_leave_the_memory_and_do_not_stop_the_log(member, 
     assert (member.machine.parking._size_bytes, member.machine.parking._unloaded_bytes) == (0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_behind_alarm", [False, True])
 def test_snapshot_waits_for_the_writes_that_the_member_has_received(member, noisy, is_behind_alarm):
     exported = []

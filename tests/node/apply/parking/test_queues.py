@@ -175,6 +175,7 @@ def test_cluster_alarm_rejects_only_requests_logged_after_it(member, noisy, alar
     assert isinstance(member.responses[before], bytes)
 
 
+@pytest.mark.slow
 def test_operator_updates_freezes_and_deletes_a_keyspace_without_stopping_the_log(member):
     noisy, quiet = member.create("noisy"), member.create("quiet")
     member.load(noisy)
@@ -230,6 +231,7 @@ def test_report_for_join_covers_a_request_only_once_it_is_executed(member, noisy
     assert [report.applied_index for report in reports] == [index - 1, index]
 
 
+@pytest.mark.slow
 def test_store_has_format_7_only_while_requests_are_parked(member, noisy):
     def stored_format():
         with closing(Database(member.shell.child.config.db_path, read_only=True)) as database:
@@ -273,6 +275,7 @@ def test_log_waits_while_too_much_is_parked(member, noisy, monkeypatch):
     assert keyspace_at(member, noisy).store.revision == KEYS + 22
 
 
+@pytest.mark.slow
 def test_large_response_to_a_write_is_sent_in_pieces(member, noisy):
     member.load(noisy, value=bytes(50_000))
     delete = member.submit(noisy, DELETE_ALL)
@@ -320,6 +323,7 @@ def test_busy_keyspaces_share_time_by_weight_whatever_their_requests(member, wei
     assert light_s / heavy_s == pytest.approx(weight, rel=0.15)
 
 
+@pytest.mark.slow
 def test_long_work_pauses_while_the_process_waits_for_cpu_but_a_neighbour_does_not(member, monkeypatch):
     noisy, quiet = member.create("noisy"), member.create("quiet")
     member.load(noisy)
@@ -444,6 +448,7 @@ def test_cursor_within_an_entry_survives_commits_before_the_entry_is_redelivered
     assert member.machine.default.store.database.position.cursor == cursor
 
 
+@pytest.mark.slow
 def test_new_leader_does_not_expire_a_lease_whose_renewal_is_parked(member, noisy):
     def checkpoint(remaining_s):
         return rpc.LeaseCheckpointRequest(checkpoints=[{"ID": 1, "remaining_TTL": remaining_s}])
@@ -476,6 +481,7 @@ def test_parked_revocation_of_an_expired_lease_is_not_proposed_again(member, noi
     assert keyspace_at(member, noisy).lessor.exists(1)
 
 
+@pytest.mark.slow
 def test_link_is_not_parked_so_that_a_forced_new_cluster_finds_it(member):
     member.load(b"")
     member.submit(b"", DELETE_ALL, ChangeRequest(action="LINK", new_id=1, lineage=1))

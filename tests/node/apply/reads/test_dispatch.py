@@ -530,6 +530,7 @@ def test_write_txn_sent_as_read_is_fatal(under_test: ReadsUnderTest) -> None:
         under_test.run_once()
 
 
+@pytest.mark.slow
 def test_stream_without_credit_holds_no_task_until_resumed_or_cancelled(under_test: ReadsUnderTest) -> None:
     under_test.fill(1000)
     sequence = FIRST_READ_SEQUENCE + 9

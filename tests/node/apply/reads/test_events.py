@@ -50,6 +50,7 @@ def write_history(db, random, keys):
             db.commit()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(24))
 def test_interleaved_readers_get_the_events_of_the_write(db, monkeypatch, seed):
     random = Random(seed)

@@ -119,6 +119,7 @@ def test_shared_list_requires_each_callers_permission(under_test, keys):
     assert [code for _, code, _ in sorted(under_test.request())] == [0, 0, errors.PERMISSION_DENIED.code]
 
 
+@pytest.mark.slow
 def test_retained_lists_are_limited_and_expire_in_the_front_too(under_test):
     under_test.fill(200, 200)
     for limit in range(1000, 1000 + 3 * shared_lists.MAX_LISTS):

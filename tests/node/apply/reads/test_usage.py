@@ -22,6 +22,7 @@ def random_key():
     return bytes(random.choices(b"\0a/\xff", k=random.randint(1, 4)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["PAGE_STEPS", "PAGE_PREFIXES", "PAGE_BYTES"])
 def test_pages_count_every_version_once_in_every_store_format(tmp_path, monkeypatch, limit):
     under_test = ReadsUnderTest(tmp_path / "db")

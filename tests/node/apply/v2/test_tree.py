@@ -261,6 +261,7 @@ def test_v2_users_and_roles_are_limited_in_bytes(member, monkeypatch):
     assert member.call(Action.CHANGE_AUTH, b"roles/b", value=role)[0] == 201
 
 
+@pytest.mark.slow
 def test_backup_restores_v2_rows_and_index_bump_clears_event_history(member, tmp_path):
     for number in range(50):
         member.call(Action.SET, b"/d%d/k%d" % (number % 5, number), 50 + number, value=b"v" * 100 * number)
@@ -401,6 +402,7 @@ def test_children_cache_never_changes_listing_result(tree, monkeypatch, max_byte
             assert listed(is_sliced=rng.random() < 0.7, children=tree.children).step(1000) == expected
 
 
+@pytest.mark.slow
 def test_overwrite_gives_the_responses_and_rows_of_a_general_set(tmp_path):
     def outcome(flags):
         member = V2Member(tmp_path / str(flags))

@@ -129,6 +129,7 @@ async def wait_for_log_line(process: Process, msg: str) -> dict[str, str]:
     raise AssertionError(f"no line {msg!r} in:\n{''.join(seen)}")
 
 
+@pytest.mark.slow
 def test_joining_etcd_member_reads_ids_from_members_endpoint() -> None:
     """It takes the cluster's id, and its own by its URL, from /members, and compares versions by /version."""
 

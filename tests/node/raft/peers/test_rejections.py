@@ -1,5 +1,7 @@
 """Which peers are rejected, what both sides log, and how a removed member learns of its removal."""
 
+import pytest
+
 from tests.node.raft.peers.members import Endpoint, TestMember, close, heartbeat, run, start_connected
 from tests.waiting import poll_until
 
@@ -96,6 +98,7 @@ def test_messages_from_unknown_member_are_delivered() -> None:
     run(test)
 
 
+@pytest.mark.slow
 def test_connections_from_unknown_members_are_limited_to_16() -> None:
     async def test() -> None:
         crowd = [TestMember(100 + i, []) for i in range(17)]

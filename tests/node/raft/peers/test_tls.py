@@ -97,6 +97,7 @@ def test_peer_auto_tls_encrypts_without_verifying_certificates(trusted_ca: Autho
     run(lambda: assert_exchange_works((Endpoint.tcp("https"), m1), (Endpoint.tcp("https"), m2)))
 
 
+@pytest.mark.slow
 def test_disjoint_tls_version_ranges_fail_handshake(member: Files, trusted_ca: Authority) -> None:
     async def test() -> None:
         old, new = {"max_version": TlsVersion.TLS12}, {"min_version": TlsVersion.TLS13}
@@ -106,6 +107,7 @@ def test_disjoint_tls_version_ranges_fail_handshake(member: Files, trusted_ca: A
     run(test)
 
 
+@pytest.mark.slow
 def test_dialer_rejects_server_certificate_from_untrusted_ca(
     member: Files, trusted_ca: Authority, other_ca: Authority
 ) -> None:
@@ -177,6 +179,7 @@ def test_listener_rejects_client_certificate_for_other_ip_unless_san_check_is_sk
     run(skipped)
 
 
+@pytest.mark.slow
 def test_client_certificate_dns_name_is_resolved_to_match_peer_address(trusted_ca: Authority) -> None:
     named = settings(trusted_ca.certificate("named", ["localhost"]), trusted_ca)
 
@@ -192,6 +195,7 @@ def test_client_certificate_dns_name_is_resolved_to_match_peer_address(trusted_c
     run(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["allowed_cns", "allowed_hostnames"])
 def test_listener_rejects_certificate_outside_allowed_cn_or_hostname(
     rule: str, member: Files, trusted_ca: Authority

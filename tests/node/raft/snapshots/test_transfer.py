@@ -112,6 +112,7 @@ def test_malformed_header_is_rejected_with_reason(data: bytes, reason: str) -> N
         decode_header(data)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 def test_arbitrary_bytes_decode_or_raise_malformed(data: bytes) -> None:
     for read in (

@@ -198,6 +198,7 @@ def test_only_a_proxys_calls_are_charged_to_their_keyspace(server, is_trusted):
     assert peer.account.size_bytes == CALL_BYTES * (not is_trusted)
 
 
+@pytest.mark.slow
 def test_headers_that_never_repeat_take_little_memory_and_are_charged(server):
     peer = server.connect()
     for number in range(300):

@@ -80,6 +80,7 @@ def by_discovery(address, ca, host):
     verifier(ca, host)(Endpoint(*address))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "dial", [by_asyncio, by_uvloop, by_http, by_late_connect, by_late_handshake, by_first_write, by_discovery]
 )

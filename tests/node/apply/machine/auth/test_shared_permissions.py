@@ -175,6 +175,7 @@ def test_users_and_agents_with_the_same_roles_share_one_object():
     assert len({id(permissions) for permissions in list(map(users.permissions_for, callers))}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("templates", "name_bytes", "max_cached"), [(1, 1, 110), (32, 1, 20), (1, 4000, 8)])
 def test_agents_share_intervals_while_the_cache_evicts_by_size(monkeypatch, templates, name_bytes, max_cached):
     monkeypatch.setattr(permissions_module, "MAX_CALLERS_BYTES", 100_000)
