@@ -4,6 +4,7 @@
 PYTHON ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
+$(if $(filter 1,$(words $(VENV))),,$(error VENV must be a path without spaces))
 
 # constraints.txt pins all versions, including build dependencies. CONSTRAINTS= takes the newest that are allowed.
 CONSTRAINTS ?= constraints.txt
@@ -12,7 +13,7 @@ ENVIRONMENT = PYTHON="$(PYTHON:~/%=$(HOME)/%)" VENV=$(VENV) CONSTRAINTS=$(CONSTR
 MAKEFLAGS += --no-print-directory
 
 # Status 5 means that no test ran. That is an error, unless ARGS selects tests of another tier.
-ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
+ALLOW_EMPTY = $(if $(ARGS),|| { test $$? = 5 && echo 'ARGS selects no test of this tier: see make help'; })
 
 # $(call tests,WORKERS,MARKERS). The files stay in order, because those of a folder share their servers.
 tests = $(BIN)/python -m pytest -n $(1) --dist loadfile --no-loadscope-reorder -m '$(2)' $(ARGS) $(ALLOW_EMPTY)

@@ -9,6 +9,7 @@ set -eu
 
 OLDEST=11 NEWEST=14
 SUPPORTED="Python 3.$OLDEST to 3.$NEWEST"
+PACKAGES="Debian 12, Ubuntu 24.04: python3-venv; RHEL 9: python3.12"
 
 fail() {
     printf '%s\n' "$*" >&2
@@ -54,7 +55,7 @@ find_python() {
 fail_for_python() {
     reason=$(inspect "$1" ensurepip) || :
     fail "kvorum requires $SUPPORTED with venv, but $1 ${reason:-does not run}. Install such a Python" \
-        "(Debian 12, Ubuntu 24.04: python3-venv; RHEL 9: python3.12), or uv or micromamba to download one." \
+        "($PACKAGES), or uv or micromamba to download one." \
         "Then run make without PYTHON=, or with PYTHON=/path/to/python."
 }
 
@@ -65,8 +66,11 @@ may_replace() {
 
 # Files that a user has put beside these stay. So does pyvenv.cfg, by which the next run recognizes the directory.
 delete_contents() {
-    # A dependency of Patroni installs the two lists of requirements.
-    for name in bin include lib lib64 share requirements.txt tests-requirements.txt conda-python location; do
+    # py-consul, which Patroni requires, installs two files at the top.
+    for name in "$VENV"/lib/*/site-packages/py_consul-*; do
+        [ ! -e "$name" ] || rm -f "$VENV/requirements.txt" "$VENV/tests-requirements.txt"
+    done
+    for name in bin include lib lib64 share conda-python location; do
         rm -rf "${VENV:?}/$name"
     done
     rm -f "$VENV/installed" "$VENV/installed-test" "$VENV/installed-test-full" "$VENV/installed-docs"
@@ -87,7 +91,7 @@ is_usable() {
 
 create_with_uv() {
     command -v uv > /dev/null &&
-        uv venv --no-project --seed --allow-existing --python "cpython>=3.$OLDEST,<3.$((NEWEST + 1))" "$VENV" &&
+        uv venv --no-project --seed --allow-existing --python "cpython>=3.$OLDEST,<3.$((NEWEST + 1))" "$(location)" &&
         inspect "$VENV/bin/python" pip > /dev/null
 }
 
@@ -95,7 +99,7 @@ create_with_micromamba() {
     command -v "$micromamba" > /dev/null && delete_contents &&
         "$micromamba" create --quiet --yes --prefix "$(location)/conda-python" --override-channels \
             --channel conda-forge "python=3.$NEWEST.*=*_cp3$NEWEST" &&
-        "$VENV/conda-python/bin/python" -m venv "$VENV"
+        "$VENV/conda-python/bin/python" -m venv "$(location)"
 }
 
 create() {
@@ -111,10 +115,11 @@ create() {
     delete_contents
     if [ -x "$python" ]; then
         printf 'Creating %s with %s\n' "$VENV" "$python"
-        "$python" -m venv "$VENV"
+        "$python" -m venv "$(location)"
     else
         printf 'PATH has no %s with venv. Creating %s with uv or micromamba\n' "$SUPPORTED" "$VENV"
-        create_with_uv || create_with_micromamba || fail_for_python python3
+        create_with_uv || create_with_micromamba ||
+            fail "The download failed. Install $SUPPORTED with venv ($PACKAGES), and run make again."
     fi
 }
 
@@ -148,7 +153,7 @@ remove() {
     delete_contents
     if [ -z "$(find -H "$VENV" -mindepth 1 ! -name pyvenv.cfg ! -name incomplete ! -name .gitignore ! -name .lock \
         ! -name CACHEDIR.TAG | head -n 1)" ]; then
-        rm -r "$VENV"
+        find -H "$VENV" -mindepth 1 -delete # The trap removes the directory, but leaves a symbolic link usable.
     else
         printf 'Kept the files in %s that are not part of a virtual environment\n' "$VENV"
     fi

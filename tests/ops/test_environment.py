@@ -127,7 +127,7 @@ def test_broken_environment_is_rebuilt_and_other_files_in_it_stay(host, cause):
     else:
         host.make()
     (host.venv / "lib/stale").touch()
-    (host.venv / "notes").touch()
+    (host.venv / "requirements.txt").touch()
     if cause == "move":
         host.checkout = host.checkout.rename(host.checkout.with_name("moved"))
     elif cause.endswith("Python"):
@@ -137,9 +137,25 @@ def test_broken_environment_is_rebuilt_and_other_files_in_it_stay(host, cause):
     assert "Creating .venv" in host.make("PYTHON=python3" if cause == "other Python" else "PYTHON=")
     assert not (host.checkout / ".venv/lib/stale").exists() and host.make() == ""
     assert "Kept the files" in host.make(target="clean")
-    (host.checkout / ".venv/notes").unlink()
+    (host.checkout / ".venv/requirements.txt").unlink()
     host.make(target="clean")
     assert not (host.checkout / ".venv").exists()
+
+
+def test_environment_behind_a_symbolic_link_is_built_and_cleaned(host, tmp_path):
+    (tmp_path / "other disk").mkdir()
+    host.venv.symlink_to(tmp_path / "other disk")
+    for _ in range(2):
+        assert "Creating .venv" in host.make()
+        host.make(target="clean")
+        assert not list(host.venv.iterdir())
+    assert "without spaces" in host.make(f"VENV={tmp_path}/other disk", status=2)
+
+
+def test_failed_download_names_the_packages_to_install(host):
+    host.python.unlink()
+    host.add("uv", "exit 1")
+    assert "The download failed. Install Python 3.11 to 3.14" in host.make(status=2)
 
 
 @pytest.mark.parametrize("target", [".venv/installed", "clean", "upgrade"])

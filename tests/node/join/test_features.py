@@ -146,6 +146,7 @@ def test_earlier_release_adopts_join_with_a_rolling_restart(tmp_path):
         assert ids.items() < cluster.voters().items()
 
 
+@pytest.mark.always
 def test_cluster_with_join_loses_no_write_in_a_rolling_upgrade_a_mixed_repair_and_a_rollback(tmp_path):
     tree = export_source_tree(WITH_JOIN, tmp_path)
     with machines(tmp_path) as cluster:
