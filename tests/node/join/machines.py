@@ -108,7 +108,10 @@ class Machines:
     def create(self):
         for member in self.members:
             member.launch()
-        assert "Created cluster" in self.ctl(f"cluster init --wait={DEADLINE_S:.0f}s", self.members[0])
+        result = commands.run(self.command(f"cluster init --wait={DEADLINE_S:.0f}s", self.members[0]))
+        # If a member stalls during the commit, the call fails, and its retry finds the cluster that it has created.
+        was_retried = "Retrying" in result.stderr and "exists already" in result.stdout
+        assert "Created cluster" in result.stdout or was_retried, result
         for member in self.members:
             member.wait_ready(DEADLINE_S)
 
