@@ -18,6 +18,9 @@ ALLOW_EMPTY = $(if $(ARGS),|| { test $$? = 5 && echo 'ARGS selects no test of th
 # $(call tests,WORKERS,MARKERS). The files stay in order, because those of a folder share their servers.
 tests = $(BIN)/python -m pytest -n $(1) --dist loadfile --no-loadscope-reorder -m '$(2)' $(ARGS) $(ALLOW_EMPTY)
 
+# Each worker would otherwise compile the test files for itself. The run that follows reports any error.
+compile_tests = $(BIN)/python -m pytest --collect-only -m '$(1)' $(ARGS) > /dev/null || true
+
 QUICK = not slow and not timed and not full
 
 # Each release runs the next part of the full tier (tests/parts.py) with new seeds, so a local run predicts CI.
@@ -58,15 +61,15 @@ tenants: $(VENV)/installed  ## two clusters and a proxy with two keyspace tenant
 test: lint  ## lint, types and the quick tests, JOBS=3 files at a time
 	$(MAKE) --jobs=2 types quick-tests
 
-# The first command compiles the test files, which each worker would otherwise do for itself.
 quick-tests: $(VENV)/installed-test
-	@$(BIN)/python -m pytest --collect-only -m '$(QUICK)' $(ARGS) > /dev/null || true
+	@$(call compile_tests,$(QUICK))
 	$(call tests,$(or $(JOBS),3),$(QUICK))
 
 test-full: $(VENV)/installed-test-full lint types types-portable  ## every test, with all random cases
 	export KVORUM_FULL=1; $(call tests,$(or $(JOBS),4),not timed); status=$$?; $(call tests,0,timed) && exit $$status
 
 test-slow: $(VENV)/installed-test-full  ## the tests marked `slow`
+	@$(call compile_tests,slow and not timed and not full)
 	$(call tests,$(or $(JOBS),4),slow and not timed and not full)
 
 test-timed: $(VENV)/installed-test-full  ## the tests marked `timed`, which need an idle machine
