@@ -70,7 +70,7 @@ delete_contents() {
     for name in "$VENV"/lib/*/site-packages/py_consul-*; do
         [ ! -e "$name" ] || rm -f "$VENV/requirements.txt" "$VENV/tests-requirements.txt"
     done
-    for name in bin include lib lib64 share conda-python location; do
+    for name in bin include lib lib64 share/man/man1/ttx.1 conda-python location; do
         rm -rf "${VENV:?}/$name"
     done
     rm -f "$VENV/installed" "$VENV/installed-test" "$VENV/installed-test-full" "$VENV/installed-docs"
@@ -151,7 +151,7 @@ install() {
 remove() {
     may_replace || fail "$VENV is not a virtual environment, so make does not delete it."
     delete_contents
-    if [ -z "$(find -H "$VENV" -mindepth 1 ! -name pyvenv.cfg ! -name incomplete ! -name .gitignore ! -name .lock \
+    if [ -z "$(find -H "$VENV" ! -type d ! -name pyvenv.cfg ! -name incomplete ! -name .gitignore ! -name .lock \
         ! -name CACHEDIR.TAG | head -n 1)" ]; then
         find -H "$VENV" -mindepth 1 -delete # The trap removes the directory, but leaves a symbolic link usable.
     else
