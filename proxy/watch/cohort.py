@@ -20,6 +20,7 @@ from kvorum.proxy.watch.batch import Batch
 from kvorum.proxy.watch.buffer import EventBuffer
 from kvorum.proxy.watch.fan_out import FanOut
 from kvorum.proxy.watch.spec import Spec
+from kvorum.proxy.watch.states import Authorization
 from kvorum.server.watch.ids import WatchIds
 
 if TYPE_CHECKING:
@@ -38,13 +39,13 @@ class CohortMember(Protocol):
     credentials: Fields
     watches: dict[bytes, Cohort | None]
     """Cohorts by ID field. None if the create is pending or a compaction canceled the watch."""
+    parked: dict[tuple[Spec, int], Cohort]
+    """Its parked cohorts by spec and next revision. Only their groups change this."""
 
     @property
     def wire(self) -> Wire: ...
 
-    def park(self, group: Group, ids: Ids, next_revision: int, *, is_oversized: bool = False) -> None:
-        """Suspends watches that are in no other cohort, at the group's current round. `is_oversized`: their next
-        response needs a relay."""
+    def on_parked(self) -> None: ...
 
     def resume(self) -> None:
         """Lets parked watches join their groups, after a permission check if the round has changed."""
@@ -98,8 +99,8 @@ class Cohort:
     group: Group
     phase: CohortPhase
     next_revision: int
-    auth_round: int | None = None
-    """Of a parked cohort: the group's round for which it is authorized; None while a check is pending."""
+    authorization: Authorization = Authorization.VALID
+    """Only that of a parked cohort changes."""
     members: dict[CohortMember, Ids] = field(default_factory=dict)
     size: int = 0
     is_oversized: bool = False

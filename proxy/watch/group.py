@@ -35,6 +35,7 @@ from kvorum.proxy.watch.cohort import (
     take_served,
 )
 from kvorum.proxy.watch.spec import Spec
+from kvorum.proxy.watch.states import AUTHORIZATION_TRANSITIONS, Authorization
 from kvorum.proxy.watch.upstream_stream import Purpose, UpstreamWatch
 from kvorum.server.watch.ids import WatchIds
 from kvorum.server.watch.options import FRAGMENT
@@ -53,35 +54,40 @@ class Group:
 
     __slots__ = (
         "__weakref__",
+        "_authorized",
+        "_holds",
+        "_is_retained",
         "_oldest_catch_up",
         "_pool",
         "_starts",
+        "_users",
         "_waiting",
         "auth_round",
         "behind",
         "buffer",
         "future",
-        "holds",
         "hub",
-        "last_sent",
+        "last_event",
+        "last_notified",
         "live",
         "position",
         "progress_watches",
         "spec",
         "upstream",
-        "users",
     )
 
     def __init__(self, hub: WatchHub, spec: Spec, pool: Pool | Share) -> None:
         self.hub = hub
         self._pool = pool
         self.auth_round = 0
+        self._authorized: dict[Cohort, None] = {}
+        """The parked cohorts whose authorization ends with this round."""
         self.spec = spec
         self.upstream: UpstreamWatch | None = None
         self.position = 0
         """The revision up to which live watches are complete; 0 before the first one joins."""
-        self.last_sent = 0
-        """The highest revision of an event or progress notification that a subscriber may have received."""
+        self.last_event = self.last_notified = 0
+        """The highest revisions of an event and of a progress notification that a subscriber may have received."""
         self.live = Cohort(self, CohortPhase.LIVE, 0)
         self.future: dict[int, Cohort] = {}
         self._starts: list[int] = []
@@ -93,20 +99,50 @@ class Group:
         self._waiting: dict[CohortMember, None] = {}
         """Streams with watches that are parked until then, or that must be checked again."""
         self.buffer = EventBuffer(pool, 0)
-        self.holds = 0
-        """Pending and recent creates and parked cohorts, which need new events buffered."""
-        self.users = 0
-        """Watches plus pending creates."""
+        self._is_retained = False
+        self._holds = 0
+        """Pending requests, parked cohorts and the retention after a create, which need new events buffered."""
+        self._users = 0
+        """Watches plus pending requests."""
         self.progress_watches: dict[CohortMember, dict[bytes, int]] = {}
         """Watches with progress notifications, and their start revisions."""
 
     # Membership.
 
-    def begin(self, revision: int) -> None:
-        """Sets the position to a freshly read store revision before the first watch joins."""
-        self.position = self.buffer.floor = revision
+    def acquire(self) -> None:
+        """Until `release`, the group is not dropped, and buffers its events."""
+        self._users += 1
+        self._holds += 1
 
-    def join(self, stream: CohortMember, ids: Ids, next_revision: int, max_bytes: float = inf) -> None:
+    def release(self) -> None:
+        self._release_buffer()
+        self._users -= 1
+        self.drop_if_unused()
+
+    def add_watch(
+        self, stream: CohortMember, id_field: bytes, start: int, revision: int, *, may_be_compacted: bool
+    ) -> None:
+        """Adds a watch that a member has just authorized at `revision`. The caller has acquired the group."""
+        if self._users > 1 or 0 < start <= revision:
+            self._holds += not self._is_retained
+            self._is_retained = True
+            self.hub.retain(self)
+        self._count_watch(revision)
+        if may_be_compacted:
+            self._catch_up(stream, id_field, start, is_resumed=False)  # the member decides
+        elif not self._await_catch_up(stream, id_field, start):
+            self._join(stream, id_field, start or revision + 1)
+
+    def add_observer(self, observer: CohortMember, revision: int) -> None:
+        self._count_watch(revision)
+        self._join(observer, b"", revision + 1)
+
+    def _count_watch(self, revision: int) -> None:
+        self._users += 1
+        if not self.position:
+            self.position = self.buffer.floor = revision
+
+    def _join(self, stream: CohortMember, ids: Ids, next_revision: int, max_bytes: float = inf) -> None:
         """Adds watches that have received all events before `next_revision`. They are parked again after `max_bytes`
         of buffered events."""
         self._ensure_upstream(stream.credentials)
@@ -115,9 +151,9 @@ class Group:
         elif next_revision > self.buffer.floor:
             self._replay(stream, ids, next_revision, max_bytes)
         else:
-            self.catch_up(stream, ids, next_revision)
+            self._catch_up(stream, ids, next_revision)
 
-    def catch_up(self, stream: CohortMember, ids: Ids, next_revision: int, *, is_resumed: bool = True) -> None:
+    def _catch_up(self, stream: CohortMember, ids: Ids, next_revision: int, *, is_resumed: bool = True) -> None:
         """Adds watches that get their first events from the member."""
         self._ensure_upstream(stream.credentials)
         cohort = self.behind.get((next_revision, is_resumed))
@@ -131,7 +167,7 @@ class Group:
                 self._oldest_catch_up = cohort.history
         cohort.add(stream, ids)
 
-    def await_catch_up(self, stream: CohortMember, id_field: bytes, start: int) -> bool:
+    def _await_catch_up(self, stream: CohortMember, id_field: bytes, start: int) -> bool:
         """Parks a new watch if a catch-up in progress will buffer its events. Returns whether it did."""
         history = self._oldest_catch_up
         if (
@@ -144,7 +180,7 @@ class Group:
         if not self._waiting:
             self.hub.call_later(CATCH_UP_WAIT_S, self._resume_waiting)
         self._waiting[stream] = None
-        stream.park(self, id_field, start)
+        self._park(stream, id_field, start)
         return True
 
     def _resume_waiting(self) -> None:
@@ -195,30 +231,38 @@ class Group:
                 reply.clear_framed()
             if count < count_of(ids):
                 served = take_served(ids, count)
-                stream.park(self, ids, max(next_revision, batch.first))
+                self._park(stream, ids, max(next_revision, batch.first))
                 if served is not None:
-                    stream.park(self, served, batch.last + 1)
+                    self._park(stream, served, batch.last + 1)
                 return
             next_revision = batch.last + 1
         if self.buffer.has_events_from(next_revision):
-            stream.park(self, ids, next_revision)
+            self._park(stream, ids, next_revision)
         else:
             self._assign_cohort(stream, ids, self.position + 1)
 
     def discard(self, cohort: Cohort, stream: CohortMember, id_field: bytes) -> None:
         cohort.discard(stream, id_field)
         self.remove_progress_watch(stream, id_field)
-        self.drop_if_empty(cohort)
-        self.release_users(1)
+        self._on_left(cohort, stream)
+        self._users -= 1
+        self.drop_if_unused()
 
-    def remove_stream(self, cohort: Cohort, stream: CohortMember) -> int:
-        """Returns the number of its watches, for `release_users`."""
-        count = cohort.remove_stream(stream)
+    def remove_stream(self, cohort: Cohort, stream: CohortMember) -> None:
+        """Call `drop_if_unused` afterwards."""
+        self._users -= cohort.remove_stream(stream)
         self.progress_watches.pop(stream, None)
-        self.drop_if_empty(cohort)
-        return count
+        self._on_left(cohort, stream)
 
-    def drop_if_empty(self, cohort: Cohort) -> None:
+    def _on_left(self, cohort: Cohort, stream: CohortMember) -> None:
+        if cohort.phase is not CohortPhase.PARKED:
+            self._drop_if_empty(cohort)
+        elif not cohort.size and stream.parked.get(key := (self.spec, cohort.next_revision)) is cohort:
+            del stream.parked[key]
+            self._authorized.pop(cohort, None)
+            self._release_buffer()
+
+    def _drop_if_empty(self, cohort: Cohort) -> None:
         if cohort.size:
             return
         if cohort.phase is CohortPhase.FUTURE:
@@ -228,9 +272,8 @@ class Group:
             self._remove_behind(cohort)
             self._close_upstream(cohort)
 
-    def release_users(self, count: int) -> None:
-        self.users -= count
-        if not self.users:
+    def drop_if_unused(self) -> None:
+        if not self._users:
             self.hub.drop(self)
 
     def dispose(self) -> None:
@@ -267,14 +310,60 @@ class Group:
             if not fields:
                 del self.progress_watches[stream]
 
+    # Parked watches.
+
+    def _park(self, stream: CohortMember, ids: Ids, next_revision: int) -> Cohort:
+        """Suspends watches that are in no other cohort."""
+        stream.on_parked()
+        cohort = stream.parked.get(key := (self.spec, next_revision))
+        if cohort is None:
+            cohort = stream.parked[key] = Cohort(self, CohortPhase.PARKED, next_revision)
+            self._authorized[cohort] = None
+            self._holds += 1
+        cohort.add(stream, ids)
+        return cohort
+
+    def park(self, cohort: Cohort, stream: CohortMember, next_revision: int) -> None:
+        """Takes a stream's watches out of a cohort, until the stream resumes them."""
+        self._park(stream, cohort.members[stream], next_revision)
+        cohort.remove_stream(stream)
+
+    def resume(self, cohort: Cohort, stream: CohortMember, max_bytes: float) -> None:
+        del stream.parked[self.spec, cohort.next_revision], self._authorized[cohort]
+        self._join(stream, cohort.members[stream], cohort.next_revision, max_bytes)
+        self._release_buffer()
+
+    def on_relayed(self, cohort: Cohort, stream: CohortMember, id_field: bytes, next_revision: int) -> None:
+        """A parked watch has received an oversized response. It stays parked, and any due check stays due."""
+        cohort.discard(stream, id_field)
+        self.last_event = max(self.last_event, next_revision - 1)
+        following = self._park(stream, id_field, next_revision)
+        if following in self._authorized and cohort not in self._authorized:
+            self.set_authorization(following, Authorization.STALE)
+        self._on_left(cohort, stream)
+
+    def set_authorization(self, cohort: Cohort, state: Authorization) -> None:
+        assert state in AUTHORIZATION_TRANSITIONS[cohort.authorization], (cohort.authorization, state)
+        cohort.authorization = state
+        if state is Authorization.VALID:
+            self._authorized[cohort] = None
+        else:
+            self._authorized.pop(cohort, None)
+
+    def begin_auth_round(self) -> None:
+        self.auth_round += 1
+        for cohort in list(self._authorized):
+            self.set_authorization(cohort, Authorization.STALE)
+
     # Event buffer.
 
-    def hold(self) -> None:
-        self.holds += 1
+    def end_retention(self) -> None:
+        self._is_retained = False
+        self._release_buffer()
 
-    def release(self) -> None:
-        self.holds -= 1
-        if not self.holds:
+    def _release_buffer(self) -> None:
+        self._holds -= 1
+        if not self._holds:
             self.buffer.clear()
 
     # Upstream responses.
@@ -282,7 +371,7 @@ class Group:
     def _batch_of(self, message: EventsResponse) -> Batch:
         self.hub.pools.upstream_events += len(message.events)
         batch = batch_of(message, self.spec.namespace, fragment=self.spec.flags & FRAGMENT != 0)
-        self.last_sent = max(self.last_sent, batch.last)
+        self.last_event = max(self.last_event, batch.last)
         return batch
 
     def on_events(self, message: EventsResponse) -> None:
@@ -290,7 +379,7 @@ class Group:
         if batch is None:
             return  # nothing new: some versions repeat events after a slow stream (X16)
         self.position = batch.last
-        is_buffering = self.holds > 0
+        is_buffering = self._holds > 0
         if is_buffering:
             self.buffer.append(batch)
         if self.future:
@@ -304,14 +393,14 @@ class Group:
         elif not is_buffering:
             self.buffer.clear(batch.last)
         for stream, skipped in missed:
-            stream.park(self, skipped, batch.first)
+            self._park(stream, skipped, batch.first)
         self._promote()
 
     def on_oversized(self, behind: Cohort | None, first: int, last: int) -> None:
         """The next response of a lagging cohort, or of the live watches, has these revisions and was discarded."""
         if last < (self.position + 1 if behind is None else behind.next_revision):
             return
-        self.last_sent = max(self.last_sent, last)
+        self.last_event = max(self.last_event, last)
         if behind is None:
             cohorts = [(self.position + 1, self.live), *self._take_future(last)]
             self.position = last
@@ -319,16 +408,16 @@ class Group:
         else:
             cohorts = [(behind.next_revision, behind)]
         streams: dict[CohortMember, None] = {}
-        self.users += 1  # delays the drop
+        self.acquire()
         for next_revision, cohort in cohorts:
             for stream, ids in cohort.take_members().items():
-                stream.park(self, ids, max(next_revision, first), is_oversized=True)
+                self._park(stream, ids, max(next_revision, first)).is_oversized = True
                 streams[stream] = None
-            self.drop_if_empty(cohort)
+            self._drop_if_empty(cohort)
         self._promote()
         for stream in streams:
             stream.resume()
-        self.release_users(1)
+        self.release()
 
     def _deliver_to_future(self, batch: Batch) -> None:
         """Serves future cohorts whose start revision is before or within the batch."""
@@ -351,12 +440,12 @@ class Group:
         reserved = {stream for stream, is_reserved in contended.items() if is_reserved}
         for stream, skipped in cohort.deliver(batch):
             if stream not in reserved:
-                stream.park(self, skipped, max(cohort.next_revision, batch.first))
+                self._park(stream, skipped, max(cohort.next_revision, batch.first))
                 continue
             first, *others = fields_of(skipped)  # only one copy may exceed the stream's limit
-            stream.park(self, first, batch.last + 1)
+            self._park(stream, first, batch.last + 1)
             if others:
-                stream.park(self, WatchIds(dict.fromkeys(others)), max(cohort.next_revision, batch.first))
+                self._park(stream, WatchIds(dict.fromkeys(others)), max(cohort.next_revision, batch.first))
             stream.wire.send_framed(batch.reply.framed(first), batch.reply.pieces)
         for waiting, was_reserved in contended.items():
             waiting.on_catch_up_batch(cohort, batch, was_reserved=was_reserved)
@@ -373,7 +462,7 @@ class Group:
 
     def notify_progress(self, revision: int, header: bytes) -> None:
         """Sends a progress notification to the live watches that requested them (WP2, WP4)."""
-        self.last_sent = max(self.last_sent, revision)
+        self.last_notified = max(self.last_notified, revision)
         live = self.live
         for stream, fields in list(self.progress_watches.items()):
             for field, start in list(fields.items()):
@@ -399,7 +488,7 @@ class Group:
             return
         self._remove_behind(cohort)
         cohort.next_revision = next_revision
-        if next_revision > self.buffer.floor and cohort.history is not None and self.holds:
+        if next_revision > self.buffer.floor and cohort.history is not None and self._holds:
             self.buffer.extend_back(cohort.history)
         if not cohort.size:
             self._close_upstream(cohort)
@@ -407,7 +496,7 @@ class Group:
         if next_revision > self.buffer.floor:
             self._close_upstream(cohort)
             for stream, ids in cohort.take_members().items():
-                self.join(stream, ids, next_revision)
+                self._join(stream, ids, next_revision)
             return
         if (existing := self.behind.setdefault((next_revision, cohort.is_resumed), cohort)) is not cohort:
             existing.merge(cohort)
@@ -421,7 +510,7 @@ class Group:
 
     def on_interrupted(self, upstream: UpstreamWatch) -> None:
         """The stream of an upstream watch has ended. The watch is re-created if its credentials still need it."""
-        self.users += 1  # delays the drop
+        self.acquire()
         upstream.grant = b""  # its re-creation must authorize its subscribers again
         cohorts = self._park_others(upstream)
         if upstream.cohort is None:
@@ -430,12 +519,12 @@ class Group:
                 self._close_live()
         else:
             self._drop_history(upstream.cohort)
-        self.release_users(1)
+        self.release()
 
     def on_rejected(self, upstream: UpstreamWatch, outcome: Status | WatchResponse) -> None:
         """The member rejects an upstream watch's credentials. Only subscribers with the same ones are affected: a
         status closes their streams, and a response cancels their watches."""
-        self.users += 1
+        self.acquire()
         if upstream.cohort is None:
             self._close_live()
         else:
@@ -446,20 +535,19 @@ class Group:
                     stream.end(*outcome)
             else:
                 self._cancel_cohort(cohort, outcome)
-        self.release_users(1)
+        self.release()
 
     def _park_others(self, upstream: UpstreamWatch) -> list[Cohort]:
         """Starts a new round, and parks subscribers with other credentials. Returns the upstream watch's cohorts."""
         cohorts = [self.live, *self.future.values()] if upstream.cohort is None else [upstream.cohort]
         for cohort in cohorts:
             next_revision = self.position + 1 if cohort is self.live else cohort.next_revision
-            for stream, ids in list(cohort.members.items()):
+            for stream in list(cohort.members):
                 if stream.credentials != upstream.key.credentials:
-                    cohort.remove_stream(stream)
-                    stream.park(self, ids, next_revision)
+                    self.park(cohort, stream, next_revision)
                     self._waiting[stream] = None
-            self.drop_if_empty(cohort)
-        self.auth_round += 1
+            self._drop_if_empty(cohort)
+        self.begin_auth_round()
         if self._waiting:
             self.hub.call_soon(self._resume_waiting)
         return cohorts
@@ -479,7 +567,7 @@ class Group:
         for cohort in canceled:
             self._cancel_cohort(cohort, reply)
         # After any other cancellation a retry would fail again, so that is left to the next watch that joins.
-        if compacted and self.users and self.upstream is None:
+        if compacted and self._users and self.upstream is None:
             self._promote()
             following = UpstreamWatch(self, None, upstream.key, exact=True)
             following.grant = upstream.grant
@@ -501,10 +589,11 @@ class Group:
 
     def _cancel_cohort(self, cohort: Cohort, reply: WatchResponse) -> None:
         members = cohort.take_members()
-        self.drop_if_empty(cohort)
+        self._drop_if_empty(cohort)
         for stream, ids in members.items():
             fields = fields_of(ids)
             for field in fields:
                 self.remove_progress_watch(stream, field)
                 stream.end_watch(field, reply)
-            self.release_users(len(fields))
+            self._users -= len(fields)
+            self.drop_if_unused()

@@ -154,28 +154,26 @@ class WatchHub:
         self.version.reset()
         self.endpoint_changes += 1
         for group in self.groups.values():
-            group.auth_round += 1  # checks in flight go to the previous endpoint
+            group.begin_auth_round()  # checks in flight go to the previous endpoint
         for session in list(self.sessions.values()):
             session.reconnect()
 
     # Groups.
 
     def acquire_group(self, spec: Spec, tenant: Hashable | None) -> Group:
-        """Finds or creates the group for a tenant's spec, counts the caller as a user and holds the buffer."""
+        """Finds or creates the group for a tenant's spec. The caller must `release` it."""
         group = self.groups.get(spec)
         if group is None:
             group = self.groups[spec] = Group(self, spec, self.pools.events.share_of(tenant))
-        group.users += 1
-        group.hold()
+        group.acquire()
         return group
 
-    def release_users(self, counts: list[tuple[Group, int]]) -> None:
-        """`Group.release_users` for each, in slices."""
-        for _ in range(min(len(counts), RELEASE_GROUPS)):
-            group, count = counts.pop()
-            group.release_users(count)
-        if counts:
-            self.call_soon(partial(self.release_users, counts))
+    def drop_unused(self, groups: list[Group]) -> None:
+        """`Group.drop_if_unused` for each, in slices."""
+        for _ in range(min(len(groups), RELEASE_GROUPS)):
+            groups.pop().drop_if_unused()
+        if groups:
+            self.call_soon(partial(self.drop_unused, groups))
 
     def drop(self, group: Group) -> None:
         if self.groups.get(group.spec) is group:
@@ -187,8 +185,7 @@ class WatchHub:
             group.dispose()
 
     def retain(self, group: Group) -> None:
-        if group not in self._retained:
-            group.hold()
+        """Calls `end_retention` once the group has had no create for a while."""
         self._retained[group] = True
         if self._sweep_timer is None:
             self._sweep_timer = self.call_later(RETAIN_S, self._sweep)
@@ -196,7 +193,7 @@ class WatchHub:
     def _sweep(self) -> None:
         for group, is_recent in self._retained.items():
             if not is_recent:
-                group.release()
+                group.end_retention()
         self._retained = {group: False for group, is_recent in self._retained.items() if is_recent}
         self._sweep_timer = self.call_later(RETAIN_S, self._sweep) if self._retained else None
 

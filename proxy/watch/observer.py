@@ -7,8 +7,7 @@ from typing import cast
 
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.pb.rpc_pb2 import WatchResponse
-from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Ids, Wire
-from kvorum.proxy.watch.group import Group
+from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Wire
 from kvorum.proxy.watch.hub import WatchHub
 from kvorum.proxy.watch.session import WatchSession
 from kvorum.proxy.watch.spec import Spec
@@ -35,6 +34,7 @@ class RangeObserver:
     ) -> None:
         self.credentials = credentials
         self.watches: dict[bytes, Cohort | None] = {}
+        self.parked: dict[tuple[Spec, int], Cohort] = {}
         self._hub = hub
         self._revision = revision
         self._on_change: Callable[[], None] | None = on_change
@@ -45,10 +45,7 @@ class RangeObserver:
         hub.subscribers[self] = None
         group = self._group = hub.acquire_group(spec, tenant)
         self._auth_round = group.auth_round
-        if not group.position:
-            group.begin(revision)
-        group.users += 1  # for the watch, which can end before `close`
-        group.join(self, b"", revision + 1)
+        group.add_observer(self, revision)
         group.release()
 
     @property
@@ -84,12 +81,12 @@ class RangeObserver:
         if self._session is not None:
             self._session.remove_waiter(self)
         self._leave()
-        self._group.release_users(1)
 
     def _leave(self) -> None:
         cohort = self.watches.pop(b"", None)
         if cohort is not None:
-            self._group.release_users(self._group.remove_stream(cohort, self))
+            self._group.remove_stream(cohort, self)
+            self._group.drop_if_unused()
 
     def _end(self) -> None:
         self._has_ended = True
@@ -110,9 +107,7 @@ class RangeObserver:
             self._end()
         return True
 
-    def park(self, group: Group, ids: Ids, next_revision: int, *, is_oversized: bool = False) -> None:
-        self.watches.clear()
-        group.release_users(1)
+    def on_parked(self) -> None:
         self._end()
 
     def resume(self) -> None:

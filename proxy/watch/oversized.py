@@ -28,6 +28,7 @@ from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.proxy.forward.pieces import WINDOW_BYTES, pause_until
 from kvorum.proxy.watch.batch import FRAGMENT_BYTES, batch_of
 from kvorum.proxy.watch.spec import create_message
+from kvorum.proxy.watch.states import Authorization
 from kvorum.server.watch.options import FRAGMENT
 
 if TYPE_CHECKING:
@@ -124,7 +125,7 @@ class Relay(PieceReceiver):
     def _open(self) -> None:
         self._upstream = self._hub.upstream.open(WATCH, self, self._stream.metadata)
         group, extension = self._cohort.group, WatchExtension()
-        if group.upstream is not None and self._cohort.auth_round == group.auth_round:
+        if group.upstream is not None and self._cohort.authorization is Authorization.VALID:
             extension.grant = group.upstream.grant
         self._upstream.send_framed(codec.frame(create_message(self._spec, 1, self._next, extension, is_resumed=True)))
 

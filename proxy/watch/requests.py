@@ -58,7 +58,7 @@ class QueuedRequest:
     size_bytes: int
     id_field: bytes = b""
     group: Group | None = None
-    """Of a create or recheck, which counts as one of its users and holds its buffer."""
+    """Of a create or recheck, which has acquired it."""
     auth_round: int = 0
     """The group's round when the check was sent."""
     cohort: Cohort | None = None
@@ -199,7 +199,6 @@ class RequestQueue:
                 self._respond(request, header)
             if request.group is not None:
                 request.group.release()
-                request.group.release_users(1)
             request.stream.complete_request(request.size_bytes)
         if self._requests:
             hub.call_soon(self._next_batch)
@@ -233,14 +232,6 @@ class RequestQueue:
         stream, group, start = request.stream, request.group, request.start
         assert group is not None
         stream.send_created(request, header, revision)
-        if request.is_canceled or stream.is_closed:
-            return
-        if not group.position:
-            group.begin(revision)
-        if group.users > 1 or 0 < start <= revision:
-            self._hub.retain(group)
-        group.users += 1
-        if 0 < start < revision and not 0 < not_compacted <= start:
-            group.catch_up(stream, request.id_field, start, is_resumed=False)  # the member decides if it is compacted
-        elif not group.await_catch_up(stream, request.id_field, start):
-            group.join(stream, request.id_field, start or revision + 1)
+        if not (request.is_canceled or stream.is_closed):
+            may_be_compacted = 0 < start < revision and not 0 < not_compacted <= start
+            group.add_watch(stream, request.id_field, start, revision, may_be_compacted=may_be_compacted)

@@ -19,6 +19,7 @@ from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields, ignor
 from kvorum.errors import Code, Status
 from kvorum.proxy.callers.checks import REQUIRE_LEADER
 from kvorum.proxy.watch.oversized import RENEW_PIN_S
+from kvorum.proxy.watch.states import UpstreamState
 from kvorum.proxy.watch.upstream_stream import Purpose, SessionKey, UpstreamWatch, UpstreamWatchStream
 
 if TYPE_CHECKING:
@@ -153,7 +154,8 @@ class WatchSession:
         response, so that they resume at a current revision."""
         now = self._hub.now()
         for watch in list(self.stream.watches):
-            if watch.busy_until is not None and watch.busy_until < now and 0 <= watch.created_after < covered:
+            is_covered = watch.is_created and watch.created_after < covered
+            if is_covered and watch.busy_until is not None and watch.busy_until < now:
                 self.stream.move(watch.watch_id)
 
     def _forget_received(self) -> None:
@@ -203,7 +205,7 @@ class WatchSession:
                 waiter.on_progress_timeout()
         if not self._waiting and not (self.key.purpose is Purpose.CATCH_UP and self.stream.watches):
             return
-        if self._waiting or any(watch.created_after >= 0 for watch in self.stream.watches):
+        if self._waiting or any(watch.is_created for watch in self.stream.watches):
             self._send_progress_request()
         self._set_timer("progress", self._progress_backoff_s, self._retry_progress_request)
         self._progress_backoff_s = PROGRESS_BACKOFF.after(self._progress_backoff_s)
@@ -232,7 +234,7 @@ class WatchSession:
 
     def _schedule_refresh(self) -> None:
         may_return = self.key.purpose is Purpose.BUSY and any(
-            watch.busy_until is not None or watch.created_after < 0 for watch in self.stream.watches
+            watch.busy_until is not None or not watch.is_created for watch in self.stream.watches
         )
         self._set_timer("refresh", BUSY_REFRESH_S if may_return and self.stream.is_open else REFRESH_S, self._refresh)
 
@@ -274,7 +276,7 @@ class WatchSession:
             self._hub.on_leader_lost(Status(code, text))
         else:
             for watch in list(self.stream.watches):
-                if not watch.closed:
+                if watch.state is not UpstreamState.CLOSED:
                     watch.group.on_rejected(watch, Status(code, text))
 
     def _interrupt(self) -> None:
@@ -282,13 +284,13 @@ class WatchSession:
         self._waiting = {waiter: (deadline, 0) for waiter, (deadline, _) in self._waiting.items()}
         self._is_unanswered = False
         for watch in list(self.stream.watches):
-            if not watch.closed:
+            if watch.state is not UpstreamState.CLOSED:
                 watch.group.on_interrupted(watch)
 
     def _reopen(self) -> None:
         if (self.stream.watches or self.key == LEADER_SESSION) and not self.stream.is_open:
             for watch in self.stream.watches:
-                watch.group.auth_round += 1
+                watch.group.begin_auth_round()
             self.stream.open()
             self._restart_progress_requests()
 

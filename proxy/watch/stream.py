@@ -23,12 +23,12 @@ from kvorum.proxy.callers.checks import credentials_of
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.watch.batch import Batch, header_field
-from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Ids, Wire, fields_of
-from kvorum.proxy.watch.group import Group
+from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Wire, fields_of
 from kvorum.proxy.watch.oversized import Relay
 from kvorum.proxy.watch.requests import QueuedRequest, RequestKind
 from kvorum.proxy.watch.session import WatchSession
 from kvorum.proxy.watch.spec import Spec
+from kvorum.proxy.watch.states import Authorization
 from kvorum.proxy.watch.upstream_stream import LOGIN_ERRORS, LOGIN_NEEDED
 from kvorum.server.watch.options import RESUMED, flags_of
 from kvorum.server.watch.resume_order import ResumeOrder
@@ -77,7 +77,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         """The highest revision of a `created` or progress response that it has sent."""
         self.namespace = namespace
         self.pending_creates: dict[bytes, QueuedRequest] = {}
-        self._parked: dict[tuple[Spec, int], Cohort] = {}
+        self.parked: dict[tuple[Spec, int], Cohort] = {}
         self._last_start = 0
         """The highest start revision of any watch."""
         self._delayed: list[tuple[WatchRequest, int]] = []
@@ -93,9 +93,9 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     def on_writable(self) -> None:
         if self._was_full is not None:
             self._was_full = True
-        if self._parked and len(self.watches) > 1:
+        if self.parked and len(self.watches) > 1:
             self._order = self._order or ResumeOrder()
-            self._order.on_writable(self._parked.values(), self._hub.now())
+            self._order.on_writable(self.parked.values(), self._hub.now())
         else:
             self._order = self._catch_up = None
         self._resume_in_order()
@@ -106,8 +106,8 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         if order is None or order.pace.is_fast:
             self.resume()
         else:
-            self._resume_each([cohort for cohort in self._parked.values() if not self._has_events(cohort)])
-            while self._may_serve() and (ready := list(filter(self._has_events, self._parked.values()))):
+            self._resume_each([cohort for cohort in self.parked.values() if not self._has_events(cohort)])
+            while self._may_serve() and (ready := list(filter(self._has_events, self.parked.values()))):
                 for cohort in order.next_round(ready):
                     if self._may_serve() and self._is_parked(cohort):
                         self._serve_share(order, cohort)
@@ -116,13 +116,11 @@ class WatchStream(BaseWatchStream[Cohort | None]):
 
     @staticmethod
     def _has_events(cohort: Cohort) -> bool:
-        group = cohort.group
-        return (
-            cohort.auth_round == group.auth_round and cohort.next_revision <= group.position and not cohort.is_oversized
-        )
+        is_ready = cohort.authorization is Authorization.VALID and not cohort.is_oversized
+        return is_ready and cohort.next_revision <= cohort.group.position
 
     def _is_parked(self, cohort: Cohort) -> bool:
-        return self._parked.get((cohort.spec, cohort.next_revision)) is cohort
+        return self.parked.get((cohort.spec, cohort.next_revision)) is cohort
 
     def _may_serve(self) -> bool:
         last = self._catch_up
@@ -136,6 +134,8 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     def _note_if_full(self) -> None:
         if self._order is not None and not self.wire.writable:
             self._order.pace.on_full(self._hub.now())
+
+    on_parked = _note_if_full
 
     def _serve_share(self, order: ResumeOrder, cohort: Cohort) -> None:
         buffer, start = cohort.group.buffer, cohort.next_revision
@@ -153,10 +153,9 @@ class WatchStream(BaseWatchStream[Cohort | None]):
             return
         self._note_if_full()
         must_yield = self._order.on_served(cohort.spec, batch.size_bytes, batch.last + 1)
-        if (ids := cohort.members.get(self)) is not None:
-            if must_yield and self._parked:
-                cohort.remove_stream(self)
-                self.park(cohort.group, ids, batch.last + 1)
+        if self in cohort.members:
+            if must_yield and self.parked:
+                cohort.group.park(cohort, self, batch.last + 1)
             else:
                 cohort.set_contended(self, is_reserved=False)
         if self.wire.writable and (was_reserved or self not in cohort.members):
@@ -164,12 +163,12 @@ class WatchStream(BaseWatchStream[Cohort | None]):
 
     def _resume_if_idle(self) -> None:
         was_full, self._was_full = self._was_full, None
-        if self._parked and self.wire.writable:
+        if self.parked and self.wire.writable:
             (self._resume_in_order if was_full else self.resume)()
 
     def resume(self) -> None:
         """Resumes each parked watch from its revision."""
-        self._resume_each(sorted(self._parked.values(), key=attrgetter("next_revision")))
+        self._resume_each(sorted(self.parked.values(), key=attrgetter("next_revision")))
 
     def _resume_each(self, cohorts: Iterable[Cohort]) -> None:
         for cohort in cohorts:
@@ -182,13 +181,11 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         group = cohort.group
         if cohort.is_oversized:
             self._start_relay(cohort)
-        elif cohort.auth_round == group.auth_round:
-            del self._parked[group.spec, cohort.next_revision]
-            group.join(self, cohort.members[self], cohort.next_revision, max_bytes)
-            group.release()
-        elif cohort.auth_round is not None:
-            cohort.auth_round = None
-            self._hub.acquire_group(group.spec, self._tenant)
+        elif cohort.authorization is Authorization.VALID:
+            group.resume(cohort, self, max_bytes)
+        elif cohort.authorization is Authorization.STALE:
+            group.set_authorization(cohort, Authorization.CHECKING)
+            group.acquire()
             self._enqueue(QueuedRequest(RequestKind.RECHECK, self, group.spec[:2], 0, group=group, cohort=cohort))
 
     def _start_relay(self, cohort: Cohort) -> None:
@@ -200,28 +197,18 @@ class WatchStream(BaseWatchStream[Cohort | None]):
             self._relay.start()
 
     def _on_relayed(self, cohort: Cohort, id_field: bytes, next_revision: int) -> None:
-        self._relay, group = None, cohort.group
+        self._relay = None
         if next_revision == cohort.next_revision:
             cohort.is_oversized = False
         elif self.watches.get(id_field) is cohort:
-            cohort.discard(self, id_field)
-            group.last_sent = max(group.last_sent, next_revision - 1)
-            self.park(group, id_field, next_revision)
-            if (
-                cohort.auth_round != group.auth_round
-                and (parked := self._parked[group.spec, next_revision]).auth_round is not None
-            ):
-                parked.auth_round = -1  # the round has changed, so it is checked again
-            if not cohort.size:
-                del self._parked[group.spec, cohort.next_revision]
-                group.release()
+            cohort.group.on_relayed(cohort, self, id_field, next_revision)
         self.resume()
 
     def on_rechecked(self, cohort: Cohort, header: bytes, denial: Status | None) -> None:
         if not self._is_parked(cohort):
             return  # its watches were canceled
         if denial is None:
-            cohort.auth_round = cohort.group.auth_round
+            cohort.group.set_authorization(cohort, Authorization.VALID)
             self._resume_cohort(cohort)
             self._repeat_progress_request()
         elif denial in LOGIN_ERRORS:
@@ -315,16 +302,12 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         return create
 
     def _remove_watch(self, cohort: Cohort, id_field: bytes) -> None:
-        group = cohort.group
         del self.watches[id_field]
         if (relay := self._relay) is not None and relay.id_field == id_field and not relay.has_begun:
             self._relay = None
             relay.close()
             self._hub.call_soon(self.resume)
-        group.discard(cohort, self, id_field)
-        if cohort.phase is CohortPhase.PARKED and not cohort.size:
-            del self._parked[group.spec, cohort.next_revision]
-            group.release()
+        cohort.group.discard(cohort, self, id_field)
         self._release_watches(1)
 
     def _enqueue(self, queued: QueuedRequest) -> None:
@@ -391,7 +374,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
             self.await_progress()
         else:
             self._stop_waiting()
-            self._progress_pending = bool(self._parked)
+            self._progress_pending = bool(self.parked)
 
     def _complete_revision(self) -> int:
         """The revision that all watches have reached; 0 unless they are live and none starts just after it (WP4). A
@@ -400,7 +383,9 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         groups = [cohort.group for cohort in cohorts if cohort is not None and cohort.phase is CohortPhase.LIVE]
         revision = min((group.position for group in groups), default=0)
         known = max(self._min_progress, self._last_start)
-        is_ahead = any(group.position > revision and max(known, group.last_sent) > revision for group in groups)
+        is_ahead = any(
+            min(item.position, max(known, item.last_event, item.last_notified)) > revision for item in groups
+        )
         return 0 if is_ahead or len(groups) < len(cohorts) or revision + 1 == self._last_start else revision
 
     def end_watch(self, id_field: bytes, reply: WatchResponse) -> None:
@@ -413,22 +398,10 @@ class WatchStream(BaseWatchStream[Cohort | None]):
             del self.watches[id_field]
             self.wire.send(encode_canceled(header, id_field, reply.cancel_reason))
 
-    # Flow control.
-
-    def park(self, group: Group, ids: Ids, next_revision: int, *, is_oversized: bool = False) -> None:
-        self._note_if_full()
-        key = (group.spec, next_revision)
-        cohort = self._parked.get(key)
-        if cohort is None:
-            cohort = self._parked[key] = Cohort(group, CohortPhase.PARKED, next_revision, group.auth_round)
-            group.hold()
-        cohort.is_oversized = cohort.is_oversized or is_oversized
-        cohort.add(self, ids)
-
     # Closing.
 
     def _close(self) -> None:
-        cohorts = set(self.watches.values())
+        cohorts = dict.fromkeys(filter(None, self.watches.values()))
         super()._close()
         relay, self._relay = self._relay, None
         if relay is not None:
@@ -436,18 +409,13 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         if self._tenant is not None:
             del self._tenant.streams[self]
             self._tenant.create_pacer.waiting.pop(self, None)
-        users: list[tuple[Group, int]] = []
         for cohort in cohorts:
-            if cohort is not None:
-                users.append((cohort.group, cohort.group.remove_stream(cohort, self)))
-                if cohort.phase is CohortPhase.PARKED:
-                    cohort.group.release()
-        self._hub.release_users(users)
+            cohort.group.remove_stream(cohort, self)
+        self._hub.drop_unused([cohort.group for cohort in cohorts])
         for queued in self.pending_creates.values():
             assert queued.group is not None
             queued.group.progress_watches.pop(self, None)
         self.pending_creates.clear()
-        self._parked.clear()
         self._order = self._catch_up = None
         self._stop_waiting()
         self._hub.remove_stream(self)

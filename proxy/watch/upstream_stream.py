@@ -24,6 +24,7 @@ from kvorum.pb.rpc_pb2 import WatchCancelRequest, WatchProgressRequest, WatchReq
 from kvorum.proxy.watch.batch import MAX_PARSED_BYTES, EventsResponse, header_field
 from kvorum.proxy.watch.oversized import Skimmer, is_oversized
 from kvorum.proxy.watch.spec import create_message
+from kvorum.proxy.watch.states import UPSTREAM_TRANSITIONS, UpstreamState
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.cohort import Cohort
@@ -69,18 +70,7 @@ class SessionKey(NamedTuple):
 class UpstreamWatch:
     """A watch on a member, serving a group or a lagging cohort."""
 
-    __slots__ = (
-        "busy_until",
-        "closed",
-        "cohort",
-        "created_after",
-        "exact",
-        "grant",
-        "group",
-        "is_moving",
-        "key",
-        "watch_id",
-    )
+    __slots__ = ("busy_until", "cohort", "created_after", "exact", "grant", "group", "key", "state", "watch_id")
 
     def __init__(self, group: Group, cohort: Cohort | None, key: SessionKey, *, exact: bool) -> None:
         self.key = key
@@ -90,13 +80,21 @@ class UpstreamWatch:
         """The member's proof that it has authorized the range. A watch that continues the group's presents it."""
         self.exact = exact
         """Whether it must start exactly at the next needed revision."""
+        self.state = UpstreamState.QUEUED
         self.watch_id = 0
-        """Its ID on the stream; 0 until the create is sent."""
-        self.created_after = -1
-        """The number of progress requests sent before it was created; -1 until then."""
-        self.closed = self.is_moving = False
+        """Its ID on the stream, once the create is sent."""
+        self.created_after = 0
+        """Once it is created: the number of progress requests that were sent before."""
         self.busy_until: float | None = None
         """When it may return to the shared stream; None unless the member could evict it from there again."""
+
+    def set_state(self, state: UpstreamState) -> None:
+        assert state in UPSTREAM_TRANSITIONS[self.state], (self.state, state)
+        self.state = state
+
+    @property
+    def is_created(self) -> bool:
+        return self.state in (UpstreamState.ACTIVE, UpstreamState.MOVING)
 
     def encode_create(self) -> bytes:
         """If possible it starts one revision early, because a member reports no progress on a stream with a future
@@ -161,9 +159,8 @@ class UpstreamWatchStream(PieceReceiver):
         self._held = None
         self.progress_requests = self._first_open_request = 0
         for watch in self.watches:
-            watch.watch_id, watch.is_moving = 0, False
-            watch.exact = watch.exact and watch.created_after < 0
-            watch.created_after = -1
+            watch.exact = watch.exact and not watch.is_created
+            watch.set_state(UpstreamState.QUEUED)
             self._queue.append(watch)
         self._stream = self._open_stream(self)
         self._flush_queue()
@@ -194,28 +191,29 @@ class UpstreamWatchStream(PieceReceiver):
         self._flush_queue()
 
     def cancel(self, watch: UpstreamWatch) -> None:
-        if not watch.closed:
+        if (state := watch.state) is not UpstreamState.CLOSED:
             self._remove(watch)
-            self._send_cancel(watch)
+            if state is not UpstreamState.QUEUED:
+                self._send_cancel(watch)
 
     def move(self, watch_id: int) -> None:
         """Cancels a watch, but delivers its events until the member confirms that, so that none is sent twice. Its
         group then creates it on another stream."""
-        if (watch := self.by_id.get(watch_id)) is not None and not watch.is_moving:
-            watch.is_moving = True
+        if (watch := self.by_id.get(watch_id)) is not None and watch.state is UpstreamState.ACTIVE:
+            watch.set_state(UpstreamState.MOVING)
             self._send_cancel(watch)
 
     def _send_cancel(self, watch: UpstreamWatch) -> None:
-        if watch.watch_id and self._stream is not None:
+        if self._stream is not None:
             request = WatchRequest(cancel_request=WatchCancelRequest(watch_id=watch.watch_id))
             self._queue.append(codec.frame(request.SerializeToString()))
             self._flush_queue()
 
     def _remove(self, watch: UpstreamWatch) -> None:
-        watch.closed = True
+        if watch.state is not UpstreamState.QUEUED:
+            del self.by_id[watch.watch_id]
         del self.watches[watch]
-        if watch.watch_id:
-            self.by_id.pop(watch.watch_id, None)
+        watch.set_state(UpstreamState.CLOSED)
 
     def request_progress(self) -> None:
         """Sends a progress request, which the member may ignore."""
@@ -241,8 +239,9 @@ class UpstreamWatchStream(PieceReceiver):
             while queue and size_bytes < SEND_BYTES:
                 item = queue.popleft()
                 if isinstance(item, UpstreamWatch):
-                    if item.closed:
+                    if item.state is UpstreamState.CLOSED:
                         continue
+                    item.set_state(UpstreamState.CREATING)
                     watch_id = item.watch_id = self._next_watch_id
                     self._next_watch_id += 1
                     self.by_id[watch_id] = self._pending_creates[watch_id] = item
@@ -310,12 +309,13 @@ class UpstreamWatchStream(PieceReceiver):
                 watch = pending.popitem(last=False)[1]
             if watch is not None:
                 self._on_canceled(watch, reply)
-        elif watch is not None:
-            watch.created_after = self.progress_requests
-        else:  # etcd's proxy does this (PX9); responses cannot be attributed on such a stream
+        elif watch is None:  # etcd's proxy does this (PX9); responses cannot be attributed on such a stream
             self.close()
             text = f"etcdserver: watch {reply.watch_id} was created without a request: is this endpoint a member?"
             self._owner.on_upstream_lost(Code.UNIMPLEMENTED, text)
+        elif watch.state is UpstreamState.CREATING:
+            watch.set_state(UpstreamState.ACTIVE)
+            watch.created_after = self.progress_requests
 
     def _on_progress(self, revision: int, header: bytes) -> None:
         covered = self._first_open_request
@@ -325,12 +325,12 @@ class UpstreamWatchStream(PieceReceiver):
         # Only watches created before the request are certainly covered: the response may be reordered with a later
         # watch's `created`.
         for watch in list(self.watches):
-            if 0 <= watch.created_after < covered and not (watch.closed or watch.is_moving):
+            if watch.state is UpstreamState.ACTIVE and watch.created_after < covered:
                 watch.on_progress(revision)
         self._owner.on_upstream_progress(covered, revision, header)
 
     def _on_canceled(self, watch: UpstreamWatch, reply: WatchResponse) -> None:
-        if watch.closed:
+        if (state := watch.state) is UpstreamState.CLOSED:
             return
         if reply.compact_revision:
             self.cancel(watch)  # until then the member keeps its ID, and reports no progress on this stream (W16)
@@ -345,7 +345,7 @@ class UpstreamWatchStream(PieceReceiver):
         elif evicted_at := WatchExtension.FromString(reply.SerializeToString()).evicted_at:
             watch.on_progress(evicted_at - 1)
             watch.group.on_moved(watch, evicted_at)
-        elif watch.is_moving and not (reply.compact_revision or reply.cancel_reason):
+        elif state is UpstreamState.MOVING and not (reply.compact_revision or reply.cancel_reason):
             watch.group.on_moved(watch, reply.header.revision)
         elif watch.cohort is None:
             watch.group.on_canceled(watch, reply)

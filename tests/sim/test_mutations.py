@@ -481,9 +481,9 @@ def leaves_compacted_upstream_watch_open(patch: Patch) -> None:
     on_canceled = UpstreamWatchStream._on_canceled
 
     def without_cancel_request(self: UpstreamWatchStream, watch: Any, reply: Any) -> None:
-        self.by_id.pop(watch.watch_id, None)
-        watch.watch_id = 0
-        on_canceled(self, watch, reply)
+        with pytest.MonkeyPatch.context() as inner:
+            inner.setattr(self, "_send_cancel", lambda _watch: None)
+            on_canceled(self, watch, reply)
 
     patch.setattr(UpstreamWatchStream, "_on_canceled", without_cancel_request)
 

@@ -19,7 +19,9 @@ from kvorum.proxy.watch.hub import WatchHub
 from kvorum.server.watch.stream import rejection_text
 from tests.fakes import Head, pool_on
 from tests.node.watch.assembly import CLUSTER_ID, MEMBER_ID, TERM, Client, World
+from tests.proxy.watch.invariants import check_invariants
 
+MAX_CHECKED_WATCHES = 50  # recounting more after each step would take quadratic time
 DENIED = (Code.PERMISSION_DENIED, "etcdserver: permission denied")
 
 
@@ -305,6 +307,8 @@ class ProxyWorld:
         """Runs until idle, including the proxy's short timers."""
         self.settle()
         self.member.pass_time(0.03)
+        if self.hub.watches <= MAX_CHECKED_WATCHES:
+            check_invariants([self.hub])
 
     def pass_time(self, seconds: float) -> None:
         self.member.pass_time(seconds)

@@ -17,6 +17,7 @@ from tests.node.watch.assembly import World
 from tests.node.watch.client_steps import create_identical, finish, play
 from tests.node.watch.oracle import StreamOracle
 from tests.proxy.watch.assembly import ProxyWorld
+from tests.proxy.watch.invariants import check_invariants
 from tests.seeds import rounds
 
 pytestmark = [pytest.mark.rounds, pytest.mark.slow]
@@ -132,6 +133,7 @@ def play_all(sizes: tuple[int, int, int], steps: list[tuple[str, int, int, int]]
         script = Script(*sizes)
         for name, a, b, c in steps:
             script.play(name, a, b, c)
+            check_invariants([script.world.hub])
         script.finish()
     finally:
         buffer.MAX_BUFFER_BYTES = buffer_bytes  # type: ignore[misc]

@@ -35,8 +35,17 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         self._ready: list[asyncio.Handle] = []
         self._tasks: dict[asyncio.Task, None] = {}
         self._is_killed = False
-        iterate = worker.iterate
-        worker.iterate = lambda: self._is_killed or self.run(iterate)
+        self.check_step: Callable[[], None] = lambda: None
+        """Called after each iteration."""
+        worker.iterate = partial(self._step, worker.iterate)
+
+    def _step(self, iterate: Callable[[], None]) -> None:
+        if not self._is_killed:
+            self.run(iterate)
+            try:
+                self.check_step()
+            except AssertionError as error:
+                self.call_exception_handler({"exception": error})
 
     def run(self, function, *args):
         """Calls the function now, with this as the running loop."""

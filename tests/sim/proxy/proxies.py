@@ -14,6 +14,7 @@ from kvorum.proxy.server import command
 from kvorum.proxy.server.process import Proxy
 from kvorum.proxy.server.worker_context import WorkerContext, load_namespaces_file
 from kvorum.proxy.settings.config import check_config
+from tests.proxy.watch.invariants import check_invariants
 from tests.sim.proxy.certificates import issue_proxy_credentials
 from tests.sim.proxy.loop import SimulatedLoop
 from tests.sim.proxy.members import ServingCluster
@@ -89,11 +90,15 @@ class SimulatedProxy:
         worker = WorkerContext(self._config, 0, None, clients, None, load_namespaces_file(self._config))
         logger = Logger((self._log,), Level.INFO, LogFormat.CONSOLE, lambda: round(self._world.now_s * 1e9))
         proxy = self._proxy = Proxy(worker, logger)
+        self._loop.check_step = self._check_watches
         await proxy.listen()
         self.is_serving = True
         self._tick()
         await self._stop_requested.wait()
         await proxy.stop()
+
+    def _check_watches(self) -> None:
+        check_invariants([hub for _, hub in self._proxy.services.keyspaces.hubs])
 
     def _tick(self) -> None:
         self._proxy.services.pool.tick()
