@@ -1,7 +1,8 @@
 """The one place that decides whether a connection is served, in which keyspace, and who makes each of its calls.
 
-A connection's keyspace never changes. It is *assigned* when the certificate selects one, or else by the first call with
-each `:authority`. If a certificate is revoked or an assignment no longer holds, the connection is denied and closed.
+A connection's keyspace never changes, nor does the prefix of any of its callers. The keyspace is *assigned* when the
+certificate selects one, or else by the first call with each `:authority`. If a certificate is revoked or an assignment
+no longer holds, the connection is denied and closed.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ MAX_AUTHORITY_CHARS: Final = 512
 TOO_MANY_AUTHORITIES: Final = Status(Code.UNAVAILABLE, "kvorum: too many or too long authorities on this connection")
 OTHER_KEYSPACE: Final = Status(Code.PERMISSION_DENIED, "kvorum: the caller now belongs to another keyspace")
 """Final, or the client would resume its watches there, at revisions of the previous keyspace."""
+OTHER_PREFIX: Final = Status(Code.PERMISSION_DENIED, "kvorum: the caller now belongs to another namespace")
 AGENT_SELECTS_TENANT: Final = Status(
     Code.PERMISSION_DENIED, "kvorum: a certificate from --agent-ca-file cannot select a tenant"
 )
@@ -108,6 +110,8 @@ class Assignment(NamedTuple):
     scope: int | str | None
     """A named keyspace's lineage, once it is known. In the default keyspace, the name of the prefix tenant, "" for the
     whole keyspace, or None while tokens select the tenant."""
+    prefixes: dict[str | int | None, bytes] | None = None
+    """The prefix that each caller has had: by user, by the hash of an unknown user's token, or by None."""
 
 
 @dataclass(slots=True)
@@ -191,6 +195,8 @@ class Callers:
                 return caller
             if self._has_tenants:
                 self._assign(peer, head.authority, caller.tenant, is_by_user=self._is_listed_user(caller))
+                if caller.tenant is not None and not caller.keyspace:
+                    self._keep_prefix(session, head.authority, caller)
         except ApiError as error:
             if peer is NO_PEER:
                 raise
@@ -304,10 +310,38 @@ class Callers:
         new = self._assignment_to(tenant)
         if old is None or old.scope is None:
             is_by_token = not new.keyspace and (is_by_user or tenant is not self._select(peer, authority))
-            assignments[authority] = Assignment("", None) if is_by_token else new
+            assignments[authority] = Assignment(
+                new.keyspace, None if is_by_token else new.scope, old.prefixes if old else None
+            )
         if not peer.session.denied_authorities:  # the denial is reported under its own keyspace
             peer.session.keyspace = new.keyspace
         peer.session.is_unserved &= peer.tenant is not None  # a mark is assigned even without its keyspace
+
+    def _keep_prefix(self, session: Session, authority: str, caller: Caller) -> None:
+        """Raises ApiError if the caller has had another prefix on this connection."""
+        assignment = session.assignments[authority]
+        prefixes, token = assignment.prefixes or {}, strip_bearer(caller.credential)
+        key: str | int | None = caller.credential or None
+        if caller.kind is TOKEN:
+            key = (self._tokens and self._tokens.user_of(token)) or hash(token)
+        # The user of a token becomes known when a reload lists it.
+        if prefixes.setdefault(key, prefixes.pop(hash(token), caller.prefix)) != caller.prefix:
+            raise ApiError(OTHER_PREFIX)
+        if len(prefixes) > SPARE_ASSIGNMENTS:
+            del prefixes[next(iter(prefixes))]
+        session.assignments[authority] = assignment._replace(prefixes=prefixes)
+
+    def _check_prefixes(self, peer: Peer, authority: str | None, old: Assignment) -> Status | None:
+        """The denial if all callers have lost their prefix. A load balancer's other users keep its connection, and
+        `_keep_prefix` then denies the single calls."""
+        denial = None
+        for key, prefix in (old.prefixes or {}).items():
+            user = key if isinstance(key, str) else None
+            tenant = self._tenants.find(user, peer.common_name, authority, is_assigned=True)
+            if tenant is not None and tenant.namespace is not None and tenant.namespace.prefix == prefix:
+                return None
+            denial = NO_TENANT if tenant is None else OTHER_KEYSPACE if tenant.keyspace else OTHER_PREFIX
+        return denial
 
     def _is_listed_user(self, caller: Caller) -> bool:
         if caller.kind is not TOKEN or caller.tenant is None or self._tokens is None:
@@ -325,19 +359,20 @@ class Callers:
     def _confirm(self, peer: Peer, authority: str | None, old: Assignment) -> Assignment | Status:
         """The assignment, if it would be made again, and otherwise the denial."""
         try:
-            tenant = self._select(peer, authority)
+            tenant, lost_prefix = self._select(peer, authority), self._check_prefixes(peer, authority, old)
         except ApiError as error:
             return old if error.status.code == Code.UNAVAILABLE else error.status
         new = self._assignment_to(tenant)
         if old.scope is None and old.keyspace == new.keyspace == "":
-            return NO_TENANT if self._serves_unknown_clients else old  # its tokens must not get the whole keyspace
+            # Its tokens must not get the whole keyspace.
+            return NO_TENANT if self._serves_unknown_clients else lost_prefix or old
         if tenant is None and not self._serves_unknown_clients:
             return NO_TENANT
         if new.keyspace != old.keyspace or (None not in (old.scope, new.scope) and new.scope != old.scope):
             return OTHER_KEYSPACE
         if old.keyspace and old.scope is not None and old.keyspace not in self._tenants.directory.listings:
             return Status(Code.PERMISSION_DENIED, f'kvorum: keyspace "{old.keyspace}" does not exist')
-        return new if old.scope is None else old
+        return lost_prefix or (new if old.scope is None else old)
 
     def _select(self, peer: Peer, authority: str | None) -> Tenant | None:
         """The tenant of an assigned connection's calls without a token. Raises ApiError."""

@@ -45,9 +45,7 @@ class KeyspaceTenant(Tenant):
     def update(self, entry: TenantEntry) -> None:
         assert entry.keyspace
         super().update(entry)
-        if entry.keyspace != self.keyspace:
-            self.keyspace = entry.keyspace
-            self.end_streams_after_move()
+        self.keyspace = entry.keyspace
 
     def admit(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
         self.count_request(path, message)

@@ -74,6 +74,7 @@ class Tenants:
         previous, previous_by_user = self._by_name, self._by_user
         self._by_name, self._by_user, self._by_common_name, self._by_authority = {}, {}, {}, {}
         self._default = None
+        scopes = {tenant: (tenant.keyspace, tenant.namespace) for tenant in previous.values()}
         self.has_prefix_tenants = any(not entry.keyspace for entry in file.tenants)
         for entry in file.tenants:
             tenant = self._by_name[entry.name] = self._tenant_for(entry, previous.get(entry.name))
@@ -95,6 +96,9 @@ class Tenants:
             others = {self._default, *self._by_common_name.values(), *self._by_authority.values()}
             removed += [tenant for tenant in self.with_prefix if tenant in others]
         self._replace(removed + self._update_catalog_tenants(list(self._from_catalog)), None)
+        for tenant, scope in scopes.items():  # only now, because the denials must come first
+            if (current := self._by_name.get(tenant.name)) and (current.keyspace, current.namespace) != scope:
+                tenant.end_streams_after_move()
 
     def _tenant_for(self, entry: TenantEntry, previous: Tenant | None) -> Tenant:
         """The tenant for an entry of the file. `previous` is the one that has had this name so far."""
@@ -105,7 +109,6 @@ class Tenants:
             previous.update(entry)
             return previous
         # The tenant changes from a prefix to a keyspace, or back. Its rates and metrics continue.
-        previous.end_streams_after_move()
         tenant = kind(entry, self._now, previous.usage_row, previous.rates)
         tenant.requests, tenant.rejections = previous.requests, previous.rejections
         return tenant

@@ -102,7 +102,6 @@ class PrefixTenant(Tenant):
         has_moved = entry.namespace != self.namespace.prefix
         if has_moved:
             self.namespace = Namespace(entry.namespace)
-            self.end_streams_after_move()
         self._limits_storage = entry.limits.keys is not None or entry.limits.bytes is not None
         if not self._limits_storage and self.write_rate.limit is None:
             self.usage = None

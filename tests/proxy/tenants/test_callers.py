@@ -10,7 +10,7 @@ from kvorum.base.protocol.methods import AUTH_STATUS, AUTHENTICATE, PUT, RANGE, 
 from kvorum.base.wire.peer import Peer
 from kvorum.errors import ApiError, Status
 from kvorum.pb.rpc_pb2 import AuthStatusResponse, AuthUserGetResponse
-from kvorum.proxy.callers.resolver import Caller, Callers
+from kvorum.proxy.callers.resolver import OTHER_PREFIX, Caller, Callers
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.settings.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.tenants import NO_TENANT, Tenants
@@ -174,7 +174,9 @@ def test_reload_invalidates_cached_caller_of_connection() -> None:
     first = harness.callers.resolve(connection, head)  # type: ignore[arg-type]
     assert harness.callers.resolve(connection, head) is first  # type: ignore[arg-type]
     harness.apply(FILE + DEFAULT.replace("rest/", "elsewhere/"))
-    second = harness.callers.resolve(connection, head)  # type: ignore[arg-type]
+    with pytest.raises(ApiError, match=OTHER_PREFIX.message):
+        harness.callers.resolve(connection, head)
+    second = harness.callers.resolve(connection := Peer(""), head)  # type: ignore[arg-type]
     assert second.tenant is first.tenant
     assert (first.prefix, second.prefix) == (b"rest/", b"elsewhere/")
     harness.apply(FILE)
@@ -201,4 +203,4 @@ def test_caller_is_reused_across_methods_only_while_nothing_else_differs() -> No
     assert harness.tenant(connection=connection) == "rest"
     assert harness.tenant(connection=connection, token="t") == "by-user"
     harness.apply(FILE.replace("alice", "bob") + DEFAULT)
-    assert harness.tenant(connection=connection, token="t") == "rest"
+    assert harness.tenant(connection=connection, token="t") == OTHER_PREFIX.message

@@ -39,6 +39,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
+from kvorum.proxy.callers.resolver import OTHER_PREFIX
 from loadtest.harness import processes
 from loadtest.harness.launcher import Server
 from tests.calls import Api
@@ -291,7 +292,7 @@ def test_reload_closes_only_watches_of_changed_or_removed_tenants(
                 FILE.replace("namespace: beta/", "namespace: elsewhere/").replace("name: slow", "name: swift")
             )
             tenants_proxy.reload()
-            assert beta_stream.wait_closed() == Status(Code.UNAVAILABLE, 'the namespace of tenant "beta" has changed')
+            assert beta_stream.wait_closed() == OTHER_PREFIX
             assert slow_stream.wait_closed() == Status(Code.PERMISSION_DENIED, 'tenant "slow" is no longer served')
             connect_tenant("alpha")(PutRequest(key=b"w"))
             alpha_stream.wait(lambda replies: [reply for reply in replies if reply.events])

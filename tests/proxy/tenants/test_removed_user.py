@@ -57,6 +57,7 @@ def test_user_that_leaves_a_tenant_loses_its_watch_and_the_lock_of_another_keeps
             wait_for(lambda: proxy.log_records("reloaded"))
             bob(rpc.PutRequest(key=b"k", value=b"after the reload"))
             wait_for(lambda: watch.status or watch.replies[1:])
-            assert not watch.replies[1:] and watch.status.code == Code.UNAVAILABLE
+            assert not watch.replies[1:] and watch.status.code == Code.PERMISSION_DENIED
+            assert alice.status(rpc.PutRequest(key=b"k")).code == Code.PERMISSION_DENIED
             bob(UnlockRequest(key=held.key))
             assert waiting.outcome().key.startswith(b"l/")
