@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ClientQuery(_message.Message):
-    __slots__ = ("id", "order", "limit", "servers_only", "details", "address", "user", "keyspace", "server", "watched_key", "lease", "expires_before_s", "with_proxies", "more_leases", "console")
+    __slots__ = ("id", "order", "limit", "servers_only", "details", "address", "user", "keyspace", "server", "watched_key", "lease", "expires_before_s", "with_proxies", "more_leases", "console", "proxies")
     class Order(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         CALLS: _ClassVar[ClientQuery.Order]
@@ -42,6 +42,7 @@ class ClientQuery(_message.Message):
     WITH_PROXIES_FIELD_NUMBER: _ClassVar[int]
     MORE_LEASES_FIELD_NUMBER: _ClassVar[int]
     CONSOLE_FIELD_NUMBER: _ClassVar[int]
+    PROXIES_FIELD_NUMBER: _ClassVar[int]
     id: int
     order: ClientQuery.Order
     limit: int
@@ -57,7 +58,8 @@ class ClientQuery(_message.Message):
     with_proxies: bool
     more_leases: _containers.RepeatedScalarFieldContainer[int]
     console: ConsoleConnections
-    def __init__(self, id: _Optional[int] = ..., order: _Optional[_Union[ClientQuery.Order, str]] = ..., limit: _Optional[int] = ..., servers_only: _Optional[bool] = ..., details: _Optional[bool] = ..., address: _Optional[str] = ..., user: _Optional[str] = ..., keyspace: _Optional[str] = ..., server: _Optional[str] = ..., watched_key: _Optional[bytes] = ..., lease: _Optional[int] = ..., expires_before_s: _Optional[int] = ..., with_proxies: _Optional[bool] = ..., more_leases: _Optional[_Iterable[int]] = ..., console: _Optional[_Union[ConsoleConnections, _Mapping[str, object]]] = ...) -> None: ...
+    proxies: _containers.RepeatedCompositeFieldContainer[ServerProcess]
+    def __init__(self, id: _Optional[int] = ..., order: _Optional[_Union[ClientQuery.Order, str]] = ..., limit: _Optional[int] = ..., servers_only: _Optional[bool] = ..., details: _Optional[bool] = ..., address: _Optional[str] = ..., user: _Optional[str] = ..., keyspace: _Optional[str] = ..., server: _Optional[str] = ..., watched_key: _Optional[bytes] = ..., lease: _Optional[int] = ..., expires_before_s: _Optional[int] = ..., with_proxies: _Optional[bool] = ..., more_leases: _Optional[_Iterable[int]] = ..., console: _Optional[_Union[ConsoleConnections, _Mapping[str, object]]] = ..., proxies: _Optional[_Iterable[_Union[ServerProcess, _Mapping[str, object]]]] = ...) -> None: ...
 
 class ConsoleConnections(_message.Message):
     __slots__ = ("browser_host", "browser_user_agent", "caller_address")
@@ -78,7 +80,7 @@ class ClientList(_message.Message):
     def __init__(self, servers: _Optional[_Iterable[_Union[ServerProcess, _Mapping[str, object]]]] = ..., clients: _Optional[_Iterable[_Union[ClientInfo, _Mapping[str, object]]]] = ...) -> None: ...
 
 class ServerProcess(_message.Message):
-    __slots__ = ("name", "address", "index", "count", "release", "connections", "matches", "certificate_expires_s", "problem", "error", "report_age_s", "has_stopped", "client_url", "lacks_auth")
+    __slots__ = ("name", "address", "index", "count", "release", "connections", "matches", "certificate_expires_s", "problem", "error", "report_age_s", "has_stopped", "client_url", "lacks_auth", "routing")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -93,6 +95,7 @@ class ServerProcess(_message.Message):
     HAS_STOPPED_FIELD_NUMBER: _ClassVar[int]
     CLIENT_URL_FIELD_NUMBER: _ClassVar[int]
     LACKS_AUTH_FIELD_NUMBER: _ClassVar[int]
+    ROUTING_FIELD_NUMBER: _ClassVar[int]
     name: str
     address: str
     index: int
@@ -107,7 +110,8 @@ class ServerProcess(_message.Message):
     has_stopped: bool
     client_url: str
     lacks_auth: bool
-    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., index: _Optional[int] = ..., count: _Optional[int] = ..., release: _Optional[str] = ..., connections: _Optional[int] = ..., matches: _Optional[int] = ..., certificate_expires_s: _Optional[int] = ..., problem: _Optional[str] = ..., error: _Optional[str] = ..., report_age_s: _Optional[float] = ..., has_stopped: _Optional[bool] = ..., client_url: _Optional[str] = ..., lacks_auth: _Optional[bool] = ...) -> None: ...
+    routing: bytes
+    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., index: _Optional[int] = ..., count: _Optional[int] = ..., release: _Optional[str] = ..., connections: _Optional[int] = ..., matches: _Optional[int] = ..., certificate_expires_s: _Optional[int] = ..., problem: _Optional[str] = ..., error: _Optional[str] = ..., report_age_s: _Optional[float] = ..., has_stopped: _Optional[bool] = ..., client_url: _Optional[str] = ..., lacks_auth: _Optional[bool] = ..., routing: _Optional[bytes] = ...) -> None: ...
 
 class ClientInfo(_message.Message):
     __slots__ = ("server", "server_address", "address", "user", "keyspace", "user_agent", "proxy", "certificate_expires_s", "calls_per_second", "bytes_per_second", "watches", "leases", "unsent_bytes", "lag", "watch_details", "lease_ids", "unanswered_ping_s", "matched_leases")
@@ -164,11 +168,13 @@ class WatchInfo(_message.Message):
     def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ..., count: _Optional[int] = ..., lag: _Optional[int] = ...) -> None: ...
 
 class ProxyReport(_message.Message):
-    __slots__ = ("status", "query_id", "clients")
+    __slots__ = ("status", "query_id", "clients", "lists_proxies")
     STATUS_FIELD_NUMBER: _ClassVar[int]
     QUERY_ID_FIELD_NUMBER: _ClassVar[int]
     CLIENTS_FIELD_NUMBER: _ClassVar[int]
+    LISTS_PROXIES_FIELD_NUMBER: _ClassVar[int]
     status: ServerProcess
     query_id: int
     clients: _containers.RepeatedCompositeFieldContainer[ClientInfo]
-    def __init__(self, status: _Optional[_Union[ServerProcess, _Mapping[str, object]]] = ..., query_id: _Optional[int] = ..., clients: _Optional[_Iterable[_Union[ClientInfo, _Mapping[str, object]]]] = ...) -> None: ...
+    lists_proxies: bool
+    def __init__(self, status: _Optional[_Union[ServerProcess, _Mapping[str, object]]] = ..., query_id: _Optional[int] = ..., clients: _Optional[_Iterable[_Union[ClientInfo, _Mapping[str, object]]]] = ..., lists_proxies: _Optional[bool] = ...) -> None: ...

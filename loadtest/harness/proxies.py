@@ -49,7 +49,9 @@ class Proxy(_Intermediary):
     ready_message = "started gRPC proxy"
 
     def required_flags(self) -> dict[str, str]:
-        return {"advertise-client-url": self.address, "data-dir": str(self.data_dir)}
+        # With credentials it has the flags of the manual's deployment, and so chooses its member list itself.
+        address_flag = "address" if "credentials" in self.flags else "advertise-client-url"
+        return {address_flag: self.address, "data-dir": str(self.data_dir)}
 
 
 class Gateway(_Intermediary):

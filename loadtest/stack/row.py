@@ -60,6 +60,8 @@ def _running_clients(plan: Plan, stack: Stack, tenant: str) -> Iterator[dict[str
         # A client's rival has the other language and starts at the other proxy.
         for name, rival in zip(names, reversed(names), strict=True):
             flags = {**shared, "ttl": plan.ttl_s, "name": name, "rival": rival}
+            if stack.kind is Kind.KVORUM and name.startswith(f"{tenant}-go"):  # etcd's proxy would pin them to itself
+                flags["auto-sync"] = "1s"
             journal = Path(plan.logs, f"{name}.jsonl")
             clients[name] = resources.enter_context(running_program(programs[name], journal, tls, flags))
         yield clients

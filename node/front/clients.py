@@ -36,7 +36,7 @@ class ClientsService:
             front.member.renewals, lambda: _FrontWatches(list(front.scopes.by_number.values()))
         )
         self._open_queries = 0
-        self.proxies = ReportingProxies(front.member, front.runtime.call_later)
+        self.proxies = ReportingProxies(front.member, front.runtime.call_later, self.query)
         self.close = self._scanner.close
         front.on_client_query = self._on_query
 

@@ -11,15 +11,13 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.timers import CallLater, Timer
+from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.errors import Code, Status
 from kvorum.node.front.member import CallHeaders, Member, is_proxy
 from kvorum.node.front.services.streams import OpenStream
 from kvorum.pb.clients_pb2 import ClientList, ClientQuery, ProxyReport, ServerProcess
-from kvorum.server.clients.merge import QUERY_TIMEOUT_S, UNRESPONSIVE_S
-
-FORGET_S: Final = 600.0
-"""A worker that no longer reports is listed as unreachable for this long."""
+from kvorum.server.clients.merge import FORGET_S, QUERY_TIMEOUT_S, UNRESPONSIVE_S
 
 MAX_WORKERS: Final = 1024
 MAX_STATUS_BYTES: Final = 1024
@@ -44,8 +42,10 @@ class _Query:
 
 
 class ReportingProxies:
-    def __init__(self, member: Member, call_later: CallLater) -> None:
-        self.member = member
+    def __init__(
+        self, member: Member, call_later: CallLater, query_fronts: Callable[[ClientQuery, ServerCall], None]
+    ) -> None:
+        self.member, self.query_fronts = member, query_fronts
         self._call_later = call_later
         self._workers: dict[tuple[str, str, int], _Worker] = {}  # the oldest report first
         self._queries: dict[int, _Query] = {}
@@ -134,18 +134,29 @@ class _ReportStream(OpenStream):
         super().__init__(proxies.member, wire)
         self._proxies = proxies
         self.wire = wire
+        self._is_listing = False
         proxies.member.streams[self] = None
 
     def on_message(self, message: bytes) -> None:
         try:
-            error = self._proxies.on_report(self, ProxyReport.FromString(message))
+            report = ProxyReport.FromString(message)
         except DecodeError as malformed:
-            error = errors.unmarshal_error(malformed)
-        if error is not None:
+            self.stop(errors.unmarshal_error(malformed))
+            return
+        if report.lists_proxies and not self._is_listing:
+            self._is_listing = True
+            self._proxies.query_fronts(ClientQuery(servers_only=True), CallbackCall(self._send_proxies, self.stop))
+        elif (error := self._proxies.on_report(self, report)) is not None:
             self.stop(error)
 
-    def on_half_close(self) -> None:
+    def _send_proxies(self, message: bytes) -> None:
+        proxies = [status for status in ClientList.FromString(message).servers if status.address]
+        self.wire.send(ClientQuery(proxies=proxies).SerializeToString())
         self._close(Code.OK, "")
+
+    def on_half_close(self) -> None:
+        if not self._is_listing:
+            self._close(Code.OK, "")
 
     def on_cancel(self, reason: CancelReason | None) -> None:
         super().on_cancel(reason)

@@ -47,9 +47,10 @@ from kvorum.proxy.keyspaces.survey import EndpointSurvey
 from kvorum.proxy.keyspaces.transport import KeyspaceTransport, NonHoldingTransport, hold_timeout_s
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.operator.login import Operator, default_operator, endpoints_operator
+from kvorum.proxy.operator.member_list import MemberList
 from kvorum.proxy.operator.own_calls import Spawn
-from kvorum.proxy.operator.registration import MemberList
 from kvorum.proxy.operator.reports import Reporter
+from kvorum.proxy.operator.siblings import routing_digest
 from kvorum.proxy.settings.config import ProxyConfig, UpstreamTls
 from kvorum.proxy.settings.dialing import dial_options
 from kvorum.proxy.settings.namespaces_file import ClusterEntry, NamespacesFile
@@ -139,6 +140,7 @@ class KeyspaceService:
         self._counts = Counter[str]()
         """Includes the counters of dropped backends and caches."""
         self.is_used = False
+        self._routing, self._lists_clusters = b"", False
         self.new_reporter: Callable[[Upstream], Reporter] | None = None
         """Set before the first `apply` if the worker reports to the clusters."""
         self._reporters: dict[Cluster, Reporter] = {}
@@ -170,6 +172,11 @@ class KeyspaceService:
         return [] if self._tenants.is_loaded else sorted(unread)
 
     @property
+    def routing(self) -> bytes:
+        """See `ServerProcess.routing`. Without listed clusters, it reports only to that of its default keyspace."""
+        return self._routing + (self._home.id.to_bytes(8) if self._lists_clusters else b"")
+
+    @property
     def _all_clusters(self) -> list[Cluster]:
         return [self._home, *self._clusters.values()]
 
@@ -186,6 +193,7 @@ class KeyspaceService:
     def apply(self, file: NamespacesFile) -> None:
         """Applies a new configuration. A cluster with unchanged endpoints and TLS settings keeps its connection."""
         config, home = self._config, self._home
+        self._routing, self._lists_clusters = routing_digest(config, file), bool(file.clusters)
         previous_owners = self._owners
         self._owners = {item.keyspace: item.name for item in file.tenants if item.keyspace}
         for name in [name for name in self._keyspaces if self._owners.get(name) != previous_owners.get(name)]:

@@ -1,7 +1,6 @@
-"""Registers the proxy under --resolver-prefix and serves MemberList with the registered proxies.
+"""Registers the proxy under --resolver-prefix, and reads the registered proxies.
 
-Without `--resolver-prefix` a proxy lists only itself; without `--advertise-client-url` it forwards the call (PX1). A
-registration is a key with a lease that is renewed while the proxy runs, re-created if lost, and revoked at shutdown
+A registration is a key with a lease that is renewed while the proxy runs, re-created if lost, and revoked at shutdown
 (PX25). The core adds the operator's token, and reports login errors.
 """
 
@@ -11,30 +10,21 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import orjson
 
-from kvorum.base.protocol.methods import MEMBER_LIST
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.telemetry.log import Logger
-from kvorum.base.upstream.interfaces import UnaryTransport
-from kvorum.base.upstream.replies import parsing_callback
-from kvorum.base.wire.call import ServerCall
-from kvorum.base.wire.routes import UnaryHandler
 from kvorum.client import api
 from kvorum.client.core import Core
 from kvorum.client.exceptions import EtcdError
 from kvorum.client.leases import AsyncLease, LeaseRenewer
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.mvcc_pb2 import Event
-from kvorum.pb.rpc_pb2 import Member, MemberListResponse
-from kvorum.proxy.callers.resolver import Caller, Callers
-from kvorum.proxy.forward.calls import with_admission
+from kvorum.pb.rpc_pb2 import Member
 from kvorum.proxy.operator.own_calls import Spawn, repeat, warn_unless_login_error
 from kvorum.proxy.operator.own_watches import OwnWatches
-from kvorum.proxy.settings.config import DEFAULT_ADDRESS
-from kvorum.server.json_api.call import JsonHead
 
 MAX_PROXIES: Final = 10_000
 RETRY_S: Final = 1.0
@@ -61,41 +51,6 @@ def decode_registration(value: bytes) -> Member | None:
     if not isinstance(address, str) or not isinstance(name, str):
         return None
     return Member(name=name, clientURLs=[address])
-
-
-class MemberList:
-    """MemberList with the registered proxies, or only this one. A member checks the login and supplies the header."""
-
-    def __init__(self, address: str, name: str, registry: Registry | None, *, uses_tls: bool) -> None:
-        self._scheme = "https" if uses_tls else "http"
-        self._self = Member(name=name, clientURLs=[address])
-        self._registry = registry
-
-    def handler(self, upstream: UnaryTransport, callers: Callers) -> UnaryHandler:
-        """The handler for the callers of one keyspace."""
-
-        def serve(call: ServerCall, head: Any, message: bytes, caller: Caller, *_admitted: object) -> None:
-            def respond(code: int, text: str, listed: MemberListResponse) -> None:
-                members = (self._registry.members if self._registry is not None else []) or [self._self]
-                if not code and isinstance(head, JsonHead):
-                    members = self._for_http(members, head, partial(callers.tenant_at, call.peer))
-                call.respond(code, text, MemberListResponse(header=listed.header, members=members).SerializeToString())
-
-            upstream.call(
-                MEMBER_LIST, message, parsing_callback(MemberListResponse, respond), caller.metadata, head.timeout_s
-            )
-
-        return with_admission(callers, MEMBER_LIST, serve)
-
-    def _for_http(self, members: list[Member], head: JsonHead, tenant_at: Callable[[Any], object]) -> list[Member]:
-        """HTTP clients such as Patroni replace their endpoints with these, by default. So each must be a URL that
-        was configured and leads to the same tenant. Without one, the client stays at the address that it has used."""
-        authority, tenant, usable = head.authority, tenant_at(head), []
-        for member in members:
-            scheme, _, address = member.clientURLs[0].rpartition("://")
-            if address != DEFAULT_ADDRESS and tenant_at(head._replace(authority=address.rstrip("/"))) is tenant:
-                usable.append(Member(name=member.name, clientURLs=[f"{scheme or self._scheme}://{address}"]))
-        return usable or [Member(name=self._self.name, clientURLs=[f"{self._scheme}://{authority or DEFAULT_ADDRESS}"])]
 
 
 class Registry:

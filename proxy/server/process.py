@@ -78,7 +78,9 @@ class Proxy:
         if config.has_credentials:
             self._credential.current()  # from now on, it has a value even while the file is being replaced
         status = self._status if config.has_credentials else None
-        self.services = Services(worker, self.upstream, self.spawn, logger, status)
+        self.services = Services(
+            worker, self.upstream, self.spawn, logger, status, lambda: self._credential.current().hosts
+        )
 
         self._worker_metrics = WorkerMetrics(worker.run_dir, worker.index, config.workers, self.metrics)
         self._profiles = None
@@ -200,7 +202,8 @@ class Proxy:
         return ServerProcess(
             name=credential.name,
             address=config.address,
-            client_url=url if "://" in (url := config.advertise_client_url) else f"https://{url}",
+            client_url=url if "://" in (url := config.client_url) else f"https://{url}",
+            routing=self._keyspaces.routing,
             index=self._worker.index,
             count=config.workers,
             release=__version__,

@@ -30,9 +30,11 @@ from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.keyspaces.service import KeyspaceService
 from kvorum.proxy.metrics.definitions import Measure
 from kvorum.proxy.operator.login import LeasingLog, Operator, endpoints_operator
+from kvorum.proxy.operator.member_list import MemberList
 from kvorum.proxy.operator.own_calls import OwnCore, Spawn, sync_endpoints
-from kvorum.proxy.operator.registration import MemberList, Registration, Registry, encode_registration
+from kvorum.proxy.operator.registration import Registration, Registry, encode_registration
 from kvorum.proxy.operator.reports import ProxyWatches, Reporter
+from kvorum.proxy.operator.siblings import Siblings
 from kvorum.proxy.operator.usage_tracking import UsageTracker
 from kvorum.proxy.server.tenancy import TenantService
 from kvorum.proxy.server.worker_context import WorkerContext
@@ -53,8 +55,9 @@ class Services:
         spawn: Spawn,
         logger: Logger,
         status: Callable[[], ServerProcess] | None = None,
+        hosts: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
-        """With `status`, the worker reports to the clusters."""
+        """With `status`, the worker reports to the clusters. `hosts` are those of its credential."""
         config = worker.config
         loop = asyncio.get_running_loop()
         self._worker = worker
@@ -95,6 +98,7 @@ class Services:
         self.pool = MemoryPool(loop.call_later, loop.time)
         pools = Pools(self.pool)
         self._registration: Registration | None = None
+        siblings = None if status is None or config.has_explicit_url else Siblings(upstream, status, hosts, spawn)
         keyspaces = self.keyspaces = KeyspaceService(
             config,
             worker.index,
@@ -106,7 +110,7 @@ class Services:
             pools,
             spawn,
             logger,
-            self._member_list() if config.advertise_client_url else None,
+            self._member_list(siblings) if config.advertise_client_url else None,
         )
         backend = keyspaces.default
         self.unary, self.streams = backend.unary, backend.streams
@@ -183,7 +187,7 @@ class Services:
     def metrics(self) -> MetricValues:
         return sum_metrics([measure() for measure in self._metric_sources])
 
-    def _member_list(self) -> MemberList:
+    def _member_list(self, siblings: Siblings | None) -> MemberList:
         """Builds the MemberList handler. The first worker registers on behalf of all workers."""
         config = self._worker.config
         name = socket.gethostname()
@@ -198,7 +202,7 @@ class Services:
                     self._operator, key, value, config.resolver_ttl_s, self._spawn, self._logger
                 )
                 registry.on_deleted = self._registration.on_deleted
-        return MemberList(address, name, registry, uses_tls=config.listen_tls is not None)
+        return MemberList(config, name, registry, siblings)
 
 
 def _note_grant(handler: UnaryHandler, call: ServerCall, head: Head, message: bytes) -> None:

@@ -70,6 +70,8 @@ class ProxyConfig:
     """`host:port`, or `unix://PATH`."""
     metrics_addr: Url | None
     advertise_client_url: str
+    has_explicit_url: bool
+    """Whether --advertise-client-url or --resolver-prefix is set."""
     resolver_prefix: str
     resolver_ttl_s: int
     namespace: str
@@ -115,6 +117,12 @@ class ProxyConfig:
         """Where it listens, with this machine's name for a wildcard. Several proxies may advertise one URL."""
         host, port = split_host_port(self.listen_addr) or ("", self.listen_addr)
         return f"{socket.gethostname()}:{port}" if host in ("", "0.0.0.0", "::") else self.listen_addr
+
+    @property
+    def client_url(self) -> str:
+        """Where clients reach it, with or without a scheme."""
+        is_known = self.has_explicit_url or self.advertise_client_url != DEFAULT_ADDRESS
+        return self.advertise_client_url if is_known else self.address
 
     @property
     def memory_plan(self) -> MemoryPlan:

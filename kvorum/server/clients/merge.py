@@ -17,6 +17,9 @@ QUERY_TIMEOUT_S: Final = 4.0
 UNRESPONSIVE_S: Final = 4.0
 """A worker reports every second, and needs a few to fail over to another member."""
 
+FORGET_S: Final = 600.0
+"""A worker that no longer reports is listed as unreachable for this long."""
+
 ORDERS: Final = tuple(name.lower() for name in ClientQuery.Order.DESCRIPTOR.values_by_name)
 
 HEALTHY: Final = "healthy"

@@ -48,6 +48,7 @@ var (
 	password  = flag.String("password", "", "password of the user")
 	prefix    = flag.String("prefix", "app/", "prefix of all keys")
 	seed      = flag.Int64("seed", 1, "seed of the clients' choices")
+	autoSync  = flag.Duration("auto-sync", 0, "interval at which the endpoints are replaced with the member list")
 	path      = flag.String("journal", "journal.jsonl", "file to write")
 
 	journal     *json.Encoder
@@ -121,6 +122,7 @@ func connect() *v3.Client {
 	}
 	// The client gives up a lease whose first renewal takes a second longer than this, whatever its TTL.
 	config.DialTimeout = max(config.DialTimeout, time.Duration(*steadyTTL)*time.Second)
+	config.AutoSyncInterval = *autoSync
 	if *cacert != "" {
 		config.TLS = must(transport.TLSInfo{CertFile: *cert, KeyFile: *certKey, TrustedCAFile: *cacert}.ClientConfig())
 	}

@@ -1,0 +1,113 @@
+"""Finds the other proxies that serve the same tenants, and this proxy's own further addresses, for MemberList."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from hashlib import sha256
+from math import inf
+from typing import Final
+
+from kvorum.base.net.urls import split_host_port
+from kvorum.base.protocol.methods import CLIENTS_REPORT
+from kvorum.base.upstream.endpoints import Endpoint, Health
+from kvorum.base.upstream.replies import parsing_callback
+from kvorum.base.upstream.upstream import Upstream
+from kvorum.pb.clients_pb2 import ClientQuery, ProxyReport, ServerProcess
+from kvorum.pb.rpc_pb2 import Member
+from kvorum.proxy.operator.own_calls import Spawn
+from kvorum.proxy.settings.config import ProxyConfig
+from kvorum.proxy.settings.namespaces_file import NamespacesFile
+from kvorum.server.clients.merge import FORGET_S, QUERY_TIMEOUT_S
+
+CURRENT_S: Final = 1.0
+MAX_WAIT_S: Final = 0.5
+"""A member or name server that responds later counts only for the next client."""
+
+_LIST_PROXIES: Final = ProxyReport(lists_proxies=True).SerializeToString()
+
+
+def routing_digest(config: ProxyConfig, file: NamespacesFile) -> bytes:
+    """Proxies with the same digest and default cluster give each client the same keys."""
+    tenants = sorted(
+        (item.namespace, item.keyspace, item.default, *map(sorted, (item.users, item.common_names, item.authorities)))
+        for item in file.tenants
+    )
+    routing = config.namespace, config.leasing_prefix, tenants, max(1, len(file.clusters))
+    return sha256(repr(routing).encode()).digest()[:16]
+
+
+class Siblings:
+    """Each proxy reports to only one member, so it queries them all. `hosts` are those of its certificate."""
+
+    def __init__(
+        self, upstream: Upstream, status: Callable[[], ServerProcess], hosts: Callable[[], Iterable[str]], spawn: Spawn
+    ) -> None:
+        self._upstream, self._status, self._hosts, self._spawn = upstream, status, hosts, spawn
+        self._reports: dict[str, tuple[float, ServerProcess]] = {}
+        """By URL, with the time. They outlast the restart of a member, which then forgets the proxies that are down."""
+        self._current_until = -inf
+        self._waiting: list[Callable[[], None]] = []
+        self._lookup: asyncio.Task[None] | None = None
+        self.aliases: set[str] = set()
+
+    @property
+    def members(self) -> list[Member]:
+        own = self._status()
+        return [
+            Member(name=other.name, clientURLs=[url.removeprefix("https://")])
+            for url, (_, other) in sorted(self._reports.items())
+            if url != own.client_url and other.routing == own.routing
+        ]
+
+    def when_current(self, callback: Callable[[], None]) -> None:
+        if self._upstream.now() < self._current_until:
+            callback()
+            return
+        self._waiting.append(callback)
+        if len(self._waiting) == 1:
+            self._spawn(self._refresh())
+
+    async def _refresh(self) -> None:
+        if self._lookup is None or self._lookup.done():
+            self._lookup = self._spawn(self._find_aliases())
+        endpoints = self._upstream.endpoints
+        queries = [self._query(item) for item in endpoints.all if endpoints.health(item) is not Health.DOWN]
+        await asyncio.wait([self._lookup, *queries], timeout=MAX_WAIT_S)
+        now = self._upstream.now()
+        self._reports = {url: report for url, report in self._reports.items() if now - report[0] < FORGET_S}
+        waiting, self._waiting, self._current_until = self._waiting, [], now + CURRENT_S
+        for callback in waiting:
+            callback()
+
+    def _query(self, endpoint: Endpoint) -> asyncio.Future[None]:
+        finished = self._upstream.loop.create_future()
+
+        def on_response(_code: int, _text: str, response: ClientQuery) -> None:
+            """An older or failed member lists no proxies, and the earlier reports still count."""
+            for status in response.proxies:
+                reported_at = self._upstream.now() - status.report_age_s
+                if reported_at > self._reports.get(status.client_url, (-inf,))[0]:
+                    self._reports[status.client_url] = reported_at, status
+            finished.set_result(None)
+
+        done = parsing_callback(ClientQuery, on_response)
+        self._upstream.call(CLIENTS_REPORT, _LIST_PROXIES, done, (), QUERY_TIMEOUT_S, endpoint)
+        return finished
+
+    async def _find_aliases(self) -> None:
+        """A client that has dialed another name of this proxy has no gateway either."""
+        host, port = split_host_port(self._status().client_url.removeprefix("https://")) or ("", "")
+        names = [name.lower() for name in self._hosts() if "*" not in name]
+        own, *others = await asyncio.gather(*map(_resolve, (host, *names)))
+        same = [name for name, addresses in zip(names, others, strict=True) if addresses & own]
+        self.aliases = {f"[{name}]:{port}" if ":" in name else f"{name}:{port}" for name in same}
+
+
+async def _resolve(host: str) -> set[object]:
+    with suppress(OSError, UnicodeError):  # a certificate may have names that only its clients can resolve
+        found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        return {address[0] for *_, address in found}
+    return set()

@@ -1,0 +1,91 @@
+"""A client that follows a proxy's member list keeps its failover and its tenant."""
+
+from types import SimpleNamespace
+
+import grpc
+import pytest
+
+from kvorum.base.protocol.methods import MEMBER_LIST
+from kvorum.pb.rpc_pb2 import Member, MemberListRequest, MemberListResponse
+from kvorum.proxy.operator.member_list import MemberList
+from loadtest.harness.launcher import Kind
+from loadtest.harness.proxies import Gateway
+from tests.identities.site import Site, grpc_call, grpc_channel
+from tests.servers import start_in_process, start_in_process_proxy
+from tests.waiting import wait_for
+
+OTHERS = SimpleNamespace(members=[Member(name="q", clientURLs=["q:1"])], aliases={"alias:1"})
+
+
+def listed(authority, *, is_explicit=False, registry=None, is_http=False, tenants=()):
+    config = SimpleNamespace(listen_tls=None, client_url="p:1", has_explicit_url=is_explicit, listen_addr=":1")
+    members = MemberList(config, "p", registry, OTHERS).members(
+        authority, lambda address: address.partition(":")[0] in tenants, is_http=is_http
+    )
+    assert all(member.name for member in members), "clients skip a member without a name"
+    return [url for member in members for url in member.clientURLs]
+
+
+@pytest.mark.parametrize("is_http", [False, True])
+@pytest.mark.parametrize(
+    ("authority", "options", "expected"),
+    [
+        *((authority, {}, ["p:1", "q:1"]) for authority in ("p:1", "P:1", "q:1", "", "#initially=[p:1;q:1]")),
+        *((authority, {}, [authority]) for authority in ("gateway:1", "p:2", "[::1]:1")),
+        ("alias:1", {}, ["alias:1", "q:1"]),
+        ("p:1", {"tenants": ["p"]}, ["p:1"]),
+        ("alias:1", {"tenants": ["alias"]}, ["alias:1"]),
+        ("gateway:1", {"is_explicit": True}, ["p:1"]),
+        ("gateway:1", {"is_explicit": True, "registry": OTHERS}, ["q:1"]),
+        ("shop:1", {"is_explicit": True, "tenants": ["shop"]}, ["shop:1"]),
+        ("shop:1", {"is_explicit": True, "tenants": ["shop"], "registry": OTHERS}, ["shop:1"]),
+        ("gateway:1", {"is_explicit": True, "tenants": ["p"]}, ["gateway:1"]),
+    ],
+)
+def test_list_depends_on_the_dialed_address_and_its_tenant(authority, options, expected, is_http):
+    assert listed(authority, is_http=is_http, **options) == ["http://" * is_http + address for address in expected]
+
+
+def test_grpc_authority_without_a_port_is_not_the_only_endpoint_unless_it_selects_the_tenant():
+    assert listed("q") == ["p:1", "q:1"]
+    assert listed("name") == ["name:1", "p:1", "q:1"]
+    assert listed("shop", tenants=["shop"]) == ["shop:1"]
+    assert listed("name", is_http=True) == ["http://name"]
+
+
+def urls_on(channel):
+    with channel:
+        response = MemberListResponse.FromString(grpc_call(channel, MEMBER_LIST, MemberListRequest())[1])
+    return {url for member in response.members for url in member.clientURLs}
+
+
+@pytest.mark.slow
+def test_tenant_by_authority_is_not_sent_to_the_default_tenant(tmp_path):
+    tenants = "tenants: [{name: a, namespace: a/, authorities: [localhost]}, {name: b, namespace: b/, default: true}]"
+    (path := tmp_path / "tenants.yaml").write_text(tenants)
+    with (
+        start_in_process() as member,
+        start_in_process_proxy([member.address], {"namespaces-file": str(path)}) as proxy,
+    ):
+        for address in (proxy.address, proxy.address.replace("127.0.0.1", "localhost")):
+            assert urls_on(grpc.insecure_channel(address)) == {address}
+
+
+@pytest.mark.live
+@pytest.mark.full
+def test_proxies_at_different_members_list_each_other_also_while_one_is_stopped(tmp_path):
+    with Site(tmp_path) as site:
+        members = site.start_cluster(size=3, flags={"front-workers": "2"}).members
+        site.add_agents()
+        site.issue("proxy0", "--proxy --host 127.0.0.1,localhost")
+        first, second = (site.start_proxy(f"proxy{index}", [members[index]]) for index in range(2))
+        site.start_proxy("other-keys", flags={"namespace": "other/"})
+        gateway = site.enter_context(Gateway(Kind.KVORUM, tmp_path, [first.address, second.address]))
+        agent, both = site.issue("agent-1"), {first.address, second.address}
+        wait_for(lambda: all(urls_on(grpc_channel(address, agent)) == both for address in both))
+        assert urls_on(grpc_channel(gateway.address, agent)) == {gateway.address}
+        alias = first.address.replace("127.0.0.1", "localhost")
+        wait_for(lambda: urls_on(grpc_channel(alias, agent)) == {alias, second.address})
+        second.stop()
+        first.restart()
+        wait_for(lambda: urls_on(grpc_channel(first.address, agent)) == both)
