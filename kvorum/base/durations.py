@@ -67,6 +67,13 @@ def format_duration(duration_ns: int) -> str:
     return f"{sign}{minutes}m{text}" if minutes else sign + text
 
 
+def duration_in_words(duration_ns: float) -> str:
+    """A duration whose unit cannot be misread: `3 minutes`, `1.5 hours`."""
+    units = (("day", 86_400e9), ("hour", 3600e9), ("minute", 60e9), ("second", 1e9))
+    unit, unit_ns = next((unit for unit in units if duration_ns >= unit[1]), units[-1])
+    return f"{duration_ns / unit_ns:.4g} {unit}{'' if duration_ns == unit_ns else 's'}"
+
+
 def _decimal(value_ns: int, unit_ns: int) -> str:
     whole, rest = divmod(value_ns, unit_ns)
     if not rest:

@@ -215,7 +215,7 @@ class BaseTaker:
     def _is_due(self, last: Base) -> bool:
         writer = self._writer
         cost = writer.changes_bytes - last.changes_bytes + OBJECT_COST_BYTES * (writer.next_position - last.position)
-        is_old = self._host.now_ms() - last.ms >= self._max_age_ms
+        is_old = self._host.now_ms() >= max(last.ms + self._max_age_ms, writer.grace_until_ms)
         return is_old or cost >= max(MIN_CHANGES_BYTES, CHANGES_PER_BASE * last.size_bytes)
 
     async def _take(self, recorders: list[Recorder], copy_id: int) -> None:

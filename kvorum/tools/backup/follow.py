@@ -81,11 +81,13 @@ class ContinuousBackup:
         *,
         commit_s: float = COMMIT_S,
         confirmed_token: str = "",
+        grace_ms: int = 0,
     ) -> None:
         self._endpoints = tuple(dict.fromkeys(endpoints))
         self._connect = connect
         self._objects = objects
         self._retention_ms = retention_ms
+        self._grace_ms = grace_ms
         self._offload = offload
         self._commit_s = commit_s
         self._confirmed_token = confirmed_token
@@ -189,7 +191,7 @@ class ContinuousBackup:
             if not timeline.is_removed:
                 self._follow(timeline.name, writer)
         pruner = Pruner(writer, self._retention_ms, self._base_numbers.lowest, self._unix_host)
-        await run_with_background(writer.run(), pruner.run())
+        await run_with_background(writer.run(), pruner.run(self._grace_ms))
 
     async def _commit(self) -> None:
         try:

@@ -26,12 +26,13 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from copy import deepcopy
 from functools import partial
 from itertools import chain, islice
 from math import inf
 from typing import Final, NoReturn
 
-from kvorum.base.durations import format_duration
+from kvorum.base.durations import duration_in_words, format_duration
 from kvorum.pb.backup_pb2 import BaseContents, Index
 from kvorum.tools.backup import layout, manifests, retention
 from kvorum.tools.backup.interfaces import BackupError, MissingObject, StoreFull, StoreUnavailable
@@ -89,7 +90,9 @@ class Pruner:
         self._oldest_manifest = 0
         """The sequence of the next manifest to delete, or 0 until it has been looked up."""
 
-    async def run(self) -> NoReturn:
+    async def run(self, grace_ms: int = 0) -> NoReturn:
+        if grace_ms and self._writer.index.bases:
+            await self._begin_grace(grace_ms)
         try:
             await run_with_background(self._prune_repeatedly(), self._watch_fence())
         finally:
@@ -124,6 +127,23 @@ class Pruner:
 
     # Pruning
 
+    async def _begin_grace(self, grace_ms: int) -> None:
+        """Postpones expiry if the retention may be mistyped: it is below `grace_ms`, or has been shortened by more.
+
+        Backup time stops between writers, so a restart with the same retention finds nothing overdue.
+        """
+        writer, now_ms = self._writer, self._writer.clock.now_ms()
+        if self._retention_ms >= grace_ms:
+            overdue_ms = retention.cutoff_ms(writer.index, self._retention_ms + grace_ms, now_ms, self._host.now_ms())
+            await self._read_old_bases(overdue_ms)
+            if not (overdue_ms and retention.prune(deepcopy(writer.index), self._old_bases, overdue_ms)):
+                return
+        writer.grace_until_ms = now_ms + grace_ms
+        self._host.log(
+            f"Warning: history older than {duration_in_words(self._retention_ms * 1e6)} will be deleted in "
+            f"{duration_in_words(grace_ms * 1e6)}, or once the store is full. To keep it, raise --retention"
+        )
+
     async def _prune_repeatedly(self) -> NoReturn:
         space = self._writer.space
         while True:
@@ -149,6 +169,10 @@ class Pruner:
         """Drops the expired part of the index, commits it, and queues the names of the dropped objects."""
         writer = self._writer
         cutoff_ms = retention.cutoff_ms(writer.index, self._retention_ms, writer.clock.now_ms(), self._host.now_ms())
+        if writer.space.is_full:
+            writer.grace_until_ms = 0
+        elif writer.clock.now_ms() < writer.grace_until_ms:
+            cutoff_ms = 0
         await self._read_old_bases(cutoff_ms)
 
         def prune(index: Index) -> bool:

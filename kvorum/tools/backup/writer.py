@@ -160,6 +160,8 @@ class Writer:
         self.next_position = start.manifest.next_position
         self.changes_bytes = start.manifest.changes_bytes
         self.uploaded_bytes = self.clock_steps = 0
+        self.grace_until_ms = 0
+        """Before this backup time nothing expires, so no base is due for its age either."""
         self.replaced_indexes: list[str] = []
         """The names of the indexes that later commits have replaced. The pruner deletes them."""
         self.has_space = asyncio.Event()

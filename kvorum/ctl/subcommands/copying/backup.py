@@ -53,6 +53,8 @@ from kvorum.tools.source.network import ClusterConnection
 
 DEFAULT_KEYSPACE: Final = "-"
 MIN_RETENTION_MS: Final = 1000
+GRACE_MS: Final = 3_600_000
+"""The time that an operator has to correct a mistyped --retention."""
 MIN_COMMIT_MS: Final = 100
 MAX_COMMIT_MS: Final = 3_600_000
 
@@ -125,6 +127,7 @@ async def follow(context: OperatorContext) -> None:
         context.host,
         commit_s=commit_ms / 1000,
         confirmed_token=flags["confirm-source"],
+        grace_ms=GRACE_MS,
     )
     if flags["listen-metrics"]:
         from kvorum.tools.backup.metrics import serve

@@ -6,6 +6,7 @@ import json
 import re
 import secrets
 import subprocess
+import sys
 import urllib.request
 from urllib.parse import quote
 
@@ -29,6 +30,12 @@ from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.live, needs_seaweed, pytest.mark.full]
 
+WITHOUT_GRACE = """
+from kvorum.ctl.command import main
+from kvorum.ctl.subcommands.copying import backup
+backup.GRACE_MS = 0
+main()
+"""
 URL = "s3://locked/main"
 TIMEOUT_S = 120
 
@@ -106,7 +113,15 @@ def test_encrypted_backup_survives_a_kill_a_second_writer_and_pruning_under_obje
     store = open_store(URL, create=False)
 
     def follow(keys, retention="7d"):
-        command = [tool_path("kvorumctl"), "backup", "follow", f"--endpoints={server.address}", f"--to={URL}"]
+        command = [
+            sys.executable,
+            "-c",
+            WITHOUT_GRACE,
+            "backup",
+            "follow",
+            f"--endpoints={server.address}",
+            f"--to={URL}",
+        ]
         command += [f"--encryption-key-file={keys}", f"--retention={retention}"]
         group = ProcessGroup(command, server_environment(), log)
         stack.callback(group.kill)

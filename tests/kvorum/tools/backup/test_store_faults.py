@@ -1,7 +1,6 @@
 """Stores that are full, fail for a while, or list badly. These tests run on the simulated clock."""
 
 import asyncio
-import os
 from math import inf
 
 import pytest
@@ -12,20 +11,19 @@ from kvorum.tools.backup.interfaces import BackupError, MissingObject, StoreUnav
 from kvorum.tools.backup.reader import Backup, Target
 from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.stores.retries import RetryingStore
-from tests.kvorum.tools.backup.world import Access, BackupWorld, Bucket, Follow, following, inline, load, now_ms
+from tests.kvorum.tools.backup.world import (
+    Access,
+    BackupWorld,
+    Bucket,
+    Follow,
+    assert_is_current,
+    following,
+    inline,
+    load,
+    now_ms,
+    write_values,
+)
 from tests.kvorum.tools.replication.harness import simulated
-
-
-async def write_values(world, seconds):
-    for _ in range(seconds):
-        world.write("a", value=os.urandom(900))
-        await asyncio.sleep(1)
-
-
-async def assert_is_current(world, directory):
-    await asyncio.sleep(3)
-    assert (await world.assert_exports("a", Target(), directory)).revision == world.records["a"].revision
-    await world.assert_verifies()
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Real apply processes, a store with faults and `backup follow`, on the simulated clock and network."""
 
 import asyncio
+import os
 import random
 from collections import defaultdict
 from contextlib import nullcontext, suppress
@@ -15,7 +16,7 @@ from kvorum.pb.operator_pb2 import ReportBackupResponse
 from kvorum.tools.backup.export import replay_cluster, write_snapshot
 from kvorum.tools.backup.follow import ContinuousBackup
 from kvorum.tools.backup.interfaces import BackupError, MissingObject, ObjectExists, StoreFull, StoreUnavailable
-from kvorum.tools.backup.reader import Backup
+from kvorum.tools.backup.reader import Backup, Target
 from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.verify import verify
 from kvorum.tools.source.interfaces import TransientError
@@ -314,3 +315,15 @@ async def load(world, names, seconds, seed=0, per_second=20):
     for _ in range(int(seconds * per_second)):
         world.write_randomly(rng.choice(names), rng)
         await asyncio.sleep(1 / per_second)
+
+
+async def write_values(world, seconds):
+    for _ in range(seconds):
+        world.write("a", value=os.urandom(900))
+        await asyncio.sleep(1)
+
+
+async def assert_is_current(world, directory):
+    await asyncio.sleep(3)
+    assert (await world.assert_exports("a", Target(), directory)).revision == world.records["a"].revision
+    await world.assert_verifies()
