@@ -109,7 +109,7 @@ class Coordinator:
             self.run = run = self._scenario(self._environment, target, self._clock)
         except ValueError as error:
             raise CommandFailed(str(error), EXIT_BAD_ARGUMENTS) from None
-        self._workers, self._phase, self._ending = {}, Phase.LOAD, None
+        self._workers, self._phase, self._ending, self.saturation = {}, Phase.LOAD, None, 0.0
         self._preparing = gevent.spawn(self._prepare_cluster, run)
         failure = self._preparing.get()
         if isinstance(failure, CommandFailed):

@@ -22,12 +22,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+import flask
 import gevent
 from gevent.event import AsyncResult
 from locust import argument_parser, events
 from locust.argument_parser import LocustArgumentParser
 from locust.env import Environment
-from locust.runners import MasterRunner, WorkerRunner
+from locust.runners import STATE_SPAWNING, MasterRunner, WorkerRunner
 
 from kvorum.base.cli.commands import CommandFailed, print_error
 from kvorum.base.durations import parse_duration_ns
@@ -35,7 +36,7 @@ from kvorum.locust.catalog import DEFAULT_PREFIX, RESULT_OPTIONS
 from kvorum.locust.coordinator import INTERRUPTED_PEER_TIMEOUT_S, Coordinator
 from kvorum.locust.csv_files import patch_locust
 from kvorum.locust.forks import Forks
-from kvorum.locust.report import Reporter, keep_violations_on_reset, log, results
+from kvorum.locust.report import Reporter, keep_violations_on_reset, log, results, with_verdict
 from kvorum.locust.run import POLL_S, Run, options_of
 from kvorum.locust.worker import Worker
 
@@ -136,6 +137,8 @@ class _Process:
         self._handle_signals()
         if isinstance(self.node, Coordinator):
             self.node.worker_interrupted.rawlink(lambda _: gevent.spawn(self._on_worker_interrupted))
+            if (web_ui := self._environment.web_ui) is not None and web_ui.app is not None:
+                web_ui.app.after_request(self._on_web_response)
             if self._options.headless:  # the options are final, and preparing now keeps it out of the run time
                 try:
                     self.node.prepare()
@@ -147,12 +150,20 @@ class _Process:
     def _on_start(self, **_: Any) -> None:
         self._handle_signals()  # locust has installed its own SIGTERM handler meanwhile
         if isinstance(self.node, Coordinator):
+            state = self._runner.state
+            self._runner.update_state(STATE_SPAWNING)  # Otherwise the web page returns to its form during the setup.
             try:
                 self.node.start()
+            except gevent.GreenletExit:  # The page has stopped or edited the run, whose initial data is incomplete.
+                self.node.end()
+                raise
             except CommandFailed as error:
                 log.error("%s", f"{error.text} {error.hint}".rstrip())
                 Reporter(self._environment).fail("setup", error.text)
                 gevent.spawn(self._runner.stop)
+            finally:
+                if self._runner.state == STATE_SPAWNING:
+                    self._runner.update_state(state)
 
     def _on_stopping(self, **_: Any) -> None:
         runner, caller = self._runner, gevent.getcurrent()
@@ -180,6 +191,25 @@ class _Process:
     def _on_quit(self, exit_code: int, **_: Any) -> None:
         if isinstance(self.node, Worker) or not self.node.has_started:
             return
+        lines, verdict = self._warnings(), self._verdict(exit_code)
+        if self._options.html_file and (report := Path(self._options.html_file)).is_file():
+            report.write_bytes(with_verdict(report.read_bytes(), verdict, lines))
+            lines.append(f"Report: {self._options.html_file}")
+        print(*lines, verdict, sep="\n", file=sys.stderr, flush=True)
+
+    def _on_web_response(self, response: flask.Response) -> flask.Response:
+        if flask.request.path.endswith("/stats/report"):
+            response.set_data(with_verdict(response.get_data(), self._verdict(0), self._warnings()))
+        return response
+
+    def _verdict(self, exit_code: int) -> str:
+        assert isinstance(self.node, Coordinator)
+        has_failed = exit_code or self._runner.errors or self._runner.exceptions
+        result = "FAILED" if has_failed else "passed" if self.node.has_started and not self.node.run else "not finished"
+        return f"{_scenario.spec.name}: {'interrupted' if exit_code == EXIT_INTERRUPTED else result}"
+
+    def _warnings(self) -> list[str]:
+        assert isinstance(self.node, Coordinator)
         lines = []
         started, users = sum(self._user_counts.values()), self._options.num_users or 0
         is_complete = self._options.headless and not self.node.is_interrupted
@@ -193,11 +223,7 @@ class _Process:
                 f"Warning: the load generator was the bottleneck: a process lacked CPU for {self.node.saturation:.0%} "
                 "of the run, and the latencies include its delays. Use more --processes or machines, or less load."
             )
-        if self._options.html_file and Path(self._options.html_file).exists():
-            lines.append(f"Report: {self._options.html_file}")
-        has_failed = exit_code or self._runner.errors or self._runner.exceptions
-        result = "interrupted" if exit_code == EXIT_INTERRUPTED else "FAILED" if has_failed else "passed"
-        print(*lines, f"{_scenario.spec.name}: {result}", sep="\n", file=sys.stderr, flush=True)
+        return lines
 
     # Signals. A KeyboardInterrupt would kill whichever greenlet runs, such as the event loop that cleanup needs.
 

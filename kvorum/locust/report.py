@@ -6,6 +6,7 @@ no success, or if a p99 exceeds --max-p99. Resetting the statistics discards mea
 violation.
 """
 
+import html
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
@@ -117,6 +118,13 @@ def unmet_requirements(stats: RequestStats, required: Sequence[str], max_p99_ms:
         p99_ms = entry.get_response_time_percentile(0.99)
         if max_p99_ms and kind in (CALL, EVENT) and p99_ms > max_p99_ms:
             yield "--max-p99", f"the p99 of {name} is {p99_ms} ms, above {max_p99_ms:g} ms"
+
+
+def with_verdict(report: bytes, verdict: str, warnings: Sequence[str]) -> bytes:
+    """Adds a heading to locust's HTML report, above the element that its script fills."""
+    text = f"<h1>{html.escape(verdict)}</h1>" + "".join(f"<p>{html.escape(line)}</p>" for line in warnings)
+    header = f'<header id="verdict" style="max-width: 1200px; margin: auto; padding: 0 24px">{text}</header>'
+    return report.replace(b'<div id="root">', header.encode() + b'<div id="root">', 1)
 
 
 def results(stats: RequestStats) -> dict[str, Any]:
