@@ -281,6 +281,8 @@ class Config:
     enable_auth: bool = False
     memory_limit_bytes: int | None = None
     """0 means no limit, and None that of the cgroup."""
+    prints_greeting: bool = field(default=True, compare=False)
+    """A start with etcd's URL flags may have a JSON reader behind its terminal, as under `docker run -t`."""
     started_with_force: bool = False
     """Whether --force-new-cluster is set. The supervisor clears `force_new_cluster` once that is done."""
 

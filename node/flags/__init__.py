@@ -4,10 +4,12 @@
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
 from kvorum.base.cli.redaction import without_value
+from kvorum.base.durations import duration_in_words
 from kvorum.base.net.urls import is_mistyped_ip, quote
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.telemetry.log import Level, LogSettings
@@ -84,6 +86,7 @@ def parse(
         log_records += new_records
         values = FlagValues(flags)
         log = build_log_settings(values)
+        has_url_flags = any(flags[name] for name in flags if name.endswith("-urls") or name == "initial-cluster")
         flags, new_records = with_address(flags)
         log_records += new_records
         values = FlagValues(flags)
@@ -100,6 +103,9 @@ def parse(
         check_empty_secret(empty, config)
         for host in filter(is_mistyped_ip, config.join.certificate_hosts if config.join else ()):
             log_records.append(warning("--certificate-hosts has an invalid IP address", host=host))
+        if config.join and 0 < config.join.repair_interval_s < 3600:
+            text = "--repair-interval is short, so a shared fault can make one member after another discard its data"
+            log_records.append(warning(text, interval=duration_in_words(config.join.repair_interval_s * 1e9)))
     except ShadowedVariable as error:
         return Exit(1, log_records=(*log_records, error.log_record), log=log)
     except CheckFailed as error:
@@ -110,7 +116,7 @@ def parse(
             return Exit(1, stderr=f"{error}\n", log_records=tuple(log_records), log=log)
         log_records.append(DeferredLog(Level.FATAL, "discovery failed", {"error": str(error)}))
         return Exit(1, log_records=tuple(log_records), log=log)
-    return Start(config, tuple(log_records))
+    return Start(replace(config, prints_greeting=not has_url_flags), tuple(log_records))
 
 
 def _suggest_command(word: str) -> str:

@@ -364,7 +364,7 @@ class Supervisor:
             # a restart must not drop members added later
             self._config = replace(self._config, force_new_cluster=False)
             self._on_ready()
-            for url in config.advertise_client_urls[:1]:
+            for url in config.advertise_client_urls[:1] if config.prints_greeting else ():
                 greet("member", str(url), has_console=config.enable_console and not config.listen_client_http_urls)
 
     def _poll_once(self, generation: Generation, timeout_s: float) -> None:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvorum.node.flags import parse as parse_flags
 from tests.node.flags.parsing import config, error, run
 
 
@@ -76,3 +77,10 @@ def test_invalid_combination_is_rejected(flags, text):
 
 def test_misspelled_secret_key_stops_the_member():
     assert "did you mean cluster-secret" in error("--config-file=f", files={"f": b"cluster_secret: s"})[1]
+
+
+@pytest.mark.parametrize(("interval", "warned"), [("1m", ["1 minute"]), ("6h", []), ("0", [])])
+def test_short_repair_interval_is_logged_in_words(interval, warned):
+    argv = ["kvorum", "--join=127.0.0.1", "--address=127.0.0.1", f"--repair-interval={interval}"]
+    records = parse_flags(argv, {}, lambda _path: b"").log_records
+    assert [record.fields["interval"] for record in records if "--repair-interval" in record.msg] == warned

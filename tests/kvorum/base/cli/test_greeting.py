@@ -5,6 +5,7 @@ import sys
 import pytest
 
 from kvorum.base.cli.greeting import greet, greeting
+from kvorum.node.flags import parse
 
 
 @pytest.mark.parametrize(
@@ -29,3 +30,18 @@ def test_only_a_terminal_is_greeted(capsys, monkeypatch, is_terminal):
     monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
     greet("member", "http://localhost:2379", has_console=False)
     assert bool(capsys.readouterr().err) == is_terminal
+
+
+@pytest.mark.parametrize(
+    ("line", "environment", "is_greeted"),
+    [
+        ("--name=a", {}, True),
+        ("--join=127.0.0.1 --address=127.0.0.1", {}, True),
+        ("--advertise-client-urls=http://127.0.0.1:1", {}, False),
+        ("", {"ETCD_LISTEN_PEER_URLS": "http://127.0.0.1:1"}, False),
+        ("--config-file=etcd.yml", {}, False),
+    ],
+)
+def test_member_greets_only_without_url_flags(line, environment, is_greeted):
+    start = parse(["kvorum", *line.split()], environment, lambda _path: b"listen-peer-urls: http://127.0.0.1:1")
+    assert start.config.prints_greeting == is_greeted
