@@ -14,10 +14,18 @@ from kvorum.ctl.operator_commands import KEYSPACE, MIGRATE, REPLICA
 from kvorum.ctl.secret_commands import SECRET
 
 ALL_FORMATS: Final = ("simple", "json", "fields", "table", "protobuf")
+PRETTY: Final = "pretty"
+"""The format `simple` for people: with aligned columns, and on a terminal with colours, prompts and progress bars."""
 
 GLOBAL_FLAGS: Final = (
     Flag("endpoints", STRINGS, ("127.0.0.1:2379",), "Comma-separated gRPC endpoints of the cluster."),
-    text("write-out", "Output format: simple, json, fields, table or protobuf.", "simple", "w", ALL_FORMATS),
+    text(
+        "write-out",
+        "Output format: simple, pretty, json, fields, table or protobuf.",
+        "simple",
+        "w",
+        (*ALL_FORMATS, PRETTY),
+    ),
     switch("hex", "Print byte strings in hexadecimal."),
     duration("command-timeout", "Timeout for each request, including the time to connect.", 5),
     duration("dial-timeout", "Timeout for authentication.", 2),

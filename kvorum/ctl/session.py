@@ -19,7 +19,7 @@ from kvorum.base.cli.commands import (
 )
 from kvorum.base.cli.go_json import FieldOverrides, dumps
 from kvorum.base.cli.terminal import colours_enabled
-from kvorum.ctl.commands import ALL_FORMATS, GLOBAL_FLAGS
+from kvorum.ctl.commands import ALL_FORMATS, GLOBAL_FLAGS, PRETTY
 from kvorum.ctl.operator_commands import OTHER_CLUSTER
 from kvorum.ctl.settings import (
     EXIT_NO_LOGIN,
@@ -33,6 +33,7 @@ from kvorum.ctl.settings import (
     user_of,
 )
 from kvorum.ctl.text.printers import Style, fields_header
+from kvorum.ctl.tls_hints import register_cluster, tls_hint, warn_of_certificate
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -44,6 +45,7 @@ C = TypeVar("C")
 
 REQUEST_BYTES: Final = 2 * 1024 * 1024
 REPLY_BYTES: Final = 2**31 - 1
+PROBE_TIMEOUT_S: Final = 2.0
 
 PING_INTERVAL_MIN_S: Final = 10.0
 PING_TIMEOUT_S: Final = 20.0
@@ -71,10 +73,14 @@ class Session:
         ]
         for warning in apply_environment(self.flags, env_flags, os.environ if environ is None else environ):
             sys.stderr.write(f"Warning: {warning}\n")
-        self.format: str = self.flags["write-out"]
+        self.format: str = "simple" if self.flags["write-out"] == PRETTY else self.flags["write-out"]
         values_only = "print-value-only" in self.flags.definitions and self.flags["print-value-only"]
-        self._on_terminal = sys.stdout.isatty() and "write-out" not in self.flags.changed
-        self.style = Style(self.flags["hex"], values_only, self._on_terminal and colours_enabled(sys.stdout))
+        # Scripts run etcdctl's commands on terminals too, as behind `kubectl exec -it`. Only the others have examples.
+        is_pretty_by_default = self.command.example is not None and sys.stdout.isatty()
+        self.is_pretty = (
+            self.flags["write-out"] == PRETTY if "write-out" in self.flags.changed else is_pretty_by_default
+        )
+        self.style = Style(self.flags["hex"], values_only, self.is_pretty and colours_enabled(sys.stdout))
         unlimited = no_default_timeout and "command-timeout" not in self.flags.changed
         self.timeout_s: float | None = None if unlimited else _seconds(self.flags["command-timeout"])
 
@@ -102,6 +108,22 @@ class Session:
             with as_command_errors(EXIT_NO_LOGIN):
                 client.log_in(timeout=self.login_timeout_s)
         return client
+
+    def warn_if_unreachable(self) -> None:
+        """For a command whose streams would reconnect in silence. A health check needs no login or permission."""
+        from kvorum import Client, EtcdError, Unavailable
+        from kvorum.base.protocol.methods import HEALTH_CHECK
+        from kvorum.client.api import Method
+        from kvorum.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
+
+        self.check_format()
+        timeout_s = min(self.timeout_s or PROBE_TIMEOUT_S, PROBE_TIMEOUT_S)
+        with create_client(Client, client_kwargs(self.endpoints, self.tls, None, timeout_s, self.limits)) as client:
+            try:
+                client.call(Method(HEALTH_CHECK, HealthCheckRequest, HealthCheckResponse), HealthCheckRequest())
+            except EtcdError as error:  # Any other error is a server's response, so the command can connect.
+                if isinstance(error, Unavailable) and not error.endpoint:
+                    print(f"Waiting for the cluster: {to_command_error(error).hint}", file=sys.stderr, flush=True)
 
     async def log_in(self, client: AsyncClient) -> None:
         """Authenticate an asynchronous client. Raises CommandFailed."""
@@ -216,7 +238,7 @@ class Session:
     ) -> None:
         """Print a response in the selected format.
 
-        `table` has headings and rows, shown as columns on a terminal unless --write-out is set. `fields` defaults to
+        `table` has headings and rows, shown as columns in the format `pretty`. `fields` defaults to
         the response header, and `json` to the message as `json_overrides` renders it.
         """
         if self.format == "json":
@@ -231,7 +253,7 @@ class Session:
             from kvorum.base.cli.tables import format_table as boxed
 
             self.write(boxed(*table))
-        elif table is not None and self._on_terminal:
+        elif table is not None and self.is_pretty:
             from shutil import get_terminal_size
 
             from kvorum.base.cli.terminal import format_columns
@@ -246,15 +268,19 @@ def _seconds(duration_ns: int) -> float:
 
 
 def client_kwargs(
-    endpoints: tuple[str, ...], tls: Tls | None, user: User | None, timeout_s: float | None, limits: ClientLimits
+    endpoints: tuple[str, ...],
+    tls: Tls | None,
+    user: User | None,
+    timeout_s: float | None,
+    limits: ClientLimits,
+    prefix: str = "",
 ) -> dict[str, Any]:
     from kvorum import TLS
 
+    register_cluster(endpoints, tls, prefix)
     if all(endpoint.startswith("http:") for endpoint in endpoints):
         tls = None  # the URL schemes decide
     if tls is not None:
-        from kvorum.ctl.tls_hints import warn_of_certificate
-
         warn_of_certificate(tls.ca, tls.certificate, tls.key)
     return {
         "endpoints": endpoints,
@@ -306,7 +332,6 @@ def as_command_errors(exit_code: int = EXIT_FAILED) -> Iterator[None]:
 def to_command_error(error: EtcdError, exit_code: int = EXIT_FAILED) -> CommandFailed:
     """Convert a client error to etcdctl's wording."""
     from kvorum import LoginFailed, Unavailable
-    from kvorum.ctl.tls_hints import tls_hint
     from kvorum.errors import CODE_NAMES, Code
 
     if isinstance(error, LoginFailed):

@@ -30,13 +30,18 @@ class _Report(NamedTuple):
     cells: Mapping[str, str]
 
 
+def _progress_bar(invocation: Invocation, total: int) -> ProgressBar:
+    """Behind `kubectl exec -it`, a bar would become part of the output that a script parses."""
+    return ProgressBar("reading", total, enabled=invocation.flags["write-out"] == "table")
+
+
 def status(invocation: Invocation) -> None:
     path = _file_argument(invocation)
     with file_errors("stat"), locked(path, lock_timeout_s(invocation)) as descriptor:
         size_bytes = os.fstat(descriptor).st_size
         if not size_bytes:
             raise CommandFailed(f"{path}: the file is empty")
-        with ProgressBar("reading", size_bytes) as progress:
+        with _progress_bar(invocation, size_bytes) as progress:
             file = BackupDatabase(descriptor, progress.advance)
             try:
                 result = summarize(file)
@@ -78,7 +83,7 @@ def hashkv(invocation: Invocation) -> None:
     with (
         file_errors("stat"),
         locked(path, lock_timeout_s(invocation)) as descriptor,
-        ProgressBar("reading", 2 * os.fstat(descriptor).st_size) as progress,
+        _progress_bar(invocation, 2 * os.fstat(descriptor).st_size) as progress,
     ):
         file = BackupDatabase(descriptor, progress.advance)
         name, revision = invocation.flags["keyspace"], invocation.flags["rev"]

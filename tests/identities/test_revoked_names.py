@@ -52,7 +52,8 @@ def test_name_is_blocked_exactly_and_in_one_keyspace_until_it_is_lifted(site):
     for flag, blocked, spared in (("", in_default, in_shop), ("--keyspace=shop", in_shop, in_default)):
         with contextlib.ExitStack() as stack:
             cut = [stack.enter_context(open_streams(*client)) for client in blocked]
-            assert site.run(f"certificate revoke --name=agent-1 {flag}")[::2] == (0, "")
+            status, _, warnings = site.run(f"certificate revoke --name=agent-1 {flag}")
+            assert status == 0 and ["rollbacks" in line for line in warnings.splitlines()] == [True]
             assert all(wait_for_errors() == {REVOKED} for wait_for_errors in cut)
         site.issue("agent-1")
         assert {put(*client) for client in blocked} == {REVOKED} and {put(*client) for client in spared} == {OK}
@@ -63,6 +64,20 @@ def test_name_is_blocked_exactly_and_in_one_keyspace_until_it_is_lifted(site):
         assert put(*blocked[-1]) == REVOKED
         site.ctl(f"certificate unrevoke --name=agent-1 {flag}")
         wait_for(lambda blocked=blocked: {put(*client) for client in blocked} == {OK})
+
+
+def test_name_that_misses_its_client_is_reported_with_the_keyspaces_that_know_it(site):
+    site.start_cluster()
+    _, tenant = add_agents_to_both_keyspaces(site)
+    site.ctl("user add alice --no-password")
+    with open_streams(site.start_proxy(), tenant):
+        result = site.run("certificate revoke --name=agent-1 --name=agnet-1 --name=agent-l --name=alice")
+    first_use, in_tenant, unknown, in_pattern = result.errors.splitlines()
+    assert "ends rollbacks" in first_use and "is connected to keyspace shop (--keyspace=shop)" in in_tenant
+    assert '"agnet-1"' in unknown and "not known in any keyspace" in unknown
+    assert 'matches the pattern "agent-*" in the default keyspace' in in_pattern
+    (warning,) = site.run("certificate revoke --name=alice --keyspace=shop").errors.splitlines()
+    assert "is a user or identity of the default keyspace" in warning
 
 
 def test_member_rejects_a_forwarded_name_also_after_a_restart(site):
@@ -108,6 +123,8 @@ def test_only_root_revokes_names_and_never_its_own(site):
 @pytest.mark.full
 def test_check_of_the_proxies_waits_for_a_slow_member_within_the_command_timeout(site, monkeypatch):
     (member,) = site.start_cluster().members
+    for line in ("user add agent-1 --no-password", "certificate revoke --name=earlier"):
+        site.ctl(line)
     call, resuming = Client.call, threading.Timer(3, member.resume)
 
     def call_paused_member(client, method, *arguments, **options):

@@ -202,12 +202,7 @@ def format_os_error(error: OSError) -> str:
 
 def print_error(text: str, code: int) -> int:
     sys.stdout.flush()
-    label = "Error:"
-    if sys.stderr.isatty():
-        from kvorum.base.cli.terminal import RED, colourize, colours_enabled
-
-        label = colourize(label, RED) if colours_enabled(sys.stderr) else label
-    return write_stderr(f"{label} {text}\n", code)
+    return write_stderr(f"Error: {text}\n", code)
 
 
 def write_stderr(text: str, code: int) -> int:

@@ -24,7 +24,13 @@ class ProgressBar:
     """
 
     def __init__(
-        self, label: str, total: int, *, file: TextIO | None = None, now: Callable[[], float] = time.monotonic
+        self,
+        label: str,
+        total: int,
+        *,
+        file: TextIO | None = None,
+        now: Callable[[], float] = time.monotonic,
+        enabled: bool = True,
     ) -> None:
         self.label = label
         self.total = total
@@ -32,7 +38,7 @@ class ProgressBar:
         self._now = now
         self._started_at = now()
         visible = supports_escapes(sys.stderr) if file is None else file.isatty()
-        self._next_draw_at = self._started_at + SHOW_AFTER_S if visible else float("inf")
+        self._next_draw_at = self._started_at + SHOW_AFTER_S if visible and enabled else float("inf")
         self._done = 0
         self._drawn = False
 

@@ -12,7 +12,7 @@ from kvorum.base.cli.commands import EXIT_FAILED, CommandFailed, Invocation, for
 from kvorum.base.cli.flags import ParsedFlags
 from kvorum.ctl.settings import PREFIXES, Tls, User, reject_keyspace
 from kvorum.ctl.text.stdin import prompt_password
-from kvorum.ctl.tls_hints import warn_of_certificate
+from kvorum.ctl.tls_hints import register_cluster, tls_hint, warn_of_certificate
 from kvorum.ctl.v2.commands import DEFAULT_ENDPOINTS, FORMATS
 from kvorum.tools.v2_client.client import (
     Client,
@@ -82,6 +82,7 @@ class Session:
             raise CommandFailed("--cert-file and --key-file must both be present or both absent")
         context, has_tls = cache(partial(tls_context, tls)), bool(tls.ca or tls.certificate)
         urls, server_name = self._urls()
+        register_cluster(urls, tls if has_tls else None)
         try:
             endpoints = tuple(parse_url_endpoint(url, has_tls) for url in urls)
             if has_tls:
@@ -124,7 +125,7 @@ class Session:
                 advertised = [parse_url_endpoint(url) for member in list_members(client) for url in member.client_urls]
             except (V2Error, ValueError) as error:
                 if isinstance(error, Unavailable) and not error.was_rejected:
-                    raise CommandFailed(f"{ERROR_PREFIX}{error}", EXIT_NO_CONNECTION) from None
+                    raise CommandFailed(f"{ERROR_PREFIX}{error}", EXIT_NO_CONNECTION, _hint(error)) from None
                 # A discovery service has keys but no members. If the cause persists, the command's request reports it.
                 self._trace(f"keeping the given endpoints: {error}")
             else:
@@ -143,6 +144,11 @@ class Session:
         if len(self.arguments) != count:
             raise CommandFailed(usage_error)
         return self.arguments
+
+
+def _hint(error: V2Error) -> str:
+    reasons = " ".join(error.reasons) if isinstance(error, Unavailable) else ""
+    return f"{error.hint} {tls_hint(reasons, flags=('ca-file', 'cert-file', 'key-file'))}".strip()
 
 
 def _join_urls(endpoints: list[Endpoint], separator: str = ",") -> str:
@@ -164,7 +170,7 @@ def _command(prefix: str, code: int, body: Body) -> Callable[[Invocation], int |
         try:
             return body(Session(invocation))
         except V2Error as error:
-            raise CommandFailed(f"{prefix}{error}", code, error.hint) from None
+            raise CommandFailed(f"{prefix}{error}", code, _hint(error)) from None
 
     return run
 

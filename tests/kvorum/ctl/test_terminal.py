@@ -1,4 +1,4 @@
-"""On a terminal, and only there, output has colours and columns."""
+"""etcdctl's commands have colours, columns and prompts only with `-w pretty`, and kvorum's own on any terminal."""
 
 import contextlib
 import os
@@ -63,35 +63,42 @@ def type_on_terminal(server, *arguments, lines):
     return out.decode().replace("\r", "").split("\n")
 
 
-def test_terminal_output_is_coloured_unless_no_color_or_explicit_format(server):
-    assert terminal_output(server, "get", "a") == "\x1b[36ma\x1b[m\n1\n"
-    assert terminal_output(server, "get", "a", NO_COLOR="1") == "a\n1\n"
-    assert terminal_output(server, "get", "a", "-w", "simple") == "a\n1\n"
-    assert terminal_output(server, "get").startswith("\x1b[31mError:\x1b[m get command needs")
+@pytest.mark.parametrize("line", ["get a --keys-only", "member list", "endpoint hashkv"])
+def test_etcdctl_command_prints_the_same_on_a_terminal_as_in_a_pipe(server, line):
+    assert terminal_output(server, *line.split()) == run(KVORUMCTL, server, line).out
+
+
+def test_pretty_output_is_coloured_on_a_terminal_unless_no_color(server):
+    assert terminal_output(server, "get", "a", "-w", "pretty") == "\x1b[36ma\x1b[m\n1\n"
+    assert terminal_output(server, "get", "a", "-w", "pretty", NO_COLOR="1") == "a\n1\n"
+    assert run(KVORUMCTL, server, "get a -w pretty").out == "a\n1\n"
+    assert terminal_output(server, "get").startswith("Error: get command needs")
 
 
 @pytest.mark.parametrize("term", [None, "dumb"])
 def test_no_escape_sequences_without_a_capable_terminal(server, term):
-    assert terminal_output(server, "get", "a", TERM=term) == "a\n1\n"
+    assert terminal_output(server, "get", "a", "-wpretty", TERM=term) == "a\n1\n"
     assert terminal_output(server, "get", TERM=term).startswith("Error: get command needs")
     top = terminal_output(server, "top", "--count=1", "--interval=10ms", TERM=term)
     assert server.name in top
     assert "\x1b" not in top
 
 
-def test_terminal_output_uses_aligned_columns_unless_format_is_explicit(server):
-    head, row = terminal_output(server, "member", "list", NO_COLOR="1", COLUMNS="200").splitlines()
+def test_pretty_output_uses_aligned_columns(server):
+    head, row = terminal_output(server, "member", "list", "-wpretty", NO_COLOR="1", COLUMNS="200").splitlines()
     assert head.split() == ["ID", "STATUS", "NAME", "PEER", "ADDRS", "CLIENT", "ADDRS", "IS", "LEARNER"]
     assert row.split()[1:3] == ["started", "m1"]
-    assert "\nis leader" in terminal_output(server, "endpoint", "status")
+    assert "\nis leader" in terminal_output(server, "endpoint", "status", KVORUMCTL_WRITE_OUT="pretty")
     assert terminal_output(server, "member", "list", "-w", "simple").count(", ") == 5
 
 
-def test_put_and_txn_prompt_for_input_on_a_terminal(server):
-    lines = type_on_terminal(server, "put", "t", lines=[b"a value\n", b"\x04"])
+def test_put_and_txn_prompt_for_input_only_in_the_pretty_format(server):
+    assert set(type_on_terminal(server, "put", "t", lines=[b"v\n", b"\x04"])) == {"v", "OK", ""}
+    assert set(type_on_terminal(server, "txn", lines=[b"\n\n\n"])) == {"SUCCESS", ""}
+    lines = type_on_terminal(server, "put", "t", "-wpretty", lines=[b"a value\n", b"\x04"])
     assert "Type the value, then press Ctrl-D on an empty line." in lines
     assert run(KVORUMCTL, server, "get t --print-value-only").out == "a value\n\n"
-    lines = type_on_terminal(server, "txn", lines=[b"\n", b"get t\n", b"\n", b"\n"])
+    lines = type_on_terminal(server, "txn", "-wpretty", lines=[b"\n", b"get t\n", b"\n", b"\n"])
     assert [line for line in lines if line.endswith(":")] == list(BLOCK_PROMPTS)
     assert "SUCCESS" in lines
 

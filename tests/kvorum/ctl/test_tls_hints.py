@@ -1,5 +1,6 @@
 """A command that lacks TLS flags for one of its clusters names those flags."""
 
+import os
 import subprocess
 
 import pytest
@@ -8,7 +9,7 @@ from loadtest.harness.deployment import running_deployment
 from loadtest.harness.replicas import tool_path
 from tests.keyspaces import create_keyspace
 from tests.servers import start_kvorum
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.live
 
@@ -40,3 +41,33 @@ def test_connection_error_names_the_missing_tls_flag(names, line, flag):
         [tool_path("kvorumctl"), *line.format(**names).split()], capture_output=True, text=True, timeout=DEADLINE_S
     )
     assert result.returncode and flag in result.stderr
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "line",
+    [
+        *(
+            "--endpoints=http://{tls} --cacert={ca} " + command
+            for command in (
+                *("get k", "watch k", "lock k", "elect -l k", "lease grant 5", "lease keep-alive 5", "check perf"),
+                *("endpoint health", "endpoint status", "endpoint hashkv --cluster", "defrag"),
+                *("backup follow --to=backup", "loadtest mixed_kv"),
+            )
+        ),
+        "--endpoints={plain} keyspace move a --to=http://{tls} --to-cacert={ca}",
+        "--endpoints={plain} --keyspace=b replica follow --source=http://{tls} --source-cacert={ca}",
+        "--endpoints={plain} migrate --into=v2 --source=http://{tls} --source-cacert={ca}",
+        "--endpoints={plain} make-mirror http://{tls} --dest-cacert={ca}",
+        "--endpoints=http://{tls} --ca-file={ca} ls",
+    ],
+)
+def test_http_endpoint_with_certificates_is_named_as_the_cause(names, line, tmp_path):
+    command, log = [tool_path("kvorumctl"), *line.format(**names).split()], tmp_path / "stderr"
+    environment = os.environ | {"ETCDCTL_API": "2" if "--ca-file" in line else "3"}
+    with log.open("w") as file, subprocess.Popen(command, stderr=file, cwd=tmp_path, env=environment) as process:
+        try:
+            wait_for(lambda: "use https://" in log.read_text() or process.poll() is not None)
+        finally:
+            process.kill()
+    assert "has http://, which disables TLS" in log.read_text() and "pass --" not in log.read_text()

@@ -31,6 +31,7 @@ from kvorum.base.cli.tables import format_size
 from kvorum.base.escapes import escape, printable, quote, unescape
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.base.times import format_time, parse_time_ms
+from kvorum.ctl.commands import PRETTY
 from kvorum.ctl.session import argument_bytes
 from kvorum.ctl.settings import apply_environment
 from kvorum.server.audit.query import Selection, client_name, rank, select, who
@@ -54,7 +55,7 @@ def audit(invocation: Invocation) -> int:
     flags = invocation.flags
     # Only these variables: those of --key and --user hold credentials.
     apply_environment(flags, [flags.definitions[name] for name in ("write-out", "keyspace")], os.environ)
-    if flags["write-out"] not in invocation.command.formats:
+    if flags["write-out"] not in (*invocation.command.formats, PRETTY):
         raise CommandFailed(f"{flags['write-out']} not supported as output format", EXIT_BAD_FORMAT)
     credentials = _credential_flags(invocation)
     for name in sorted(credentials):

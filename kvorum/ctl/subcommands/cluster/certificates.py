@@ -22,6 +22,7 @@ from kvorum.client.keyspace import LIST
 from kvorum.ctl.certificate_files import read_client_certificate
 from kvorum.ctl.session import Session, create_client
 from kvorum.ctl.settings import reject_keyspace
+from kvorum.ctl.subcommands.cluster.known_names import connected_clients, keyspace_label, warn_of_unknown_names
 from kvorum.ctl.subcommands.cluster.status import format_time_left
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, operator_command
 from kvorum.ctl.subcommands.tenants.certificates import running_proxies
@@ -134,21 +135,31 @@ async def _apply(context: OperatorContext, entry: CatalogEntry | None, request: 
         await edit_settings(context, entry, edit)
 
 
+async def _identities(context: OperatorContext) -> Identities:
+    read = partial(context.keyspaces.connection.call, LIST, ListRequest(names=[""], known_identities=0))
+    return (await with_retries(read)).identities
+
+
 async def _revoke_names(context: OperatorContext) -> None:
     names, log = list(dict.fromkeys(context.flags["name"] or [""])), context.host.log
     if error := revoked_names_error(names, MAX_REVOKED):
         raise CommandFailed(f"--name: {error}", EXIT_BAD_ARGUMENTS)
     entry = await _selected_keyspace(context)
     keyspace = "" if entry is None else entry.name
-    for other in (item.entry for item in (await context.keyspaces.catalog()).keyspaces if item.entry.name != keyspace):
+    entries = [item.entry for item in (await context.keyspaces.catalog()).keyspaces]
+    has_names = (await _identities(context)).revoked_names or any(one.settings.revoked_names for one in entries)
+    for other in (one for one in entries if one.name != keyspace):
         for name in set(names).intersection(other.settings.common_names).difference(other.settings.revoked_names):
             log(f"Warning: at proxies, {quoted(name)} selects another keyspace. Repeat with --keyspace={other.name}.")
     for name in (name for name in names if "*" in name):
         log(f"Warning: {quoted(name)} is revoked as an exact name, not as a pattern.")
+    clients = await connected_clients(context, names)  # The revocation disconnects them.
     await _apply(context, entry, EditRevocationsRequest(revoke_names=names))
+    if not has_names:
+        log("Warning: the first revoked name ends rollbacks to releases before 0.26.0, even if you lift it.")
+    await warn_of_unknown_names(context, names, clients, [one for one in entries if one.state in _SERVING])
     outdated = await asyncio.to_thread(_check_proxies, context, names)
-    place = f"keyspace {keyspace}" if keyspace else "the default keyspace"
-    text = "".join(f"Revoked the name {quoted(name)} in {place}\n" for name in names)
+    text = "".join(f"Revoked the name {quoted(name)} in {keyspace_label(keyspace)}\n" for name in names)
     context.show(text, {"names": names, "keyspace": keyspace, "outdated_proxies": outdated})
 
 
@@ -175,8 +186,7 @@ async def unrevoke(context: OperatorContext) -> None:
     entry, flags = await _selected_keyspace(context), context.flags
     if not (flags["name"] or flags["serial"] or flags["oldest"]):
         raise CommandFailed("certificate unrevoke needs --name, --serial or --oldest", EXIT_BAD_ARGUMENTS)
-    read = partial(context.keyspaces.connection.call, LIST, ListRequest(names=[""], known_identities=0))
-    lists: Identities | Settings = (await with_retries(read)).identities if entry is None else entry.settings
+    lists: Identities | Settings = await _identities(context) if entry is None else entry.settings
     hint = "`kvorumctl certificate list` shows each entry's keyspace, for --keyspace."
     names = list(dict.fromkeys(flags["name"]))
     if unknown := [name for name in names if name not in lists.revoked_names]:

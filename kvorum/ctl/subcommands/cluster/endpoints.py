@@ -42,7 +42,8 @@ def target_endpoints(session: Session) -> tuple[str, ...]:
     try:
         members = session.call(MemberListRequest(linearizable=True)).members
     except CommandFailed as error:
-        raise CommandFailed(f"failed to fetch endpoints from etcd cluster member list: {error.text}") from None
+        text = f"failed to fetch endpoints from etcd cluster member list: {error.text}"
+        raise CommandFailed(text, hint=error.hint) from None
     return tuple(dict.fromkeys(url for member in members for url in member.clientURLs))
 
 
@@ -51,6 +52,7 @@ class Health(NamedTuple):
     healthy: bool
     took: str
     error: str
+    hint: str = ""
 
 
 def health(invocation: Invocation) -> int:
@@ -88,7 +90,7 @@ def health(invocation: Invocation) -> int:
         )
     if all(result.healthy for result in results):
         return 0
-    raise CommandFailed("unhealthy cluster")
+    raise CommandFailed("unhealthy cluster", hint="\n".join(dict.fromkeys(one.hint for one in results if one.hint)))
 
 
 def _check_all(session: Session, endpoints: Sequence[str]) -> list[Health]:
@@ -114,15 +116,15 @@ def _storage_error(session: Session, endpoint: str) -> str:
 
 def _check_health(session: Session, endpoint: str) -> Health:
     started_at = time.perf_counter_ns()
-    error = ""
+    error = hint = ""
     try:
         linearizable_read(session, endpoint)
         alarms: AlarmResponse = session.call(AlarmRequest(), endpoint=endpoint)
         names = [ALARM_NAMES[alarm.alarm] for alarm in alarms.alarms if alarm.alarm]
         error = f"Active Alarm(s): {', '.join(names)}" if names else _storage_error(session, endpoint)
     except CommandFailed as failure:
-        error = failure.text
-    return Health(endpoint, not error, format_duration(time.perf_counter_ns() - started_at), error)
+        error, hint = failure.text, failure.hint
+    return Health(endpoint, not error, format_duration(time.perf_counter_ns() - started_at), error, hint)
 
 
 def linearizable_read(session: Session, endpoint: str) -> None:
@@ -144,6 +146,7 @@ def _query_each(session: Session, request: Any, subject: str) -> tuple[list[tupl
         except CommandFailed as error:
             last_error = error.text
             sys.stderr.write(f"Failed to get the {subject} of endpoint {endpoint} ({error.text})\n")
+            sys.stderr.write(error.hint and f"{error.hint}\n")
     return results, last_error
 
 

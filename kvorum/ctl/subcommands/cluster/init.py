@@ -10,6 +10,7 @@ from kvorum.base.protocol.methods import JOIN_INIT
 from kvorum.client import api
 from kvorum.ctl.session import Session, to_command_error
 from kvorum.ctl.settings import reject_keyspace
+from kvorum.ctl.tls_hints import tls_hint
 from kvorum.errors import Code
 from kvorum.pb.join_pb2 import InitRequest, InitResponse
 from kvorum.pb.rpc_pb2 import MemberListRequest
@@ -47,7 +48,7 @@ def init(invocation: Invocation) -> None:
                 raise failure from None
             if created is None and error.message != reported:
                 reported = error.message
-                sys.stderr.write(f"Retrying: {reported}\n")
+                sys.stderr.write(f"Retrying: {reported}\n{tls_hint(reported)}".rstrip() + "\n")
             time.sleep(RETRY_S)
     _show(session, created)
 

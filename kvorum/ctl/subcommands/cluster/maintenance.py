@@ -55,6 +55,7 @@ def defragment(invocation: Invocation) -> int:
             code = EXIT_FAILED
             took = format_duration(time.perf_counter_ns() - started_at)
             sys.stderr.write(f"Failed to defragment etcd member[{endpoint}]. took {took}. ({error.text})\n")
+            sys.stderr.write(error.hint and f"{error.hint}\n")
             continue
         took = format_duration(time.perf_counter_ns() - started_at)
         session.write(f"Finished defragmenting etcd member[{endpoint}]. took {took}\n")

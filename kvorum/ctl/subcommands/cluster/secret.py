@@ -29,6 +29,7 @@ from kvorum.base.protocol.keyspaces import NAME_RULE, is_valid_name
 from kvorum.base.runtime.durable_files import durable_file, make_directories
 from kvorum.base.times import parse_period_ns
 from kvorum.ctl.settings import reject_keyspace
+from kvorum.ctl.slips import name_warnings, value_warnings
 
 SECRET_MAX_BYTES: Final = 64 * 1024
 COMMON_NAME_MAX_BYTES: Final = 64
@@ -74,6 +75,10 @@ def issue(invocation: Invocation) -> None:
     spread_s = _parse_period_s(flags, "spread") if "spread" in flags.changed else 0
     if spread_s >= validity_s:
         raise CommandFailed("--spread must be shorter than --validity", EXIT_BAD_ARGUMENTS)
+    arguments = dict.fromkeys(flags.arguments[1:])
+    lines = [name for name in names if name not in arguments]
+    for warning in (*value_warnings(flags), *name_warnings(arguments), *name_warnings(lines, are_lines=True)):
+        print(warning, file=sys.stderr)
     endpoints = flags["endpoints"] if "endpoints" in flags.changed else ()
     out = Path(flags["out"]).resolve()
     targets = {name: _Files.at(out / name if is_list else out, name) for name in names}

@@ -92,7 +92,7 @@ async def _save(session: Session, client: AsyncClient, operator_keyspace: str | 
             from kvorum.ctl.subcommands.tenants.as_operator import snapshot_method
 
             method = await snapshot_method(client, operator_keyspace, session.login_timeout_s)
-        with ProgressBar("saving", 0) as progress:
+        with ProgressBar("saving", 0, enabled=session.is_pretty) as progress:
             replies = client.replies(method, SnapshotRequest(), timeout=session.timeout_s)
             return await snapshot.save(_with_progress(replies, progress), path)
 

@@ -472,7 +472,7 @@ async def _make(session: Session, destination: str, options: MirrorOptions) -> i
     async with (
         create_client(AsyncClient, session.client_kwargs) as source,
         create_client(
-            AsyncClient, client_kwargs((destination,), tls, user, session.timeout_s, session.limits) | keyspace
+            AsyncClient, client_kwargs((destination,), tls, user, session.timeout_s, session.limits, "dest-") | keyspace
         ) as target,
     ):
         for client, prefix in ((source, ""), (target, "dest-")):
@@ -483,7 +483,10 @@ async def _make(session: Session, destination: str, options: MirrorOptions) -> i
                 print(f"Waiting for the {text}. {tls_hint(problem, prefix)}".rstrip(), file=sys.stderr, flush=True)
             await session.log_in(client)
         print(_OMITTED + ("" if options.leases else _NO_LEASES), file=sys.stderr, flush=True)
-        mirror = Mirror(source, target, options)
+        if (options.once or options.prune) and not await source.count(prefix=options.mapping.prefix):
+            effect = "--prune deletes all keys under the destination's prefix" if options.prune else "nothing is copied"
+            print(f"Warning: the source has no key with the prefix {flags['prefix']!r}, so {effect}.", file=sys.stderr)
+        mirror = Mirror(source, target, options, lambda *args: ProgressBar(*args, enabled=session.is_pretty))
         run_task = asyncio.ensure_future(mirror.run())
         report_task = asyncio.ensure_future(_report_progress(mirror, session))
         try:
@@ -520,8 +523,8 @@ async def _connection_problem(client: AsyncClient, timeout_s: float | None) -> s
 
 
 async def _report_progress(mirror: Mirror, session: Session) -> None:
-    """Redraws the progress bar on a terminal; otherwise prints the number of changes periodically."""
-    if sys.stdout.isatty() and supports_escapes(sys.stderr):
+    """Redraws the progress bar of the format `pretty`; otherwise prints the number of changes periodically."""
+    if session.is_pretty and sys.stdout.isatty() and supports_escapes(sys.stderr):
         while True:
             await asyncio.sleep(REDRAW_S)
             mirror.progress.advance(0)

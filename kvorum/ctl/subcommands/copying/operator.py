@@ -30,6 +30,7 @@ from kvorum.base.telemetry.streams import PRIORITY_ERROR, PRIORITY_INFO, PRIORIT
 from kvorum.base.times import parse_period_ns
 from kvorum.ctl.session import Session, client_kwargs, create_client
 from kvorum.ctl.settings import Tls, parse_user, reject_keyspace
+from kvorum.ctl.slips import value_warnings
 from kvorum.ctl.subcommands.load.scratch import on_first_signal
 from kvorum.ctl.text import stdin
 from kvorum.ctl.tls_hints import tls_hint
@@ -56,6 +57,8 @@ WATCH_WINDOW_BYTES: Final = 2 << 20
 """The source sends at most this much per round trip, and may be far away."""
 
 DEFAULT_QUOTA_BYTES: Final = 2 << 30
+UNLIKELY_HOURS: Final = 500
+"""From here on, a retention without a unit is more likely a number of revisions."""
 
 REDRAW_S: Final = 0.5
 LOG_PROGRESS_S: Final = 30.0
@@ -75,6 +78,8 @@ def journal_priority(text: str) -> int:
 
 
 def log(text: str) -> None:
+    if "Retrying: " in text and (hint := _tls_hint(text)):
+        text = f"{text}. {hint}"
     if is_journal(2):
         priority = journal_priority(text)
         text = "\n".join(f"<{priority}>{line}" for line in text.split("\n"))
@@ -119,7 +124,7 @@ class OperatorContext:
         files = flags[f"{flag}-cacert"], flags[f"{flag}-cert"], flags[f"{flag}-key"]
         tls = Tls(*files, verify=True) if any(files) else None
         user = parse_user(flags[f"{flag}-user"], flags[f"{flag}-password"], f"{role.title()} password: ")
-        return self._connect(role, client_kwargs(endpoints, tls, user, session.timeout_s, session.limits))
+        return self._connect(role, client_kwargs(endpoints, tls, user, session.timeout_s, session.limits, f"{flag}-"))
 
     def importer(self, target: CatalogClient, name: str) -> Importer:
         rate_bytes = self.size_flag("import-rate")
@@ -139,6 +144,8 @@ class OperatorContext:
             settings.quota_bytes = self.size_flag("quota")
         mode, retention = flags["auto-compaction-mode"], flags["auto-compaction-retention"]
         if {"auto-compaction-mode", "auto-compaction-retention"} & set(flags.changed):
+            if "auto-compaction-mode" not in flags.changed and retention.isdecimal() and float(retention):
+                self._check_bare_retention(retention, settings)
             settings.retention_seconds = settings.retention_revisions = 0
             try:
                 if mode == "revision" and retention.isdecimal():
@@ -154,6 +161,14 @@ class OperatorContext:
                 )
                 raise CommandFailed(text, EXIT_BAD_ARGUMENTS) from None
         return settings
+
+    def _check_bare_retention(self, number: str, current: Settings) -> None:
+        flag = f"--auto-compaction-retention={number}"
+        forms = f"Use `--auto-compaction-mode=revision {flag}` for revisions, or `{flag}h` for hours."
+        if current.retention_revisions and self.session.command.name == "update":
+            raise CommandFailed(f"{flag} is ambiguous: the keyspace compacts by revision", EXIT_BAD_ARGUMENTS, forms)
+        if current.retention_revisions or float(number) >= UNLIKELY_HOURS:
+            log(f"Warning: {flag} means {number} hours. {forms}")
 
     @property
     def freeze_timeout_s(self) -> float:
@@ -223,11 +238,13 @@ def operator_command(body: Callable[[OperatorContext], Coroutine[Any, Any, None]
             reject_keyspace(invocation.flags, "the keyspace commands select by their arguments", is_harmless=True)
         session = Session(invocation)
         session.check_format()
+        for warning in value_warnings(session.flags):
+            log(warning)
         try:
             asyncio.run(supervise(OperatorContext(session, group)))
         except ReplicationError as error:
             if group != "replica" or not isinstance(error, Diverged | WrongRole):
-                raise CommandFailed(str(error), hint=_tls_hint(str(error), group)) from None
+                raise CommandFailed(str(error), hint=_tls_hint(str(error))) from None
             hint = "Check --source, or seed the replica again from a new snapshot."
             raise CommandFailed(str(error), EXIT_RESEED, hint if isinstance(error, Diverged) else "") from None
 
@@ -252,11 +269,9 @@ def _run_as_service(command: Callable[[Invocation], None], invocation: Invocatio
         raise CommandFailed("".join(traceback.format_exception(error)).rstrip(), code) from None
 
 
-def _tls_hint(error: str, group: str) -> str:
-    """A connection's error starts with its role. In `replica`, the target is the cluster at --endpoints."""
-    role = re.search(r"\b(source|target|cluster) \S+: ", error)
-    prefixes = {"source": "source-", "target": "to-" if group == "keyspace" else "", "cluster": ""}
-    return tls_hint(error, prefixes[role[1]]) if role else ""
+def _tls_hint(error: str) -> str:
+    """A cluster's error starts with its role. The TLS flags have no effect on other errors, such as a bucket's."""
+    return tls_hint(error) if re.search(r"\b(source|target|cluster) \S+: ", error) else ""
 
 
 async def prompt_yes_no(prompt: str) -> bool:

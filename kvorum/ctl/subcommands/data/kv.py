@@ -170,12 +170,12 @@ def _get_streamed(session: Session, request: RangeRequest) -> None:
 
 def put(invocation: Invocation) -> None:
     session = Session(invocation)
-    reply = session.call(put_request(invocation.flags, _read_stdin_value))
+    reply = session.call(put_request(invocation.flags, lambda: _read_stdin_value(session)))
     session.show(reply, lambda: simple_put(reply, session.style), fields=lambda: fields_put(reply, session.style))
 
 
-def _read_stdin_value() -> bytes:
-    if sys.stdin.isatty():
+def _read_stdin_value(session: Session) -> bytes:
+    if session.is_pretty and sys.stdin.isatty():
         sys.stderr.write("Type the value, then press Ctrl-D on an empty line.\n")
     return sys.stdin.buffer.read()
 

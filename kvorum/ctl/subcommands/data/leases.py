@@ -62,7 +62,7 @@ def grant(invocation: Invocation) -> None:
 
 
 def _wrap_error(context: str, error: CommandFailed) -> CommandFailed:
-    return CommandFailed(f"{context} ({error.text})", error.code)
+    return CommandFailed(f"{context} ({error.text})", error.code, error.hint)
 
 
 def _fields(session: Session, reply: Any) -> str:
@@ -135,6 +135,7 @@ def keep_alive(invocation: Invocation) -> None:
     lease_id = parse_lease_id(invocation.require_arguments(1, "lease keep-alive command needs lease ID as argument")[0])
     once: bool = invocation.flags["once"]
     session = Session(invocation, no_default_timeout=not once)
+    session.warn_if_unreachable()
     while True:
         with as_command_errors(EXIT_LEASE):
             reply = session.client.keep_alive_once(lease_id)

@@ -143,7 +143,7 @@ def txn(invocation: Invocation) -> None:
         raise CommandFailed("txn command does not accept argument", EXIT_BAD_ARGUMENTS)
     session = Session(invocation)
     session.check_format()
-    interactive = invocation.flags["interactive"] or sys.stdin.isatty()
+    interactive = invocation.flags["interactive"] or (session.is_pretty and sys.stdin.isatty())
 
     def prompt(text: str) -> None:
         if interactive:

@@ -81,6 +81,7 @@ def watch(invocation: Invocation) -> int:
     if invocation.flags["interactive"]:
         return _Interactive(session).run()
     spec = parse_watch_spec(invocation.flags, os.environ)
+    session.warn_if_unreachable()
     code = _Watch(session, spec, threading.Lock()).run()
     if code == EXIT_CANCELED:
         raise CommandFailed("watch is canceled by the server", code)
@@ -187,7 +188,7 @@ class _Interactive:
     def run(self) -> int:
         """Run until EOF, which is an error, or until a watch stops. Returns the exit code."""
         session = self._session
-        session.check_format()
+        session.warn_if_unreachable()
         for line in iter(stdin.read_line, ""):
             text = line.removesuffix("\n")
             try:

@@ -26,6 +26,8 @@ async def open_client(session: Session, endpoint: str | None = None) -> AsyncIte
         raise CommandFailed(
             "--prefix must not be empty: it separates temporary keys from your data", EXIT_BAD_ARGUMENTS
         )
+    if session.timeout_s is None:
+        await asyncio.to_thread(session.warn_if_unreachable)
     with as_command_errors():
         async with create_client(
             AsyncClient, session.client_kwargs | ({"endpoints": [endpoint]} if endpoint else {})

@@ -25,6 +25,7 @@ def lock(invocation: Invocation) -> int:
     if invocation.flags["terminate-on-loss"] and not program:
         raise CommandFailed("--terminate-on-loss requires a program", EXIT_BAD_ARGUMENTS)
     session = Session(invocation, no_default_timeout=True)
+    session.warn_if_unreachable()
     return _hold(
         session, LockSession(session.client, argument_bytes(name), invocation.flags["ttl"]), program, "session expired"
     )
@@ -73,6 +74,7 @@ def elect(invocation: Invocation) -> int:
     if len(arguments) == 2 and listens:
         raise CommandFailed("proposal given but -l is set", EXIT_BAD_ARGUMENTS)
     session = Session(invocation, no_default_timeout=True)
+    session.warn_if_unreachable()
     name, *proposal = map(argument_bytes, arguments)
     if proposal:
         return _hold(

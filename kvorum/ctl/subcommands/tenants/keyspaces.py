@@ -153,7 +153,11 @@ async def update(context: OperatorContext) -> None:
     entry = (await context.keyspaces.find(_name_argument(context))).entry
     settings = await edit_settings(context, entry, lambda old: old.CopyFrom(settings_from_flags(context, old)))
     _warn_released(context, [name for name in entry.settings.common_names if name not in settings.common_names])
-    context.show(f"Keyspace {entry.name} updated\n", _fields(context, await context.keyspaces.open(entry).peek()))
+    fields = _fields(context, await context.keyspaces.open(entry).peek())
+    if "quota" in context.flags.changed and 0 < settings.quota_bytes <= fields["used_bytes"]:
+        text = "Warning: the keyspace already holds {size}, so with a quota of {quota} it rejects writes (NOSPACE)."
+        context.host.log(text.format(**_humanize(fields)))
+    context.show(f"Keyspace {entry.name} updated\n", fields)
 
 
 @operator_command

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import cache, partial
@@ -16,7 +16,7 @@ from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.ctl.session import Session, argument_bytes, to_command_error
 from kvorum.ctl.settings import Tls, User, parse_user
 from kvorum.ctl.signals import Stopped, raise_on_signal
-from kvorum.ctl.tls_hints import tls_hint, warn_of_certificate
+from kvorum.ctl.tls_hints import register_cluster, tls_hint, warn_of_certificate
 from kvorum.ctl.v2.migrate.accounts import differences, read_accounts
 from kvorum.ctl.v2.migrate.plan import Item, Outcome, Reason, plan
 from kvorum.ctl.v2.migrate.report import Report
@@ -76,7 +76,10 @@ def _validate_flags(session: Session) -> None:
             raise CommandFailed(text, EXIT_BAD_ARGUMENTS)
 
 
-def _v2_access(session: Session, urls: Iterable[str], tls: Tls | None, user: User | None) -> ClientSettings:
+def _v2_access(
+    session: Session, urls: Sequence[str], tls: Tls | None, user: User | None, prefix: str = ""
+) -> ClientSettings:
+    register_cluster(urls, tls, prefix)
     context = cache(partial(tls_context, tls))
     if tls is not None:
         warn_of_certificate(tls.ca, tls.certificate, tls.key)
@@ -116,7 +119,8 @@ def _run(session: Session) -> Report:
     if bool(files[1]) != bool(files[2]):
         raise CommandFailed("--source-cert and --source-key must both be present or both absent", EXIT_BAD_ARGUMENTS)
     user = parse_user(flags["source-user"], flags["source-password"], "Source password: ")
-    client = Client(_v2_access(session, flags["source"], Tls(*files, verify=True) if any(files) else None, user))
+    tls = Tls(*files, verify=True) if any(files) else None
+    client = Client(_v2_access(session, flags["source"], tls, user, "source-"))
     open_target = _target_factory(session)  # its prompt and usage errors precede the listing
     with _errors_labelled("source"):
         source = Source(client, flags["hidden"])
