@@ -25,6 +25,7 @@ from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse, StatusResponse, TxnRe
 from kvorum.proxy.callers.checks import Range, permission_check_txn
 from kvorum.proxy.watch.batch import header_field
 from kvorum.proxy.watch.session import RETRY_BACKOFF, is_permanent_error
+from kvorum.server.watch.options import PREV
 from kvorum.server.watch.stream import rejection_text
 
 if TYPE_CHECKING:
@@ -66,6 +67,11 @@ class QueuedRequest:
     reason: str = ""
     is_canceled: bool = False
     """Whether the create was canceled before its response."""
+
+    @property
+    def oldest_revision(self) -> int:
+        """The first that a create needs: previous values are those of the revision before its start (WE10)."""
+        return self.start - (self.start > 1 and self.group is not None and self.group.spec.flags & PREV != 0)
 
 
 CheckResult = tuple[bytes, int, int] | Status
@@ -113,7 +119,7 @@ class RequestQueue:
                 request.auth_round = group.auth_round
                 self._min_revision = max(self._min_revision, group.position)
                 if request.start:  # the member may never see this start, which can be its next revision
-                    starts.append(min(request.start, group.position or max(request.start - 1, 1)))
+                    starts.append(min(request.oldest_revision, group.position or max(request.start - 1, 1)))
         to_check = list(ranges or filter(None, [fallback_range]))
         self._checked.clear()
         if not to_check:
@@ -233,5 +239,7 @@ class RequestQueue:
         assert group is not None
         stream.send_created(request, header, revision)
         if not (request.is_canceled or stream.is_closed):
-            may_be_compacted = 0 < start < revision and not 0 < not_compacted <= start
+            may_be_compacted = (
+                0 < request.oldest_revision < revision and not 0 < not_compacted <= request.oldest_revision
+            )
             group.add_watch(stream, request.id_field, start, revision, may_be_compacted=may_be_compacted)
