@@ -248,6 +248,7 @@ class Front:
     def close_streams(self) -> None:
         """At shutdown, clients resume their streams at another member. Waiting for them would only delay it."""
         for scope in self.scopes.by_number.values():
+            scope.watches.retire_all(errors.STOPPED, self.runtime.call_later)
             scope.close_streams(errors.STOPPED)
         self._transport.flush()
 
@@ -324,6 +325,7 @@ class Front:
         for hook in self.rejection_hooks:
             hook()
         if rejection == errors.IS_RETIRED:
+            self.scopes.default.watches.retire_all(rejection, self.runtime.call_later)
             self.scopes.default.watches.close_all(rejection)
             for stream in list(self.member.streams):
                 if isinstance(stream, lease.KeepAliveStream | ObserveStream):

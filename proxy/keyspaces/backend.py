@@ -76,4 +76,4 @@ class Backend:
         self._relays.stop(status)
         self.keep_alives.stop(status)
         self.lists.stop()
-        self.hub.stop(status)
+        self.hub.retire_all(status)

@@ -485,18 +485,19 @@ class KeyspaceService:
         if isinstance(route, Status):
             if route != keyspace.error and route.code != Code.UNAVAILABLE:
                 self._logger.warn("cannot route a keyspace", keyspace=name, error=route.message)
-            self._disconnect(keyspace, route)
+            self._disconnect(keyspace, route, may_resume=route.code == Code.UNAVAILABLE)
             return
         cluster = self._clusters[route.cluster]
         if route == keyspace.route and keyspace.cluster is cluster:
             return
-        self._disconnect(keyspace, ROUTE_CHANGED)
+        is_same_lineage = keyspace.route is not None and keyspace.route.lineage == route.lineage
+        self._disconnect(keyspace, ROUTE_CHANGED, may_resume=is_same_lineage)
         if keyspace.route is not None:
             self._counts["kvorum_grpc_proxy_keyspace_route_changes_total"] += 1
             self._logger.info(
                 "the route of a keyspace changed", keyspace=name, cluster=route.cluster, epoch=route.epoch
             )
-            if keyspace.route.lineage != route.lineage:
+            if not is_same_lineage:
                 self._drop_cache(keyspace)
         if keyspace.transport is None or keyspace.cache is None:
             try:
@@ -527,10 +528,12 @@ class KeyspaceService:
         keyspace.cluster, keyspace.backend = cluster, backend
         return backend
 
-    def _disconnect(self, keyspace: _Keyspace, error: Status) -> None:
+    def _disconnect(self, keyspace: _Keyspace, error: Status, *, may_resume: bool = False) -> None:
         backend, keyspace.backend, keyspace.cluster, keyspace.error = keyspace.backend, None, None, error
         if backend is not None and keyspace.transport is not None:
             backend.lists.stop()
+            if may_resume:
+                backend.hub.retire_all(ROUTE_CHANGED, has_moved=True)
             backend.hub.stop(ROUTE_CHANGED)
             backend.keep_alives.stop(ROUTE_CHANGED)
             keyspace.transport.disconnect()

@@ -20,6 +20,7 @@ from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.watch.fan_out import BurstDetector
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.requests import QueuedRequest, RequestQueue
+from kvorum.proxy.watch.retirement import ProxyRetirement
 from kvorum.proxy.watch.session import LEADER_SESSION, WatchSession
 from kvorum.proxy.watch.spec import Spec
 from kvorum.proxy.watch.stream import WatchStream
@@ -34,6 +35,9 @@ RETAIN_S: Final = 15.0
 
 RELEASE_GROUPS: Final = 128
 """Groups that a closed stream gives up per event loop iteration: each may cancel its upstream watch."""
+
+RETIRE_BATCH_S: Final = 0.1
+"""Streams that retire within this time share a progress request, whose response visits all upstream watches."""
 
 RESTORED: Final = Status(Code.UNAVAILABLE, "the cluster was restored to an earlier revision; open a new stream")
 
@@ -69,6 +73,7 @@ class WatchHub:
         self.subscribers: dict[CohortMember, None] = {}
         """Client streams, and the observers of shared lists."""
         self._leader_streams: dict[WatchStream, None] = {}
+        self._retiring: list[WatchStream] = []
         self._namespaces: dict[bytes, Namespace] = {}
         self._retained: dict[Group, bool] = {}
         """With whether the group has had a create since the last sweep."""
@@ -139,6 +144,22 @@ class WatchHub:
             group.position >= lost_revision for group in self.groups.values()
         ):
             self.stop(RESTORED)
+
+    def retire_soon(self, stream: WatchStream, status: Status) -> None:
+        if not self._retiring:
+            self.call_later(RETIRE_BATCH_S, partial(self._retire_batch, status))
+        self._retiring.append(stream)
+
+    def _retire_batch(self, status: Status) -> None:
+        streams, self._retiring = self._retiring, []
+        ProxyRetirement(self, streams, status)
+
+    def retire_all(self, status: Status, *, has_moved: bool = False) -> None:
+        """Closes the clients' streams shortly. After a move, their watches cannot advance, and are removed at once."""
+        if streams := [item for item in self.subscribers if isinstance(item, WatchStream)]:
+            retirement = ProxyRetirement(self, streams, status)
+            if has_moved:
+                retirement.close_streams()
 
     def stop(self, status: Status) -> None:
         """Closes all subscribers. Later ones get new groups and sessions."""

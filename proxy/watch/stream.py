@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
 from math import inf
 from operator import attrgetter
@@ -87,6 +87,12 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     def on_cancel(self, reason: CancelReason | None) -> None:
         if not self.is_closed:
             self._close()
+
+    def on_retire(self, status: Status) -> bool:
+        if not self.is_retiring:
+            self.is_retiring = True
+            self._hub.retire_soon(self, status)
+        return True
 
     # Parked watches.
 
@@ -203,6 +209,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         elif self.watches.get(id_field) is cohort:
             cohort.group.on_relayed(cohort, self, id_field, next_revision)
         self.resume()
+        self._end_if_finished()
 
     def on_rechecked(self, cohort: Cohort, header: bytes, denial: Status | None) -> None:
         if not self._is_parked(cohort):
@@ -303,6 +310,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
 
     def _remove_watch(self, cohort: Cohort, id_field: bytes) -> None:
         del self.watches[id_field]
+        self._resume_from.pop(id_field, None)
         if (relay := self._relay) is not None and relay.id_field == id_field and not relay.has_begun:
             self._relay = None
             relay.close()
@@ -321,6 +329,8 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         self.wire.send(header + queued.id_field + CREATED)
         if not queued.is_canceled:
             self.pending_creates.pop(queued.id_field, None)
+            if queued.group is not None and queued.id_field not in queued.group.progress_watches.get(self, ()):
+                self._resume_from[queued.id_field] = queued.start or revision
 
     def send_denied(self, queued: QueuedRequest, header: bytes, status: Status) -> None:
         """Rejects a create for lack of read permission (W25)."""
@@ -331,13 +341,13 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     def await_progress(self) -> None:
         """Waits on every upstream stream that serves a watch. There is no response without one (WP7)."""
         self._stop_waiting()
-        self._sessions = self._serving_sessions()
+        self._sessions = self.serving_sessions()
         for session in list(self._sessions):
             session.await_progress(self)
         if not self._sessions:
             self.on_progress_timeout()
 
-    def _serving_sessions(self) -> dict[WatchSession, int]:
+    def serving_sessions(self) -> dict[WatchSession, int]:
         groups = {cohort.group: None for cohort in self.watches.values() if cohort is not None}
         return {self._hub.sessions[group.upstream.key]: 0 for group in groups if group.upstream is not None}
 
@@ -354,11 +364,12 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         if complete >= min(filter(None, self._sessions.values())):
             self._stop_waiting()
             self._min_progress = max(self._min_progress, complete)
+            self._resume_from = dict.fromkeys(self._resume_from, complete + 1)
             reply = WatchResponse.FromString(header)
             reply.header.revision, reply.watch_id = complete, NO_WATCH
             # Sent even if the stream is full: its requests are then not read, which bounds these responses (WP9).
             self.wire.send(reply.SerializeToString())
-        elif self._serving_sessions().keys() - self._sessions.keys():  # a watch has moved
+        elif self.serving_sessions().keys() - self._sessions.keys():  # a watch has moved
             self.await_progress()
 
     @property
@@ -370,7 +381,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
 
     def on_progress_timeout(self) -> None:
         """A progress request is still unanswered. If flow control is the cause, it is repeated later (WP9)."""
-        if (serving := self._serving_sessions()) and serving.keys() != self._sessions.keys():
+        if (serving := self.serving_sessions()) and serving.keys() != self._sessions.keys():
             self.await_progress()
         else:
             self._stop_waiting()
@@ -391,14 +402,30 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     def end_watch(self, id_field: bytes, reply: WatchResponse) -> None:
         header = header_field(reply.header) if reply.HasField("header") else b""
         self._release_watches(1)
+        self._resume_from.pop(id_field, None)
         if reply.compact_revision:
             self.watches[id_field] = None
             self.wire.send(encode_compacted(header, id_field, reply.compact_revision))
         else:
             del self.watches[id_field]
             self.wire.send(encode_canceled(header, id_field, reply.cancel_reason))
+        self._end_if_finished()
 
     # Closing.
+
+    def _may_send_events(self) -> bool:
+        return bool(self._watch_count or self._delayed or self._relay)
+
+    def _caught_up_watches(self) -> Iterator[tuple[bytes, int, int, bytes]]:
+        response = WatchResponse.FromString(self._hub.terms.with_latest_term(self._hub.header))
+        for cohort in dict.fromkeys(filter(None, self.watches.values())):
+            group = cohort.group
+            if cohort.phase is CohortPhase.LIVE or cohort.next_revision == group.position + 1:
+                response.header.revision = group.position
+                header, starts = response.SerializeToString(), group.progress_watches.get(self, {})
+                for id_field in fields_of(cohort.members[self]):
+                    if starts.get(id_field, 0) <= group.position:  # WP4
+                        yield id_field, group.last_event, group.position, header
 
     def _close(self) -> None:
         cohorts = dict.fromkeys(filter(None, self.watches.values()))

@@ -34,7 +34,7 @@ from kvorum.base.wire.http2.frames import DEFAULT_FRAME_SIZE
 from kvorum.base.wire.http2.hpack import COMMON_NAMES, Field
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.peer import Peer
-from kvorum.errors import LOGIN_DEFERRED, REQUEST_TOO_MANY_REQUESTS, Code
+from kvorum.errors import LOGIN_DEFERRED, REQUEST_TOO_MANY_REQUESTS, Code, Status
 
 if TYPE_CHECKING:
     from kvorum.base.wire.grpc.server_calls import ServerStream
@@ -76,6 +76,12 @@ class StreamHandler(Protocol):
 
     def on_writable(self) -> None:
         """`writable` is true again after it was false."""
+
+
+def retire_handler(handler: StreamHandler | None, status: Status) -> bool:
+    """Whether the handler will shortly end its stream itself. Its `on_retire` is optional, and may be called again."""
+    on_retire = getattr(handler, "on_retire", None)
+    return on_retire is not None and bool(on_retire(status))
 
 
 class ReplyStream(Protocol):

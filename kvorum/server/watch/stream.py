@@ -6,6 +6,7 @@ Members and proxies subclass it, because their sources of events differ.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Iterator
 from typing import Final, Generic, TypeVar
 
 from google.protobuf.message import DecodeError
@@ -45,11 +46,17 @@ class BaseWatchStream(ABC, Generic[W]):
     # Python stores at most 30 other attributes compactly.
     __slots__ = ("__dict__", "_next_id", "_pending", "_pending_bytes", "_reading", "is_closed", "watches", "wire")
 
+    _is_half_closed = False
+    _held_requests = 0
+    is_retiring = False
+
     def __init__(self, wire: ReplyStream, waiters: Waiters | None) -> None:
         self.wire = wire
         self.is_closed = False
         self.watches: dict[bytes, W] = {}
         """By ID field. A compacted watch keeps its ID until the client cancels it (W15)."""
+        self._resume_from: dict[bytes, int] = {}
+        """For created watches without `progress_notify`: where the client would resume if no event follows (WP14)."""
         self.on_watch: OnWatch | None = None
         self._waiters = waiters
         self._waiting: WaitingWatches | None = None
@@ -69,19 +76,33 @@ class BaseWatchStream(ABC, Generic[W]):
             self._waiting = WaitingWatches(self._waiters, self._watch_account, self._on_memory_for)
         if has_waited or self._waiting is None or not self._waiting.hold(request, message):
             self._on_request(request, len(message))
+        else:
+            self._held_requests += 1
         if self._reading and self._is_full():
             self._reading = False
             self.wire.pause_reading()
 
     def on_half_close(self) -> None:
         """The client sends no more requests, but its watches continue (W20)."""
+        self._is_half_closed = True
+        self._end_if_finished()
+
+    def _end_if_finished(self) -> None:
+        """jetcd leaves the end of each stream to the server, and would use up its memory."""
+        if self._is_half_closed and not (self._pending or self._held_requests or self._may_send_events()):
+            self.end(errors.Code.OK, "")
+
+    @abstractmethod
+    def _may_send_events(self) -> bool: ...
 
     def _on_bad_message(self, status: errors.Status) -> None:
         self.end(*status)
 
     def _on_memory_for(self, message: bytes) -> None:
         self.on_message(message, has_waited=True)
+        self._held_requests -= 1
         self._maybe_resume_reading()
+        self._end_if_finished()
 
     @abstractmethod
     def _on_request(self, request: WatchRequest, size_bytes: int) -> None:
@@ -145,6 +166,7 @@ class BaseWatchStream(ABC, Generic[W]):
         self._pending -= 1
         self._pending_bytes -= size_bytes
         self._maybe_resume_reading()
+        self._end_if_finished()
 
     def _has_capacity(self) -> bool:
         return self.wire.writable
@@ -158,6 +180,21 @@ class BaseWatchStream(ABC, Generic[W]):
             self._reading = True
             self.wire.resume_reading()
 
+    @abstractmethod
+    def _caught_up_watches(self) -> Iterator[tuple[bytes, int, int, bytes]]:
+        """For each: its ID field, its range's last event, and the revision that it has reached, also as a header."""
+
+    def detach(self) -> list[tuple[int, bytes]]:
+        """Removes the watches, but leaves the wire open. Returns their progress notifications, each with the revision
+        at which the client would resume without it, or 0 if it has requested them."""
+        progress = []
+        for id_field, last_event, revision, header in self._caught_up_watches():
+            start = self._resume_from.get(id_field, 0)
+            if (start := last_event + 1 if 0 < start < last_event else start) <= revision:
+                progress.append((start, header + id_field))
+        self._close()
+        return progress
+
     def end(self, code: int, text: str) -> None:
         if not self.is_closed:
             self._close()
@@ -170,3 +207,4 @@ class BaseWatchStream(ABC, Generic[W]):
             self._waiting = None
         self._release_watches(self._watch_count)
         self.watches.clear()
+        self._resume_from.clear()

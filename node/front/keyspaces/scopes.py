@@ -139,6 +139,9 @@ class Scopes:
                     self._on_default_state()
             elif status := _closing_error(scope.epoch, state if scope.epoch in (epoch, ANY_EPOCH) else DELETED):
                 self._drop(scope, status)
+            elif rejection is None and scope.member.calls.rejection == errors.IS_FROZEN:
+                for stream in scope.deliveries.streams:
+                    stream.on_frozen()
 
     def _drop(self, scope: Scope, status: Status) -> None:
         scope.member.calls.rejection = status  # for a lock that is between two steps

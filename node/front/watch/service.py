@@ -10,6 +10,7 @@ import hmac
 import secrets
 import sys
 from collections import deque
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -24,8 +25,11 @@ from kvorum.base.protocol.watch_replies import (
     encode_rejected,
     watch_id_field,
 )
+from kvorum.base.timers import CallLater
 from kvorum.base.wire.admission.accounts import WAIT
+from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.grpc.interceptors import split_watch_stream
+from kvorum.base.wire.peer import NO_PEER
 from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.errors import Code, Status
 from kvorum.node.front.member import ANONYMOUS, WATCH, Caller, CallHeaders, admit_stream, authorize, resolve_user
@@ -33,11 +37,13 @@ from kvorum.node.front.watch.deliveries import Deliveries, MarkerCallback
 from kvorum.node.front.watch.groups import ClientWatch, Registration, WatchState
 from kvorum.node.front.watch.registrations import StreamRegistrations
 from kvorum.node.front.watch.shared_streams import FIRST_ID, delays_others, first_revision, renew_pin
-from kvorum.node.links.requests import Op
+from kvorum.node.links.requests import DESCRIBE_IMMEDIATELY, INTERNAL_USER, Op
+from kvorum.pb.operator_pb2 import Description
 from kvorum.pb.relay_pb2 import WatchExtension
 from kvorum.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
 from kvorum.server.watch.ids import WatchIds
 from kvorum.server.watch.options import RESUMED, flags_of
+from kvorum.server.watch.retirement import OnProbed, Retirement
 from kvorum.server.watch.stream import MAX_PENDING, rejection_text
 
 
@@ -258,6 +264,7 @@ class WatchStream(StreamRegistrations):
         for watch in watches:
             self.wire.send(header + watch.id_field + CANCELED + extension)
         self.check_caught_up()
+        self._end_if_finished()
 
     def _reject(self, key: bytes, reason: str, size_bytes: int) -> None:
         self._request_marker(self._on_rejected, reason, size_bytes)
@@ -274,6 +281,7 @@ class WatchStream(StreamRegistrations):
         self._deliveries.watches -= 1
         self._release_watches(1)
         self._progress_notify_watches.pop(watch, None)
+        self._resume_from.pop(watch.id_field, None)
         registration = watch.registration
         if registration is None:
             self._compacted_watches -= 1
@@ -307,6 +315,8 @@ class WatchStream(StreamRegistrations):
             response += WatchExtension(grant=grant).SerializeToString()
         if self._has_evicted_watches:
             response += WatchExtension(may_evict=True).SerializeToString()
+        if watch.registration is not None and watch not in self._progress_notify_watches:
+            self._resume_from[watch.id_field] = watch.start or revision
         self.wire.send(response)
         self._on_registered(registration, revision)
         self.complete_request(size_bytes)
@@ -343,7 +353,8 @@ class WatchStream(StreamRegistrations):
 
     def _send_progress(self, revision: int, replies: int) -> None:
         """Also to a full stream: its requests are not read meanwhile, which bounds these replies."""
-        if self.watches and self._is_synced(revision):
+        if replies and self.watches and self._is_synced(revision):
+            self._resume_from = dict.fromkeys(self._resume_from, revision + 1)
             for _ in range(replies):
                 self.wire.send(self._deliveries.header(revision) + watch_id_field(NO_WATCH))
 
@@ -371,6 +382,11 @@ class WatchStream(StreamRegistrations):
             self._notifying = True
             self._deliveries.request_marker(self._send_progress_notifications, due)
 
+    def on_frozen(self) -> None:
+        """A proxy needs the final revision for its clients (WP19), and cannot request it after the keyspace's move."""
+        if self.is_of_proxy:
+            self._deliveries.request_marker(self._send_progress_notifications, list(self._progress_notify_watches))
+
     def _send_progress_notifications(self, due: list[ClientWatch], revision: int) -> None:
         self._notifying = False
         if self.is_closed:
@@ -384,6 +400,30 @@ class WatchStream(StreamRegistrations):
                 self.wire.send(header + watch.id_field)
 
     # closing
+
+    def _may_send_events(self) -> bool:
+        return len(self.watches) > self._compacted_watches or self._transfer is not None
+
+    def on_compacted(self, registration: Registration, compacted: int) -> None:
+        super().on_compacted(registration, compacted)
+        self._end_if_finished()
+
+    def _on_transferred(self, registration: Registration, watch: ClientWatch, result: Status | bool) -> None:
+        super()._on_transferred(registration, watch, result)
+        self._end_if_finished()
+
+    def on_history(self, registration: Registration, reply: Reply, revision: int) -> None:
+        super().on_history(registration, reply, revision)
+        if self._resume_from and registration.last_event == revision:  # a slice may end long after its events
+            registration.last_event = first_revision(reply)
+
+    def _caught_up_watches(self) -> Iterator[tuple[bytes, int, int, bytes]]:
+        header = self._deliveries.header(revision := self._deliveries.delivered_revision)
+        for watch in self.watches.values():
+            registration = watch.registration
+            is_live = registration is not None and registration.state is WatchState.LIVE
+            if registration is not None and is_live and revision >= max(watch.start, registration.last_event):
+                yield watch.id_field, registration.last_event, revision, header
 
     def _close(self) -> None:
         self._deliveries.watches -= len(self.watches)
@@ -429,6 +469,22 @@ class WatchService:
         for stream in [item for item in self.deliveries.streams if item.needs_leader]:
             stream.end(*errors.NO_LEADER)
 
+    def retire_all(self, status: Status, call_later: CallLater) -> None:
+        """Closes the clients' streams shortly, and `close_all` leaves them open until then. Locks resume no watch."""
+        streams = [item for item in self.deliveries.streams if item.wire.peer is not NO_PEER and not item.is_retiring]
+        for stream in streams:
+            stream.is_retiring = True
+        if streams:
+            retirement = Retirement([*streams], status, [self._read_compacted], call_later)
+            self.deliveries.request_marker(lambda _subject, _revision: retirement.close_streams(), None)
+
+    def _read_compacted(self, _revision: int, done: OnProbed) -> None:
+        def on_response(response: bytes) -> None:
+            done((compacted := Description.FromString(response).compact_revision, compacted))
+
+        call = CallbackCall(on_response, lambda _status: done(None))
+        self.deliveries.member.calls.read(call, Op.DESCRIBE, DESCRIBE_IMMEDIATELY, user=INTERNAL_USER)
+
     def close_all(self, status: Status = errors.STOPPED) -> None:
-        for stream in list(self.deliveries.streams):
+        for stream in [item for item in self.deliveries.streams if not item.is_retiring]:
             stream.end(Code(status.code), status.message)

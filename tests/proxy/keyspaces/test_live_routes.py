@@ -6,18 +6,30 @@ import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from pathlib import Path
 from threading import Event
 from urllib.request import urlopen
 
+import grpc
 import pytest
 
 from kvorum import Client, EtcdError, NoSpace
 from kvorum.base.protocol.keyspaces import path_prefix
+from kvorum.base.protocol.methods import WATCH
 from kvorum.client import api
 from kvorum.ctl.long_jobs import USAGE
 from kvorum.embed.ports import Port
+from kvorum.errors import Code
 from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest
-from kvorum.pb.rpc_pb2 import AlarmRequest, CompactionRequest, MemberListRequest, RangeRequest, TxnRequest
+from kvorum.pb.rpc_pb2 import (
+    AlarmRequest,
+    CompactionRequest,
+    MemberListRequest,
+    RangeRequest,
+    TxnRequest,
+    WatchRequest,
+    WatchResponse,
+)
 from kvorum.pb.usage_pb2 import UsageRequest
 from kvorum.proxy.keyspaces.service import CONFIRM_S
 from kvorum.tools.source.catalog import CREATE
@@ -26,6 +38,7 @@ from loadtest.harness.deployment import running_deployment, tenant
 from loadtest.harness.launcher import etcd_tool, wait_until
 from loadtest.harness.replicas import connection_flags, root_client, tool_path
 from loadtest.harness.secure_cluster import PASSWORD
+from tests.calls import Stream
 from tests.long_probes import long_probes
 from tests.servers import start_proxy
 from tests.waiting import DEADLINE_S
@@ -37,6 +50,7 @@ __all__ = ["long_probes"]
 TENANTS = [
     *map(tenant, ("moving", "east", "west", "late", "slow", "twice", "small", "old", "frozen0", "frozen1")),
     tenant("guarded"),
+    tenant("quiet"),
     tenant("limited", limits={"write_bytes_per_second": 1000, "read_bytes_per_second": 1000, "watches": 1}),
 ]
 
@@ -102,6 +116,25 @@ def test_writes_watch_and_queued_lock_survive_two_keyspace_moves(deployment, pro
             count = writing.result(DEADLINE_S)
             assert [int(next(changes).events[0].value) for _ in range(count)] == list(range(count))
         assert db.get("k").version == count > 0
+
+
+def test_WP19_move_sends_progress_to_the_watch_that_would_be_compacted(deployment, proxy):
+    deployment.run(0, "create", "quiet")
+    tls = deployment.tls("quiet")
+    credentials = grpc.ssl_channel_credentials(
+        *(Path(path).read_bytes() for path in (tls.ca, tls.key, tls.certificate))
+    )
+    with deployment.client(proxy, "quiet") as db, grpc.secure_channel(proxy.address, credentials) as channel:
+        method = channel.stream_stream(WATCH, WatchRequest.SerializeToString, WatchResponse.FromString)
+        with Stream(method) as stream:
+            for count in (1, 2):
+                stream.send(WatchRequest(create_request={"key": b"quiet"}))
+                stream.wait(lambda replies, count=count: len(replies) == count)
+                db.put("other", "")
+            db.compact(2)
+            deployment.run(0, "move", "quiet", "--freeze-timeout=30s", to=1)
+            assert stream.wait_closed().code == Code.UNAVAILABLE
+            assert [(reply.watch_id, reply.header.revision) for reply in stream.replies[2:]] == [(0, 3)]
 
 
 def test_a_keyspace_is_served_from_its_creation_to_its_deletion(deployment, proxy):

@@ -69,6 +69,9 @@ def _check_stream(stream, joined: int, requests) -> int:
     assert stream.pending_creates == creates
     assert (stream._pending, stream._pending_bytes) == (len(requests), sum(item.size_bytes for item in requests))
     assert stream._watch_count == joined + len(creates)
+    assert stream._resume_from.keys() <= stream.watches.keys()
+    if stream._is_half_closed:
+        assert joined or requests or stream._delayed or stream._relay or stream._held_requests
     return stream._watch_count
 
 

@@ -8,9 +8,11 @@ from math import inf
 
 from kvorum import errors
 from kvorum.base.protocol import methods
+from kvorum.base.wire.grpc.calls import ignore
 from kvorum.errors import Status
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.mvcc_pb2 import Event
+from kvorum.proxy.forward.calls import StreamCallbacks
 from tests.linearizability.history import Received, Watch
 from tests.sim.proxy.clients import Client, is_login_error
 from tests.sim.proxy.expectations import Periods
@@ -61,7 +63,7 @@ class Watcher:
             draw = random.random()
             if draw < 0.15:
                 self._world.count(self._name, "watch stream is replaced")
-                self._close()
+                (self._half_close if draw < 0.07 else self._close)()
             elif self._is_erratic and draw < 0.3:
                 await self._stall(random.uniform(0.5, 7.0))
             elif self._is_erratic:
@@ -137,6 +139,15 @@ class Watcher:
         stream, self._stream, self._by_id = self._stream, None, {}
         if stream is not None:
             stream.cancel()
+
+    def _half_close(self) -> None:
+        """As jetcd does. The proxy's invariants require that the stream then ends."""
+        for watch_id in list(self._by_id):
+            self._cancel(watch_id)
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            stream.handler = StreamCallbacks(ignore, ignore)
+            stream.half_close()
 
     def _start_over(self, watched: WatchedRange, start: int) -> None:
         watched.record = Watch(watched.prefix, end_of(watched.prefix), start, watched.prev_kv, watched.no_puts)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from kvorum.base.wire.routes import CancelReason, ReplyStream, StreamHandler
+from kvorum.base.wire.routes import CancelReason, ReplyStream, StreamHandler, retire_handler
 from kvorum.errors import Status
 
 
@@ -38,6 +38,9 @@ class HeldStream:
     def on_writable(self) -> None:
         if self._handler is not None:
             self._handler.on_writable()
+
+    def on_retire(self, status: Status) -> bool:
+        return retire_handler(self._handler, status)
 
     def on_cancel(self, reason: CancelReason) -> None:
         self._waiting = None

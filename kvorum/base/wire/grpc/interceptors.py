@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from kvorum.base.wire.routes import CancelReason, ReplyStream, StreamHandler
-from kvorum.errors import Code
+from kvorum.base.wire.routes import CancelReason, ReplyStream, StreamHandler, retire_handler
+from kvorum.errors import Code, Status
 
 S = TypeVar("S", bound=ReplyStream)
 
@@ -75,6 +75,9 @@ class ObservedHandler:
         if self._on_received is not None:
             self._on_received(message)
         self._handler.on_message(message)
+
+    def on_retire(self, status: Status) -> bool:
+        return retire_handler(self._handler, status)
 
     def on_cancel(self, reason: CancelReason) -> None:
         self._stream.report_end(_CODES.get(reason, Code.CANCELLED), reason.value)

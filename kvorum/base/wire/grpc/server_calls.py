@@ -26,8 +26,8 @@ from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.http2 import frames, hpack
 from kvorum.base.wire.http2.flow import Stream
 from kvorum.base.wire.peer import Peer
-from kvorum.base.wire.routes import CancelReason, Route, StreamHandler, UnaryRoute
-from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, Code
+from kvorum.base.wire.routes import CancelReason, Route, StreamHandler, UnaryRoute, retire_handler
+from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, Code, Status
 
 if TYPE_CHECKING:
     from kvorum.base.wire.grpc.server_connection import ServerConnection
@@ -605,6 +605,8 @@ class ServerStream(Stream):
             self.handler.on_message(message)
 
     def cancel(self, code: int, text: str, reason: CancelReason) -> None:
+        if reason is CancelReason.RETIRED and retire_handler(self.handler, Status(code, text)):
+            return
         handler, self.handler, self._on_piece_writable = self.handler, None, None
         if handler is None:
             return
