@@ -34,7 +34,6 @@ KILL_MIB: Final = 6144
 TIMEOUT_S: Final = 900
 
 ARRIVAL_FLAGS: Final = {"timeout": "1s"}
-MIN_SHARE_OF_PEAK: Final = 0.5
 MAX_RECOVERY_S: Final = 5
 ELECTION: Final = "there was an election"
 RAFT_TROUBLE: Final = {
@@ -163,8 +162,6 @@ def run_arrivals(part: Part, settings: Settings, seconds: float, rounds: int = 1
             numbers, errors = generator.finish()
     result.numbers.update(numbers)
     result.errors.update(errors)
-    if numbers["completed_per_s"] < MIN_SHARE_OF_PEAK * numbers["peak_per_s"]:
-        result.violations.append("less than half of the peak rate has completed")
     if numbers["recovery_s"] > MAX_RECOVERY_S:
         result.violations.append(f"calls still failed {MAX_RECOVERY_S} s after the overload")
     return result

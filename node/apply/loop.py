@@ -256,6 +256,8 @@ class Apply:
     def _on_data(self, frame: Frame) -> None:
         if frame.kind == Kind.FORWARDS:
             self._on_forwards(frame)
+        elif frame.kind == Kind.ABANDONED_READS:
+            self._reads.on_abandoned_reads(frame)
         elif frame.kind == Kind.REPLIES:
             self._on_proposal_rejected(frame)
         else:

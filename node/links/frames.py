@@ -43,6 +43,7 @@ class Kind(IntEnum):
     SYNC_QUERY = 16  # apply -> raft: requests SYNCED or SYNCED_AND_REPLIED for this entry
     IN_SHARED_MEMORY = 20  # the position of any large data frame, which the inbox returns instead
     HELD_READS = 21  # front -> raft, which adds the read index -> apply: linearizable reads
+    ABANDONED_READS = 22  # front -> apply: the sequences of all reads in flight whose clients have left
 
     # control
     CREDIT = 32  # receiver -> sender of a stream: (kind of the stream, bytes granted in total)

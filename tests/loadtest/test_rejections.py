@@ -16,11 +16,10 @@ from kvorum.base.protocol import methods
 from kvorum.base.protocol.releases import MAY_RELEASE
 from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.wire import server
+from kvorum.base.wire.admission.gate import Gate
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.admission.rejections import Reason, reject, rejections
-from kvorum.base.wire.admission.shedding import CallQueue
 from kvorum.base.wire.admission.wait_queue import WaitQueue
-from kvorum.base.wire.grpc import server_connection
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.http2 import frames
@@ -158,8 +157,8 @@ def filled(part):
 
 
 def missed_deadlines(stub):
-    stub.patch(server_connection, "MIN_CALLS", 0)
-    stub.patch(CallQueue, "admits", lambda *_: False)
+    stub.patch(Gate, "unchecked_calls", property(lambda _: 0, lambda *_: None))
+    stub.patch(Gate, "_is_shed", lambda *_: True)
     stub.count(ServerConnection, "end_stream")
     stub.count(ServerConnection, "_reject_call")
 

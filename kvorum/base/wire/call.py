@@ -84,10 +84,6 @@ class ServerCall:
         it is closed already. It replaces an earlier callback."""
         return
 
-    def on_blocked(self) -> None:
-        """The call now waits for another client, as for a lock. So its deadline says nothing about the server."""
-        return
-
     def observe(self) -> Hooks:
         if self.hooks is None:
             self.hooks = Hooks()  # type: ignore[misc]  # a subclass that is passed to handlers has this slot

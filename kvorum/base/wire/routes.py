@@ -133,7 +133,6 @@ class Route:
     __slots__ = (
         "failed",
         "grace_s",
-        "is_blocking",
         "is_endless",
         "is_named",
         "is_sheddable",
@@ -153,7 +152,6 @@ class Route:
         self.service, _, self.method = path.removeprefix("/").rpartition("/")
         method_path = self.rpc = path.removeprefix(ROUTES)
         self.is_write = method_path in AT_MOST_ONCE
-        self.is_blocking = method_path in (LOCK, CAMPAIGN)
         self.is_sheddable = method_path in _SHEDDABLE
         self.is_endless = method_path in _ENDLESS
         self.keeps_session = method_path in _KEEP_SESSIONS

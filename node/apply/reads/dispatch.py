@@ -7,6 +7,7 @@ gets that succeed, and leaves everything else to that path.
 
 from __future__ import annotations
 
+from array import array
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -127,6 +128,7 @@ class ReadDispatcher(SlicedReads):
         self.read_index = ReadIndex(request_timeout_s)
         self.leases = LeaseReads(outbox, metrics, now, leadership, self.read_index, request_timeout_s)
         self._queued_frames: dict[int, deque[QueuedFrame]] = {}  # by front
+        self._abandoned: dict[Requester, frozenset[int]] = {}
         self._forwards: deque[tuple[bytes, QueuedFrame]] = deque()
         self._reply_bytes = 0
         self._quota_bytes = quota_bytes
@@ -188,6 +190,9 @@ class ReadDispatcher(SlicedReads):
         if not index and self._now() - arrived_at >= RETRY_S:
             self.read_index.slow += 1
         self._enqueue_linearizable(front, frame.data, offset, arrived_at, index)
+
+    def on_abandoned_reads(self, frame: Frame) -> None:
+        self._abandoned[frame.sender] = frozenset(array("Q", frame.data[HEADER_BYTES:]))
 
     def on_forwards(self, frame: Frame) -> bool:
         """Queues requests forwarded by other members' fronts, which retry if they get no response.
@@ -300,7 +305,7 @@ class ReadDispatcher(SlicedReads):
         data, offset, _, arrived_at = queued
         keyspaces, shares = self._machine.keyspaces, self._machine.shares
         may_wait = not has_turn and bool(keyspaces.named or keyspaces.default.queue)
-        batch = ReplyBatch()
+        batch, abandoned = ReplyBatch(), self._abandoned.get(front, ())
         started = now = self._now()
         while offset < len(data) and now < deadline and self._reply_bytes < REPLY_BUDGET_BYTES:
             length, op, flags, user_bytes, sequence = _unpack_read(data, offset)
@@ -318,6 +323,8 @@ class ReadDispatcher(SlicedReads):
                 self._wait(keyspace, front, sequence, partial(self._serve_in_turn, front, record))
             elif not is_busy and decode_single_key(body) and (after := self._serve_gets(keyspace, data, offset, batch)):
                 end = after
+            elif sequence in abandoned:
+                self._outbox.fail(front, sequence, *errors.CANCELED)
             else:
                 self._serve_read(front, queued, sequence, op, flags, user, body, batch)
             offset = end

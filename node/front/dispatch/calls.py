@@ -228,6 +228,7 @@ class PendingCalls:
 
     def tick(self) -> None:
         self.expire()
+        self.reads.report_abandoned()
         self._transfers.tick(self.timeout_s)
         self.windows.tick(self.proposals.next_sequence - 1 + self.reads.next_sequence - FIRST_READ_SEQUENCE)
 

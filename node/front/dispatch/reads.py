@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+from array import array
 from collections import deque
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
@@ -75,7 +76,8 @@ class Reads:
         self._records: list[bytes] = []
         self._opened_at = 0.0
         self._sent: deque[ReadBatch] = deque()
-        self._held_count = 0
+        self._held_count = self._reported_tick = 0
+        self._has_abandoned = False
         self._last_held = ReadBatch(0.0, range(0))
         self._apply_stall = ApplyStall(self.indexes)
         self.known_sizes: dict[int, int] = {}
@@ -169,6 +171,17 @@ class Reads:
         if count and not sent:
             self.batcher.on_response(now, count, len(self._records))
 
+    def report_abandoned(self) -> None:
+        """Lets apply skip the queued reads that have no client. They would prolong an overload by several times its
+        length. Call it on every tick."""
+        if self._reported_tick == self.indexes.apply_ticks:  # the reports would pile up at a blocked process
+            return
+        self._reported_tick, reads = self.indexes.apply_ticks, self.table.items()
+        sequences = array("Q", (n for n, read in reads if n >= FIRST_READ_SEQUENCE and _is_abandoned(read)))
+        if sequences or self._has_abandoned:
+            self._has_abandoned = bool(sequences)
+            self.send(Process.APPLY, Kind.ABANDONED_READS, sequences.tobytes())
+
     def take_overdue(self, cutoff: float) -> Timeouts:
         """The reads that arrived before `cutoff`, and that apply cannot time out. Call it on every tick."""
         while self._sent and self._sent[0].opened_at < cutoff:
@@ -179,6 +192,10 @@ class Reads:
             for sequence in stalled:
                 self.send_credit(sequence, keep_going=False)
             yield stalled, errors.TIMEOUT
+
+
+def _is_abandoned(read: Pending) -> bool:
+    return read.op in (_RANGE, Op.TXN_READ) and read.call.is_closed
 
 
 def _may_hold(records: list[bytes], payload: bytes) -> bool:

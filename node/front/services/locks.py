@@ -99,9 +99,6 @@ class RecipeListener(Protocol):
     def send_response(self, message: bytes, /) -> bool:
         """Sends one response. False pauses the recipe until `RecipeRun.resume`."""
 
-    def on_blocked(self) -> None:
-        """The recipe now waits for another client."""
-
     def on_finished(self, status: Status | None, /) -> None: ...
 
 
@@ -145,8 +142,6 @@ class RecipeRun:
     # responses
 
     def _on_response(self, message: bytes) -> None:
-        if self._is_aborted:
-            self._listener.on_blocked()  # although it gets no response, the call shows that the member makes progress
         self._advance(self._reply_type.FromString(message))
 
     def _on_error(self, status: Status) -> None:
@@ -205,7 +200,6 @@ class RecipeRun:
         elif self._is_aborted:
             self._advance(None, ApiError(errors.CANCELED))
         else:
-            self._listener.on_blocked()
             self._wait = EventWait(self, self._account)
             self._wait.start(self._locks.watches, self._caller, operation)
 
@@ -282,9 +276,6 @@ class UnaryResponder:
         self._call.reply(message)
         return True
 
-    def on_blocked(self) -> None:
-        self._call.on_blocked()
-
     def on_finished(self, status: Status | None) -> None:
         """See RecipeListener. An abandoned call gets no response."""
         if status is not None:
@@ -322,9 +313,6 @@ class ObserveStream(StreamedCall):
     def send_response(self, message: bytes) -> bool:
         self._stream.send(message)
         return self._stream.writable
-
-    def on_blocked(self) -> None:
-        """See RecipeListener. A stream is not timed."""
 
     def on_finished(self, status: Status | None) -> None:
         """See RecipeListener. Observe finishes only with an error."""

@@ -16,7 +16,6 @@ from math import log2
 from typing import Final
 
 from kvorum.base.runtime.memory import UNLIMITED
-from kvorum.base.wire.admission.shedding import Progress
 
 CONNECTION_BYTES: Final = 6 << 10
 TLS_CONNECTION_BYTES: Final = 28 << 10
@@ -56,10 +55,9 @@ RESPONSES: Final = "responses"
 
 
 class Tenant:
-    __slots__ = ("progress", "size_bytes")
+    __slots__ = ("size_bytes",)
 
     def __init__(self) -> None:
-        self.progress: dict[Hashable, Progress] = {}
         self.size_bytes = 0
 
 

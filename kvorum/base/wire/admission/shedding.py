@@ -1,12 +1,7 @@
-"""Rejects some calls of a connection whose calls miss their deadlines, so that the server completes the others in time.
+"""Rejects calls that have waited too long in the server's own input, so that it completes the others in time.
 
-It acts only on evidence. A call that has missed its deadline shows that the calls which were open before it were too
-many. Half as many are then allowed, and that limit rises until it is gone, unless another call misses. A miss is no
-evidence if the server has stopped completing such calls meanwhile, as in an election or a stall. Nor is it if the
-other calls complete quickly: that call was lost, as on its way to a leader that has failed.
-
-If the server's own CPU is the bottleneck, the queue forms in the socket buffers instead, where it has no length that
-the server could count. `InputDelay` measures that part of the wait.
+A slow disk, a distant leader or an election also make calls late, but rejections would not make the others quicker.
+The number and the latency of open calls look the same in those cases as in an overload, so neither is used here.
 """
 
 from collections import deque
@@ -15,27 +10,19 @@ from math import inf
 from typing import Final
 
 MIN_CALLS: Final = 16
-"""The calls of a connection are timed once it has had this many open."""
+"""The delay of a connection's input is measured once it has had this many calls open."""
 
-# These are parts of a call's timeout.
-CANCELLED_MISS: Final = 0.9
-"""A client's timer has started before its call arrived, so it gives up slightly early."""
-STALL: Final = 0.5
-SLOW: Final = 0.4
-QUICK: Final = 0.1
-"""While calls complete within it, their number does not matter."""
+MAX_DELAY: Final = 0.25
+"""The part of its timeout for which a call may have waited during an overload. The rest remains for its execution."""
 
-MIN_SERVED: Final = 0.25
-"""At least this part of the calls ahead counts as served, because a server that has too many may complete none."""
+EXPIRED_SHARE: Final = 0.1
+"""Of the calls in an overloaded period."""
 
-FIRST_LOAD: Final = 0.5
-RAMP_S: Final = 10.0
-LAST_LOAD: Final = 1.5
-"""After a miss, the allowed part of the load that has caused it. It rises for that time, or for ten longer timeouts.
-It rises beyond that load before it ends, so that a lasting overload causes a few further misses instead of a flood."""
+OVERLOADED_PERIODS: Final = 4
+"""A period is half a timeout. The calls that one burst or pause has made late expire within fewer."""
 
-RELAYED_RAMP_S: Final = 3.0
-"""A proxy cannot see that contended lock attempts are served again, but a member that still sheds renews the limit."""
+MAX_SHEDDING: Final = 10.0
+"""In timeouts."""
 
 BACKLOG_READ_BYTES: Final = 4 << 10
 """A server is not keeping up with a connection if it reads this much at once, and still leaves input unread."""
@@ -46,85 +33,37 @@ MAX_PINGS: Final = 64
 
 
 @dataclass(slots=True)
-class Progress:
-    """Of a tenant's calls of one kind. In an overload, one connection may complete too few to rule out a stall."""
+class Shedder:
+    """Decides for a connection's calls with similar timeouts.
 
-    last_at: float
-    steady_since: float
-    last_wait_s: float = 0.0
+    A call that has expired before the server has read it is rejected, which costs its client nothing. If calls keep
+    expiring, the server would start each of the others just before its deadline. It then also rejects those with a
+    long delay, so it always has enough to stay busy. It stops after half as long as the overload has lasted, and waits
+    for new evidence, because immediate retries would otherwise sustain the shedding.
+    """
 
-
-class CallQueue:
-    """A connection's open calls of one method and a similar timeout."""
-
-    __slots__ = (
-        "_fatal_length",
-        "_last_wait_s",
-        "_missed_at",
-        "_misses_in_a_row",
-        "_progress",
-        "_ramp_s",
-        "_served_length",
-        "length",
-        "progress_at",
-    )
-
-    def __init__(self, now: float, progress: Progress | None = None) -> None:
-        self.length = self._misses_in_a_row = 0
-        self.progress_at = now
-        self._progress = progress or Progress(now, now)
-        self._missed_at, self._ramp_s = -inf, RAMP_S
-        self._fatal_length = inf
-        """The fewest calls ahead that have made one miss its deadline."""
-        self._served_length = inf
-        """The same without the calls that missed theirs. Its weight in the limit falls to 0 at half of the ramp."""
-        self._last_wait_s = 0.0
-        """Of the last call that the server has completed."""
+    expired: int = 0
+    _calls: int = 0
+    _period_end: float = -inf
+    _overloaded_periods: int = 0
+    _overloaded_since: float = -inf
+    _sheds_until: float = -inf
 
     def admits(self, timeout_s: float, delay_s: float, now: float) -> bool:
-        """`delay_s` is the part of the timeout that the call has used before it arrived here."""
-        if self._fatal_length == inf:
-            return True
-        load = FIRST_LOAD + (LAST_LOAD - FIRST_LOAD) * (now - self._missed_at) / self._ramp_s
-        if load >= LAST_LOAD:
-            self._fatal_length, self._misses_in_a_row = inf, 0
-            return True
-        weight = min(1.0, max(0.0, 1 - 2 * (now - self._missed_at) / self._ramp_s))
-        length: float = self._served_length**weight * self._fatal_length ** (1 - weight)
-        is_quick = self._last_wait_s < QUICK * timeout_s
-        return delay_s <= load * timeout_s / 2 and (is_quick or self.length <= load * length + 1)
+        if now >= self._period_end:
+            self._end_period(timeout_s, now)
+        self._calls += 1
+        self.expired += delay_s >= timeout_s
+        return delay_s < (MAX_DELAY * timeout_s if now < self._sheds_until else timeout_s)
 
-    def on_progress(self, wait_s: float, timeout_s: float, now: float) -> None:
-        """The server has completed a call, even if too late."""
-        self._misses_in_a_row, progress = 0, self._progress
-        self._last_wait_s = progress.last_wait_s = wait_s
-        if now - progress.last_at > STALL * timeout_s:
-            progress.steady_since = now
-        self.progress_at = progress.last_at = now
-
-    def on_end(
-        self, ahead: int, started_at: float, timeout_s: float, now: float, *, is_complete: bool, delay_s: float = 0.0
-    ) -> None:
-        """`delay_s` is that of the connection's input now. A server that cannot keep up with it is not stalled."""
-        self.length -= 1
-        wait_s = now - started_at
-        if wait_s <= (timeout_s if is_complete else CANCELLED_MISS * timeout_s):
-            return
-        progress = self._progress
-        is_steady = progress.steady_since <= started_at and now - progress.last_at <= STALL * timeout_s
-        # In a deep overload, a connection may have completed nothing since the server was still quick.
-        last_wait_s = self._last_wait_s if now - self.progress_at <= STALL * timeout_s else progress.last_wait_s
-        if last_wait_s + delay_s > SLOW * timeout_s and (is_steady or delay_s > QUICK * timeout_s):
-            self._last_wait_s = last_wait_s
-            self.on_miss(int(ahead * min(1.0, timeout_s / wait_s)), timeout_s, now, RAMP_S * max(1.0, timeout_s))
-
-    def on_miss(self, ahead: int, timeout_s: float, now: float, ramp_s: float = RELAYED_RAMP_S) -> None:
-        # The calls ahead that have missed too were not served, so they do not show the server's capacity.
-        served = max(ahead - self._misses_in_a_row, MIN_SERVED * ahead)
-        if now - self._missed_at >= timeout_s or self._fatal_length == inf:  # a new series
-            self._fatal_length = self._served_length = inf
-        self._fatal_length, self._served_length = min(self._fatal_length, ahead), min(self._served_length, served)
-        self._missed_at, self._ramp_s, self._misses_in_a_row = now, ramp_s, self._misses_in_a_row + 1
+    def _end_period(self, timeout_s: float, now: float) -> None:
+        if self.expired > EXPIRED_SHARE * self._calls and now < self._period_end + timeout_s / 2:
+            self._overloaded_periods += 1
+            if self._overloaded_periods >= OVERLOADED_PERIODS:
+                self._sheds_until = now + min(MAX_SHEDDING * timeout_s, (now - self._overloaded_since) / 2)
+        elif now > self._sheds_until + OVERLOADED_PERIODS * timeout_s / 2:  # the delay needs time to grow again
+            self._overloaded_periods, self._overloaded_since = 0, now
+        self._period_end, self._calls, self.expired = now + timeout_s / 2, 0, 0
 
 
 class InputDelay:

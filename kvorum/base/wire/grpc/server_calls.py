@@ -17,8 +17,7 @@ from kvorum.base.wire.admission.accounts import (
     Account,
     Charge,
 )
-from kvorum.base.wire.admission.rejections import Reason, reject
-from kvorum.base.wire.admission.shedding import CallQueue
+from kvorum.base.wire.admission.rejections import reject
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.deadlines import NEAR_DEADLINE_S, SLOTS_PER_S
 from kvorum.base.wire.grpc import codec
@@ -27,7 +26,7 @@ from kvorum.base.wire.http2 import frames, hpack
 from kvorum.base.wire.http2.flow import Stream
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import CancelReason, Route, StreamHandler, UnaryRoute, retire_handler
-from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, Code, Status
+from kvorum.errors import Code, Status
 
 if TYPE_CHECKING:
     from kvorum.base.wire.grpc.server_connection import ServerConnection
@@ -56,14 +55,9 @@ class UnaryCall(Stream, ServerCall):
     on_writable: Callable[[], None] | None
     """Set only for a response in pieces."""
     account: Account
-    ahead: int
-    started_at: float | None
-    """These two are set only with a `call_queue`: its length at the call's arrival, and the client's start time."""
 
     __slots__ = (
         "account",
-        "ahead",
-        "call_queue",
         "charge",
         "connection",
         "head",
@@ -76,7 +70,6 @@ class UnaryCall(Stream, ServerCall):
         "route",
         "size_bytes",
         "slot",
-        "started_at",
     )
 
     def __init__(
@@ -106,7 +99,6 @@ class UnaryCall(Stream, ServerCall):
         """Its account is charged this much while the call is open."""
         self.charge: Charge | None = None
         """For a large request, or one whose client has left. It lasts until the handler responds or drops the call."""
-        self.call_queue: CallQueue | None = None
         account.size_bytes += CALL_BYTES
         account.tenant.size_bytes += CALL_BYTES
         account.ledger.used_bytes += CALL_BYTES
@@ -121,7 +113,6 @@ class UnaryCall(Stream, ServerCall):
         if self.hooks is not None:
             self.report_end(0, "", message)
         if self.local_closed or self.tail is not None:
-            self.leave_queue(is_complete=True)
             self.charge = None
             return
         connection, size = self.connection, len(message) + 5
@@ -134,8 +125,6 @@ class UnaryCall(Stream, ServerCall):
             and self.charge is None
             and not self.head.gzip
         ):
-            if self.call_queue is not None:
-                self.leave_queue(is_complete=True)
             stream_id, self.local_closed = self.id, True
             del connection.streams[stream_id]
             account, size_bytes = self.account, self.size_bytes
@@ -213,9 +202,6 @@ class UnaryCall(Stream, ServerCall):
         else:
             self.on_cancel = on_cancel
 
-    def on_blocked(self) -> None:
-        self.leave_queue(is_complete=True)
-
     # For the connection.
 
     @property
@@ -226,23 +212,6 @@ class UnaryCall(Stream, ServerCall):
     def deadline_at(self) -> float:
         """Only while it has a `slot`."""
         return self.slot / SLOTS_PER_S - self.route.grace_s
-
-    def join_queue(self, queue: CallQueue, started_at: float) -> None:
-        self.call_queue, self.ahead, self.started_at = queue, queue.length, started_at
-        queue.length += 1
-
-    def leave_queue(self, *, is_complete: bool) -> None:
-        """A call that completes after it has left its queue still shows that the server makes progress."""
-        if (queue := self.call_queue) is None:
-            return
-        timeout_s, now = self.head.timeout_s or 0.0, self.connection.shared.clock()
-        if is_complete:
-            self.call_queue = None
-            queue.on_progress(timeout_s if self.started_at is None else now - self.started_at, timeout_s, now)
-        if self.started_at is not None:
-            delay_s = self.connection.gate.delay_s(now)
-            queue.on_end(self.ahead, self.started_at, timeout_s, now, is_complete=is_complete, delay_s=delay_s)
-            self.started_at = None
 
     def end(self, code: int, text: str) -> None:
         """Sends an error, unless the response is complete. The hooks still wait for the handler's outcome."""
@@ -335,12 +304,10 @@ class UnaryCall(Stream, ServerCall):
 
     def _handle(self, connection: "ServerConnection", message: bytes) -> None:
         """Checks the call again, because its request did not come with its headers. A large one has its memory."""
-        queue, route, timeout_s = self.call_queue, self.route, self.head.timeout_s or 0.0
-        is_shed = queue is not None and route.may_release and not queue.admits(timeout_s, 0.0, connection.now)
-        if len(message) > SMALL_BYTES:
-            reason = Reason.MISSED_DEADLINES if is_shed else None
-        else:
-            reason = connection.gate.check_call(route, self.account, message, len(connection.streams), is_shed=is_shed)
+        timeout_s = self.head.timeout_s if self.route.may_release else None  # other calls were shed by their headers
+        reason = connection.gate.check_call(
+            self.route, self.account, timeout_s, message, len(connection.streams), connection.now
+        )
         if reason is not None:
             self.fail(*reject(reason))
             return
@@ -388,7 +355,6 @@ class ServerStream(Stream):
         "response_started",
         "route",
         "slot",
-        "timing",
     )
 
     def __init__(
@@ -400,8 +366,6 @@ class ServerStream(Stream):
         self.head = head
         self.route = route
         self.slot = 0
-        self.timing: tuple[CallQueue, int, float] | None = None
-        """For a lock attempt that a proxy relays: its queue, the calls ahead of it, and the client's start time."""
         self.handler: StreamHandler | None = None
         self.reader = codec.MessageReader(connection.limits.message_bytes, gzip=head.gzip)
         self._half_close_due = False
@@ -519,18 +483,7 @@ class ServerStream(Stream):
         if self.local_closed or self.tail is not None:
             return
         self.handler = self._on_piece_writable = None
-        if self.timing is not None and text == REQUEST_TOO_MANY_REQUESTS.message:
-            # The member's rejection is the evidence that a proxy lacks, and the proxy rejects at far less cost.
-            self.timing[0].on_miss(self.timing[1], self.head.timeout_s or 0.0, self.connection.shared.clock())
-        self.leave_queue(is_complete=not code)
         self.connection.end_stream(self, code, text, self.response_started)
-
-    def leave_queue(self, *, is_complete: bool) -> None:
-        if self.timing is not None:
-            (queue, _, started_at), self.timing, now = self.timing, None, self.connection.shared.clock()
-            queue.length -= 1
-            if is_complete:
-                queue.on_progress(now - started_at, self.head.timeout_s or 0.0, now)
 
     def pause_reading(self) -> None:
         """Pauses `on_message`; at most one stream window is buffered."""

@@ -22,7 +22,7 @@ from kvorum.base.wire.admission.gate import Gate
 from kvorum.base.wire.admission.output import Backlog
 from kvorum.base.wire.admission.pool import MIN_WINDOW_BYTES
 from kvorum.base.wire.admission.rejections import Reason, reject
-from kvorum.base.wire.admission.shedding import DELAY_PING, MIN_CALLS
+from kvorum.base.wire.admission.shedding import DELAY_PING
 from kvorum.base.wire.deadlines import SLOTS_PER_S
 from kvorum.base.wire.exchange import field_value, respond_denied
 from kvorum.base.wire.grpc import codec
@@ -263,7 +263,6 @@ class ServerConnection(Connection):
             route.count_failed(code)
         else:
             route.ok += 1
-        stream.leave_queue(is_complete=False)
         self.on_finished(stream)
         block = (_cached_trailer_block if len(text) <= 256 else _trailer_block)(code, text, headers_sent)
         if not headers_sent:
@@ -349,7 +348,7 @@ class ServerConnection(Connection):
 
     def on_socket_read(self, has_backlog: bool, now: float) -> None:
         """Precedes `receive`, which may get the input later and in parts."""
-        if self.gate.input is not None and self.gate.input.on_read(has_backlog, now):
+        if self.gate.on_read(has_backlog, now):
             self.send_control(frames.ping(DELAY_PING, ack=False))
 
     def tick(self, now: float) -> None:
@@ -359,7 +358,6 @@ class ServerConnection(Connection):
             for stream in [stream for stream in self.streams.values() if isinstance(stream, DiscardedRequest)]:
                 self.stop_request(stream)
         self._flood.tick(self.last_stream_id)
-        self.gate.tick(now)
         self._charge_heads(0 if self.closed else self._heads.size_bytes)
         try:
             self.keepalive.tick(self, now)
@@ -421,7 +419,10 @@ class ServerConnection(Connection):
             return
         min_age_s = 1.0
         if stream.slot:
-            half_s = stream.head.timeout_s / 2
+            timeout_s = stream.head.timeout_s
+            if isinstance(stream, UnaryCall) and not stream.remote_closed:
+                self.gate.on_unsent_request(timeout_s)
+            half_s = timeout_s / 2
             if stream.slot / SLOTS_PER_S - stream.route.grace_s - self.now <= half_s:
                 return
             min_age_s = min(min_age_s, half_s)
@@ -497,28 +498,13 @@ class ServerConnection(Connection):
             self._reject_stream(stream_id)
         elif isinstance(route, UnaryRoute):
             route.started += 1
-            gate, timeout_s, queue = self.gate, head.timeout_s, None
+            gate, timeout_s = self.gate, head.timeout_s
             account = self._account_of(head) if route.is_named else gate.account
-            is_shed = False
-            if timeout_s is not None and (gate.queues is not None or len(self.streams) >= MIN_CALLS):
-                if gate.queues is None:
-                    self._time_open_calls()
-                queue = gate.queue_of(route, head.path, timeout_s, self.now)
-                if queue is not None:
-                    delay_s = gate.delay_s(self.now)
-                    is_shed = not queue.admits(timeout_s, delay_s, self.now)
-            if is_shed or account.ledger.used_bytes >= account.ledger.short_bytes:
-                request_end = 0 if end_stream else self._single_frame_end(stream_id, head, data, end)
-                request = (
-                    data[end + _MESSAGE_OFFSET : request_end]
-                    if request_end and route.may_release and not head.gzip
-                    else None
-                )
-                if (reason := gate.check_call(route, account, request, len(self.streams), is_shed=is_shed)) is not None:
-                    return self._reject_call(stream_id, route, reason, end_stream, end, request_end)
+            if len(self.streams) >= gate.unchecked_calls or account.ledger.used_bytes >= account.ledger.short_bytes:
+                next_frame = self._try_reject(stream_id, head, account, end_stream, data, end)
+                if next_frame is not None:
+                    return next_frame
             call = UnaryCall(self, stream_id, head, route, account)
-            if queue is not None:
-                call.join_queue(queue, self.now - delay_s)
             self.streams[stream_id] = call
             if timeout_s is not None:
                 call.slot = self.shared.deadlines.add(call, self, self.now, timeout_s + route.grace_s)
@@ -547,31 +533,7 @@ class ServerConnection(Connection):
                     route.handler(call, head, data[start:end])
                     request_context.has_more = False
         else:
-            assert isinstance(route, StreamRoute)
-            if route.is_blocking and head.timeout_s and (self.gate.queues or len(self.streams) >= MIN_CALLS):
-                return self._open_lock_attempt(stream_id, head, end_stream, data, end)
             self._open_stream(stream_id, head, end_stream)
-        return end
-
-    def _open_lock_attempt(self, stream_id: int, head: Head, end_stream: bool, data: bytes, end: int) -> int:
-        """A proxy relays these as streams, and cannot tell a lock wait from a slow member. So a late attempt is
-        evidence only if it is late on arrival. See also `ServerStream.end`."""
-        gate, route, timeout_s = self.gate, head.route, head.timeout_s or 0.0
-        assert isinstance(route, StreamRoute)
-        if gate.queues is None:
-            self._time_open_calls()
-        queue = gate.queue_of(route, head.path, timeout_s, self.now)
-        assert queue is not None, "lock attempts are timed on every connection"
-        if (delay_s := gate.delay_s(self.now)) > timeout_s:
-            queue.on_miss(queue.length, timeout_s, self.now)
-        if not queue.admits(timeout_s, delay_s, self.now):
-            route.started += 1
-            request_end = 0 if end_stream else self._single_frame_end(stream_id, head, data, end)
-            return self._reject_call(stream_id, route, Reason.MISSED_DEADLINES, end_stream, end, request_end)
-        self._open_stream(stream_id, head, end_stream)
-        if isinstance(stream := self.streams.get(stream_id), ServerStream) and stream.slot:
-            stream.timing = (queue, queue.length, self.now - delay_s)
-            queue.length += 1
         return end
 
     def _has_too_much_unread(self) -> bool:
@@ -579,19 +541,6 @@ class ServerConnection(Connection):
         if self.is_relay or self.gate.account.fits(WAIT):
             return self.has_unread_replies(self.limits.queued_bytes + self.queued_bytes - self.backlog_bytes)
         return self.backlog_bytes > self.limits.turn_bytes
-
-    def _time_open_calls(self) -> None:
-        self.gate.queues = {}
-        for call in self.streams.values():
-            if (
-                isinstance(call, UnaryCall)
-                and call.slot
-                and not call.route.is_blocking
-                and (timeout_s := call.head.timeout_s)
-            ):
-                queue = self.gate.queue_of(call.route, call.head.path, timeout_s, self.now)
-                if queue is not None:
-                    call.join_queue(queue, call.deadline_at - timeout_s)
 
     def _account_of(self, head: Head) -> Account:
         """A proxy's calls count for their keyspace. Others could choose a path in order to evade their own account."""
@@ -608,6 +557,17 @@ class ServerConnection(Connection):
         is_whole = (length & 0xFF, flags, data_id) == (frames.DATA, frames.END_STREAM, stream_id)
         fits = size <= min(frames.DEFAULT_FRAME_SIZE, self.windows.connection_window, len(data) - start)
         return start + size if is_whole and fits else 0
+
+    def _try_reject(
+        self, stream_id: int, head: Head, account: Account, end_stream: bool, data: bytes, end: int
+    ) -> int | None:
+        """Returns None if the gate admits a unary call, and otherwise the offset of the next frame."""
+        route, request_end = head.route, 0 if end_stream else self._single_frame_end(stream_id, head, data, end)
+        assert isinstance(route, UnaryRoute)
+        is_needed = request_end and route.may_release and not head.gzip
+        request = data[end + _MESSAGE_OFFSET : request_end] if is_needed else None
+        reason = self.gate.check_call(route, account, head.timeout_s, request, len(self.streams), self.now)
+        return None if reason is None else self._reject_call(stream_id, route, reason, end_stream, end, request_end)
 
     def _reject_call(
         self, stream_id: int, route: Route, reason: Reason, end_stream: bool, end: int, request_end: int
@@ -634,7 +594,8 @@ class ServerConnection(Connection):
         stream.remote_closed = end_stream
         account.charge(STREAM_BYTES, CONNECTIONS)
         self.gate.streams += 1
-        if (reason := self.gate.check_stream(route, account)) is not None:
+        reason = self.gate.check_call(route, account, head.timeout_s, None, len(self.streams), self.now)
+        if reason is not None:
             stream.end(*reject(reason))
             return
         if head.timeout_s is not None:
@@ -749,8 +710,6 @@ class ServerConnection(Connection):
             stream.on_writable()
 
     def _on_local_close(self, stream: OpenStream) -> None:
-        if isinstance(stream, UnaryCall) and stream.call_queue is not None and stream.started_at is not None:
-            stream.leave_queue(is_complete=True)  # a large response is timed until it has left
         if (
             isinstance(stream, Http2Exchange)
             and not stream.remote_closed
@@ -768,8 +727,6 @@ class ServerConnection(Connection):
             elif not isinstance(stream, DiscardedRequest):
                 stream.account.charge(-STREAM_BYTES, CONNECTIONS)
                 self.gate.streams -= 1
-        if isinstance(stream, UnaryCall | ServerStream):
-            stream.leave_queue(is_complete=False)
         super()._remove_stream(stream)
         self.on_finished(stream)
         if stream.reader is not None:

@@ -323,15 +323,6 @@ def test_LE7_disconnect_deletes_lock_key_with_latency_metrics_enabled(front: Fro
     assert deletes_own_key(front.take())
 
 
-def test_lock_call_reports_when_it_begins_to_wait_for_the_holder(front: Front, monkeypatch) -> None:
-    """From then on, a missed deadline is no evidence of overload."""
-    monkeypatch.setattr(Caller, "on_blocked", on_blocked := Mock())
-    front.start_waiting_lock()
-    on_blocked.assert_called_once()
-    front.lock()
-    on_blocked.assert_called_once()
-
-
 def test_burst_of_attempts_starts_in_order_without_waiting_for_any_response(front: Front) -> None:
     leases = list(range(1, 3 * MIN_STARTS))
     for lease in leases:

@@ -6,10 +6,10 @@ from random import Random
 import pytest
 
 from kvorum.base.protocol import methods
-from kvorum.base.wire.admission import accounts, gate, output, shedding, waiters, watches
+from kvorum.base.wire.admission import accounts, gate, output, waiters, watches
 from kvorum.base.wire.grpc import server_calls
 from kvorum.base.wire.limits import KIB, MIB
-from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, RESPONSE_NOT_READ
+from kvorum.errors import RESPONSE_NOT_READ
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, TxnRequest, WatchRequest
 from tests.kvorum.base.wire.admission.world import POOL_BYTES, STEP_S, TIMED_OUT, Client, World
 from tests.seeds import rounds
@@ -210,32 +210,6 @@ def test_announced_sizes_take_no_memory():
         assert other.outcomes == {(methods.PUT, 0, ""): 1} and not world.pool.waiters
 
 
-def run_until_shed(calls_per_step, stall_steps):
-    """Returns whether a call was rejected, and whether one had missed its deadline before."""
-    with World(calls_per_s=400) as world:
-        client, other = Client(world), Client(world)
-        for step in range(160):
-            world.calls_per_s = 0 if 40 <= step < 40 + stall_steps else 400 if step < 40 or not stall_steps else 4000
-            for _ in range(calls_per_step):
-                client.call(methods.PUT, b"", 1)
-            other.call(methods.PUT, b"", 1)
-            client.call(methods.LEASE_GRANT, b"", 30)
-            world.step()
-        rejected = {path for path, *status in client.errors() if tuple(status) == REQUEST_TOO_MANY_REQUESTS}
-        assert rejected <= {methods.PUT}
-        assert stall_steps or not other.errors()
-        return bool(rejected), (methods.PUT, *TIMED_OUT) in client.outcomes
-
-
-@pytest.mark.parametrize(
-    ("calls_per_step", "stall_steps", "expected"),
-    [(17, 0, (False, False)), (17, 14, (False, False)), (17, 50, (False, True)), (50, 0, (True, True))],
-    ids=["busy", "brief stall", "election", "overload"],
-)
-def test_only_calls_of_the_connection_and_method_that_miss_deadlines_are_shed(calls_per_step, stall_steps, expected):
-    assert run_until_shed(calls_per_step, stall_steps) == expected
-
-
 FAULTS = {
     "all accounts stop together": (
         accounts.Account,
@@ -252,7 +226,6 @@ FAULTS = {
         "deadlock|quiet client",
     ),
     "releases are rejected": (gate, "is_release", lambda *_: False, small_calls, "session"),
-    "releases are shed": (gate, "is_release", lambda *_: False, late_calls, "session"),
     "releases are not slowed": (gate, "MAX_EXCESS_CALLS", 1 << 40, releases, "quiet|session|overflowed"),
     "a proxy is paused": (
         gate.Gate,
@@ -280,8 +253,3 @@ def test_planted_fault_is_found(fault, monkeypatch):
     monkeypatch.setattr(target, name, value)
     with pytest.raises(AssertionError, match=finding):
         run_mix(0, [kind])
-
-
-def test_planted_shedding_in_an_election_is_found(monkeypatch):
-    monkeypatch.setattr(shedding, "STALL", 1e9)
-    assert run_until_shed(17, 50) == (True, True)
