@@ -51,7 +51,7 @@ def test_connection_error_names_the_missing_tls_flag(names, line, flag):
             "--endpoints=http://{tls} --cacert={ca} " + command
             for command in (
                 *("get k", "watch k", "lock k", "elect -l k", "lease grant 5", "lease keep-alive 5", "check perf"),
-                *("endpoint health", "endpoint status", "endpoint hashkv --cluster", "defrag"),
+                *("endpoint health", "endpoint status", "endpoint hashkv --cluster", "defrag", "cluster status"),
                 *("backup follow --to=backup", "loadtest mixed_kv"),
             )
         ),

@@ -20,6 +20,7 @@ from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.times import parse_period_ns
 from kvorum.client import api
 from kvorum.ctl.session import Session, argument_bytes, as_command_errors, create_client
+from kvorum.ctl.slips import value_warnings
 from kvorum.ctl.subcommands.cluster.status import format_time_left
 from kvorum.ctl.subcommands.cluster.survey import LIST_CLIENTS, MAX_URLS
 from kvorum.ctl.subcommands.tenants.as_operator import operator_method
@@ -43,6 +44,7 @@ def list_clients(invocation: Invocation) -> int:
     invocation.require_arguments(0, "client list takes no arguments")
     session = Session(invocation)
     session.check_format()
+    sys.stderr.writelines(f"{warning}\n" for warning in value_warnings(session.flags))
     result = asyncio.run(_query(session, _query_from_flags(session), session.flags["lock"]))
     if session.format == "json":
         session.write(json.dumps(result) + "\n")

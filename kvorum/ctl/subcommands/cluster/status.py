@@ -16,6 +16,7 @@ from kvorum.base.escapes import escape
 from kvorum.ctl.session import Session
 from kvorum.ctl.settings import reject_keyspace
 from kvorum.ctl.subcommands.cluster.survey import MISSING_METRICS, Survey, survey
+from kvorum.ctl.tls_hints import tls_hint
 from kvorum.server.status.facts import Facts
 from kvorum.server.status.summary import Cluster, format_age
 
@@ -41,6 +42,9 @@ def status(invocation: Invocation) -> int:
         is_ok = summary["healthy"]
         text = format_summary(summary, get_terminal_size().columns if sys.stdout.isatty() else 1000, session)
     session.write(json.dumps(summary) + "\n" if session.format == "json" else text)
+    if found.membership_error and (hint := tls_hint(json.dumps(summary["problems"]))):
+        session.flush()
+        print(hint, file=sys.stderr)
     return 0 if is_ok else EXIT_FAILED
 
 
