@@ -75,7 +75,7 @@ class Authorizer:
             Op.PUT: self._check_put_body,
             Op.RANGE: self._check_range,
             Op.RANGE_STREAM: self._check_range,
-            Op.MAY_READ: self._check_range,
+            Op.MAY_READ: self._check_watch,
             Op.USAGE: lambda caller, _body: self._reader_permissions(caller),  # they filter the response
             Op.DELETE_RANGE: lambda caller, body: self._check_delete(
                 users.permissions_for(caller), DeleteRangeRequest.FromString(body)
@@ -116,6 +116,11 @@ class Authorizer:
         request = RangeRequest.FromString(body)
         check_range(request)
         _require(self._reader_permissions(caller).may_read(request.key, request.range_end))
+
+    def _check_watch(self, caller: bytes, body: bytes) -> None:
+        """Unlike a read, it accepts a future auth revision (A14)."""
+        request = RangeRequest.FromString(body)
+        _require(self._users.permissions_for(caller).may_read(request.key, request.range_end))
 
     def _reader_permissions(self, caller: bytes) -> Permissions:
         permissions = self._users.permissions_for(caller)

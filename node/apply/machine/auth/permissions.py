@@ -221,7 +221,7 @@ class Permissions:
         self.is_root = is_root
         """The root role has full access (A37, A38)."""
         self.has_future_revision = has_future_revision
-        """The caller presented a future auth revision, which is valid only for writes (A14)."""
+        """The caller presented a future auth revision, which is valid only for writes and watches (A14)."""
         self.read, self.write = read, write
         self.read_parity = (NOTHING if has_future_revision else read).parity
         """Returns an odd number if the key is readable without further checks."""

@@ -160,6 +160,13 @@ def test_request_validation_precedes_auth_check(authorizer):
     )
 
 
+def test_jwt_with_newer_auth_revision_may_watch_only_its_readable_keys(authorizer):
+    caller = pack_user("ann", 1 << 40, AuthMethod.CLAIM)
+    authorizer.check(Op.MAY_READ, caller, rpc.RangeRequest(key=b"r").SerializeToString())
+    with pytest.raises(ApiError, match=errors.PERMISSION_DENIED.message):
+        authorizer.check(Op.MAY_READ, caller, rpc.RangeRequest(key=b"w").SerializeToString())
+
+
 def test_jwt_with_newer_auth_revision_allows_writes_but_not_reads(authorizer):
     """A14."""
     caller = pack_user("ann", 1 << 40, AuthMethod.CLAIM)
