@@ -140,9 +140,20 @@ class Txn:
         return Done(reply.succeeded, revision, tuple(results))
 
 
+class _ServerEvaluated:
+    __slots__ = ()
+
+    def __bool__(self) -> bool:
+        raise TypeError(
+            "a condition has no truth value, because only the server evaluates it: pass it to txn(when=[...]), with "
+            "commas instead of `and`. To test a lock or an election, use `locked` or check(); to test a key, get()"
+        )
+
+
 @dataclass(frozen=True, slots=True)
-class Condition:
-    """A comparison that guards a transaction. For a range, every key must satisfy it."""
+class Condition(_ServerEvaluated):
+    """A comparison that guards a transaction. For a range, every key must satisfy it. It has no truth value: `if`,
+    `and`, `or` and `not` raise TypeError."""
 
     where: tuple[bytes, bytes]
     target: Literal["version", "create_revision", "mod_revision", "value", "lease"]
@@ -167,7 +178,7 @@ _TARGETS: Final = {
 }
 
 
-class _Number:
+class _Number(_ServerEvaluated):
     """A numeric field of a key, for comparisons."""
 
     __slots__ = ("_range", "_target")
@@ -195,7 +206,7 @@ class _Number:
     __hash__ = None  # type: ignore[assignment]
 
 
-class _Value:
+class _Value(_ServerEvaluated):
     """The value of a key, for comparisons. They all fail for a missing key."""
 
     __slots__ = ("_range",)

@@ -151,10 +151,10 @@ class Live(_Wrapper[AsyncLive], Scoped, Mapping[Text, KeyValue]):
         """Read all keys and start the watch."""
         return self._runner.acquire(self._open)
 
-    def changed(self, after: int | None = None) -> int:
-        """Wait for the next change, or one after revision `after`, and return its revision. Raises EtcdError if the
-        watch has failed."""
-        return run_across_forks(self._runner.run, partial(self._inner.changed, after))
+    def changed(self, after: int | None = None, *, timeout: float | None = None) -> int:
+        """Wait for the next change, or one after revision `after`, and return its revision. Raises Timeout after
+        `timeout` seconds, EtcdError if the watch has failed, and Closed after `close`."""
+        return run_across_forks(self._runner.run, partial(self._inner.changed, after, timeout=timeout))
 
     def close(self) -> None:
         """Stop the watch. The mapping keeps its contents."""

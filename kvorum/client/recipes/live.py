@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import Final, Self
@@ -94,16 +95,19 @@ class AsyncLive(Mapping[Text, KeyValue]):
         await self._open(Undo())
         return self
 
-    async def changed(self, after: int | None = None) -> int:
-        """Wait for the next change, or one after revision `after`, and return its revision. Raises EtcdError if the
-        watch has failed, and Closed after `close`."""
+    async def changed(self, after: int | None = None, *, timeout: float | None = None) -> int:
+        """Wait for the next change, or one after revision `after`, and return its revision. Raises Timeout after
+        `timeout` seconds, EtcdError if the watch has failed, and Closed after `close`."""
         seen = self.revision if after is None else after
         reloads = self._reloads_reported if seen > self.revision else self._reloads
-        await self._resume()
-        while self.revision <= seen and self._reloads <= reloads:
-            if self._error is not None:
-                raise self._error.with_traceback(None)
-            await self._changed.wait()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                await self._resume()
+                while self.revision <= seen and self._reloads <= reloads and self._error is None:
+                    await self._changed.wait()
+        if self.revision <= seen and self._reloads <= reloads:
+            error = self._error or Timeout(f"the live prefix did not change within {timeout} s", Code.DEADLINE_EXCEEDED)
+            raise error.with_traceback(None)
         self._reloads_reported = self._reloads
         return self.revision
 

@@ -1,5 +1,6 @@
 """The programs in docs/examples, run as a user runs them."""
 
+import re
 import signal
 import subprocess
 import sys
@@ -62,3 +63,21 @@ def test_live_configuration_example_follows_puts_and_deletes(kvorum_server):
         printed("fast")
         db.delete("config/mode")
         printed("{'mode': 'fast'}\n{'mode': 'safe'}")
+
+
+def test_fleet_agent_registers_again_after_losing_its_lease(kvorum_server):
+    """The test of the deployment page runs it with its certificates."""
+    code = re.search("```python\n(.*?)```", (EXAMPLES.parent / "fleets.md").read_text(), re.DOTALL)[1]
+    code = re.sub(r"TLS\(.*", "None", code).replace("127.0.0.1:23790", kvorum_server.address).replace("ttl=60", "ttl=4")
+    key = "/agents/agent-7/state"
+    with Client(kvorum_server.address) as db, NamedTemporaryFile() as output:
+        with subprocess.Popen([sys.executable, "-c", code], stdout=output) as agent:
+            try:
+                wait_until(lambda: db.get(key), "the agent's key")
+                db.revoke_lease(db.get(key).lease)
+                wait_until(lambda: db.get(key), "its key again")
+                db.put("/config/mode", "slow")
+                wait_until(lambda: "slow" in Path(output.name).read_text(), "the new configuration")
+            finally:
+                agent.kill()
+        db.revoke_lease(db.get(key).lease)

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from kvorum import AsyncClient, Client, Closed, Compacted, Conflict, Put, Refused
+from kvorum import AsyncClient, Client, Closed, Compacted, Conflict, Put, Refused, Timeout
 from kvorum.client.recipes.naming import Address
 from tests.waiting import DEADLINE_S, wait_for
 
@@ -252,3 +252,13 @@ def test_live_prefix_can_be_iterated_while_keys_are_deleted(db):
         db.delete("b")
         live.changed(after=revision)
         assert next(items)[1].text == next(values).text == "2"
+
+
+def test_live_changed_times_out_without_a_change_and_misses_no_later_one(db):
+    with db.live("cfg/") as config:
+        seen = config.revision
+        for timeout in (0, 0.01):
+            with pytest.raises(Timeout, match="did not change"):
+                config.changed(timeout=timeout)
+        revision = db.put("cfg/mode", "fast").revision
+        assert config.changed(seen, timeout=DEADLINE_S) == config.changed(seen, timeout=0) == revision
