@@ -1,12 +1,12 @@
 """The event stream from the apply process to the watch process: events, markers, gaps and history slices.
 
 Revisions between the end of the stream and the store's revision are announced as a gap, which watch fills from history.
-Gaps arise when events are withheld for lack of credit, were executed with no watchers, or lack previous values that are
-now needed. So an event can be delayed, but never lost.
+So an event can be delayed, but never lost. Without credit, small revisions wait, and each other one becomes a gap that
+lists its keys, so that only their watchers fall behind. Once even the keys do not fit, the gap affects all watchers.
 
 A large revision is sent in parts, one per loop iteration, and later revisions and requests wait behind it. It is sent
 from memory, so a compaction cannot take it from the synced watchers. One that exceeds its share of memory is only
-announced. Either may fill a stream, so the history from it on is pinned for the watchers that resume afterwards.
+announced. History is pinned from any revision that may leave a current watcher behind (`watch_pins.py`).
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ from kvorum.node.links.events import (
     HistoryRequest,
     MarkerRequest,
     Oversized,
-    RevisionChanges,
     decode_request,
     encode_event_field,
     encode_gap,
@@ -39,8 +38,10 @@ from kvorum.node.links.events import (
     encode_marker,
     encode_oversized,
     encode_part,
+    encode_probe,
     encode_revision,
 )
+from kvorum.node.links.link import may_hold
 from kvorum.node.links.references import References
 
 MAX_REQUESTS: Final = 2
@@ -50,17 +51,27 @@ PART_EVENTS: Final = 1024
 PART_BYTES: Final = 512 << 10
 """Encoded per loop iteration, in about a millisecond. A revision above either is large."""
 
+DRAIN_BYTES: Final = 8 << 20
+"""Replaces `PART_BYTES` while a request waits behind several revisions, or steady writes could starve it."""
+
+BURST_BYTES: Final = 256 << 10
+"""This much at once may fill a client's stream."""
+
 PINNED_BYTES: Final = 4 << 20
 """A proxy may have to read a larger revision again for each watch."""
 
 PIN_S: Final = 3.0
 OVERSIZED_PIN_S: Final = 5.0
-"""How long such a revision is pinned after its last read or renewal. A physical compaction waits meanwhile."""
+"""How long such a revision is pinned after its last read or renewal, unless all watchers have it."""
 
 _UNCHECKED_REVISIONS: Final = 4
 
 EVENT_BYTES: Final = 256
 """Revisions that wait behind the first, at this overhead per event. Further ones become a gap."""
+
+
+class _Withheld(list[Change]):
+    """The changes of a revision without their KeyValues. They are sent as a gap."""
 
 
 class _Queued(NamedTuple):
@@ -70,7 +81,7 @@ class _Queued(NamedTuple):
     chunks: deque[list[Change]]
     size_bytes: int
     view: HistoryView | None
-    oversized: Oversized | None = None
+    keys: Oversized | _Withheld | None = None
 
 
 def _size_of(changes: list[Change], with_prev: bool) -> int:
@@ -79,6 +90,22 @@ def _size_of(changes: list[Change], with_prev: bool) -> int:
 
 def _is_large(changes: list[Change], with_prev: bool) -> bool:
     return len(changes) > PART_EVENTS or _size_of(changes, with_prev) > PART_BYTES
+
+
+def _is_inline(changes: list[Change], with_prev: bool) -> bool:
+    return len(changes) == 1 or not (type(changes) is Oversized or _is_large(changes, with_prev))
+
+
+def _fit(changes: list[Change], with_prev: bool, free_bytes: int) -> tuple[list[Change] | None, int]:
+    """What may wait of a revision, and its size: the changes, only their keys, or nothing."""
+    if len(changes) > PART_EVENTS:
+        return None, 0
+    keys_bytes = EVENT_BYTES + sum([EVENT_BYTES + len(change[1]) for change in changes])
+    if may_hold(size_bytes := keys_bytes + _size_of(changes, with_prev), free_bytes):
+        return changes, size_bytes
+    if keys_bytes > free_bytes:
+        return None, 0
+    return _Withheld((False, change[1], b"", None) for change in changes), keys_bytes
 
 
 def _is_worth_references(revisions: list[Event]) -> bool:
@@ -129,8 +156,8 @@ class ReadHistory(Protocol):
 class EventFeed:
     """One keyspace's part of the EVENTS stream. `wants_events` and `wants_prev` select what the store reports.
 
-    `new_view` is needed for previous values that are pointers. `pin` retains a revision for some seconds, and
-    `pinned` returns the revisions from which history is retained.
+    `new_view` is needed for previous values that are pointers. `pin` and `pinned` are `WatchPins.add` and
+    `WatchPins.revisions`.
     """
 
     def __init__(
@@ -155,51 +182,74 @@ class EventFeed:
         self.pending_bytes = 0
         """Bytes encoded since the last `take_items`."""
         self.gaps = 0
-        self._has_credit = False
+        self.has_credit = False
+        self.max_queued_bytes = shares.events
+        """Limits the backlog. A quarter as much is for small revisions and keys that wait."""
+        self._held_bytes = 0
+        self.must_probe = False
         self._items: list[bytes] = []
         self._requests: deque[MarkerRequest | HistoryRequest] = deque()
         self._history_read: Iterator[list[bytes] | None] | None = None  # the HistoryRequest being served
 
-    def on_revisions(self, revisions: list[RevisionChanges], with_prev: bool) -> None:
-        """Adds the events of executed revisions, in order. `with_prev`: all include their previous values."""
-        if not self.wants_events or not (self._has_credit or self._backlog) or (self.wants_prev and not with_prev):
+    def on_revisions(
+        self, revisions: list[Event], with_prev: bool, load_inline: Callable[[list[Event]], None] | None = None
+    ) -> None:
+        """Adds the events of executed revisions, in order. `with_prev`: all include their previous values.
+
+        If those may be pointers, `load_inline` replaces them in the revisions that are encoded at once.
+        """
+        if not (revisions and self.wants_events) or (self.wants_prev and not with_prev):
             return
+        first = revisions[0][0]
+        if not self._backlog:
+            if not self.has_credit or (
+                self.wants_prev and len(revisions) > _UNCHECKED_REVISIONS and _previous_bytes(revisions) > shares.events
+            ):
+                self._pin(first, 0)
+                revisions = list(self._withhold_values(revisions))
+            try:
+                if self.wants_prev and load_inline is not None:
+                    load_inline(list(takewhile(lambda event: _is_inline(event[1], True), revisions)))
+            except ReadFailed:
+                return  # health reports it; watch reads the gap from history, which fails the watches concerned
         items = self._items
         wants_prev = self.wants_prev
         last = self._encoded_revision
         size = 0
         backlog = self._backlog
         for revision, changes in revisions:
-            if backlog or (len(changes) != 1 and (type(changes) is Oversized or _is_large(changes, wants_prev))):
+            if backlog or (len(changes) != 1 and not _is_inline(changes, wants_prev)):
                 self._enqueue(revision, changes)
                 continue
             if revision != last + 1:
                 items.append(encode_gap(last, revision - 1))
                 self.gaps += 1
-            item = encode_revision(revision, changes, wants_prev)
+            if type(changes) is _Withheld:
+                item = encode_gap(revision - 1, revision, changes)
+            else:
+                item = encode_revision(revision, changes, wants_prev)
             size += len(item)
             items.append(item)
             last = revision
         self._encoded_revision = last
         self.pending_bytes += size
+        if backlog or size >= BURST_BYTES:
+            self._pin(first, 0)
 
-    def on_executed(self, events: list[Event], load_inline: Callable[[list[Event]], None]) -> None:
-        """`on_revisions` for the store's events, whose previous values may be pointers.
-
-        `load_inline` replaces them in the revisions that are encoded at once.
-        """
-        if self.sends_prev and not self._backlog:
-            if len(events) > _UNCHECKED_REVISIONS and _previous_bytes(events) > shares.events:
-                return  # watch reads the gap from history, in slices
-            try:
-                load_inline(list(takewhile(lambda event: len(event[1]) < 2 or not _is_large(event[1], True), events)))
-            except ReadFailed:
-                return  # health reports it; watch reads the gap from history, which fails the watches concerned
-        self.on_revisions(events, with_prev=True)
+    def _withhold_values(self, revisions: list[Event]) -> Iterator[Event]:
+        for number, (revision, changes) in enumerate(revisions):
+            if not _is_inline(changes, self.wants_prev):
+                yield from revisions[number:]  # The backlog has its own limit.
+                return
+            held, size_bytes = _fit(changes, self.wants_prev, self.max_queued_bytes // 4 - self._held_bytes)
+            self._held_bytes += size_bytes
+            if held is not None:
+                yield revision, held
 
     def _enqueue(self, revision: int, changes: list[Change]) -> None:
         memory_bytes = memory_of(changes, with_prev=self.wants_prev) if len(changes) > 1 else 0
-        if memory_bytes > shares.events:
+        # The first revision is always queued, so it must fit a limit that a lack of credit has lowered.
+        if memory_bytes > (shares.events if self._backlog else self.max_queued_bytes):
             keys = Oversized()
             keys.cover(changes)
             changes = keys
@@ -208,23 +258,31 @@ class EventFeed:
         if type(changes) is Oversized:
             self._pin(revision, OVERSIZED_PIN_S)
             self._backlog.append(_Queued(revision, _split([]), 0, None, changes))
-        elif not self._backlog or self._backlog_bytes - self._backlog[0].size_bytes < shares.events:
-            size_bytes = len(changes) * EVENT_BYTES + (_size_of(changes, False) if len(changes) <= PART_EVENTS else 0)
+            return
+        queued_bytes = self._backlog_bytes - self._backlog[0].size_bytes if self._backlog else 0
+        size_bytes = len(changes) * EVENT_BYTES + (_size_of(changes, False) if len(changes) <= PART_EVENTS else 0)
+        held: list[Change] | None = changes
+        if self._backlog and queued_bytes + size_bytes > self.max_queued_bytes:
+            held, size_bytes = _fit(changes, False, self.max_queued_bytes * 5 // 4 - queued_bytes)
+        self._backlog_bytes += size_bytes
+        if type(held) is _Withheld:
+            self._backlog.append(_Queued(revision, _split([]), size_bytes, None, held))
+        elif held is not None:
             view = self._new_view() if self.wants_prev else None
-            self._backlog.append(_Queued(revision, _split(changes), size_bytes, view))
-            self._backlog_bytes += size_bytes
+            self._backlog.append(_Queued(revision, _split(held), size_bytes, view))
 
     def _encode_backlog(self) -> None:
         """Encodes a part's worth of queued events."""
         items, backlog = self._items, self._backlog
         events = size_bytes = 0
-        while backlog and events < PART_EVENTS and size_bytes < PART_BYTES:
-            revision, chunks, _, view, oversized = backlog[0]
+        max_bytes = DRAIN_BYTES if self._requests and len(backlog) > 1 else PART_BYTES
+        while backlog and events < PART_EVENTS and size_bytes < max_bytes:
+            revision, chunks, _, view, keys = backlog[0]
             changes = _take_part(chunks, self.wants_prev)
             try:
                 if view is not None:
                     deque(load_previous([(revision, changes)], view), maxlen=0)
-            except ReadFailed:  # as in `on_executed`; the gap also discards the earlier parts
+            except ReadFailed:  # as in `on_revisions`; the gap also discards the earlier parts
                 self._backlog_bytes -= backlog.popleft().size_bytes
                 continue
             if revision != self._encoded_revision + 1:
@@ -234,10 +292,12 @@ class EventFeed:
             if chunks:
                 items.append(encode_part(revision, changes, self.wants_prev, is_history=False))
             else:
-                if oversized is None:
+                if keys is None:
                     items.append(encode_revision(revision, changes, self.wants_prev))
+                elif isinstance(keys, Oversized):
+                    items.append(encode_oversized(revision, keys))
                 else:
-                    items.append(encode_oversized(revision, oversized))
+                    items.append(encode_gap(revision - 1, revision, keys))
                 self._encoded_revision = revision
                 self._backlog_bytes -= backlog.popleft().size_bytes
             events += len(changes) + 1
@@ -251,11 +311,7 @@ class EventFeed:
     @property
     def has_request(self) -> bool:
         """Whether `take_items` has more to send now, so the event loop must not sleep."""
-        return self._has_credit and bool(self._requests or self._backlog)
-
-    @property
-    def sends_prev(self) -> bool:
-        return self.wants_prev and self.wants_events and self._has_credit
+        return self.has_credit and bool(self._requests or self._backlog)
 
     @property
     def is_idle(self) -> bool:
@@ -269,12 +325,8 @@ class EventFeed:
         is not starved.
         """
         items = self._items
-        self._has_credit = has_credit
+        self.has_credit = has_credit
         if not has_credit:
-            # events encoded before credit ran out become part of the gap
-            self._encoded_revision = self.revision
-            self.pending_bytes = 0
-            items.clear()
             return None
         if self._backlog:
             self._encode_backlog()
@@ -284,6 +336,9 @@ class EventFeed:
             items.append(encode_gap(self._encoded_revision, revision))
             self.gaps += 1
         self.revision = self._encoded_revision = revision
+        if self.must_probe and self.wants_events and (pinned := self._pinned()):
+            items.append(encode_probe(min(pinned)))
+        self.must_probe = False
         requests = self._requests
         while requests and not self._backlog:
             request = requests.popleft()
@@ -303,7 +358,7 @@ class EventFeed:
         if not items:
             return None
         self._items = []
-        self.pending_bytes = 0
+        self.pending_bytes = self._held_bytes = 0
         return items
 
     def close(self) -> None:

@@ -5,9 +5,10 @@ A keyspace's section of an EVENTS frame holds items in revision order:
     REVISION   the events of one revision
     MARKER     response to a marker request: the receiver is now exactly at the store's revision
     HISTORY    response to a history request: all past events of the revisions [from, to]
-    GAP        (from, to] were withheld for lack of credit, or because there were no watchers
+    GAP        (from, to] were withheld for lack of credit, or because there were no watchers; it may list their keys
     PART       the next events of a large revision; the REVISION or HISTORY item that follows has the rest
     OVERSIZED  a revision that is too large to hold, as a new one or in response to a history request
+    PROBE      requests the watchers' `Positions` above a pinned revision
 
 An item is a header (`_ITEM`) and a body. Integers are little-endian.
 """
@@ -36,6 +37,7 @@ class Item(IntEnum):
     GAP = 4
     PART = 5
     OVERSIZED = 6
+    PROBE = 7
 
 
 class Oversized(list[Change]):
@@ -117,11 +119,32 @@ class History(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """The events of the revisions in (start, end] were not sent."""
+    """The events of the revisions in (start, end] were not sent. They changed only `keys`, or if that is empty any."""
 
     start: int
     end: int
+    keys: tuple[bytes, ...] = ()
 
+
+class Probe(NamedTuple):
+    pinned: int
+
+
+class Positions(NamedTuple):
+    """The response to a probe."""
+
+    needed: int = 0
+    """The first revision that some watcher lacks."""
+    reading: int = 0
+    """The same among the unsynced watchers whose clients keep reading, or 0."""
+    unconfirmed: int = 0
+    """A proxy or an interrupted watcher may return for a large revision up to this one."""
+
+    def encode(self) -> bytes:
+        return POSITIONS.pack(Item.PROBE, *self)
+
+
+POSITIONS: Final = struct.Struct("<BQQQ")
 
 NO_VALUE: Final = 0xFFFF_FFFF
 
@@ -185,8 +208,13 @@ def encode_oversized(revision: int, keys: Oversized, request_id: int = 0) -> byt
     return _ITEM.pack(Item.OVERSIZED, 0, len(body), revision) + body
 
 
-def encode_gap(start: int, end: int) -> bytes:
-    return _ITEM.pack(Item.GAP, 0, _GAP.size, end) + _GAP.pack(start)
+def encode_gap(start: int, end: int, keys: list[Change] | None = None) -> bytes:
+    body = b"".join((_GAP.pack(start), *_encode_changes(keys or [], False)))
+    return _ITEM.pack(Item.GAP, 0, len(body), end) + body
+
+
+def encode_probe(pinned: int) -> bytes:
+    return _ITEM.pack(Item.PROBE, 0, 0, pinned)
 
 
 def encode_history(
@@ -243,7 +271,7 @@ def _decode_changes(data: bytes, offset: int, end: int) -> list[Change]:
     return changes
 
 
-DecodedItem = Revision | Part | Marker | History | Gap | OversizedRevision
+DecodedItem = Revision | Part | Marker | History | Gap | OversizedRevision | Probe
 
 
 def decode_items(data: bytes, offset: int = 0) -> Iterator[DecodedItem]:
@@ -280,10 +308,12 @@ def decode_items(data: bytes, offset: int = 0) -> Iterator[DecodedItem]:
             request_id, key_bytes = _OVERSIZED.unpack_from(data, offset)
             keys = data[offset + _OVERSIZED.size : end]
             yield OversizedRevision(revision, Oversized(keys[:key_bytes], keys[key_bytes:]), request_id)
+        elif kind == Item.PROBE:
+            yield Probe(revision)
         else:
             assert kind == Item.GAP, f"an item of the event stream has kind {kind}"
             (start,) = _GAP.unpack_from(data, offset)
-            yield Gap(start, revision)
+            yield Gap(start, revision, tuple(change[1] for change in _decode_changes(data, offset + _GAP.size, end)))
         offset = end
 
 

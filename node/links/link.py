@@ -22,6 +22,11 @@ FORWARDED_WINDOW_BYTES: Final = 32 * MIB
 """The window for the leader's replies, which the raft process drops without credit. So it is not a share of memory."""
 
 
+def may_hold(size_bytes: int, free_bytes: int) -> bool:
+    """Whether events may wait for credit. They take only a part of the free space, so smaller ones still fit."""
+    return 8 * size_bytes <= free_bytes
+
+
 class Outlet:
     __slots__ = ("granted", "position")
 

@@ -12,14 +12,15 @@ request. DELIVERIES items are in revision order:
     CAUGHT_UP  past events for registrations that are behind, and the last revision covered
     SLICE      a large CAUGHT_UP, after which each registration waits for the front's CONTINUE or CANCEL
     REFERENCES a SLICE whose events are packed `References`
-    BEHIND     all groups are dissolved, and each registration catches up from its position
+    BEHIND     some groups are dissolved, and each of their registrations catches up from its position
     COMPACTED  a registration is cancelled: its next revision is compacted
     FAILED     a registration is cancelled: the store cannot read its next revision
     OVERSIZED  registrations are cancelled: the front reads their next revision from apply, and registers them again
     PART       the next encoded events of a large EVENTS or CAUGHT_UP item, which follows with the rest
+    PROBE      requests the front's `Positions` above a pinned revision
 
-COMPLETED, LIVE and past events carry the revision up to which all live groups are served; EVENTS implies the previous
-revision.
+COMPLETED, LIVE, BEHIND, PROBE and past events carry the revision up to which all live groups are served; EVENTS implies
+the previous revision.
 """
 
 from __future__ import annotations
@@ -30,12 +31,15 @@ from enum import IntEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from kvorum.node.links.events import POSITIONS, Item, Positions
+
 
 class WatchCommand(IntEnum):
     CREATE = 1
     CANCEL = 2
     MARKER_REQUEST = 3
     CONTINUE = 4
+    POSITIONS = Item.PROBE
 
 
 class WatchDelivery(IntEnum):
@@ -50,6 +54,7 @@ class WatchDelivery(IntEnum):
     OVERSIZED = 9
     SLICE = 10
     REFERENCES = 11
+    PROBE = 12
 
 
 class Create(NamedTuple):
@@ -89,8 +94,8 @@ def encode_continue(handle: int) -> bytes:
     return _CANCEL.pack(WatchCommand.CONTINUE, handle)
 
 
-def decode_watches(data: bytes, offset: int = 0) -> Iterator[Create | Continue | int | None]:
-    """Decodes the items from `offset`: a Create, a Continue, the handle of a cancel, or None for a marker request."""
+def decode_watches(data: bytes, offset: int = 0) -> Iterator[Create | Continue | Positions | int | None]:
+    """Decodes the items from `offset`. An integer is the handle of a cancel, and None a marker request."""
     total = len(data)
     while offset < total:
         item = data[offset]
@@ -104,6 +109,9 @@ def decode_watches(data: bytes, offset: int = 0) -> Iterator[Create | Continue |
             handle = _CANCEL.unpack_from(data, offset)[1]
             yield handle if item == WatchCommand.CANCEL else Continue(handle)
             offset += _CANCEL.size
+        elif item == WatchCommand.POSITIONS:
+            yield Positions(*POSITIONS.unpack_from(data, offset)[1:])
+            offset += POSITIONS.size
         else:
             assert item == WatchCommand.MARKER_REQUEST, f"a front sent an item {item}"
             yield None
@@ -159,8 +167,13 @@ def encode_events_part(events: bytes) -> bytes:
     return ITEM.pack(WatchDelivery.PART, 0, 0, len(events), 0) + events
 
 
-def encode_behind() -> bytes:
-    return ITEM.pack(WatchDelivery.BEHIND, 0, 0, 0, 0)
+def encode_behind(current: int, groups: list[int]) -> bytes:
+    count = len(groups)
+    return ITEM.pack(WatchDelivery.BEHIND, count, 0, 8 * count, current) + struct.pack(f"<{count}Q", *groups)
+
+
+def encode_probe(current: int, pinned: int) -> bytes:
+    return ITEM.pack(WatchDelivery.PROBE, 0, 0, 8, current) + pinned.to_bytes(8, "little")
 
 
 def encode_compacted(handle: int, compacted: int) -> bytes:

@@ -53,11 +53,15 @@ class _Bucket:
 class Lane:
     """The unsynced watchers of one event source, indexed by position and range."""
 
-    def __init__(self, phase: Phase) -> None:
+    def __init__(self, phase: Phase, bulk_lane: Lane | None = None) -> None:
+        """Watchers continue in `bulk_lane` after a large slice, so that one waits for them instead of this one."""
         self._phase = phase
+        self._bulk_lane = bulk_lane
         self._buckets: SortedDict = SortedDict()  # position -> _Bucket
         self._index: RangeIndex[dict[Watcher, None]] = RangeIndex()
         self._cursor = 0
+        self.bulky: set[Range] = set()
+        """The ranges that the last slice was large for."""
         self._fronts = Counter[FrontWatches]()
         self._sending = Counter[FrontWatches]()
         """Each front's watchers in the lane, and those that have left it until their slice is sent."""
@@ -148,6 +152,12 @@ class Lane:
         positions = list(self._buckets.irange(maximum=position - 1))
         return [watcher for lower in positions for watcher in self.take_at(lower)]
 
+    def take_bulky(self) -> list[Watcher]:
+        members = [watcher for key_range in self.bulky for watcher in self._index.get(key_range) or ()]
+        for watcher in members:
+            self.remove(watcher)
+        return members
+
     def deliver(
         self, start: int, end: int, revisions: list[RevisionChanges], current: int, compacted: int
     ) -> tuple[int, list[Watcher]]:
@@ -215,16 +225,20 @@ class Lane:
             self.remove(watcher)
         self._advance(start, end if encoded is None else start, end)
         self._cursor = end + 1
+        self.bulky = {watcher.key_range for watcher in paced}
+        lane = self if self._bulk_lane is None else self._bulk_lane
         for watcher in paced:
             self.remove(watcher)
-            watcher.phase, watcher.container = Phase.SENDING, self
-            self._sending[watcher.front] += 1
+            watcher.phase, watcher.container = Phase.SENDING, lane
+            lane._sending[watcher.front] += 1
         return blocked
 
     def deliver_large(self, large: LargeRevision, current: int, compacted: int) -> Steps:
         revision = large.revision
 
         def encode(watchers: list[Watcher], count: int, events: bytes) -> bytes:
+            if count > 1:
+                self.bulky.update(watcher.key_range for watcher in watchers)
             handles = [watcher.handle for watcher in watchers]
             return encode_caught_up(revision, current, handles, count, len(events), WatchDelivery.CAUGHT_UP) + events
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from kvorum.node.links.events import Change, encode_event_field
-from kvorum.node.links.watches import encode_events
+from kvorum.node.links.link import may_hold
+from kvorum.node.links.watches import encode_behind, encode_events
 from kvorum.node.watch.large import is_large
 from kvorum.node.watch.ranges import RangeIndex
 from kvorum.node.watch.watcher import FrontWatches, Group, Phase, Watcher
@@ -49,19 +50,24 @@ class Groups:
         if not group.members:
             self._drop(group)
 
-    def dissolve(self, front: FrontWatches, complete_to: int) -> list[Watcher]:
-        """Dissolves a front's groups and returns their watchers, each at its first undelivered revision.
+    def matching(self, keys: tuple[bytes, ...]) -> list[Group]:
+        ranges = {id(in_range): in_range for key in keys for in_range in self._index.match(key)}
+        self.matches += len(keys)
+        return [group for in_range in ranges.values() for group in in_range.values()]
 
-        `complete_to` was delivered to all groups; the next revision may have reached some.
-        """
+    def dissolve(self, groups: list[Group], complete_to: int) -> list[Watcher]:
+        """Notifies their fronts and returns their watchers, which have all events up to `complete_to`."""
         watchers: list[Watcher] = []
-        for group in list(front.groups.values()):
-            position = max(group.last_served_revision, complete_to) + 1
+        numbers: dict[FrontWatches, list[int]] = {}
+        for group in groups:
+            numbers.setdefault(group.front, []).append(group.number)
             for watcher in group.members:
-                watcher.position = position
+                watcher.position = complete_to + 1
                 watcher.container = None
             watchers += group.members
             self._drop(group)
+        for front, of_front in numbers.items():
+            front.outbox.push(encode_behind(complete_to, of_front))
         self.watchers -= len(watchers)
         return watchers
 
@@ -73,16 +79,16 @@ class Groups:
         if not in_range:
             self._index.remove(group.key_range)
 
-    def deliver(self, revision: int, changes: list[Change]) -> list[FrontWatches]:
+    def deliver(self, revision: int, changes: list[Change], held_bytes: int) -> list[Group]:
         """Delivers a revision's events to all matching groups.
 
-        Returns the fronts that ran out of credit before all their groups were served; the caller dissolves those.
+        Up to `held_bytes` wait for a front without credit. Returns the groups whose events do not fit.
         """
         if len(changes) == 1:
-            return self._deliver_one(revision, changes[0])
-        return self._deliver_many(revision, changes)
+            return self._deliver_one(revision, changes[0], held_bytes)
+        return self._deliver_many(revision, changes, held_bytes)
 
-    def _deliver_one(self, revision: int, change: Change) -> list[FrontWatches]:
+    def _deliver_one(self, revision: int, change: Change, held_bytes: int) -> list[Group]:
         matched = self._index.match(change[1])
         if not matched:
             return []
@@ -102,23 +108,19 @@ class Groups:
                 else:
                     entry[1].append(group)
         without_prev = with_prev = b""
-        blocked_fronts: list[FrontWatches] = []
+        blocked: list[Group] = []
         for key, (front, groups) in by_reply.items():
-            if not front.outbox.has_capacity():
-                blocked_fronts.append(front)
-                continue
             if key < 0:
                 events = with_prev = with_prev or encode_event_field(change, True)
             else:
                 events = without_prev = without_prev or encode_event_field(change, False)
-            numbers = []
-            for group in groups:
-                numbers.append(group.number)
-                group.last_served_revision = revision
-            front.outbox.push(encode_events(revision, numbers, 1, events))
-        return blocked_fronts
+            if front.outbox.has_capacity() or may_hold(len(events), held_bytes - front.outbox.size_bytes):
+                front.outbox.push(encode_events(revision, [group.number for group in groups], 1, events))
+            else:
+                blocked += groups
+        return blocked
 
-    def _deliver_many(self, revision: int, changes: list[Change]) -> list[FrontWatches]:
+    def _deliver_many(self, revision: int, changes: list[Change], held_bytes: int) -> list[Group]:
         match = self._index.match
         matched_by_group: dict[int, tuple[Group, list[int]]] = {}
         for index, change in enumerate(changes):
@@ -142,20 +144,19 @@ class Groups:
                 by_reply[shared] = (group.front, [group])
             else:
                 entry[1].append(group)
-        blocked_fronts: list[FrontWatches] = []
+        blocked: list[Group] = []
         fields: dict[tuple[int, bool], bytes] = {}
         for (_, prev, chosen), (front, groups) in by_reply.items():
-            if not front.outbox.has_capacity():
-                blocked_fronts.append(front)
-                continue
             parts: list[bytes] = []
             for index in chosen:
                 field = fields.get((index, prev))
                 if field is None:
                     field = fields[index, prev] = encode_event_field(changes[index], prev)
                 parts.append(field)
-            numbers = [group.number for group in groups]
-            front.outbox.push(encode_events(revision, numbers, len(parts), b"".join(parts)))
-            for group in groups:
-                group.last_served_revision = revision
-        return blocked_fronts
+            if front.outbox.has_capacity() or may_hold(sum(map(len, parts)), held_bytes - front.outbox.size_bytes):
+                front.outbox.push(
+                    encode_events(revision, [group.number for group in groups], len(parts), b"".join(parts))
+                )
+            else:
+                blocked += groups
+        return blocked

@@ -15,7 +15,7 @@ Pieces = list[bytes | memoryview]
 class Outbox:
     """The ordered item queue of one front. `has_credit()` and `send(items, size_bytes)` use the link.
 
-    Responses are queued even without credit, since the front limits its requests; events only while `has_capacity`.
+    Responses are queued even without credit, since the front limits its requests, and so are small live events.
     """
 
     __slots__ = ("_has_credit", "_items", "_send", "size_bytes")

@@ -7,9 +7,9 @@ undelivered revision, by which `_assign_phase` files it:
     position > revision + 1    future
     position = revision + 1    live, in a group
     position in the ring       the ring's lane
-    else                       the history's lane
+    else                       the history's lane, or the bulk lane once its range has had a large slice
 
-When a front has no credit or the event stream has a gap, live registrations fall behind.
+A live registration falls behind only if its own events are in a gap, or cannot wait for its front's credit.
 
 A large revision takes several loop iterations. Meanwhile later events wait, and registrations can be cancelled but do
 not move. Other events are processed for one slice per iteration, so that the registries of keyspaces alternate.
@@ -33,6 +33,8 @@ from kvorum.node.links.events import (
     MarkerRequest,
     OversizedRevision,
     Part,
+    Positions,
+    Probe,
     Revision,
     RevisionChanges,
     decode_items,
@@ -42,13 +44,13 @@ from kvorum.node.links.watches import (
     Continue,
     Create,
     decode_watches,
-    encode_behind,
     encode_compacted,
     encode_completed,
     encode_events,
     encode_failed,
     encode_live,
     encode_oversized,
+    encode_probe,
 )
 from kvorum.node.watch.catchup import MAX_REVISIONS, SLICE_BYTES, Lane
 from kvorum.node.watch.groups import Groups
@@ -58,8 +60,10 @@ from kvorum.node.watch.ring import Ring
 from kvorum.node.watch.watcher import FrontWatches, Group, Phase, Watcher
 from kvorum.server.watch.options import RESUMED
 
-MAX_RANGES: Final = 16
+MAX_RANGES: Final = 128
 """With more unsynced ranges than this, history is requested for all keys."""
+
+MAX_BULKY_RANGES: Final = 1024
 
 MARKER_REQUESTS: Final = 1024
 """Creates and other requests that one marker completes: a few milliseconds, here and in the front."""
@@ -80,7 +84,9 @@ class Registry:
         self._groups = Groups()
         self._ring = Ring(ring_bytes)
         self._ring_lane = Lane(Phase.RING)
-        self._history_lane = Lane(Phase.HISTORY)
+        self._bulk_lane = self._requesting_lane = Lane(Phase.BULK)
+        self._history_lane = Lane(Phase.HISTORY, self._bulk_lane)
+        self._bulky: set[int] = set()  # hashes of ranges; they outlast the registration of a full stream
         self._future: SortedDict = SortedDict()  # start -> dict[Watcher, None]
         self._queued: dict[Watcher, None] = {}
         self.revision = 0
@@ -134,7 +140,8 @@ class Registry:
     @property
     def unsynced_count(self) -> int:
         stalled = sum(len(front.stalled) for front in self._fronts.values())
-        return self._ring_lane.unsynced_count + self._history_lane.unsynced_count + len(self._queued) + stalled
+        lanes = self._ring_lane, self._history_lane, self._bulk_lane
+        return sum(lane.unsynced_count for lane in lanes) + len(self._queued) + stalled
 
     @property
     def pending_bytes(self) -> int:
@@ -157,6 +164,9 @@ class Registry:
                 if (watcher := front.watchers.get(item.handle)) is not None:  # otherwise its keyspace was deleted
                     watcher.container.end_sending(watcher)
                     self._mark_stalled([watcher])
+            elif isinstance(item, Positions):
+                front.positions, front.is_probed = item, False
+                self._report_positions()
             else:
                 watcher = front.watchers.get(item)
                 if watcher is not None:  # otherwise the cancel crossed with a COMPACTED item
@@ -179,6 +189,8 @@ class Registry:
                 self._ring_lane.remove(watcher)
             case Phase.HISTORY:
                 self._history_lane.remove(watcher)
+            case Phase.BULK:
+                self._bulk_lane.remove(watcher)
             case Phase.FUTURE:
                 waiting = self._future[watcher.position]
                 del waiting[watcher]
@@ -219,6 +231,8 @@ class Registry:
                     self._on_history(item)
                 elif type(item) is OversizedRevision:
                     self._on_oversized(item)
+                elif type(item) is Probe:
+                    self._on_probe(item)
                 else:
                     assert type(item) is Gap
                     self._on_gap(item)
@@ -249,10 +263,8 @@ class Registry:
             self._large = LargeRevision(revision, changes, has_prev=has_prev)
             self._large_delivery = self._deliver_large(self._large)
             return
-        blocked_fronts = self._groups.deliver(revision, changes)
-        for front in blocked_fronts:
-            if front.groups:
-                self._stall(front)
+        if blocked := self._groups.deliver(revision, changes, self._ring.limit_bytes // 4):
+            self._mark_stalled(self._groups.dissolve(blocked, self.revision))
         self.revision = revision
         self.events += len(changes)
 
@@ -261,7 +273,7 @@ class Registry:
             return encode_events(large.revision, [group.number for group in groups], count, events)
 
         self.pending_events = len(large)
-        yield from large.deliver([group for front in self._fronts.values() for group in front.groups.values()], encode)
+        yield from large.deliver(self._all_groups(), encode)
         self.revision = large.revision
         self.events += len(large)
 
@@ -271,13 +283,11 @@ class Registry:
         if request_id:
             assert request_id == self._history_request
             self._history_request = 0
-            watchers = self._history_lane.at(revision)
+            watchers = self._requesting_lane.at(revision)
         else:
             assert revision == self.revision + 1, f"the events of revision {self.revision + 1} did not come"
             self._activate_future(revision)
-            watchers = [
-                one for front in self._fronts.values() for group in front.groups.values() for one in group.members
-            ]
+            watchers = [watcher for group in self._all_groups() for watcher in group.members]
         handles: dict[FrontWatches, list[int]] = {}
         for watcher in watchers:
             if keys.overlaps(*watcher.key_range):
@@ -286,7 +296,7 @@ class Registry:
         for front, of_front in handles.items():
             front.outbox.push(encode_oversized(revision, self.revision, of_front))
         if request_id:
-            self._catch_up(self._history_lane, revision, revision, [])
+            self._catch_up(self._requesting_lane, revision, revision, [])
             self._assign_queued()
         else:  # the ring cannot serve it, so those that are behind continue from history
             self._skip_to(revision)
@@ -302,21 +312,28 @@ class Registry:
             for watcher in future.popitem(0)[1]:
                 self._assign_phase(watcher)
 
-    def _stall(self, front: FrontWatches) -> None:
-        """A front is out of credit: its live registrations fall behind until it grants more."""
-        front.outbox.push(encode_behind())
-        for watcher in self._groups.dissolve(front, self.revision):
-            watcher.phase = Phase.STALLED
-            front.stalled[watcher] = None
+    def _all_groups(self) -> list[Group]:
+        return [group for front in self._fronts.values() for group in front.groups.values()]
+
+    def _on_probe(self, probe: Probe) -> None:
+        """Only the fronts know the watchers whose streams are full."""
+        if not any(front.is_probed for front in self._fronts.values()):
+            for front in self._fronts.values():
+                front.is_probed = True
+                front.outbox.push(encode_probe(self.revision, probe.pinned))
+        self._report_positions()
+
+    def _report_positions(self) -> None:
+        if not any(front.is_probed for front in self._fronts.values()):
+            reports = [front.positions for front in self._fronts.values()] or [Positions(self.revision + 1)]
+            needed, reading, unconfirmed = zip(*reports, strict=True)
+            self._send_request(Positions(min(needed), min(filter(None, reading), default=0), max(unconfirmed)).encode())
 
     def _on_gap(self, gap: Gap) -> None:
         assert gap.start == self.revision, f"a gap begins at {gap.start}, this is {self.revision}"
         self._parts, self._parts_bytes = [], 0
-        unsynced: list[Watcher] = []
-        for front in self._fronts.values():
-            if front.groups:
-                front.outbox.push(encode_behind())
-                unsynced += self._groups.dissolve(front, self.revision)
+        self._activate_future(gap.start + 1)
+        unsynced = self._groups.dissolve(self._groups.matching(gap.keys) if gap.keys else self._all_groups(), gap.start)
         self._skip_to(gap.end)
         for watcher in unsynced:
             self._assign_phase(watcher)
@@ -364,7 +381,7 @@ class Registry:
         self._history_request = 0
         parts, self._history_parts = self._history_parts, {}
         self.compacted = max(self.compacted, history.compacted)
-        lane = self._history_lane
+        lane = self._requesting_lane
         if history.is_compacted:
             for watcher in lane.take_below(history.end):
                 self._cancel_compacted(watcher)
@@ -407,6 +424,13 @@ class Registry:
         self._assign_queued()
 
     def _reassign_caught_up(self, lane: Lane, served: int) -> None:
+        if lane is self._history_lane and lane.bulky:
+            if len(self._bulky) > MAX_BULKY_RANGES:
+                self._bulky.clear()
+            self._bulky.update(map(hash, lane.bulky))
+            for watcher in lane.take_bulky():
+                self._assign_phase(watcher)
+        lane.bulky.clear()
         if served >= (self.revision if lane is self._ring_lane else self._ring.first - 1):
             for watcher in lane.take_at(served + 1):
                 self._assign_phase(watcher)
@@ -423,6 +447,7 @@ class Registry:
             watcher.phase = Phase.FUTURE
             self._future.setdefault(position, {})[watcher] = None
         elif distance == 1:
+            self._bulky.discard(hash(watcher.key_range))
             group = self._groups.join(watcher)
             watcher.front.outbox.push(encode_live(watcher.handle, group.number, position))
         elif position >= self._ring.first_for(watcher.wants_prev):
@@ -431,7 +456,7 @@ class Registry:
             watcher.phase = Phase.QUEUED
             self._queued[watcher] = None
         else:
-            self._history_lane.add(watcher)
+            (self._bulk_lane if hash(watcher.key_range) in self._bulky else self._history_lane).add(watcher)
 
     # once per loop iteration
 
@@ -475,8 +500,11 @@ class Registry:
                     self._assign_phase(watcher)
         if self._ring_lane.is_ready:
             self._ring_step()
-        if self._history_lane.is_ready and not self._history_request and self._large_delivery is None:
-            self._request_history()
+        # The lanes alternate, so a quiet range never advances at the pace of a busy one.
+        other = self._history_lane if self._requesting_lane is self._bulk_lane else self._bulk_lane
+        lane = other if other.is_ready else self._requesting_lane
+        if lane.is_ready and not self._history_request and self._large_delivery is None:
+            self._request_history(lane)
 
     def _ring_step(self) -> None:
         """Serves one slice of the ring; watchers that reach its end become live."""
@@ -491,8 +519,8 @@ class Registry:
         revisions = ring.slice(start, MAX_REVISIONS, SLICE_BYTES)
         self._catch_up(lane, start, revisions[-1][0], revisions)
 
-    def _request_history(self) -> None:
-        lane = self._history_lane
+    def _request_history(self, lane: Lane) -> None:
+        self._requesting_lane = lane
         large = self._large
         if (
             large
@@ -513,7 +541,8 @@ class Registry:
                     max_rows=MAX_REVISIONS,
                     want_prev=lane.prev_kv_watchers > 0,
                     ranges=lane.ranges(MAX_RANGES),
-                    may_encode=lane.is_uniform,
+                    # Pinned history has previous values at the compacted revision, but not for new watchers (WE10).
+                    may_encode=lane.is_uniform and lane.next_revision() != self.compacted,
                 )
             )
         )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Any
 
+from kvorum.node.links.events import Positions
 from kvorum.node.watch.outbox import Outbox
 from kvorum.node.watch.ranges import Range
 from kvorum.server.watch.options import NODELETE, NOPUT, PREV
@@ -21,6 +22,8 @@ class Phase(Enum):
     """Behind; its next revision is in the ring."""
     HISTORY = auto()
     """Behind; its next revision is only in the store."""
+    BULK = auto()
+    """As HISTORY, for a range that has had a large slice."""
     QUEUED = auto()
     """Behind; it arrived after the history request in flight was sent."""
     SENDING = auto()
@@ -31,7 +34,7 @@ class Phase(Enum):
 
 
 class FrontWatches:
-    __slots__ = ("groups", "number", "outbox", "stalled", "watchers")
+    __slots__ = ("groups", "is_probed", "number", "outbox", "positions", "stalled", "watchers")
 
     def __init__(self, number: int, outbox: Outbox) -> None:
         self.number = number
@@ -39,6 +42,8 @@ class FrontWatches:
         self.watchers: dict[int, Watcher] = {}
         self.groups: dict[tuple[Range, int], Group] = {}
         self.stalled: dict[Watcher, None] = {}
+        self.is_probed = False
+        self.positions = Positions()
 
 
 class Watcher:
@@ -67,7 +72,7 @@ class Watcher:
 class Group:
     """The live registrations of one front for one range and the same flags."""
 
-    __slots__ = ("flags", "front", "key_range", "last_served_revision", "members", "number", "skips", "wants_prev")
+    __slots__ = ("flags", "front", "key_range", "members", "number", "skips", "wants_prev")
 
     def __init__(self, number: int, front: FrontWatches, key_range: Range, flags: int) -> None:
         self.number = number
@@ -77,7 +82,6 @@ class Group:
         self.skips = (flags & NOPUT != 0, flags & NODELETE != 0)
         """Whether it skips an event, by its `is_delete`."""
         self.wants_prev = flags & PREV != 0
-        self.last_served_revision = 0  # of its last event
         self.members: dict[Watcher, None] = {}
 
     @property

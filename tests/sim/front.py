@@ -58,7 +58,7 @@ class SimulatedStream:
         self._scheduler = scheduler
         self._worker = worker
         self._buffer: deque[bytes] = deque()
-        self._buffered_bytes = 0
+        self.buffered_bytes = 0
         self._writable_notified = True
         self._in_flight = False
         self._status: tuple[int, str] | None = None
@@ -74,7 +74,7 @@ class SimulatedStream:
 
     @property
     def writable(self) -> bool:
-        if self._buffered_bytes >= HIGH_WATER_BYTES or self._pieces is not None:
+        if self.buffered_bytes >= HIGH_WATER_BYTES or self._pieces is not None:
             self._writable_notified = False
             return False
         return True
@@ -106,7 +106,7 @@ class SimulatedStream:
             offset += FRAMED.size
             self._buffer.append(framed[offset : offset + size])
             offset += size
-        self._buffered_bytes += len(framed)
+        self.buffered_bytes += len(framed)
         self._schedule_delivery()
 
     def end(self, code: int, text: str) -> None:
@@ -150,7 +150,7 @@ class SimulatedStream:
         self._in_flight = False
         while self._buffer:
             self._client.on_response(self._buffer.popleft())
-        self._buffered_bytes = 0
+        self.buffered_bytes = 0
         if self._status is not None:
             self._client.on_end(*self._status)
         elif not self._writable_notified and self._pieces is None:

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
+from math import inf
 from typing import Final
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.named import Keyspaces
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.mvcc.database import HistoryView
-from kvorum.node.apply.mvcc.deleted_rows import DeletedRows
-from kvorum.node.apply.mvcc.state import MvccState, Pin
-from kvorum.node.apply.reads.pieces import MAX_STALL_S
+from kvorum.node.apply.watch_pins import WatchPins
+from kvorum.node.links.events import POSITIONS, Item, Positions
 from kvorum.node.links.frames import PAUSE, RESUME, SECTION, Kind, Process, split_sections
 from kvorum.node.links.link import Streams
 
@@ -23,20 +23,9 @@ SEND_BUDGET_S: Final = 0.004
 """Further keyspaces wait for the next loop iteration."""
 
 
-@dataclass(slots=True)
-class _Retention:
-    mvcc: MvccState
-    idle_s: float
-    created_at: float
-    read_at: float
-    deleted_rows: DeletedRows | None
-
-
-def _pin(pins: dict[Pin, _Retention], now: Callable[[], float], mvcc: MvccState, revision: int, idle_s: float) -> None:
-    """Compaction deletes nothing between a revision's execution and this call, although it may be scheduled."""
-    pin = Pin(revision - 1)
-    mvcc.pins.add(pin)
-    pins[pin] = _Retention(mvcc, idle_s, now(), now(), mvcc.deleted_rows.get(revision))
+def _pin(pinned: dict[int, WatchPins], keyspace_id: int, pins: WatchPins, revision: int, idle_s: float) -> None:
+    pinned[keyspace_id] = pins
+    pins.add(revision, idle_s)
 
 
 def _wants_prev(feeds: dict[int, EventFeed], keyspace_id: int) -> bool:
@@ -53,7 +42,7 @@ class KeyspaceFeeds(BackgroundJob):
         self._now = now
         self._feeds: dict[int, EventFeed] = {}
         self._paused: set[int] = set()
-        self._pins: dict[Pin, _Retention] = {}
+        self._pinned: dict[int, WatchPins] = {}
         self.pending: dict[int, None] = {}
         """The keyspaces that have something to send, in round-robin order."""
         self.on_keyspace_changed(keyspaces.default, now())
@@ -66,19 +55,23 @@ class KeyspaceFeeds(BackgroundJob):
                     (self._paused.add if payload == PAUSE else self._paused.discard)(keyspace_id)
                     self.pending[keyspace_id] = None
                 continue
+            if payload[0] == Item.PROBE:
+                if keyspace_id in self._pinned:
+                    self._pinned[keyspace_id].on_positions(Positions(*POSITIONS.unpack(payload)[1:]))
+                continue
             self.pending[keyspace_id] = None
             if (keyspace := self._keyspaces.get(keyspace_id)) is not None:
                 self._feed_of(keyspace).on_request(payload, 0)
 
     def _feed_of(self, keyspace: KeyspaceMachine) -> EventFeed:
         if keyspace.id not in self._feeds:
-            pins, mvcc = self._pins, keyspace.store.mvcc
+            pins = self._pinned.get(keyspace.id) or WatchPins(keyspace.store.mvcc, self._now)
             self._feeds[keyspace.id] = EventFeed(
                 keyspace.store.history_steps,
                 lambda: keyspace.users.enabled,
                 lambda: HistoryView(keyspace.store.database),
-                partial(_pin, pins, self._now, mvcc),
-                lambda: [pin.revision for pin, retention in pins.items() if retention.mvcc is mvcc],
+                partial(_pin, self._pinned, keyspace.id, pins),
+                pins.revisions,
             )
         return self._feeds[keyspace.id]
 
@@ -87,35 +80,45 @@ class KeyspaceFeeds(BackgroundJob):
         events = keyspace.store.take_events()
         feed = self._feeds.get(keyspace.id)
         if feed is not None:
-            feed.on_executed(events, keyspace.store.load_previous)
             self.pending[keyspace.id] = None
+            feed.has_credit = self.has_credit() and keyspace.id not in self._paused
+            feed.max_queued_bytes = shares.events if feed.has_credit else shares.events // len(self.pending)
+            feed.on_revisions(events, True, keyspace.store.load_previous)
+
+    def due_at(self, now: float) -> float:
+        return min([pins.probe_at for pins in self._pinned.values()]) if self._pinned else inf
+
+    def run_slice(self) -> None:
+        for keyspace_id, pins in self._pinned.items():
+            if pins.probe_at <= (now := self._now()):
+                pins.probed_at = now
+                if keyspace_id in self._feeds:
+                    self._feeds[keyspace_id].must_probe = True
+                    self.pending[keyspace_id] = None
 
     def tick(self, now: float) -> None:
-        for pin, retention in list(self._pins.items()):
-            # Each read has its own pin.
-            if pin.is_renewed or sum(other.revision == pin.revision for other in retention.mvcc.pins) > 1:
-                retention.read_at, pin.is_renewed = now, False
-            if now >= min(retention.read_at + retention.idle_s, retention.created_at + MAX_STALL_S):
-                del self._pins[pin]
+        for keyspace_id, pins in list(self._pinned.items()):
+            pins.expire(now)
+            if not pins.revisions():
+                del self._pinned[keyspace_id]
 
     def on_keyspace_changed(self, keyspace: KeyspaceMachine, now: float) -> None:
         keyspace.store.is_watched = partial(self._feeds.__contains__, keyspace.id)
         keyspace.store.wants_prev = partial(_wants_prev, self._feeds, keyspace.id)
 
     def on_keyspace_deleted(self, keyspace: KeyspaceMachine) -> None:
+        self._pinned.pop(keyspace.id, None)
         if (feed := self._feeds.pop(keyspace.id, None)) is not None:
             feed.close()
             self._paused.discard(keyspace.id)
             self.pending[keyspace.id] = None
 
     def send(self) -> None:
-        """Sends one frame. Without credit, the events so far become gaps.
+        """Sends one frame, if the stream has credit.
 
         The default keyspace, whose ID is 0, goes first and never ends the frame: it does not queue behind all tenants.
         """
         if not self.has_credit():
-            for keyspace_id in self.pending.keys() & self._feeds.keys():
-                self._feeds[keyspace_id].take_items(False, 0, 0)
             return
         parts: list[bytes] = []
         size_bytes = 0

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from heapq import heapify, heappop, heappush
+from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvorum.base.protocol.watch_replies import HeaderEncoder, Reply, ReplySequence
@@ -22,6 +23,7 @@ from kvorum.node.front.member import Member
 from kvorum.node.front.watch import pacing
 from kvorum.node.front.watch.groups import Registration, SharedWatch
 from kvorum.node.front.watch.shared_streams import EvictionPins, LargeReplies
+from kvorum.node.links.events import Positions
 from kvorum.node.links.references import References, unpack_pieces
 from kvorum.node.links.watches import (
     ITEM,
@@ -49,6 +51,9 @@ READ_AHEAD_STREAMS: Final = 4
 and after a pause the client would wait while the next slice is read."""
 
 MIN_STALE_TICKS: Final = 64
+
+RECONNECT_S: Final = 3.0
+"""The watchers of an interrupted stream may return for the large revisions of this time."""
 
 STEP_BYTES: Final = 2048
 """The deliveries in one step of a tenant's time share: a few dozen items."""
@@ -107,6 +112,9 @@ class Deliveries:
         self.eviction_pins = EvictionPins(call_later, member.calls)
         self.oversized_revision = 0
         """The last one that the watch process has reported."""
+        self._unconfirmed_revision = 0
+        self.interrupted_at = -inf
+        """When a full stream, or one that a proxy shares, last closed."""
         self._send = send
         self._call_soon = call_soon
         self._call_later = call_later
@@ -282,7 +290,9 @@ class Deliveries:
             elif item == WatchDelivery.OVERSIZED:
                 self._on_oversized(struct.unpack_from(f"<{count + 1}Q", data, offset), revision)
             elif item == WatchDelivery.BEHIND:
-                self._on_behind()
+                self._on_behind(struct.unpack_from(f"<{count}Q", data, offset), revision)
+            elif item == WatchDelivery.PROBE:
+                self._on_probe(int.from_bytes(data[offset:end], "little"), revision)
             elif item == WatchDelivery.FAILED:
                 registration = self._registrations.get(int.from_bytes(data[offset : offset + 8], "little"))
                 if registration is not None:  # the client resumes all its watches, at another member if it has one
@@ -320,6 +330,7 @@ class Deliveries:
                 reply = unfragmented = unfragmented or Reply(header, (events,), event_count)
             if len(events) > SMALL_BYTES:
                 for stream in [stream for stream in group.by_stream if stream.is_of_proxy]:
+                    self._expect_return(revision)
                     if (registration := group.by_stream.get(stream)) is not None:  # a write may close other streams
                         stream.evict_if_busy(registration, reply, revision)
             self.events += event_count * group.watch_count
@@ -396,6 +407,8 @@ class Deliveries:
             reply = replies[fragment]
             if reply is None:
                 reply = replies[fragment] = Reply.of(header, events, event_count, fragment * self.fragment_bytes)
+            if len(events) > SMALL_BYTES and registration.stream.is_of_proxy:
+                self._expect_return(served)
             if registration.stream.evict_if_busy(registration, reply, served):
                 continue
             # Streams whose watch has the same ID share one copy.
@@ -413,6 +426,8 @@ class Deliveries:
         self.oversized_revision = revision
         streams: dict[WatchStream, None] = {}
         for registration in filter(None, map(self._registrations.get, handles)):
+            if registration.stream.is_of_proxy:
+                self._expect_return(revision)
             if registration.stream.may_evict:
                 registration.stream.evict(registration, revision)
             else:
@@ -453,12 +468,25 @@ class Deliveries:
             self.unregister(registration)
         stream.check_caught_up()
 
-    def _on_behind(self) -> None:
-        """All live registrations fall behind; each catches up from its position under the same handle."""
-        groups, self._groups = self._groups, {}
-        for group in groups.values():
+    def _on_behind(self, numbers: tuple[int, ...], current: int) -> None:
+        """Each registration of these groups catches up from its position, under the same handle."""
+        self.delivered_revision = current
+        for group in [self._groups.pop(number) for number in numbers if number in self._groups]:
             for registration in group.by_stream.values():
                 registration.stream.fall_behind(registration)
+
+    def _on_probe(self, pinned: int, current: int) -> None:
+        self.delivered_revision = current
+        if self.now() < self.interrupted_at + RECONNECT_S:
+            self._expect_return(current)
+        behind = {stream: first for stream in self.streams if (first := stream.first_missing(pinned, current))}
+        evicted = [first for first, watches in self.eviction_pins.absent.items() if watches and first > pinned]
+        needed = min([current + 1, *behind.values(), *evicted])
+        reading = min([first for stream, first in behind.items() if stream.check_reading(first)], default=0)
+        self._queue_request(Positions(needed, reading, self._unconfirmed_revision).encode())
+
+    def _expect_return(self, revision: int) -> None:
+        self._unconfirmed_revision = max(self._unconfirmed_revision, revision)
 
     # the timers of progress_notify
 

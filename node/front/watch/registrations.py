@@ -22,6 +22,9 @@ from kvorum.server.watch.stream import BaseWatchStream
 MAX_SLICE_BYTES: Final = 2 << 20
 """A full stream still takes this much of the slice of history that has filled it, so its watches advance together."""
 
+STALLED_S: Final = 3.0
+"""A client that has read nothing of its full stream for this long no longer delays a compaction."""
+
 
 class StreamRegistrations(BaseWatchStream[ClientWatch]):
     """The part of a `WatchStream` that does not depend on requests."""
@@ -36,6 +39,8 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
     """Parked registrations whose next revision is oversized. The stream stays paused until each watch has it."""
     _transfer: RevisionTransfer | None = None
     _waits_for_memory = False
+    _read_position = (0, 0)
+    _read_at = 0.0
     may_evict = False
     """Whether a proxy shares the stream among its clients (`shared_streams.py`)."""
 
@@ -139,6 +144,25 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
             and revision >= self._progress_from
         )
 
+    def first_missing(self, after: int, last: int) -> int:
+        """The lowest position of an unsynced registration in (after, last + 1], or 0."""
+        if not self.parked and self.live_registrations == len(self.registrations):
+            return 0
+        unsynced = (item for item in (*self.registrations, *self.parked) if item.state is not WatchState.LIVE)
+        return min((item.next_revision for item in unsynced if after < item.next_revision <= last + 1), default=0)
+
+    def check_reading(self, first_missing: int) -> bool:
+        """Whether the client has read recently, or waits for the member. Call it periodically."""
+        position, now = (first_missing, self.wire.buffered_bytes), self._deliveries.now()
+        if position != self._read_position or not self.paused:
+            self._read_position, self._read_at = position, now
+        return now < self._read_at + STALLED_S
+
+    def _close(self) -> None:
+        if self.watches and (self.paused or self.may_evict):
+            self._deliveries.interrupted_at = self._deliveries.now()
+        super()._close()
+
     def _on_registered(self, registration: Registration, _revision: int) -> None:
         """Events may arrive from now on, unless the watch was cancelled meanwhile."""
         if registration in self.registrations:
@@ -208,6 +232,7 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
                 self._progress_from = watch.start
 
     def fall_behind(self, registration: Registration) -> None:
+        self._was_paused = True
         registration.group = None
         registration.state = WatchState.BEHIND
         registration.next_revision = max(registration.next_revision, self._deliveries.delivered_revision + 1)

@@ -63,27 +63,27 @@ class EvictionPins:
 
     def __init__(self, call_later: CallLater, calls: KeyspaceCalls) -> None:
         self._call_later, self._calls = call_later, calls
-        self._absent: dict[int, int] = {}
+        self.absent: dict[int, int] = {}
         """The number of watches, by revision."""
 
     def on_evicted(self, revision: int, watches: int) -> None:
-        if revision not in self._absent:
+        if revision not in self.absent:
             self._call_later(RENEW_PIN_S, partial(self._renew, revision, MAX_RENEWALS))
-        self._absent[revision] = self._absent.get(revision, 0) + watches
+        self.absent[revision] = self.absent.get(revision, 0) + watches
 
     def on_continued(self, revision: int) -> None:
-        if self._absent.get(revision):
-            self._absent[revision] -= 1
+        if self.absent.get(revision):
+            self.absent[revision] -= 1
 
     def close(self) -> None:
-        self._absent = dict.fromkeys(self._absent, 0)
+        self.absent = dict.fromkeys(self.absent, 0)
 
     def _renew(self, revision: int, remaining: int) -> None:
-        if remaining and self._absent[revision]:
+        if remaining and self.absent[revision]:
             renew_pin(self._calls, revision)
             self._call_later(RENEW_PIN_S, partial(self._renew, revision, remaining - 1))
         else:
-            del self._absent[revision]
+            del self.absent[revision]
 
 
 class LargeReplies:

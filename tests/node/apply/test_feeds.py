@@ -4,9 +4,11 @@ from contextlib import closing
 
 import pytest
 
+from kvorum.base.runtime.memory import shares
 from kvorum.node.apply import event_feed
 from kvorum.node.apply.keyspaces import feeds
-from kvorum.node.links.events import Gap, HistoryRequest, MarkerRequest, decode_items, encode_request
+from kvorum.node.apply.reads.pieces import MAX_STALL_S
+from kvorum.node.links.events import Gap, HistoryRequest, MarkerRequest, Probe, decode_items, encode_request
 from kvorum.node.links.frames import PAUSE, RESUME, SECTION, Kind, Process, split_sections
 from kvorum.node.links.ops import Op
 from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
@@ -24,7 +26,8 @@ def sent(member):
 
 
 @pytest.mark.parametrize("order", [1, -1], ids=["default", "named"])
-def test_events_of_a_paused_keyspace_become_a_gap_and_the_others_continue(tmp_path, order):
+def test_events_of_a_paused_keyspace_become_a_gap_and_the_others_continue(tmp_path, order, monkeypatch):
+    monkeypatch.setattr(shares, "events", 1000)
     member = Member(tmp_path)
     with closing(member.shell):
         paused, other = (keyspace_at(member, address) for address in (b"", member.create("a"))[::order])
@@ -39,7 +42,7 @@ def test_events_of_a_paused_keyspace_become_a_gap_and_the_others_continue(tmp_pa
         assert sent(member) == [(paused.id, Gap(1, 3))]
 
 
-@pytest.mark.parametrize(("is_read", "pinned_s"), [(False, event_feed.PIN_S), (True, feeds.MAX_STALL_S)])
+@pytest.mark.parametrize(("is_read", "pinned_s"), [(False, event_feed.PIN_S), (True, MAX_STALL_S)])
 def test_history_from_a_large_revision_outlasts_a_compaction_while_needed(tmp_path, monkeypatch, is_read, pinned_s):
     monkeypatch.setattr(event_feed, "PART_EVENTS", 1)
     monkeypatch.setattr(event_feed, "PINNED_BYTES", 1)
@@ -61,7 +64,7 @@ def test_history_from_a_large_revision_outlasts_a_compaction_while_needed(tmp_pa
             request(member, keyspace, encode_request(HistoryRequest(2, 4, 1, 1, True, None)))
             for _ in range(3):  # one part per iteration
                 member.shell.run_once()
-            return [item for _, *items in sent(member) for item in items]
+            return [item for _, *items in sent(member) for item in items if type(item) is not Probe]
 
         assert all(change[3] for change in history_after(pinned_s - 1)[0].changes)
         for _ in range(0 if is_read else 3):

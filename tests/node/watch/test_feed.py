@@ -97,11 +97,12 @@ def test_marker_request_can_turn_events_off(feed: EventFeed, store: Store) -> No
     assert take(feed, store) == []
 
 
-def test_without_credit_events_become_gap_and_requests_wait(feed: EventFeed, store: Store) -> None:
+def test_without_credit_and_space_events_become_gap_and_requests_wait(feed: EventFeed, store: Store) -> None:
+    feed.max_queued_bytes = 0
     request_marker(feed, 1)
     take(feed, store)
-    put(feed, store)
     assert take(feed, store, is_open=False) == []
+    put(feed, store)
     put(feed, store)
     assert feed.pending_bytes == 0, "nothing is encoded while there is no credit"
     request_marker(feed, 2)

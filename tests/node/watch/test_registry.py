@@ -150,12 +150,11 @@ def test_thousand_resuming_watchers_share_one_history_scan_and_its_bytes() -> No
 
 
 def test_catch_up_of_too_many_ranges_requests_history_of_all_keys() -> None:
-    world = World()
-    client = world.fronts[0].open()
-    start = world.put()
     for count in (MAX_RANGES, MAX_RANGES + 1):
+        world = World()
+        start = world.put()
         for number in range(count):
-            client.create(b"k%d" % number, start_revision=start)
+            world.fronts[0].open().create(b"k%d" % number, start_revision=start)
         world.step_front()
         world.step_watch()
         world.step_apply()
@@ -163,10 +162,6 @@ def test_catch_up_of_too_many_ranges_requests_history_of_all_keys() -> None:
         (request,) = feed_requests(world)
         assert isinstance(request, HistoryRequest)
         assert (request.ranges is None) is (count > MAX_RANGES)
-        world.run()
-        for number in range(count):
-            client.cancel(number + (MAX_RANGES if count > MAX_RANGES else 0))
-        world.run()
 
 
 @pytest.mark.slow
@@ -264,7 +259,7 @@ def test_X16_events_are_not_queued_for_front_without_credit() -> None:
 
 
 def test_progress_never_overtakes_events_withheld_for_lack_of_credit() -> None:
-    world = World(window_bytes=3000)
+    world = World(window_bytes=3000, ring_bytes=8000)
     client = world.fronts[0].open()
     client.create()
     world.run()
@@ -381,7 +376,7 @@ def stalled(world: World, client: Client) -> None:
     world.run()
     link = world.fronts[0].deliveries_link
     link.outlet.granted = link.outlet.position
-    world.put()
+    world.put(value=bytes(10_000))  # too large to wait for credit
     world.step_apply()
     world.step_watch()
 

@@ -54,6 +54,7 @@ class Script:
 
     def __init__(self, windows: int, ring_bytes: int, mark_bytes: int, max_pending_bytes: int) -> None:
         self.world = World(fronts=2, window_bytes=windows, ring_bytes=ring_bytes)
+        self.world.feed.max_queued_bytes = 6 * ring_bytes  # revisions wait whole, as keys, or not at all
         for front in self.world.fronts:
             front.deliveries._fragment_bytes = 300
             front.deliveries.max_retained_bytes = max_pending_bytes

@@ -171,6 +171,7 @@ def test_W12_future_start_revision_skips_earlier_events(world: World, client: Cl
 
 def test_W12_X15_future_start_revision_is_honoured_after_event_feed_gap() -> None:
     world = World(window_bytes=40)
+    world.feed.max_queued_bytes = 0
     client = world.fronts[0].open()
     at = world.put()
     create_watch(world, client, start_revision=at + 4)
