@@ -37,7 +37,16 @@ def assert_unharmed(load):
 
 
 def test_follower_behind_a_jittery_link_completes_as_many_calls_as_without_shedding():
-    assert_unharmed(Load(steady(100, 10), 0.5, episodes(0.24, 0.56, 0.5, 3), lambda _at: 0.0002))
+    one_way_s = episodes(0.06, 0.14, 0.5, 3)
+
+    def latency_s(at):
+        """A follower's write takes two round trips."""
+        total_s = 0.0
+        for _ in range(4):
+            total_s += one_way_s(at + total_s)
+        return total_s
+
+    assert_unharmed(Load(steady(100, 10), 0.5, latency_s, lambda _at: 0.0002))
 
 
 def draw_load(seed):
