@@ -120,6 +120,7 @@ KEYSPACE: Final = Command(
             IMPORT_RATE,
             FREEZE_TIMEOUT,
             switch("keep-source", "Keep the retired copy at the source."),
+            switch("ignore-proxies", "Move even if a proxy of the source does not list the target cluster."),
             switch("abort", "Undo an interrupted move, and delete its copy at the target."),
         ),
     ),

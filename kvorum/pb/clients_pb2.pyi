@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ClientQuery(_message.Message):
-    __slots__ = ("id", "order", "limit", "servers_only", "details", "address", "user", "keyspace", "server", "watched_key", "lease", "expires_before_s", "with_proxies", "more_leases", "console", "proxies")
+    __slots__ = ("id", "order", "limit", "servers_only", "details", "address", "user", "keyspace", "server", "watched_key", "lease", "expires_before_s", "with_proxies", "more_leases", "console", "proxies", "accepts_redacted")
     class Order(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         CALLS: _ClassVar[ClientQuery.Order]
@@ -43,6 +43,7 @@ class ClientQuery(_message.Message):
     MORE_LEASES_FIELD_NUMBER: _ClassVar[int]
     CONSOLE_FIELD_NUMBER: _ClassVar[int]
     PROXIES_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_REDACTED_FIELD_NUMBER: _ClassVar[int]
     id: int
     order: ClientQuery.Order
     limit: int
@@ -59,7 +60,8 @@ class ClientQuery(_message.Message):
     more_leases: _containers.RepeatedScalarFieldContainer[int]
     console: ConsoleConnections
     proxies: _containers.RepeatedCompositeFieldContainer[ServerProcess]
-    def __init__(self, id: _Optional[int] = ..., order: _Optional[_Union[ClientQuery.Order, str]] = ..., limit: _Optional[int] = ..., servers_only: _Optional[bool] = ..., details: _Optional[bool] = ..., address: _Optional[str] = ..., user: _Optional[str] = ..., keyspace: _Optional[str] = ..., server: _Optional[str] = ..., watched_key: _Optional[bytes] = ..., lease: _Optional[int] = ..., expires_before_s: _Optional[int] = ..., with_proxies: _Optional[bool] = ..., more_leases: _Optional[_Iterable[int]] = ..., console: _Optional[_Union[ConsoleConnections, _Mapping[str, object]]] = ..., proxies: _Optional[_Iterable[_Union[ServerProcess, _Mapping[str, object]]]] = ...) -> None: ...
+    accepts_redacted: bool
+    def __init__(self, id: _Optional[int] = ..., order: _Optional[_Union[ClientQuery.Order, str]] = ..., limit: _Optional[int] = ..., servers_only: _Optional[bool] = ..., details: _Optional[bool] = ..., address: _Optional[str] = ..., user: _Optional[str] = ..., keyspace: _Optional[str] = ..., server: _Optional[str] = ..., watched_key: _Optional[bytes] = ..., lease: _Optional[int] = ..., expires_before_s: _Optional[int] = ..., with_proxies: _Optional[bool] = ..., more_leases: _Optional[_Iterable[int]] = ..., console: _Optional[_Union[ConsoleConnections, _Mapping[str, object]]] = ..., proxies: _Optional[_Iterable[_Union[ServerProcess, _Mapping[str, object]]]] = ..., accepts_redacted: _Optional[bool] = ...) -> None: ...
 
 class ConsoleConnections(_message.Message):
     __slots__ = ("browser_host", "browser_user_agent", "caller_address")
@@ -80,7 +82,7 @@ class ClientList(_message.Message):
     def __init__(self, servers: _Optional[_Iterable[_Union[ServerProcess, _Mapping[str, object]]]] = ..., clients: _Optional[_Iterable[_Union[ClientInfo, _Mapping[str, object]]]] = ...) -> None: ...
 
 class ServerProcess(_message.Message):
-    __slots__ = ("name", "address", "index", "count", "release", "connections", "matches", "certificate_expires_s", "problem", "error", "report_age_s", "has_stopped", "client_url", "lacks_auth", "routing")
+    __slots__ = ("name", "address", "index", "count", "release", "connections", "matches", "certificate_expires_s", "problem", "error", "report_age_s", "has_stopped", "client_url", "lacks_auth", "routing", "expired", "expiring", "reload_error", "expects_proxies", "ignores_catalog", "is_redacted")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -96,6 +98,12 @@ class ServerProcess(_message.Message):
     CLIENT_URL_FIELD_NUMBER: _ClassVar[int]
     LACKS_AUTH_FIELD_NUMBER: _ClassVar[int]
     ROUTING_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_FIELD_NUMBER: _ClassVar[int]
+    EXPIRING_FIELD_NUMBER: _ClassVar[int]
+    RELOAD_ERROR_FIELD_NUMBER: _ClassVar[int]
+    EXPECTS_PROXIES_FIELD_NUMBER: _ClassVar[int]
+    IGNORES_CATALOG_FIELD_NUMBER: _ClassVar[int]
+    IS_REDACTED_FIELD_NUMBER: _ClassVar[int]
     name: str
     address: str
     index: int
@@ -111,7 +119,21 @@ class ServerProcess(_message.Message):
     client_url: str
     lacks_auth: bool
     routing: bytes
-    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., index: _Optional[int] = ..., count: _Optional[int] = ..., release: _Optional[str] = ..., connections: _Optional[int] = ..., matches: _Optional[int] = ..., certificate_expires_s: _Optional[int] = ..., problem: _Optional[str] = ..., error: _Optional[str] = ..., report_age_s: _Optional[float] = ..., has_stopped: _Optional[bool] = ..., client_url: _Optional[str] = ..., lacks_auth: _Optional[bool] = ..., routing: _Optional[bytes] = ...) -> None: ...
+    expired: ClientSample
+    expiring: ClientSample
+    reload_error: str
+    expects_proxies: bool
+    ignores_catalog: bool
+    is_redacted: bool
+    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., index: _Optional[int] = ..., count: _Optional[int] = ..., release: _Optional[str] = ..., connections: _Optional[int] = ..., matches: _Optional[int] = ..., certificate_expires_s: _Optional[int] = ..., problem: _Optional[str] = ..., error: _Optional[str] = ..., report_age_s: _Optional[float] = ..., has_stopped: _Optional[bool] = ..., client_url: _Optional[str] = ..., lacks_auth: _Optional[bool] = ..., routing: _Optional[bytes] = ..., expired: _Optional[_Union[ClientSample, _Mapping[str, object]]] = ..., expiring: _Optional[_Union[ClientSample, _Mapping[str, object]]] = ..., reload_error: _Optional[str] = ..., expects_proxies: _Optional[bool] = ..., ignores_catalog: _Optional[bool] = ..., is_redacted: _Optional[bool] = ...) -> None: ...
+
+class ClientSample(_message.Message):
+    __slots__ = ("count", "names")
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    NAMES_FIELD_NUMBER: _ClassVar[int]
+    count: int
+    names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, count: _Optional[int] = ..., names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ClientInfo(_message.Message):
     __slots__ = ("server", "server_address", "address", "user", "keyspace", "user_agent", "proxy", "certificate_expires_s", "calls_per_second", "bytes_per_second", "watches", "leases", "unsent_bytes", "lag", "watch_details", "lease_ids", "unanswered_ping_s", "matched_leases")

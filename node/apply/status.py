@@ -51,6 +51,8 @@ def build_state_report(components: ApplyComponents, now: float) -> dict[str, Any
             "kvorum_store_failing": int(bool(health.corruption or health.error)),
             "etcd_debugging_server_alarms": alarms.alarms_metric(active),
             **components.keyspace_metrics.snapshot(now, machine.keyspaces.digest),
+            "kvorum_revoked_names": len(machine.default.users.identities.revoked_names)
+            + components.keyspace_metrics.revoked_names,
             "kvorum_force_new_cluster": int(child.config.started_with_force),
             "kvorum_join_missing_members": [[[url], 1] for url in missing_members(listed, membership)],
             **(components.audit_log.metrics() if components.audit_log else {}),

@@ -13,7 +13,7 @@ from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.server import Server
 from kvorum.node.front.core import Front
 from kvorum.node.front.keyspaces.scope import Scope
-from kvorum.node.front.member import Caller, UnaryHandler, authorize_unary, with_admission
+from kvorum.node.front.member import Caller, UnaryHandler, authorize_unary, check_root, with_admission
 from kvorum.node.front.proxies import ReportingProxies
 from kvorum.node.front.services.kv import parsing
 from kvorum.node.front.watch.groups import WatchState
@@ -21,7 +21,7 @@ from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import Op
 from kvorum.node.links.state import States
 from kvorum.pb.clients_pb2 import ClientList, ClientQuery, ProxyReport, ServerProcess
-from kvorum.server.clients.merge import QUERY_TIMEOUT_S
+from kvorum.server.clients.merge import QUERY_TIMEOUT_S, UNRESPONSIVE_S, redact
 from kvorum.server.clients.scan import MAX_SCANS, ClientScanner, Watches
 
 MAX_QUERY_BYTES: Final = 64 << 10
@@ -39,6 +39,8 @@ class ClientsService:
         self.proxies = ReportingProxies(front.member, front.runtime.call_later, self.query)
         self.close = self._scanner.close
         front.on_client_query = self._on_query
+        front.metric_sources.append(self._scanner.metrics)
+        self.serving_since = front.runtime.now()
 
     def set_servers(self, servers: Sequence[Server]) -> None:
         self._scanner.servers = servers
@@ -49,11 +51,18 @@ class ClientsService:
         def handle(call: ServerCall, caller: Caller, _message: bytes, query: ClientQuery) -> None:
             if query.HasField("console"):
                 query.console.caller_address = call.peer.address
-            authorize_unary(member, caller, Op.IS_ROOT, call, partial(self.query, query, call))
+            if query.accepts_redacted:
+                respond = partial(check_root, member, caller.user, partial(self.query_servers, call))
+                authorize_unary(member, caller, Op.IS_USER, call, respond)
+            else:
+                authorize_unary(member, caller, Op.IS_ROOT, call, partial(self.query, query, call))
 
         return with_admission(member, parsing(ClientQuery, handle), learner_serves=lambda _message: True)
 
-    def query(self, query: ClientQuery, call: ServerCall) -> None:
+    def query_servers(self, call: ServerCall, is_root: bool) -> None:
+        self.query(ClientQuery(servers_only=True), call, is_root=is_root)
+
+    def query(self, query: ClientQuery, call: ServerCall, *, is_root: bool = True) -> None:
         """Responds with this member's ClientList. The caller must have been authorized."""
         fronts = [Process.FRONT + index for index in range(self._front.child.config.front_workers)]
 
@@ -65,12 +74,14 @@ class ClientsService:
                 if front not in states
             ]
             lists = [b64decode(state["clients"]) for state in states.values()]
+            if not is_root:
+                missing, lists = [redact(one) for part in lists for one in ClientList.FromString(part).servers], []
             call.reply(b"".join([ClientList(servers=missing).SerializeToString(), *lists]))
 
         query.id = 1  # an empty query would be a request for metrics
         if query.ByteSize() > MAX_QUERY_BYTES:
             call.fail(*errors.REQUEST_TOO_LARGE)
-        elif self._open_queries >= MAX_QUERIES:
+        elif self._open_queries >= (MAX_QUERIES if is_root else MAX_QUERIES // 2):
             call.fail(*reject(Reason.CALL_LIMIT))
         else:
             self._open_queries += 1
@@ -80,6 +91,8 @@ class ClientsService:
         config = self._front.child.config
         status = ServerProcess(name=config.name, index=index, count=config.front_workers, release=__version__)
         status.error, status.lacks_auth = error, not self._front.member.calls.auth_enabled
+        is_settled = self._front.runtime.now() > self.serving_since + UNRESPONSIVE_S
+        status.expects_proxies = is_settled and config.join is not None and bool(config.join.secret_file)
         return status
 
     def _on_query(self, message: bytes, respond: Callable[[dict[str, Any]], None]) -> None:

@@ -153,7 +153,7 @@ class Features:
     def _add_console(self, handlers: Handlers) -> Console | None:
         if not self._config.enable_console or self._gateway is None:
             return None
-        console = ConsoleService(self._config, self._front.member, self.view, self._runtime.call_later)
+        console = ConsoleService(self._config, self._front.member, self.view, self._runtime.call_later, self.clients)
         self._front.handlers.unary.update(console.unary)
         pages = console.pages
         pages.serve_clients = ClientsPage(self._front.member, self.clients, console).serve

@@ -408,5 +408,9 @@ def authorize(
         on_allowed()
 
 
+def check_root(member: Member, user: bytes, on_done: Callable[[bool], None]) -> None:
+    authorize(member, user, Op.IS_ROOT, b"", partial(on_done, True), lambda *_status: on_done(False))
+
+
 def authorize_unary(member: Member, caller: Caller, op: Op, call: ServerCall, on_allowed: Callable[[], None]) -> None:
     authorize(member, caller.user, op, b"", on_allowed, call.fail)

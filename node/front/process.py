@@ -111,6 +111,7 @@ class FrontProcess:
 
     def _open_listeners(self) -> None:
         self._listeners.open(for_metrics=False)
+        self._features.clients.serving_since = self._front.runtime.now()
         self._child.lifeline.report_ready()
 
     def share_input(self, time_slices: TimeSlices) -> None:

@@ -17,10 +17,9 @@ from kvorum.errors import Code, Status
 from kvorum.node.front.member import CallHeaders, Member, is_proxy
 from kvorum.node.front.services.streams import OpenStream
 from kvorum.pb.clients_pb2 import ClientList, ClientQuery, ProxyReport, ServerProcess
-from kvorum.server.clients.merge import FORGET_S, QUERY_TIMEOUT_S, UNRESPONSIVE_S
+from kvorum.server.clients.merge import FORGET_S, MAX_STATUS_BYTES, QUERY_TIMEOUT_S, UNRESPONSIVE_S
 
 MAX_WORKERS: Final = 1024
-MAX_STATUS_BYTES: Final = 1024
 
 _INVALID: Final = Status(Code.INVALID_ARGUMENT, "kvorum: a proxy's report needs a short status with its address")
 _TOO_MANY: Final = Status(Code.RESOURCE_EXHAUSTED, f"kvorum: at most {MAX_WORKERS} proxy workers report to a member")
@@ -151,6 +150,8 @@ class _ReportStream(OpenStream):
 
     def _send_proxies(self, message: bytes) -> None:
         proxies = [status for status in ClientList.FromString(message).servers if status.address]
+        for status in proxies:  # Only root learns the clients of other proxies.
+            del status.expired.names[:], status.expiring.names[:]
         self.wire.send(ClientQuery(proxies=proxies).SerializeToString())
         self._close(Code.OK, "")
 

@@ -293,6 +293,8 @@ _MEMBER: Final = (
         "Earliest expiry of the certificates in a TLS file; 0 if the file cannot be used.",
         "file",
     ),
+    gauge("kvorum_client_certificate_expiry_connections", "Clients with an expiring or expired certificate.", "state"),
+    gauge("kvorum_revoked_names", "Revoked common names in all keyspaces."),
     gauge("etcd_cluster_version", "Cluster version, as a label.", "cluster_version"),
     gauge("etcd_server_version", "etcd API version that this member implements, as a label.", "server_version"),
     gauge("etcd_server_id", "Member ID in hexadecimal, as a label.", "server_id"),

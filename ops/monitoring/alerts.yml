@@ -323,6 +323,17 @@ groups:
           summary: '{{ $labels.cluster }}: {{ $labels.file }} of {{ $labels.instance }} expires within 14 days, or is unusable'
           description: Replace the file; no restart is needed. Remove a CA that is no longer in use from its bundle.
 
+      # Certificates that last under a day have another state: healthy connections outlast them.
+      - alert: KvorumClientCertificateExpiring
+        expr: >-
+          sum without (state) (kvorum_client_certificate_expiry_connections{job=~"etcd|kvorum-proxy",
+          state=~"expiring|expired"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: clients of {{ $labels.instance }} have certificates that expire soon, or have expired'
+          description: Find them with `kvorumctl client list --sort=expiry`, and renew them. A renewed client need only reconnect.
+
       # A member issues these from the cluster secret for 7 days, and renews them when 4.7 days are left.
       - alert: KvorumCertificateNotRenewed
         expr: >-

@@ -212,8 +212,6 @@ class Callers:
         peer.caller = _CachedCaller(head.metadata, head.authority, self._generation, caller)
         if caller.tenant is not None:
             session.account.move_to(caller.tenant)
-        if session.user is None and caller.kind is TOKEN:
-            session.user = ""  # only a member knows it, unless the client has logged in on this connection
         return caller
 
     def tenant_at(self, peer: Peer, head: Head) -> Tenant | Status | None:

@@ -166,6 +166,10 @@ class KeyspaceService:
         return [cluster.prober for cluster in self._all_clusters]
 
     @property
+    def upstreams(self) -> list[Upstream]:
+        return [cluster.upstream for cluster in self._all_clusters]
+
+    @property
     def unread_clusters(self) -> list[str]:
         """Those whose catalog may claim a new connection, which therefore waits."""
         unread = (name for name, item in self._clusters.items() if not (item.has_been_read or item.has_no_catalog))
@@ -289,6 +293,7 @@ class KeyspaceService:
         for cluster in clusters:
             if cluster not in self._reporters and self.new_reporter is not None:
                 self._reporters[cluster] = self.new_reporter(cluster.upstream)
+                self._reporters[cluster].ignores_catalog = cluster is home
 
     def _on_polled(self, names: Collection[str] | None) -> None:
         """Tenants change before routes, so that no client reaches a copy whose entry does not admit it."""

@@ -48,6 +48,7 @@ _TABLE: Final = (
         "Earliest expiry of the certificates in a TLS file; 0 if the file cannot be used",
         "file",
     ),
+    gauge("kvorum_client_certificate_expiry_connections", "Clients with an expiring or expired certificate", "state"),
     gauge("kvorum_grpc_proxy_ready_workers", "Workers that have finished starting, and know their tenants"),
     gauge("kvorum_grpc_proxy_workers", "Worker processes that reported metrics"),
     counter("kvorum_grpc_proxy_tenant_requests_total", "Requests received from a tenant", "tenant"),

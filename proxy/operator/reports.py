@@ -36,6 +36,7 @@ class Reporter:
         self._upstream, self._scanner, self._status, self._logger = upstream, scanner, status, logger
         self._stream: ClientStream | None = None
         self._last_error = ""
+        self.ignores_catalog = False
         self._timer: asyncio.Handle | None = asyncio.get_running_loop().call_soon(self._report)
         upstream.add_change_listener(self._reconnect)
 
@@ -62,6 +63,7 @@ class Reporter:
 
     def _send(self, stream: ClientStream, report: ProxyReport) -> None:
         if stream is self._stream and self._timer is not None:
+            report.status.ignores_catalog = self.ignores_catalog
             stream.send(report.SerializeToString())
 
     def _reconnect(self) -> None:

@@ -32,7 +32,7 @@ from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.base.wire.peer import Session
 from kvorum.base.wire.server import CLOSED_FOR_VIOLATION, Server
-from kvorum.base.wire.tls import Reloadable
+from kvorum.base.wire.tls import Reloadable, ReloadingContext
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls, descriptor_limit
 from kvorum.pb.clients_pb2 import ServerProcess
 from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
@@ -209,7 +209,14 @@ class Proxy:
             release=__version__,
             certificate_expires_s=credential.expires_s,
             problem=self._problem(credential),
+            reload_error=self._reload_error().encode(errors="replace")[-300:].decode(errors="ignore"),
         )
+
+    def _reload_error(self) -> str:
+        """It does not wait for a handshake to find unusable TLS files."""
+        dialing = (upstream.dial_options.tls for upstream in self._keyspaces.upstreams)
+        contexts = self._listen_tls, *(tls.contexts for tls in dialing if isinstance(tls, ReloadingContext))
+        return next(filter(None, (files.check() for files in contexts if files)), self.services.reload_error())
 
     def _problem(self, credential: Credential) -> str:
         config = self._config

@@ -118,12 +118,13 @@ class Services:
         self._stop_callbacks: list[Callable[[], None]] = [keyspaces.stop, self.scanner.close]
         """Close long-lived streams at shutdown, so that their clients reconnect elsewhere."""
         self.reload: Callable[[], None] = lambda: None
-        self._metric_sources: list[Measure] = [keyspaces.metrics, pools.metrics]
+        self.reload_error: Callable[[], str] = str
+        self._metric_sources: list[Measure] = [keyspaces.metrics, pools.metrics, self.scanner.metrics]
         """Metric sources besides the transport. Every name must be in `metrics.SERIES`."""
 
         if worker.namespaces is not None:
             if status is not None:
-                keyspaces.new_reporter = lambda cluster: Reporter(cluster, self.scanner, status, logger)
+                keyspaces.new_reporter = partial(Reporter, scanner=self.scanner, status=status, logger=logger)
             callers, tracker = self.callers.for_keyspace(""), UsageTracker(upstream, spawn, logger)
             tenancy = TenantService(worker, tenants, tokens, callers, keyspaces, self._operator, tracker)
             backend.unary[AUTHENTICATE] = tenancy.authenticate
@@ -132,7 +133,7 @@ class Services:
             self.streams = {path: keyspaces.stream(path) for path in backend.streams}
             self._stop_callbacks.append(tenancy.stop)
             if config.namespaces_file:
-                self.reload = tenancy.reload
+                self.reload, self.reload_error = tenancy.reload, lambda: tenancy.reload_error
             self._metric_sources.append(tenancy.metrics)
 
         if config.has_credentials:

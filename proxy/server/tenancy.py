@@ -55,6 +55,7 @@ class TenantService:
         self._lease_checks = tracker.spawn(
             check_leases_forever(lambda: (item.leases for item in tenants.with_prefix), tracker.reader, self._logger)
         )
+        self.reload_error = ""
         self._apply(worker.namespaces)
 
     def reload(self) -> None:
@@ -62,11 +63,13 @@ class TenantService:
         try:
             file = load_namespaces_file(self._config)
         except StartFailed as error:
+            self.reload_error = f"cannot use {self._config.namespaces_file}: see the log"  # The cause may quote it.
             self._logger.error(
                 "cannot reload the namespaces file; keeping the previous configuration", error=str(error)
             )
             return
         assert file is not None
+        self.reload_error = ""
         self._apply(file)
         if self._is_first_worker:
             file.log_warnings(self._logger)

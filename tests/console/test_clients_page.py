@@ -55,7 +55,13 @@ def test_browser_logs_in_and_shows_clients_watches_limits_and_lock_holders(site,
         rows.last.get_by_role("cell").first.click()
         page.locator("#watches").get_by_role("cell", name="/config0").wait_for()
 
+        page.get_by_role("link", name="Cluster").click()
+        page.get_by_text("1 keyspace is not compacted").wait_for()
+        page.locator("#proxies tr").filter(has_text="proxy0").filter(has_text="healthy").wait_for()
+
         page.get_by_role("link", name="Users").click()
+        page.get_by_text("read and write /agents/{user}/… (per user)").wait_for()
+        page.get_by_role("button", name="Revoke role agent from agent-*").wait_for()
         page.get_by_role("button", name="Change password").last.click()
         page.get_by_label("Password", exact=True).fill("secret")
         page.keyboard.press("Enter")

@@ -179,6 +179,9 @@ def test_names_wait_for_every_member_and_an_old_proxy_is_reported(site, tmp_path
         assert put(proxy, tls) == OK
         assert "(release 0.25.0) is too old" in site.run(f"certificate revoke --name=agent-1 {flag}").errors
         wait_for(lambda tls=tls: put(proxy, tls) == errors.PERMISSION_DENIED)
+        wait_for(lambda: "too old to enforce" in site.ctl("cluster status"))
+        site.ctl(f"certificate unrevoke --name=agent-1 {flag}")
+        wait_for(lambda: "too old" not in site.ctl("cluster status"))
 
 
 @pytest.mark.full

@@ -407,6 +407,20 @@ CASES = (
         f"c: {ISSUED}/peer-ca.pem of a expires within 14 days, or is unusable",
     ),
     Case(
+        "KvorumClientCertificateExpiring",  # the expiry does not restart the delay
+        {
+            f'kvorum_client_certificate_expiry_connections{{{MEMBER},state="{state}"}}': values
+            for state, values in (
+                ("expiring", "0x4 1x4 0x10"),
+                ("expired", "0x9 1x10"),
+                ("expired_short_lived", "9x20"),
+            )
+        },
+        *(14, 15),
+        {"job": "etcd", "cluster": "c", "instance": "a"},
+        "c: clients of a have certificates that expire soon, or have expired",
+    ),
+    Case(
         "KvorumCertificateNotRenewed",  # it has 4 days left after 5 minutes
         {f'{EXPIRY}{{{MEMBER},file="{ISSUED}/{name}.pem"}}': "345900x20" for name in ("peer", "peer-ca")},
         *(15, 16),

@@ -20,10 +20,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from kvorum.base.net.certificates import KeyPair, is_valid_host, new_key_pair
+from kvorum.base.protocol.identities import BACKDATE_S
 
 CA_VALIDITY_S: Final = 3650 * 86400
-BACKDATE_S: Final = 86400
-"""A certificate is valid from this long before it is issued, which covers a clock that is set to a wrong time zone."""
 
 _HEADING: Final = "A kvorum cluster secret. Its holder has full access to the cluster: give it only to members.\n"
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----([^-]*)-----END \1-----")

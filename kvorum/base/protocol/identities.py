@@ -22,6 +22,9 @@ USER_VARIABLE: Final = b"{user}"
 MAX_REVOKED: Final = 10_000
 """Certificates in a cluster, and names. It decides the result of a logged request, so a change needs a capability."""
 
+BACKDATE_S: Final = 86400
+"""A certificate is valid from this long before it is issued, which covers a clock that is set to a wrong time zone."""
+
 EXPIRY_MARGIN_S: Final = 86400
 """A revocation outlasts its certificate by this long, because a server with a slow clock still accepts that."""
 
@@ -70,6 +73,10 @@ def read_marks(uris: Iterable[str]) -> tuple[str, TenantMark | None]:
         if uri.startswith(_PROXY_MARK):
             proxy = unquote(uri.removeprefix(_PROXY_MARK))
     return proxy, None
+
+
+def enforces_revoked_names(proxy_release: str) -> bool:
+    return tuple(map(int, re.findall("[0-9]+", proxy_release)[:2])) >= (0, 26)
 
 
 def pattern_error(name: str) -> str | None:

@@ -198,7 +198,7 @@ class Upstream:
         logger: Log,
     ) -> None:
         self.endpoints = endpoints
-        self._dial_options = dial_options
+        self.dial_options = dial_options
         self.logger = logger
         self.loop = asyncio.get_running_loop()
         self.now: Callable[[], float] = time.monotonic
@@ -328,7 +328,7 @@ class Upstream:
 
     def new_channel(self, endpoint: Endpoint) -> Channel:
         """A further connection, which the caller passes to `fail_over` or `close_channel`."""
-        dial_options = self._dial_options
+        dial_options = self.dial_options
         tls = dial_options.tls
         if endpoint.secure is False:
             tls = None
@@ -446,8 +446,8 @@ class Upstream:
         return True
 
     def notify_retry(self, path: str, reason: str) -> None:
-        if self._dial_options.observer is not None:
-            self._dial_options.observer.on_retry(path, reason)
+        if self.dial_options.observer is not None:
+            self.dial_options.observer.on_retry(path, reason)
 
     def on_rejection(self, endpoint: Endpoint) -> None:
         """The endpoint has rejected a stream, because it is not active."""
@@ -478,8 +478,8 @@ class Upstream:
         if endpoint is None or self._closed:
             return
         self.interruptions += channel is self._channel
-        if self._dial_options.observer is not None:
-            self._dial_options.observer.on_disconnected(reason)
+        if self.dial_options.observer is not None:
+            self.dial_options.observer.on_disconnected(reason)
         if endpoint in self._channels:
             self._log_unreachable(endpoint, reason)
         if self.endpoints.on_down(endpoint):

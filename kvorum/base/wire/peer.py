@@ -1,6 +1,7 @@
 """The record of a call's client, which every call, stream and HTTP exchange has as `peer`."""
 
 from collections.abc import Iterable, Mapping
+from math import inf
 from typing import Any, Final
 
 from kvorum.base.protocol.identities import TenantMark
@@ -8,6 +9,8 @@ from kvorum.base.wire.admission.accounts import UNCHARGED, Account
 from kvorum.errors import Status
 
 MAX_USER_AGENT_CHARS: Final = 128
+SHORT_LIFETIME_S: Final = 86400
+"""Shorter certificates are renewed automatically, and healthy connections outlast them."""
 _NONE_DENIED: Final[Mapping[str | None, Any]] = {}
 
 
@@ -41,7 +44,7 @@ class Session:
         self.assignments: Any = None
         """A proxy's record of the keyspaces that it has chosen for the connection."""
         self.user: str | None = None
-        """The user of its last token; empty if that is unknown, and None if it has sent no token."""
+        """The user of its last valid token, if that is known."""
         self.keyspace = self.user_agent = ""
         self.granted_leases: tuple[int, ...] = ()
         """The last few, which it may hold without having renewed them yet."""
@@ -58,8 +61,9 @@ class Peer:
         "caller",
         "certificate",
         "common_name",
+        "expires_s",
         "is_from_agent_ca",
-        "not_after",
+        "lifetime_s",
         "proxy_name",
         "session",
         "tenant",
@@ -73,7 +77,8 @@ class Peer:
         *,
         is_grpc: bool = False,
         is_from_agent_ca: bool = False,
-        not_after: str = "",
+        expires_s: int = 0,
+        lifetime_s: int = 0,
         proxy_name: str = "",
         tenant: TenantMark | None = None,
         session: Session | None = None,
@@ -87,8 +92,8 @@ class Peer:
         """The digest of that certificate."""
         self.is_from_agent_ca = is_from_agent_ca
         """Whether a proxy's --agent-ca-file has verified it. Such a client gets no tenant."""
-        self.not_after = not_after
-        """Its expiry, for `ssl.cert_time_to_seconds`."""
+        self.expires_s, self.lifetime_s = expires_s, lifetime_s
+        """Its expiry in Unix time, and the time from its issuance until then."""
         self.auth_name = self.common_name if is_grpc else None
         """The name that may authenticate a v3 call without a token. A JSON or console call never has one (A55)."""
         self.proxy_name = proxy_name if is_grpc else ""
@@ -108,6 +113,37 @@ class Peer:
             tenant=self.tenant,
             session=self.session,
         )
+
+
+class ExpiringClients:
+    """Tracks the expiry of clients' certificates. A connection outlasts it, but cannot be opened again."""
+
+    def __init__(self) -> None:
+        self._valid: dict[Peer, float] = {}  # Until the expiry, a value is the Unix time at which the state ends.
+        self._states: dict[str, dict[Peer, float]] = {"expiring": {}, "expired": {}, "expired_short_lived": {}}
+        self._next_change_s = inf
+
+    def add(self, peer: Peer) -> None:
+        if peer.expires_s and not peer.proxy_name:  # A proxy reports its current certificate itself.
+            notice_s = peer.lifetime_s / 10 if peer.lifetime_s >= SHORT_LIFETIME_S else 0
+            self._valid[peer] = peer.expires_s - notice_s
+            self._next_change_s = min(self._next_change_s, self._valid[peer])
+
+    def remove(self, peer: Peer) -> None:
+        for peers in (self._valid, *self._states.values()):
+            peers.pop(peer, None)
+
+    def by_state(self, now_unix_s: float) -> dict[str, dict[Peer, float]]:
+        if now_unix_s <= self._next_change_s:
+            return self._states
+        expiring = self._states["expiring"]
+        for peer in [peer for peer, end_s in self._valid.items() if end_s < now_unix_s]:
+            state = "expiring" if peer.lifetime_s >= SHORT_LIFETIME_S else "expired_short_lived"
+            self._states[state][peer] = self._valid.pop(peer) + peer.lifetime_s / 10
+        for peer in [peer for peer, end_s in expiring.items() if end_s < now_unix_s]:
+            self._states["expired"][peer] = expiring.pop(peer)
+        self._next_change_s = min(min(peers.values(), default=inf) for peers in (self._valid, expiring))
+        return self._states
 
 
 def user_agent_of(fields: Iterable[tuple[bytes, bytes]]) -> str:

@@ -19,7 +19,7 @@ from typing import Any, cast
 
 from kvorum.base.net import ping
 from kvorum.base.net.listeners import format_socket_address
-from kvorum.base.protocol.identities import read_marks
+from kvorum.base.protocol.identities import BACKDATE_S, read_marks
 from kvorum.base.wire.admission.accounts import UNCHARGED
 from kvorum.base.wire.admission.output import Backlog
 from kvorum.base.wire.admission.pool import MemoryPool
@@ -31,7 +31,7 @@ from kvorum.base.wire.http1.connection import Http1Connection, Http1Handler
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.exchange import Http2Exchange, Http2Handler
 from kvorum.base.wire.limits import ServerLimits
-from kvorum.base.wire.peer import Peer, Session
+from kvorum.base.wire.peer import ExpiringClients, Peer, Session
 from kvorum.base.wire.routes import RequestContext, Route, ServerShared, StreamOpen, UnaryHandler
 from kvorum.base.wire.tls import guard
 from kvorum.base.wire.transport.linger import Linger, has_unread_input, kernel_output_bytes
@@ -111,6 +111,7 @@ class Server:
         self._flush_scheduled = False
         self._protocols: set[ServedProtocol] = set()
         self._clients: dict[Session, ClientProtocol] = {}
+        self.expiring_clients = ExpiringClients()
         self._ticking: set[ServedProtocol] = set()
         self._parked: dict[int, set[GrpcProtocol]] = {}
         """Quiet connections by the second of their next tick. The others are ticked each second."""
@@ -260,6 +261,7 @@ class Server:
 
     def replace(self, old: "AcceptedProtocol", new: "ClientProtocol") -> None:
         self._clients[new.peer.session] = new
+        self.expiring_clients.add(new.peer)
         self._protocols.discard(old)
         self._protocols.add(new)
         self._ticking.discard(old)
@@ -270,6 +272,7 @@ class Server:
             self.unpark(protocol)
         if not isinstance(protocol, AcceptedProtocol):
             self._clients.pop(protocol.peer.session, None)
+            self.expiring_clients.remove(protocol.peer)
         self._protocols.discard(protocol)
         self._ticking.discard(protocol)
         self.ping_connections.discard(protocol)
@@ -726,13 +729,18 @@ def peer_of(transport: asyncio.BaseTransport, *, is_grpc: bool = False) -> Peer:
         return Peer(address, session=session)
     fields: guard.Certificate = tls.getpeercert() or {}
     proxy_name, tenant = read_marks(guard.alternative_names(fields, "URI"))
+    is_backdated = all((("organizationName", "kvorum"),) in fields.get(name, ()) for name in ("subject", "issuer"))
+    start_s, end_s = (
+        ssl.cert_time_to_seconds(fields[key]) if key in fields else 0 for key in ("notBefore", "notAfter")
+    )
     return Peer(
         address,
         guard.common_name(fields),
         guard.certificate_digest(der),
         is_grpc=is_grpc,
         is_from_agent_ca=getattr(tls, "is_from_agent_ca", False),
-        not_after=fields.get("notAfter", ""),
+        expires_s=end_s,
+        lifetime_s=end_s - start_s - is_backdated * BACKDATE_S,
         proxy_name=proxy_name,
         tenant=tenant,
         session=session,

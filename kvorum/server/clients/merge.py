@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from hashlib import sha256
 from math import inf
 from typing import Any, Final
 
 from kvorum.base.escapes import escape
 from kvorum.pb.clients_pb2 import ClientInfo, ClientList, ClientQuery, ServerProcess
 
+MAX_STATUS_BYTES: Final = 1024
+MAX_NAMED_CLIENTS: Final = 3
 MAX_LIMIT: Final = 1000
 
 QUERY_TIMEOUT_S: Final = 4.0
@@ -91,6 +94,20 @@ def _newest_workers(processes: Iterable[ServerProcess]) -> list[ServerProcess]:
     by_proxy = {key[:2]: worker for key, worker in sorted(newest.items(), key=lambda item: -item[1].report_age_s)}
     # A proxy that has crashed may have been started again with fewer workers.
     return [one for key, one in sorted(newest.items()) if not one.has_stopped and one.index < by_proxy[key[:2]].count]
+
+
+def reporting_workers(processes: Iterable[ServerProcess]) -> list[ServerProcess]:
+    return [worker for worker in _newest_workers(processes) if worker.report_age_s < UNRESPONSIVE_S]
+
+
+def redact(process: ServerProcess) -> ServerProcess:
+    """Leaves the facts for the notices of a user without the root role, who may list neither proxies nor clients."""
+    public = "index", "count", "release", "report_age_s", "has_stopped", "expects_proxies", "ignores_catalog"
+    result = ServerProcess(is_redacted=True, **{name: getattr(process, name) for name in public})
+    result.address = process.address and sha256(f"{process.name} {process.address}".encode()).hexdigest()
+    result.expired.count, result.expiring.count = process.expired.count, process.expiring.count
+    result.reload_error = process.reload_error and "the root role sees which"
+    return result
 
 
 def summarize_proxies(processes: Iterable[ServerProcess]) -> list[dict[str, Any]]:

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
 from heapq import heappush, heappushpop
+from itertools import islice
 from struct import Struct
 from typing import Final, NamedTuple, Protocol
 
 from kvorum.base.protocol.ranges import FROM_KEY
+from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.wire.peer import Peer, Session
 from kvorum.base.wire.server import ClientProtocol, GrpcProtocol, Server
 from kvorum.base.wire.transport.linger import has_unread_input, undelivered_bytes
 from kvorum.pb.clients_pb2 import ClientInfo, ClientQuery, ProxyReport, ServerProcess, WatchInfo
-from kvorum.server.clients.merge import MAX_LIMIT, rank
+from kvorum.server.clients.merge import MAX_LIMIT, MAX_NAMED_CLIENTS, MAX_STATUS_BYTES, rank
 from kvorum.server.clients.renewals import Renewals
 
 WINDOW_S: Final = 1.0
@@ -42,8 +42,6 @@ _TCP_BYTES: Final = Struct("=120xQQ")
 _PING_BYTES: Final = 17
 _TLS_RECORD_BYTES: Final = 29
 """The overhead of a record in TLS 1.2 with AES-GCM. TLS 1.3 has 7 bytes less."""
-
-_expiry_s: Final = lru_cache(1024)(ssl.cert_time_to_seconds)
 
 
 class Watches(NamedTuple):
@@ -94,6 +92,7 @@ class ClientScanner:
         """Completes `status`, and gives `on_done` a report with it; possibly synchronously."""
         report = ProxyReport(status=status, query_id=query.id)
         report.status.connections = sum(server.connections_open for server in self.servers)
+        self._add_expiring_clients(report.status)
         if query.servers_only or query.server not in ("", status.name, status.address):
             on_done(report)
         elif len(self._tasks) >= MAX_SCANS:
@@ -103,6 +102,22 @@ class ClientScanner:
             task = asyncio.get_running_loop().create_task(self._scan(query, report, on_done))
             self._tasks.add(task)
             task.add_done_callback(self._on_finished)
+
+    def metrics(self) -> MetricValues:
+        name = "kvorum_client_certificate_expiry_connections"
+        return sum_metrics({name: [[[state], len(peers)]]} for state, peers in self._expiring_clients())
+
+    def _expiring_clients(self) -> list[tuple[str, dict[Peer, float]]]:
+        return [item for server in self.servers for item in server.expiring_clients.by_state(time.time()).items()]
+
+    def _add_expiring_clients(self, status: ServerProcess) -> None:
+        for state, peers in self._expiring_clients():
+            sample = status.expiring if state == "expiring" else status.expired
+            sample.count += len(peers)
+            for peer in islice(peers, MAX_NAMED_CLIENTS - len(sample.names)):
+                sample.names.append(_printable(f"{peer.common_name or 'a client'} at {peer.address}"))
+                if status.ByteSize() > MAX_STATUS_BYTES - 128:  # A query adds its matches or its error.
+                    del sample.names[-1]
 
     def close(self) -> None:
         for task in self._tasks:
@@ -206,8 +221,7 @@ class _Scan:
                     client.unsent_bytes + undelivered_bytes(client.transport),
                     self._unanswered_ping_s(client),
                 )
-                expiry_s = _expiry_s(peer.not_after) if order == ClientQuery.EXPIRY and peer.not_after else 0
-                row = (rank(order, *load, held.lag, held.watches, held.leases, expiry_s), number, peer, load)
+                row = (rank(order, *load, held.lag, held.watches, held.leases, peer.expires_s), number, peer, load)
                 (heappush if len(self._top) < limit else heappushpop)(self._top, row)
             yield
 
@@ -234,7 +248,7 @@ class _Scan:
             return False
         if query.HasField("keyspace") and query.keyspace != _keyspace_of(peer) and not query.HasField("watched_key"):
             return False
-        if query.expires_before_s and not (peer.not_after and _expiry_s(peer.not_after) < query.expires_before_s):
+        if query.expires_before_s and not 0 < peer.expires_s < query.expires_before_s:
             return False
         user, wanted = _user_of(peer), query.user
         return user.startswith(wanted[:-1]) if wanted.endswith("*") else wanted in ("", user)
@@ -251,7 +265,7 @@ class _Scan:
                 keyspace=_keyspace_of(peer),
                 user_agent=peer.session.user_agent,
                 proxy=_printable(peer.proxy_name),
-                certificate_expires_s=_expiry_s(peer.not_after) if peer.not_after else 0,
+                certificate_expires_s=peer.expires_s,
                 calls_per_second=calls,
                 bytes_per_second=transferred,
                 watches=held.watches,
@@ -299,8 +313,8 @@ def host_of(peer: Peer) -> str:
 
 
 def _user_of(peer: Peer) -> str:
-    """A token takes precedence over a certificate."""
-    return (peer.common_name or "") if peer.session.user is None else peer.session.user
+    """A token whose user is known takes precedence over a certificate."""
+    return peer.session.user or peer.common_name or ""
 
 
 def _keyspace_of(peer: Peer) -> str:

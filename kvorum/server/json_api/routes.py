@@ -7,8 +7,8 @@ from typing import Final, NamedTuple
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from kvorum.base.protocol.methods import JSON_PATHS
-from kvorum.pb import election_pb2, lock_pb2, rpc_pb2
+from kvorum.base.protocol.methods import JSON_PATHS, ROLE_GET
+from kvorum.pb import election_pb2, identity_pb2, lock_pb2, rpc_pb2
 
 
 class JsonRoute(NamedTuple):
@@ -39,3 +39,5 @@ METHODS: Final = _methods()
 """All RPCs by gRPC path. Also used for metric labels."""
 
 ROUTES: Final = {http_path: METHODS[path] for http_path, path in JSON_PATHS.items()}
+# The console also shows per-user permissions, which strict clients of etcd's path would reject as an unknown field.
+ROUTES["/v3/kvorum/role/get"] = METHODS[ROLE_GET]._replace(reply=identity_pb2.RoleGetResponse)

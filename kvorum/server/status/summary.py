@@ -9,8 +9,9 @@ from typing import Any, Final
 
 from kvorum.base.cli.tables import format_size
 from kvorum.base.escapes import escape
+from kvorum.base.protocol.identities import enforces_revoked_names
 from kvorum.errors import MEMBER_WAITING
-from kvorum.server.clients.merge import HEALTHY, UNREACHABLE, summarize_proxies
+from kvorum.server.clients.merge import HEALTHY, MAX_NAMED_CLIENTS, UNREACHABLE, reporting_workers, summarize_proxies
 from kvorum.server.status.facts import Facts
 
 MAX_LAG_ENTRIES: Final = 1000
@@ -77,7 +78,7 @@ _CONDITIONS: Final = {
 
 NOTICES: Final = frozenset(
     {"keyspaces_no_space", "keyspaces_incomplete", "keyspaces_retired", "even_voters", "mixed_releases"}
-    | {"proxy", "no_auth", "keyspaces_no_retention"}
+    | {"proxy", "no_auth", "keyspaces_no_retention", "no_proxy", "proxy_outdated", "proxy_reload", "client_certificate"}
 )
 """The kinds that are shown, but leave the cluster healthy: they are a tenant's doing, or may be intended."""
 
@@ -112,8 +113,9 @@ class Cluster:
         # Replicated facts come from the most up-to-date member, so that one that is cut off cannot revive old ones.
         self._newest = max(responding, key=lambda member: member.applied, default=Facts())
         self._healthy_voters = [voter for voter in self._voters if self._fault(voter) is None]
-        self._proxies = summarize_proxies(process for member in responding for process in member.processes)
-        self._lacks_auth = any(process.lacks_auth for member in responding for process in member.processes)
+        processes = [process for member in responding for process in member.processes]
+        self._proxies = summarize_proxies(process for process in processes if not process.is_redacted)
+        self._fronts, self._workers = [one for one in processes if not one.address], reporting_workers(processes)
         reports = [member.backup for member in responding if member.backup]
         self._backup = min(reports, key=lambda report: report["reported_s_ago"], default=None)
 
@@ -122,7 +124,9 @@ class Cluster:
         found = [asdict(problem) for problem in self._problems()]
         problems = [problem for problem in found if problem["kind"] not in NOTICES]
         is_known = not self._membership_error
-        expiries = [expiry for member in self._responding for expiry in member.certificates.values()]
+        files = [item for member in self._responding for item in member.certificates.items()]
+        overdue_s = self._now_unix_s + RENEWED_EXPIRY_WARNING_S
+        expiries = [expiry for path, expiry in files if expiry < overdue_s or not _RENEWED_FILE.fullmatch(path)]
         spare_voters = len(self._healthy_voters) - self._quorum
         return {
             "healthy": not problems,
@@ -260,6 +264,8 @@ class Cluster:
         yield from self._replication_problems()
         yield from self._keyspace_problems()
         yield from self._proxy_problems()
+        yield from dict.fromkeys(self._worker_problems())
+        yield from self._client_problems()
         if len(releases := sorted({member.release for member in self._responding if member.release})) > 1:
             step = "Finish the rolling upgrade. New features wait until every member has them."
             yield Problem("mixed_releases", f"the members run different releases: {', '.join(releases)}", step)
@@ -330,7 +336,7 @@ class Cluster:
                 yield Problem("certificate", f"{path} of {member.label} {state}", step, member.id)
 
     def _proxy_problems(self) -> Iterator[Problem]:
-        if self._proxies and self._lacks_auth:
+        if self._proxies and any(front.lacks_auth for front in self._fronts):
             text = "authentication is disabled, so any client with a certificate can reach every keyspace at a member"
             yield Problem("no_auth", text, "Run `kvorumctl user add root --no-password` and `kvorumctl auth enable`.")
         for proxy in self._proxies:
@@ -344,6 +350,35 @@ class Cluster:
                 state = f"expires in {format_age(left_s)}" if left_s > 0 else "has expired"
                 step = "Run `kvorumctl secret issue --proxy` again, and replace its files. No restart is needed."
                 yield Problem("certificate", f"the certificate of {label} {state}", step)
+
+    def _worker_problems(self) -> Iterator[Problem]:
+        # A proxy reports to only one member, so all of them must miss it.
+        is_expected = all(any(one.expects_proxies for one in member.processes) for member in self._members)
+        if is_expected and self._newest.keyspaces.get("active") and all(one.ignores_catalog for one in self._workers):
+            step = "Tenants need a proxy. Start one with --credentials, or check its log and its list of clusters."
+            yield Problem("no_proxy", "named keyspaces exist, but no proxy reports that it serves them", step)
+        for worker in self._workers:
+            label = "a proxy" if worker.is_redacted else escape(f"the proxy {worker.name} at {worker.address}".encode())
+            if self._newest.has_revoked_names and not enforces_revoked_names(worker.release):
+                step = "Upgrade it to 0.26.0 or later. Until then, a revoked client may keep working there."
+                yield Problem("proxy_outdated", f"{label} is too old to enforce the revoked names", step)
+            if error := escape(worker.reload_error.encode()):
+                step = "Its previous version stays in force. Repair the file; a namespaces file also needs SIGHUP."
+                yield Problem("proxy_reload", f"{label} has failed to reload a file: {error}", step)
+
+    def _client_problems(self) -> Iterator[Problem]:
+        step = (
+            "Renew the certificates, as with `kvorumctl secret issue`: an expired one cannot connect again. A renewed "
+            "client need only reconnect. `kvorumctl client list --sort=expiry` lists them."
+        )
+        for state, text in ("expired", "has expired"), ("expiring", "has less than a tenth of its lifetime left"):
+            samples = [getattr(process, state) for process in (*self._fronts, *self._workers)]
+            if count := sum(sample.count for sample in samples):
+                names = sorted(escape(name.encode()) for sample in samples for name in sample.names)[:MAX_NAMED_CLIENTS]
+                rest = f" and {count - len(names)} more" if count > len(names) else ""
+                subject = "1 client is" if count == 1 else f"{count} clients are"
+                found = f"{subject} connected with a certificate that {text}"
+                yield Problem("client_certificate", f"{found}: {', '.join(names)}{rest}" if names else found, step)
 
     def _replication_problems(self) -> Iterator[Problem]:
         newest, backup = self._newest, self._backup

@@ -20,7 +20,7 @@ replica of the same name, or if the source is frozen by a move to another cluste
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
 from kvorum.pb.operator_pb2 import Attempt, Catalog, CatalogEntry, Description
@@ -62,6 +62,7 @@ class Move:
         self._found_frozen = False
         """Whether an earlier run has left the source frozen, and no `Cutover` has taken over the warning about that."""
         self.pause_s: float | None = None
+        self.check_proxies: Callable[[], Awaitable[None]] | None = None
 
     async def run(self, *, keep_source: bool) -> Description:
         """Performs or finishes the move, and returns the description of the active copy at the target."""
@@ -99,6 +100,8 @@ class Move:
                 await self._cut_over(sources[attempt.source_id], moved.entry)
         else:
             origin = await self._source_entry()
+            if self.check_proxies and origin.state != CatalogEntry.FROZEN:  # Nothing may prolong a freeze.
+                await self.check_proxies()
             moved = await self._resume(origin) or await self._start(origin)
         for entry in await self._source.copies(self._name, CatalogEntry.RETIRED):
             if entry.id == moved.entry.attempt.source_id and not keep_source:

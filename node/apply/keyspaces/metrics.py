@@ -45,7 +45,7 @@ class KeyspaceMetrics:
         self._selected_at = -inf
         self._busy_s: dict[int, float] = {}
         self._states: Counter[int] = Counter()
-        self._oldest_replica_ms = self._digest = 0
+        self._oldest_replica_ms = self._digest = self.revoked_names = 0
         self._conditions: dict[str, list[str]] = {}
 
     def snapshot(self, now: float, digest: int = 0) -> MetricValues:
@@ -77,6 +77,7 @@ class KeyspaceMetrics:
         shared = shared_reports(replicas)
         times = (current_progress(entry, shared).caught_up_ms for entry in replicas if not entry.progress.source_moved)
         self._oldest_replica_ms = min(times, default=0)
+        self.revoked_names = sum(len(one.settings.revoked_names) for one in entries if one.state != one.RETIRED)
         self._conditions = _conditions(keyspaces)
         before = self._busy_s
         self._busy_s = {keyspace.id: keyspace.busy_s for keyspace in keyspaces}

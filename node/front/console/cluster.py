@@ -41,8 +41,6 @@ class MemberTransport(Protocol):
     def request_report(self, urls: Sequence[str], since: float, token: str, on_done: ReportDone) -> None:
         """Requests a member's report with the samples after `since`. `token` is the console user's, or ""."""
 
-    def close_except(self, keep: Sequence[Sequence[str]]) -> None: ...
-
 
 def report(
     member_id: int, name: str, states: States, samples: list[dict[str, Any]], certificates: MetricValues | None = None
@@ -145,9 +143,6 @@ class ClusterView:
         if self.now() - self._refreshed_at > STALE_AFTER_S:
             for last_report in self._last_reports.values():
                 last_report.reset()
-        self.transport.close_except(
-            [member.clientURLs for member in self._members if member.clientURLs and member.ID != self.member_id]
-        )
         self._pending_reports = 1
         self._schedule_respond()
         for member in self._members:

@@ -6,6 +6,7 @@ import asyncio
 import random
 import ssl
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +23,8 @@ from kvorum.node.config import Config
 from kvorum.node.front.console.cluster import REPORT, ReportDone, parse_report_response
 
 TIMEOUT_S: Final = 1.5
+MAX_AGE_S: Final = 60.0
+"""A connection must not outlast this member's certificate, or the status would report an expired client."""
 MAX_REPORT_BYTES: Final = 4 << 20
 """Thirty minutes of samples take 40 KiB, and the clients of a front or proxy worker 20 KiB."""
 
@@ -53,14 +56,16 @@ class MemberClients:
                 done(Code.UNKNOWN, str(error), b"")
                 return
             self._upstreams[key] = upstream
+            self._closing.add(task := asyncio.get_running_loop().create_task(self._expire(key)))
+            task.add_done_callback(self._closing.discard)
         upstream.call(path, request, done, encode_metadata({"authorization": (token,)}) if token else None, timeout_s)
 
-    def close_except(self, keep: Sequence[Sequence[str]]) -> None:
-        keep_keys = {tuple(urls) for urls in keep}
-        for key in [existing for existing in self._upstreams if existing not in keep_keys]:
-            task = asyncio.get_running_loop().create_task(self._upstreams.pop(key).close())
-            self._closing.add(task)
-            task.add_done_callback(self._closing.discard)
+    async def _expire(self, key: tuple[str, ...]) -> None:
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(self._upstreams[key].close)
+            await asyncio.sleep(MAX_AGE_S)
+            del self._upstreams[key]
+            await asyncio.sleep(MAX_AGE_S / 6)  # Its calls in flight may finish.
 
     def _dial_options(self) -> DialOptions:
         if self._cached_dial_options is None:

@@ -12,7 +12,6 @@ from typing import Final
 
 from kvorum.base.wire.exchange import JSON, Request
 from kvorum.node.front.console import keyspace_api
-from kvorum.node.front.console.cluster import ClusterView
 from kvorum.node.links.requests import Op
 from kvorum.server.console.files import NO_STORE, ROOT, SECURITY_HEADERS, ServerKind, send_file
 
@@ -21,10 +20,11 @@ CROSS_ORIGIN: Final = "cross-origin request rejected: only the console's pages m
 
 Authorize = Callable[[Request, Op, Callable[[], None]], None]
 """Calls back if the request's token passes that check, and otherwise responds with the error."""
+GetPage = Callable[[float, str, Callable[[bytes], None]], None]
 
 
 class Console:
-    def __init__(self, cluster: ClusterView, authorize: Authorize, serve_keyspaces: Callable[[Request], None]) -> None:
+    def __init__(self, cluster: GetPage, authorize: Authorize, serve_keyspaces: Callable[[Request], None]) -> None:
         self._serve_keyspaces = serve_keyspaces
         self._cluster = cluster
         self._authorize = authorize
@@ -63,4 +63,4 @@ class Console:
             return
         token = request.header(b"authorization") or ""
         respond = partial(request.respond, 200, (JSON, NO_STORE, *SECURITY_HEADERS))
-        self._authorize(request, Op.IS_USER, partial(self._cluster.get_page, since, token, respond))
+        self._authorize(request, Op.IS_USER, partial(self._cluster, since, token, respond))

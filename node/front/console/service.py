@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import time
+from base64 import b64encode
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 import orjson
 
+from kvorum.base.protocol.identities import strip_bearer
 from kvorum.base.runtime.side_thread import SideThread
 from kvorum.base.timers import CallLater
 from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.base.wire.exchange import Request
 from kvorum.errors import Code, Status
 from kvorum.node.config import Config
+from kvorum.node.front.clients import ClientsService
 from kvorum.node.front.console.certificates import CertificateExpiries
 from kvorum.node.front.console.cluster import REPORT, ClusterView, ReportDone, Reporter
 from kvorum.node.front.console.history import INTERVAL_S
@@ -28,6 +31,7 @@ from kvorum.node.front.member import (
     UnaryHandler,
     authorize,
     authorize_unary,
+    check_root,
     http_caller,
     resolve_user,
     with_admission,
@@ -44,18 +48,19 @@ if TYPE_CHECKING:
 class ConsoleService:
     """A member's console backend. `pages` serves browsers, and `unary` serves other members."""
 
-    def __init__(self, config: Config, member: Member, view: LocalMemberView, call_later: CallLater) -> None:
-        self._member = member
+    def __init__(
+        self, config: Config, member: Member, view: LocalMemberView, call_later: CallLater, clients: ClientsService
+    ) -> None:
+        self._member, self._clients = member, clients
         self._call_later = call_later
         expiries = CertificateExpiries(view.tls_files(), SideThread(asyncio.get_running_loop()).run, member.calls.now)
         self._reporter = Reporter(member.member_id, config.name, view.gather_states, expiries.latest)
         self._config = config
-        self._member_clients: MemberClients | None = None
-        self.pages = Console(
-            ClusterView(member.member_id, self.list_members, self._reporter.report, self, member.calls.now, call_later),
-            self.authorize,
-            lambda request: serve_keyspaces(member, view, request),
-        )
+        self._views = [  # Root's reports name proxies and clients, so other users have their own cache.
+            ClusterView(member.member_id, self.list_members, report, self, member.calls.now, call_later)
+            for report in (partial(self._report, is_root=False), partial(self._report, is_root=True))
+        ]
+        self.pages = Console(self._get_page, self.authorize, lambda request: serve_keyspaces(member, view, request))
         self.unary: dict[str, UnaryHandler] = {
             REPORT: with_admission(member, self._on_report, learner_serves=lambda _message: True)
         }
@@ -65,6 +70,19 @@ class ConsoleService:
         """See `Authorize`."""
         member, reject = self._member, partial(respond_with_error, request)
         resolve_user(member, http_caller(request), lambda user: authorize(member, user, op, b"", on_allowed, reject))
+
+    def _get_page(self, since: float, token: str, on_done: Callable[[bytes], None]) -> None:
+        def on_user(user: bytes) -> None:
+            check_root(self._member, user, lambda is_root: self._views[is_root].get_page(since, token, on_done))
+
+        resolve_user(self._member, Caller(token=strip_bearer(token) or None), on_user)
+
+    def _report(self, since: float, on_done: ReportDone, is_root: bool) -> None:
+        def on_servers(servers: bytes | Status) -> None:
+            extra = {} if isinstance(servers, Status) else {"servers": b64encode(servers).decode()}
+            self._reporter.report(since, lambda report: on_done(report if isinstance(report, str) else report | extra))
+
+        self._clients.query_servers(CallbackCall(on_servers), is_root)
 
     def _sample_periodically(self) -> None:
         self._reporter.sample(time.time())
@@ -89,21 +107,16 @@ class ConsoleService:
             else:
                 call.reply(orjson.dumps(result))
 
-        authorize_unary(self._member, caller, Op.IS_USER, call, lambda: self._reporter.report(since, on_done))
+        respond = partial(check_root, self._member, caller.user, partial(self._report, since, on_done))
+        authorize_unary(self._member, caller, Op.IS_USER, call, respond)
 
     # MemberTransport. The client is imported only when the console is first opened.
 
-    @property
+    @cached_property
     def member_clients(self) -> MemberClients:
-        if self._member_clients is None:
-            from kvorum.node.front.console.member_clients import MemberClients
+        from kvorum.node.front.console.member_clients import MemberClients
 
-            self._member_clients = MemberClients(self._config)
-        return self._member_clients
+        return MemberClients(self._config)
 
     def request_report(self, urls: Sequence[str], since: float, token: str, on_done: ReportDone) -> None:
         self.member_clients.request_report(urls, since, token, on_done)
-
-    def close_except(self, keep: Sequence[Sequence[str]]) -> None:
-        if self._member_clients is not None:
-            self._member_clients.close_except(keep)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from base64 import b64decode
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from kvorum.base.telemetry.series import MetricValues
 from kvorum.node.links.stats import SERIES
+from kvorum.pb.clients_pb2 import ClientList
 from kvorum.server.status.facts import REPORTED_SERIES, Facts
 from kvorum.server.status.summary import Cluster
 
@@ -54,6 +56,7 @@ def _facts(member: Mapping[str, Any]) -> Facts:
         caught_up_at=keyspace.get("caught_up_at", 0),
         has_replica_failed=bool(keyspace.get("error")),
         backup=member.get("backup"),
+        processes=ClientList.FromString(b64decode(member.get("servers", ""))).servers,
     )
     facts.add_metrics(member.get("metrics", ()))
     facts.add_errors([*member.get("alarms", ()), *member.get("storage_errors", ())])

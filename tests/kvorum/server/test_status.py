@@ -5,6 +5,7 @@ import pytest
 from kvorum.errors import MEMBER_WAITING, NO_LEADER
 from kvorum.node.apply.reads.backup_age import BackupAge
 from kvorum.node.links.stats import SERIES
+from kvorum.pb.clients_pb2 import ServerProcess
 from kvorum.pb.operator_pb2 import ReportBackupRequest
 from kvorum.server.status.facts import REPORTED_SERIES, Alarm, Facts
 from kvorum.server.status.summary import DAY_S, MAX_LAG_ENTRIES, Cluster
@@ -194,3 +195,35 @@ def test_unconfirmed_backup_is_a_problem():
     backup = BackupAge(lambda: 0)
     backup.record(ReportBackupRequest(age_ms=1, is_unconfirmed=True).SerializeToString())
     assert kinds(members(a={"backup": backup.report()})) == ["backup_unconfirmed"]
+
+
+FRONT = ServerProcess(expects_proxies=True)
+
+
+def proxy(release="0.26.0", **fields):
+    return ServerProcess(address="p:1", count=1, release=release, certificate_expires_s=2 * NOW, **fields)
+
+
+@pytest.mark.parametrize(
+    ("processes", "facts", "expected"),
+    [
+        ([FRONT], {}, ["no_proxy"]),
+        ([FRONT, proxy(has_stopped=True)], {}, ["no_proxy"]),
+        ([FRONT], {"keyspaces": {"replica": 1}}, []),
+        ([ServerProcess()], {}, []),  # It has just started, or has no cluster secret.
+        ([], {}, []),
+        ([FRONT, proxy("0.25.0")], {}, []),
+        ([FRONT, proxy("0.25.0")], {"has_revoked_names": True}, ["proxy_outdated"]),
+        ([FRONT, proxy()], {"has_revoked_names": True}, []),
+    ],
+)
+def test_missing_or_outdated_proxy_is_a_notice_only_when_it_matters(processes, facts, expected):
+    first = {"processes": [FRONT], "keyspaces": {"active": 1}, **facts}
+    found = summary(members("ab", a=first, b={"processes": processes}))
+    assert found["healthy"] and [notice["kind"] for notice in found["notices"]] == expected
+
+
+@pytest.mark.parametrize(("left_days", "shown_days"), [(6, 900), (3, 3)])
+def test_self_renewing_certificate_is_announced_only_when_its_renewal_is_overdue(left_days, shown_days):
+    files = {f"{ISSUED}/client.pem": NOW + left_days * DAY_S, f"{ISSUED}/client-ca.pem": NOW + 900 * DAY_S}
+    assert summary(members(a={"certificates": files}))["certificates_expire_in_s"] == shown_days * DAY_S

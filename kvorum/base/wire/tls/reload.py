@@ -68,22 +68,30 @@ class Reloadable(Generic[T]):
         self._value = loaded
         return loaded
 
+    def check(self) -> str:
+        """Reloads changed files, and returns why they are unusable, or ""."""
+        try:
+            self.current()
+        except OSError as error:
+            return str(error)
+        return self._failure if self._retry_at < inf else ""
+
 
 class ReloadingContext(StandardContext):
     """An SSL context that uses the newest files for each new connection."""
 
-    _contexts: Reloadable[ssl.SSLContext]
+    contexts: Reloadable[ssl.SSLContext]
 
     def __new__(cls, contexts: Reloadable[ssl.SSLContext]) -> Self:
         context = super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
-        context._contexts = contexts
+        context.contexts = contexts
         return context
 
     def wrap_bio(self, *arguments: Any, **kwargs: Any) -> ssl.SSLObject:
-        return self._contexts.current().wrap_bio(*arguments, **kwargs)
+        return self.contexts.current().wrap_bio(*arguments, **kwargs)
 
     def wrap_socket(self, *arguments: Any, **kwargs: Any) -> ssl.SSLSocket:
-        return self._contexts.current().wrap_socket(*arguments, **kwargs)
+        return self.contexts.current().wrap_socket(*arguments, **kwargs)
 
 
 def _version(path: str) -> _Version:

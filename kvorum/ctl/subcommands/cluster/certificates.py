@@ -2,31 +2,28 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import re
 import time
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
-from kvorum import Client
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.base.escapes import escape
 from kvorum.base.protocol import methods
-from kvorum.base.protocol.identities import EXPIRY_MARGIN_S, MAX_REVOKED, TenantMark
+from kvorum.base.protocol.identities import EXPIRY_MARGIN_S, MAX_REVOKED, TenantMark, enforces_revoked_names
 from kvorum.base.quoting import quoted
 from kvorum.base.tenancy.tenant_settings import revoked_names_error, settings_error
 from kvorum.client import api
 from kvorum.client.keyspace import LIST
 from kvorum.ctl.certificate_files import read_client_certificate
-from kvorum.ctl.session import Session, create_client
+from kvorum.ctl.session import Session
 from kvorum.ctl.settings import reject_keyspace
 from kvorum.ctl.subcommands.cluster.known_names import connected_clients, keyspace_label, warn_of_unknown_names
 from kvorum.ctl.subcommands.cluster.status import format_time_left
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, operator_command
-from kvorum.ctl.subcommands.tenants.certificates import running_proxies
 from kvorum.ctl.subcommands.tenants.keyspaces import edit_settings
+from kvorum.ctl.subcommands.tenants.proxies import running_proxies
 from kvorum.pb.operator_pb2 import (
     Catalog,
     CatalogEntry,
@@ -46,8 +43,6 @@ REVOKE: Final = api.Method(methods.OPERATOR_REVOKE, RevokeRequest, IdentitiesRes
 HEADINGS: Final = ("name", "keyspace", "serial number", "expires")
 
 _SERVING: Final = (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)
-_NAMES_RELEASE: Final = (0, 26)
-"""The first whose proxies enforce revoked names."""
 _NOT_ACTIVE_HINT: Final = "Run this in the cluster that serves the keyspace, after any move has finished."
 
 
@@ -158,21 +153,20 @@ async def _revoke_names(context: OperatorContext) -> None:
     if not has_names:
         log("Warning: the first revoked name ends rollbacks to releases before 0.26.0, even if you lift it.")
     await warn_of_unknown_names(context, names, clients, [one for one in entries if one.state in _SERVING])
-    outdated = await asyncio.to_thread(_check_proxies, context, names)
+    outdated = await _check_proxies(context, names)
     text = "".join(f"Revoked the name {quoted(name)} in {keyspace_label(keyspace)}\n" for name in names)
     context.show(text, {"names": names, "keyspace": keyspace, "outdated_proxies": outdated})
 
 
-def _check_proxies(context: OperatorContext, names: Sequence[str]) -> list[dict[str, str]]:
+async def _check_proxies(context: OperatorContext, names: Sequence[str]) -> list[dict[str, str]]:
     """Warns of the proxies that are too old to enforce revoked names, and returns them."""
-    with create_client(Client, context.session.cluster_client_kwargs) as client:
-        workers = running_proxies(client, "cannot check the release of")
+    workers = await running_proxies(context.keyspaces.connection, "cannot check the release of")
     outdated = []
     for name, address, release in sorted({(worker.name, worker.address, worker.release) for worker in workers}):
         label = escape(f"the proxy {name} at {address} (release {release})".encode())
         if name in names:
             context.host.log(f"Warning: {label} keeps working, because only its certificate's file can revoke it.")
-        if tuple(map(int, re.findall("[0-9]+", release)[:2])) < _NAMES_RELEASE:
+        if not enforces_revoked_names(release):
             outdated.append({"name": name, "address": address, "release": release})
             context.host.log(
                 f"Warning: {label} is too old to enforce revoked names: upgrade it. Until then, open watches and "

@@ -86,7 +86,7 @@ def issue(invocation: Invocation) -> None:
         secret = _read_secret(path)
         signers, mark = secret.client_cas, proxy_mark(names[0]) if flags["proxy"] else ""
         if flags["tenant"]:
-            from kvorum.ctl.subcommands.tenants.certificates import find_tenant  # it loads the client
+            from kvorum.ctl.subcommands.tenants.proxies import find_tenant  # it loads the client
 
             tenant, endpoints = find_tenant(invocation)
             signers, mark = secret.tenant_cas, tenant.uri

@@ -253,8 +253,8 @@ class _Poll:
         await asyncio.gather(get(False), get(True))
 
     async def _get_proxies(self, endpoint: Responses) -> None:
-        """etcd and earlier releases know no proxies, and only root may list them."""
-        response = await self._call(endpoint, LIST_CLIENTS, ClientQuery(servers_only=True))
+        """etcd and earlier releases know no proxies, and only root gets their names."""
+        response = await self._call(endpoint, LIST_CLIENTS, ClientQuery(servers_only=True, accepts_redacted=True))
         if isinstance(response, ClientList):
             endpoint.processes = response.servers
 

@@ -16,6 +16,7 @@ from kvorum.base.protocol.restored import awaiting_promotion
 from kvorum.ctl.operator_commands import SETTINGS
 from kvorum.ctl.subcommands.copying.operator import LOG_PROGRESS_S, OperatorContext, log
 from kvorum.ctl.subcommands.copying.replica_shell import command_line
+from kvorum.ctl.subcommands.tenants.proxies import move_check
 from kvorum.ctl.text.replica_status import cluster_promotion_warning, format_cluster_status, format_pause, status_of
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.tools.replication import recovery
@@ -224,9 +225,12 @@ async def move(context: OperatorContext) -> None:
     source, target = context.keyspaces, CatalogClient(context.other_cluster("to", "target"), context.host)
     importer, timeout_s = _importers(context, target), context.freeze_timeout_s
     abort_command = command_line(context, "keyspace", "move", "--all", "--abort")
+    check = None if context.flags["ignore-proxies"] else move_check(source.connection, target.connection)
 
     def mover(name: str, host: Host) -> Move:
-        return Move(source, importer(name)._replace(host=host), timeout_s, abort_command)
+        run = Move(source, importer(name)._replace(host=host), timeout_s, abort_command)
+        run.check_proxies = check
+        return run
 
     reporting = partial(_reporting, context, f"Run the command again, or undo unfinished moves with: {abort_command}")
     if context.flags["abort"]:

@@ -20,6 +20,7 @@ from kvorum.ctl.keyspace_commands import REMOVALS, SETTINGS, TENANT_SETTINGS
 from kvorum.ctl.subcommands.copying import replica_all
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, operator_command, validate_name
 from kvorum.ctl.subcommands.copying.replica_shell import command_line
+from kvorum.ctl.subcommands.tenants.proxies import move_check
 from kvorum.ctl.subcommands.tenants.tenant_flags import LIMITS, settings_from_flags, tenant_fields
 from kvorum.ctl.text.replica_status import format_status, status_of
 from kvorum.pb.operator_pb2 import CatalogEntry, Description, Settings
@@ -276,12 +277,10 @@ async def move(context: OperatorContext) -> None:
         return
     name = _name_argument(context)
     importer = context.importer(CatalogClient(context.other_cluster("to", "target"), context.host), name)
-    mover = Move(
-        context.keyspaces,
-        importer,
-        context.freeze_timeout_s,
-        command_line(context, "keyspace", "move", name, "--abort"),
-    )
+    abort_command = command_line(context, "keyspace", "move", name, "--abort")
+    mover = Move(context.keyspaces, importer, context.freeze_timeout_s, abort_command)
+    if not context.flags["ignore-proxies"]:
+        mover.check_proxies = move_check(context.keyspaces.connection, importer.target.connection)
     if context.flags["abort"]:
         await mover.abort()
         context.show(f"Keyspace {name} stays at its source\n", _fields(context, await context.keyspaces.find(name)))

@@ -54,11 +54,15 @@ function draw(place, result, view) {
   if (focused) [...place.querySelectorAll("a")].find((link) => link.href === focused)?.focus({ preventScroll: true });
 }
 
+export function proxyTable(proxies) {
+  return wide("proxies", ["Name", "Address", "Release", "Clients", "Certificate expires", "Health"], proxies.map((one) => line(text(one.name), one.address, one.release, one.clients === null ? "" : count(one.clients), date(one.certificate_expires_at), one.health)));
+}
+
 function overview({ proxies, clients, matches }) {
   return [
     h("h2", {}, "Proxies"),
     proxies.length
-      ? wide("proxies", ["Name", "Address", "Release", "Clients", "Certificate expires", "Health"], proxies.map((one) => line(text(one.name), one.address, one.release, one.clients === null ? "" : count(one.clients), date(one.certificate_expires_at), one.health)))
+      ? proxyTable(proxies)
       : h("p", { className: "empty" }, "No proxy reports to this cluster. Those that run with ", h("code", {}, "--credentials"), " do."),
     h("h2", {}, "Connections"),
     wide("clients", HEADINGS, clients.map((one) => clientLine(one, !!one.address))),

@@ -2,6 +2,7 @@
 
 import * as api from "/console/api.js";
 import { count, rate, size } from "/console/bytes.js";
+import { proxyTable } from "/console/clients.js";
 import { ask, button, fill, h, say } from "/console/dom.js";
 import { backupBanner, banner, duration } from "/console/keyspace.js";
 import { plot } from "/console/plots.js";
@@ -57,6 +58,7 @@ export async function open(main, signal) {
           h("tbody", {}, members.map((one) => row(one, leader, cluster, names))),
         ),
       ),
+      cluster.summary.proxies.length > 0 && h("section", {}, h("h2", {}, "Proxies"), proxyTable(cluster.summary.proxies)),
       h(
         "div",
         { className: "plots" },

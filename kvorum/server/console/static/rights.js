@@ -1,7 +1,7 @@
 // Describes permissions, and lists the user's own after a request is denied.
 
 import * as api from "/console/api.js";
-import { after, fromBase64, show } from "/console/bytes.js";
+import { after, encode, fromBase64, show, toBase64 } from "/console/bytes.js";
 import { h } from "/console/dom.js";
 import { inactive } from "/console/keyspace.js";
 
@@ -19,12 +19,18 @@ export function described(right) {
   return to === after(from) ? `${show(from)}…` : `${show(from)} up to ${show(to)}`;
 }
 
+/** A per-user permission as it applies to the current user. A name with a slash gets none. */
+function expanded(right) {
+  const key = fromBase64(right.key).split("{user}").join(encode(api.user()));
+  return api.user().includes("/") ? [] : [{ ...right, key: toBase64(key), range_end: right.range_end && toBase64(after(key)) }];
+}
+
 /** Explains why a page cannot be shown. Links to the permitted prefixes lead to `page`. */
 export async function explained(error, page) {
   if (error.code === PERMISSION_DENIED && api.user()) {
     try {
       const { roles = [] } = await api.call("auth/user/get", { name: api.user() });
-      const rights = (await Promise.all(roles.map((role) => api.call("auth/role/get", { role })))).flatMap(({ perm = [] }) => perm);
+      const rights = (await Promise.all(roles.map((role) => api.call("kvorum/role/get", { role })))).flatMap(({ perm = [], per_user: perUser = [] }) => [...perm, ...perUser.flatMap(expanded)]);
       return h(
         "div",
         { className: "notice" },

@@ -28,7 +28,7 @@ export async function open(main) {
       api.call("auth/role/list"),
     ]);
     const users = await Promise.all(userNames.map(async (name) => ({ name, roles: (await api.call("auth/user/get", { name })).roles ?? [] })));
-    const roles = await Promise.all(roleNames.map(async (name) => ({ name, rights: (await api.call("auth/role/get", { role: name })).perm ?? [] })));
+    const roles = await Promise.all(roleNames.map(async (name) => ({ name, ...(await api.call("kvorum/role/get", { role: name })) })));
     fill(
       place,
       h(
@@ -113,7 +113,7 @@ export async function open(main) {
       h("h2", {}, "Roles"),
       change("New role", () => asked("New role", [{ name: "name", label: "Name", required: true }], "Add", ({ name }) => api.call("auth/role/add", { name }))),
       roles.length === 0 && h("p", { className: "empty" }, "None."),
-      roles.map(({ name, rights }) =>
+      roles.map(({ name, perm: rights = [], per_user: perUser = [] }) =>
         h(
           "article",
           { className: "card" },
@@ -125,6 +125,7 @@ export async function open(main) {
             rights.map((right) =>
               h("li", {}, `${kindOf(right)} `, h("bdi", {}, h("code", {}, described(right))), change("×", () => sure(`Revoke this permission from ${name}?`, () => api.call("auth/role/revoke", { role: name, key: right.key, range_end: right.range_end })), { "aria-label": `Revoke ${described(right)} from ${name}` })),
             ),
+            perUser.map((right) => h("li", {}, `${kindOf(right)} `, h("bdi", {}, h("code", {}, described(right))), " (per user)")),
           ),
           h(
             "p",

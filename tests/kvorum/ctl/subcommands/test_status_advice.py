@@ -124,6 +124,16 @@ def test_full_tenant_is_a_notice_and_alarms_and_a_retired_cluster_are_problems()
 
 
 @pytest.mark.full
+def test_keyspace_without_a_proxy_is_a_notice_in_a_cluster_with_a_secret(tmp_path):
+    with machines(tmp_path, 1) as cluster:
+        cluster.create()
+        operator = Operator(cluster.members[0], cluster.tls_flags)
+        operator.run("keyspace create alpha")
+        operator.advice("no_proxy")
+        assert re.search(r"expires in 36\d\d days.*no proxy reports", operator.run("cluster status"), re.DOTALL)
+
+
+@pytest.mark.full
 def test_invalid_secret_and_each_stage_of_a_replacement_are_problems(tmp_path):
     with machines(tmp_path) as cluster:
         cluster.create()

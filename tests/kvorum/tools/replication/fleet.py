@@ -184,7 +184,8 @@ class Mover(Process):
     def connect(self, cluster):
         return KeyspaceWire(self, Scope(cluster))
 
-    def move(self):
+    def move(self, check_proxies=None):
+        self._move.check_proxies = check_proxies
         return self._start(self._move.run(keep_source=False))
 
     def abort(self):

@@ -169,6 +169,17 @@ def test_failed_abort_of_a_frozen_move_prints_the_abort_command(clusters):
     assert f"kvorumctl keyspace move {NAME} --abort" in simulate(scenario())[-1]
 
 
+def test_frozen_move_finishes_without_a_check_of_the_proxies(clusters):
+    async def scenario():
+        world = Tenants(clusters, 0)
+        world.has_background_changes = False
+        await crash_after(world, target := world.targets[0], ChangeRequest.SEAL)
+        await Mover(world, world.source, target).move(check_proxies=pytest.fail)
+        await world.finish(target)
+
+    simulate(scenario())
+
+
 async def race(clusters, seed):
     world = Tenants(clusters, seed)
     rng = world.random

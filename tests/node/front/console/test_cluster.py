@@ -34,13 +34,9 @@ APPLY = {
 class FakeMemberClients:
     def __init__(self):
         self.requests = []
-        self.retained = []
 
     def request_report(self, urls, since, token, on_done):
         self.requests.append((urls[0], since, on_done))
-
-    def close_except(self, keep):
-        self.retained = [urls[0] for urls in keep]
 
 
 class World:
@@ -195,7 +191,6 @@ def test_removed_member_is_dropped_from_view(world):
     world.clock.advance(CACHE_TTL_S)
     (page,) = world.show()
     assert [member["id"] for member in page["members"]] == ["a1", "a3"]
-    assert "http://b" not in world.others.retained
 
 
 def test_report_is_error_if_member_processes_do_not_respond():

@@ -3,20 +3,44 @@
 import asyncio
 import shutil
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from kvorum.node.front.console import member_clients
 from kvorum.node.front.console.cluster import REPORT
-from kvorum.node.front.console.member_clients import MemberClients
+from kvorum.node.front.console.member_clients import MAX_AGE_S, MemberClients
 from kvorum.node.tls import server_context
 from tests.kvorum.base.wire.serving import Serving
 from tests.node.raft.peers.certificates import Authority, settings
-from tests.virtual_time import run
+from tests.virtual_time import clock, run
 from tests.waiting import DEADLINE_S
 
 
 def respond_with_report(call, head, message):
     call.reply(b'{"term": 3}')
+
+
+def test_connection_to_a_member_is_replaced_at_its_maximum_age_and_closed_later(monkeypatch):
+    first, second = Mock(close=AsyncMock()), Mock(close=AsyncMock())
+    monkeypatch.setattr(member_clients, "Upstream", Mock(side_effect=[first, second]))
+    others = MemberClients(SimpleNamespace(client_tls=None))
+
+    async def advance(seconds):
+        await asyncio.sleep(0.01)
+        clock.advance(seconds)
+        await asyncio.sleep(0.01)
+
+    async def test():
+        for delay_s in (0, 1, MAX_AGE_S):
+            await advance(delay_s)
+            others.request_report(["http://127.0.0.1:1"], 0, "", print)
+        assert (first.call.call_count, second.call.call_count, first.close.await_count) == (2, 1, 0)
+        await advance(MAX_AGE_S)
+        await advance(MAX_AGE_S)
+        assert first.close.await_count == second.close.await_count == 1
+
+    run(test)
 
 
 @pytest.mark.slow
@@ -40,7 +64,6 @@ def test_console_connections_to_members_use_rotated_certificates(tmp_path):
             unary={REPORT: respond_with_report}, ssl=server_context(settings(before.certificate("other"), before))
         ) as other:
             assert await report_of(other.port) == {"term": 3}
-            others.close_except([])
         renewed = after.certificate("own")
         shutil.copy(renewed.certificate, own.certificate)
         shutil.copy(renewed.key, own.key)
@@ -49,6 +72,5 @@ def test_console_connections_to_members_use_rotated_certificates(tmp_path):
             unary={REPORT: respond_with_report}, ssl=server_context(settings(after.certificate("other"), after))
         ) as other:
             assert await report_of(other.port) == {"term": 3}
-            others.close_except([])
 
     run(test)

@@ -15,7 +15,7 @@ class Cluster:
     def __init__(self):
         self.since = None
 
-    def get_page(self, since, token, done):
+    def __call__(self, since, token, done):
         self.since = since
         done(b"{}")
 
