@@ -7,9 +7,10 @@ import pytest
 from kvorum.errors import CANCELED
 from kvorum.node.links.frames import Kind, pack_frame, unpack_frame
 from kvorum.node.links.requests import Op
+from kvorum.node.links.shared_indexes import SharedIndexes
 from tests.node.apply.fakes import FRONT, get, reads_frame
 from tests.node.apply.reads.harness import ReadsUnderTest
-from tests.node.front.dispatch.test_calls import Harness
+from tests.node.front.calls import make_calls
 
 
 @pytest.fixture
@@ -17,6 +18,12 @@ def reads(tmp_path):
     reads = ReadsUnderTest(tmp_path / "store")
     yield reads
     reads.machine.close()
+
+
+class Front:
+    def __init__(self):
+        self.sent, self.indexes = [], SharedIndexes()
+        self.calls = make_calls(indexes=self.indexes, send=lambda *frame: self.sent.append(frame))
 
 
 def reports_of(front):
@@ -27,7 +34,7 @@ def reports_of(front):
 
 def test_apply_skips_only_the_queued_lists_that_their_own_front_has_reported(reads):
     reads.fill(3)
-    front, requests = Harness(), [get(b"k", b"l"), get(b"k", b"m"), (Op.MEMBER_LIST, b"")]
+    front, requests = Front(), [get(b"k", b"l"), get(b"k", b"m"), (Op.MEMBER_LIST, b"")]
     for request, is_closed in zip(requests, (True, False, True), strict=True):
         front.calls.reads.read(Mock(is_closed=is_closed), *request)
     for sender in (FRONT, FRONT + 1):
@@ -41,7 +48,7 @@ def test_apply_skips_only_the_queued_lists_that_their_own_front_has_reported(rea
 
 
 def test_front_reports_nothing_to_a_blocked_apply_process_and_clears_its_last_report():
-    front = Harness()
+    front = Front()
     front.calls.reads.read(Mock(is_closed=True), *get(b"k", b"l"))
     front.indexes.count_apply_tick()
     assert reports_of(front) and not reports_of(front)
