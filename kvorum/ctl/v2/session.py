@@ -148,7 +148,8 @@ class Session:
 
 def _hint(error: V2Error) -> str:
     reasons = " ".join(error.reasons) if isinstance(error, Unavailable) else ""
-    return f"{error.hint} {tls_hint(reasons, flags=('ca-file', 'cert-file', 'key-file'))}".strip()
+    reasons = reasons.replace("unexpected EOF", "")  # a truncated response shows that the connection has worked
+    return f"{tls_hint(reasons, flags=('ca-file', 'cert-file', 'key-file'))} {error.hint}".strip()
 
 
 def _join_urls(endpoints: list[Endpoint], separator: str = ",") -> str:
