@@ -11,13 +11,14 @@ from math import inf
 from typing import Final
 
 from kvorum.base.net.urls import split_host_port
-from kvorum.base.protocol.methods import CLIENTS_REPORT
+from kvorum.base.protocol.methods import CLIENTS_REPORT, MEMBER_LIST
 from kvorum.base.upstream.endpoints import Endpoint, Health
 from kvorum.base.upstream.replies import parsing_callback
 from kvorum.base.upstream.upstream import Upstream
+from kvorum.client.auto_sync import endpoints_of
 from kvorum.pb.clients_pb2 import ClientQuery, ProxyReport, ServerProcess
-from kvorum.pb.rpc_pb2 import Member
-from kvorum.proxy.operator.own_calls import Spawn
+from kvorum.pb.rpc_pb2 import Member, MemberListResponse
+from kvorum.proxy.operator.own_calls import OWN_CALL_FIELDS, Spawn
 from kvorum.proxy.settings.config import ProxyConfig
 from kvorum.proxy.settings.namespaces_file import NamespacesFile
 from kvorum.server.clients.merge import FORGET_S, QUERY_TIMEOUT_S
@@ -75,12 +76,26 @@ class Siblings:
             self._lookup = self._spawn(self._find_aliases())
         endpoints = self._upstream.endpoints
         queries = [self._query(item) for item in endpoints.all if endpoints.health(item) is not Health.DOWN]
-        await asyncio.wait([self._lookup, *queries], timeout=MAX_WAIT_S)
+        await asyncio.wait([self._lookup, *queries, self._query_other_members()], timeout=MAX_WAIT_S)
         now = self._upstream.now()
         self._reports = {url: report for url, report in self._reports.items() if now - report[0] < FORGET_S}
         waiting, self._waiting, self._current_until = self._waiting, [], now + CURRENT_S
         for callback in waiting:
             callback()
+
+    def _query_other_members(self) -> asyncio.Future[None]:
+        """The endpoints may lack members: until their first sync, or always if that is disabled."""
+        finished = self._upstream.loop.create_future()
+        known = {item.address for item in self._upstream.endpoints.all}
+
+        def on_response(_code: int, _text: str, response: MemberListResponse) -> None:
+            """After an error the list is empty, and the earlier reports still count."""
+            others = [item for item in endpoints_of(response.members) if item.secure and item.address not in known]
+            asyncio.gather(*map(self._query, others)).add_done_callback(lambda _: finished.set_result(None))
+
+        done = parsing_callback(MemberListResponse, on_response)
+        self._upstream.call(MEMBER_LIST, b"", done, OWN_CALL_FIELDS, QUERY_TIMEOUT_S)
+        return finished
 
     def _query(self, endpoint: Endpoint) -> asyncio.Future[None]:
         finished = self._upstream.loop.create_future()

@@ -78,7 +78,8 @@ def test_proxies_at_different_members_list_each_other_also_while_one_is_stopped(
         members = site.start_cluster(size=3, flags={"front-workers": "2"}).members
         site.add_agents()
         site.issue("proxy0", "--proxy --host 127.0.0.1,localhost")
-        first, second = (site.start_proxy(f"proxy{index}", [members[index]]) for index in range(2))
+        unsynced = {"endpoints-auto-sync-interval": "0"}  # as in the first seconds after a start
+        first, second = (site.start_proxy(f"proxy{index}", [members[index]], unsynced) for index in range(2))
         site.start_proxy("other-keys", flags={"namespace": "other/"})
         gateway = site.enter_context(Gateway(Kind.KVORUM, tmp_path, [first.address, second.address]))
         agent, both = site.issue("agent-1"), {first.address, second.address}
