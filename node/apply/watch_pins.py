@@ -1,7 +1,7 @@
 """Retains a keyspace's history for the watchers that were current until a burst or a large revision left them behind.
 
-A burst is pinned for a fixed time, and a large revision while clients keep reading. Probes find the watchers'
-positions, so that a compaction waits only for history that some watcher lacks.
+A large revision is pinned while clients keep reading, and so is a burst that a compaction follows shortly. Probes find
+the watchers' positions, so that a compaction waits only for history that some watcher lacks.
 """
 
 from collections.abc import Callable
@@ -70,7 +70,9 @@ class WatchPins:
             if retention.idle_s and (pin.is_renewed or pin.revision in in_use):
                 retention.read_at, pin.is_renewed = now, False
             is_idle = now >= retention.read_at + (retention.idle_s or BURST_PIN_S)
-            if now >= retention.created_at + MAX_STALL_S or (is_idle and not (retention.idle_s and self._reading)):
+            # Only a compaction extends a burst's pin, or a watcher that always lags would delay each one.
+            may_extend = retention.idle_s or pin.revision < self._mvcc.compacted_revision
+            if now >= retention.created_at + MAX_STALL_S or (is_idle and not (may_extend and self._reading)):
                 del self._pins[pin]
             elif is_idle:
                 pin.revision, retention.deleted_rows = max(pin.revision, self._reading - 1), None

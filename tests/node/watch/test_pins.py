@@ -9,7 +9,7 @@ from kvorum import Client
 from kvorum.base.runtime.memory import shares
 from kvorum.node.apply import event_feed
 from kvorum.node.apply.reads.pieces import MAX_STALL_S
-from kvorum.node.apply.watch_pins import WatchPins
+from kvorum.node.apply.watch_pins import BURST_PIN_S, WatchPins
 from kvorum.node.front.watch.service import WatchStream
 from kvorum.node.links.events import POSITIONS, Item, Positions
 from tests.node.watch.assembly import World, create_watch, revisions
@@ -80,12 +80,22 @@ def test_compaction_waits_exactly_until_a_current_watcher_has_its_events(world, 
 
 
 @pytest.mark.parametrize(("read_bytes", "pinned_s"), [(0, 4), (1, MAX_STALL_S)], ids=["stalled", "reading"])
-def test_large_revision_stays_pinned_while_its_client_reads_up_to_the_limit(world, read_bytes, pinned_s):
-    world.write_and_compact()
+@pytest.mark.parametrize("keys", [(b"a",), (b"a", b"b")], ids=["burst", "large"])
+def test_history_stays_pinned_while_its_client_reads_up_to_the_limit(world, keys, read_bytes, pinned_s):
+    world.write_and_compact(keys)
     for second in range(1, int(pinned_s) + 1):
         world.client.buffered_bytes -= read_bytes
         assert world.delays_compaction_after(1) == (second < pinned_s)
     assert world.read_all()[-1].compact_revision == world.store.compacted
+
+
+def test_pin_of_a_burst_ends_on_time_if_no_compaction_waits(world):
+    world.put(b"a", VALUE)
+    world.put(b"a")
+    world.run()
+    assert world.pins.revisions()
+    world.delays_compaction_after(BURST_PIN_S)
+    assert not world.pins.revisions()
 
 
 @pytest.mark.parametrize("is_proxy", [True, False], ids=["proxy", "interrupted"])
