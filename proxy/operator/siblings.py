@@ -12,7 +12,7 @@ from typing import Final
 
 from kvorum.base.net.urls import split_host_port
 from kvorum.base.protocol.methods import CLIENTS_REPORT, MEMBER_LIST
-from kvorum.base.upstream.endpoints import Endpoint, Health
+from kvorum.base.upstream.endpoints import Endpoint
 from kvorum.base.upstream.replies import parsing_callback
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.client.auto_sync import endpoints_of
@@ -74,8 +74,7 @@ class Siblings:
     async def _refresh(self) -> None:
         if self._lookup is None or self._lookup.done():
             self._lookup = self._spawn(self._find_aliases())
-        endpoints = self._upstream.endpoints
-        queries = [self._query(item) for item in endpoints.all if endpoints.health(item) is not Health.DOWN]
+        queries = [self._query(item) for item in self._upstream.endpoints.all]
         await asyncio.wait([self._lookup, *queries, self._query_other_members()], timeout=MAX_WAIT_S)
         now = self._upstream.now()
         self._reports = {url: report for url, report in self._reports.items() if now - report[0] < FORGET_S}
