@@ -17,8 +17,10 @@ from kvorum.base.protocol import methods
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.wire.admission.accounts import CALLS, Account, Charge
 from kvorum.base.wire.admission.pacer import LockPacer
+from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.base.wire.grpc import codec
+from kvorum.base.wire.grpc.server_calls import UnaryCall
 from kvorum.base.wire.peer import NO_PEER
 from kvorum.base.wire.routes import ReplyStream
 from kvorum.client.recipes import protocol
@@ -345,11 +347,15 @@ class LockService:
             return
         # Without this, a whole burst would be admitted before the first of its recipes is charged.
         reservation = Charge(call.account, CALLS, RECIPE_BYTES)
+        timeout_s, sent_at = (call.head.timeout_s, call.connection.now) if isinstance(call, UnaryCall) else (None, 0.0)
 
         def start() -> None:
             reservation.resize(0)
+            is_shed = timeout_s and not self._pacer.admits(timeout_s, sent_at, is_abandoned=call.is_closed)
             if call.is_closed:
                 call.fail(*errors.CANCELED)
+            elif is_shed:
+                call.fail(*reject(Reason.MISSED_DEADLINES))
             else:
                 handler(call, caller, message)
 

@@ -6,11 +6,13 @@ The number in flight has no limit, so a slow disk or a distant leader does not l
 which makes iterations long: the starts get as much time as that load has taken.
 """
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
+from math import frexp
 from typing import Final
 
 from kvorum.base.timers import CallSoon
+from kvorum.base.wire.admission.shedding import Shedder
 
 MIN_STARTS: Final = 64
 """This many may start in any iteration of the loop."""
@@ -20,6 +22,7 @@ class LockPacer:
     def __init__(self, call_soon: CallSoon, now: Callable[[], float]) -> None:
         self._call_soon, self._now = call_soon, now
         self._waiting: deque[Callable[[], None]] = deque()
+        self._shedders = defaultdict[int, Shedder](Shedder)
         self._started = 0
         """It is reset only after it has reached `MIN_STARTS`, which saves a quiet server a callback for each start."""
         self._paused_at: float | None = None
@@ -36,6 +39,13 @@ class LockPacer:
         self._waiting.append(start)
         if self._paused_at is None:
             self._pause()
+
+    def admits(self, timeout_s: float, sent_at: float, *, is_abandoned: bool) -> bool:
+        """Whether an attempt may start now. This queue is the server's own backlog, so it is shed like its input: a
+        client follows an attempt that has timed out with a release, but not one that was rejected."""
+        now = self._now()
+        has_expired = is_abandoned and now - sent_at > timeout_s / 2  # the client's timer has started earlier
+        return self._shedders[frexp(timeout_s)[1]].admits(timeout_s, timeout_s if has_expired else now - sent_at, now)
 
     def _pause(self) -> None:
         self._paused_at, self.calls = self._now(), 0

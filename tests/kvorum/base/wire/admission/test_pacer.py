@@ -29,3 +29,17 @@ def test_start_that_raises_does_not_strand_the_later_ones():
         soon.pop()()
     soon.pop()()
     assert (start.call_count, soon) == (MIN_STARTS + 2, [])
+
+
+@pytest.mark.parametrize(
+    ("abandoned_after_s", "lasts_s", "is_shed"),
+    [(0.95, 3, True), (0.95, 1, False), (0.1, 3, False)],
+    ids=["overload", "one burst", "impatient client"],
+)
+def test_waiting_attempts_are_shed_only_while_others_keep_expiring_in_the_queue(abandoned_after_s, lasts_s, is_shed):
+    pacer = LockPacer(Mock(), clock := Mock())
+    for step in range(10 * lasts_s):
+        now = clock.return_value = step / 10
+        pacer.admits(1.0, now - abandoned_after_s, is_abandoned=True)
+    assert pacer.admits(1.0, now - 0.6, is_abandoned=False) != is_shed
+    assert pacer.admits(1.0, now - 0.1, is_abandoned=False) and pacer.admits(5.0, now - 3, is_abandoned=False)
