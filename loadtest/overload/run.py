@@ -134,6 +134,8 @@ def run_load(load: Load, settings: Settings) -> Result:
                     for text in errors
                     if not (load.delays_quiet_client and re.search("deadline exceeded|timed out", text))
                 ]
+        # A proxy that has failed just now is not ready again yet.
+        result.violations += [f"the proxy failed: {line['error']}" for line in target.log_records('"the proxy failed"')]
         if not all(
             server.running and server.ready_count() == 1 for server in (target, *members[: 1 + 2 * load.has_quorum])
         ):

@@ -57,6 +57,7 @@ class JsonHead(NamedTuple):
     metadata: codec.Metadata
     timeout_s: float | None
     authority: str
+    gzip: bool = False
 
 
 class Traffic:

@@ -14,6 +14,7 @@ from kvorum.proxy.cache.reads import CachedReads
 from kvorum.proxy.callers.resolver import Caller
 from kvorum.proxy.forward.large_reads import LargeReads
 from kvorum.proxy.settings.dialing import WINDOW_BYTES
+from kvorum.server.json_api.call import JsonHead
 from tests.fakes import Clock, pool_on
 from tests.kvorum.base.wire.peer import ServerPeer
 
@@ -44,6 +45,15 @@ def test_lists_are_pulled_until_their_windows_fill_the_budget_of_their_client():
         proxy.begin_list()
     with pytest.raises(MessageError):
         proxy.begin_list()
+
+
+def test_json_list_without_a_slot_is_pulled():
+    proxy = Proxy()
+    route = proxy.peer.shared.routes[RANGE]
+    handle = route.handler
+    route.handler = lambda call, _head, request: handle(call, JsonHead(RANGE, {}, None, "proxy"), request)
+    proxy.begin_list()
+    assert proxy.peer.calls[3].response_started
 
 
 def test_pulled_list_invalidates_only_the_cached_reads_of_its_range():
