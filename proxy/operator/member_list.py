@@ -53,7 +53,7 @@ class MemberList:
                 elif self._siblings is None:
                     reply(listed)
                 else:
-                    self._siblings.when_current(partial(reply, listed))
+                    self._siblings.when_current(partial(reply, listed), head.timeout_s)
 
             done = parsing_callback(MemberListResponse, on_listed)
             upstream.call(MEMBER_LIST, message, done, caller.metadata, head.timeout_s)

@@ -63,7 +63,12 @@ class Siblings:
             if url != own.client_url and other.routing == own.routing
         ]
 
-    def when_current(self, callback: Callable[[], None]) -> None:
+    def when_current(self, callback: Callable[[], None], timeout_s: float | None = None) -> None:
+        """A client that cannot outwait a hung member gets the proxies that are known so far."""
+        if timeout_s is not None and timeout_s < 1.5 * MAX_WAIT_S:
+            self.when_current(lambda: None)
+            callback()
+            return
         if self._upstream.now() < self._current_until:
             callback()
             return

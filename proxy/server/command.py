@@ -52,9 +52,7 @@ JOIN_SYNC_NS: Final = 5 * 10**9
 _SET_BY_CREDENTIALS: Final = ("cacert", "cert", "key", "trusted-ca-file", "insecure-skip-tls-verify", "auto-tls")
 
 FLAGS: Final = (
-    text(
-        "address", f"This proxy's HOST or HOST:PORT, for --listen-addr and --advertise-client-url; port {PROXY_PORT}."
-    ),
+    text("address", f"This proxy's HOST or HOST:PORT, to listen on and to list as a member; port {PROXY_PORT}."),
     Flag("join", STRINGS, (), "Addresses of members, as HOST or HOST:CLIENT_PORT. The proxy follows the member list."),
     text(
         "credentials",

@@ -7,12 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from kvorum import Client, errors
+from kvorum import errors
 from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.protocol.identities import FORWARDED_USER
 from kvorum.ctl.subcommands.cluster.survey import LIST_CLIENTS
 from kvorum.node.apply.mvcc.database import REVOKED_NAMES_FORMAT, Database
 from kvorum.pb.rpc_pb2 import PutRequest
+from kvorum.tools.source.network import ClusterConnection
 from tests import commands
 from tests.identities.site import OK, Site, grpc_call, grpc_channel, http_call
 from tests.identities.steps import KEY, open_streams, other_cluster_flags, put, restore
@@ -125,7 +126,7 @@ def test_check_of_the_proxies_waits_for_a_slow_member_within_the_command_timeout
     (member,) = site.start_cluster().members
     for line in ("user add agent-1 --no-password", "certificate revoke --name=earlier"):
         site.ctl(line)
-    call, resuming = Client.call, threading.Timer(3, member.resume)
+    call, resuming = ClusterConnection.call, threading.Timer(3, member.resume)
 
     def call_paused_member(client, method, *arguments, **options):
         if method is LIST_CLIENTS:
@@ -133,7 +134,7 @@ def test_check_of_the_proxies_waits_for_a_slow_member_within_the_command_timeout
             resuming.start()
         return call(client, method, *arguments, **options)
 
-    monkeypatch.setattr(Client, "call", call_paused_member)
+    monkeypatch.setattr(ClusterConnection, "call", call_paused_member)
     result = site.run("certificate revoke --name=agent-1")
     assert (result.status, result.errors) == (0, "")
     resuming.join()

@@ -347,11 +347,11 @@ class LockService:
             return
         # Without this, a whole burst would be admitted before the first of its recipes is charged.
         reservation = Charge(call.account, CALLS, RECIPE_BYTES)
-        timeout_s, sent_at = (call.head.timeout_s, call.connection.now) if isinstance(call, UnaryCall) else (None, 0.0)
+        timeout_s, queued_at = call.head.timeout_s if isinstance(call, UnaryCall) else None, self._pacer.now()
 
         def start() -> None:
             reservation.resize(0)
-            is_shed = timeout_s and not self._pacer.admits(timeout_s, sent_at, is_abandoned=call.is_closed)
+            is_shed = timeout_s and not self._pacer.admits(timeout_s, queued_at, is_abandoned=call.is_closed)
             if call.is_closed:
                 call.fail(*errors.CANCELED)
             elif is_shed:

@@ -1,6 +1,7 @@
 """A client that follows a proxy's member list keeps its failover and its tenant."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from kvorum.base.protocol.methods import MEMBER_LIST
 from kvorum.pb.rpc_pb2 import Member, MemberListRequest, MemberListResponse
 from kvorum.proxy.operator.member_list import MemberList
+from kvorum.proxy.operator.siblings import Siblings
 from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import Gateway
 from tests.identities.site import Site, grpc_call, grpc_channel
@@ -51,6 +53,13 @@ def test_grpc_authority_without_a_port_is_not_the_only_endpoint_unless_it_select
     assert listed("name") == ["name:1", "p:1", "q:1"]
     assert listed("shop", tenants=["shop"]) == ["shop:1"]
     assert listed("name", is_http=True) == ["http://name"]
+
+
+@pytest.mark.parametrize(("timeout_s", "waits"), [(None, True), (5, True), (0.5, False)])
+def test_client_waits_for_the_other_proxies_only_if_its_deadline_allows(timeout_s, waits):
+    spawn, reply = Mock(side_effect=lambda refresh: refresh.close()), Mock()
+    Siblings(Mock(now=float), Mock(), tuple, spawn).when_current(reply, timeout_s)
+    assert spawn.call_count == 1 and reply.called != waits
 
 
 def urls_on(channel):

@@ -20,7 +20,7 @@ MIN_STARTS: Final = 64
 
 class LockPacer:
     def __init__(self, call_soon: CallSoon, now: Callable[[], float]) -> None:
-        self._call_soon, self._now = call_soon, now
+        self._call_soon, self.now = call_soon, now
         self._waiting: deque[Callable[[], None]] = deque()
         self._shedders = defaultdict[int, Shedder](Shedder)
         self._started = 0
@@ -40,26 +40,26 @@ class LockPacer:
         if self._paused_at is None:
             self._pause()
 
-    def admits(self, timeout_s: float, sent_at: float, *, is_abandoned: bool) -> bool:
+    def admits(self, timeout_s: float, queued_at: float, *, is_abandoned: bool) -> bool:
         """Whether an attempt may start now. This queue is the server's own backlog, so it is shed like its input: a
         client follows an attempt that has timed out with a release, but not one that was rejected."""
-        now = self._now()
-        has_expired = is_abandoned and now - sent_at > timeout_s / 2  # the client's timer has started earlier
-        return self._shedders[frexp(timeout_s)[1]].admits(timeout_s, timeout_s if has_expired else now - sent_at, now)
+        now = self.now()
+        has_expired = is_abandoned and now - queued_at > timeout_s / 2  # the client's timer has started earlier
+        return self._shedders[frexp(timeout_s)[1]].admits(timeout_s, timeout_s if has_expired else now - queued_at, now)
 
     def _pause(self) -> None:
-        self._paused_at, self.calls = self._now(), 0
+        self._paused_at, self.calls = self.now(), 0
         self._call_soon(self._resume)
 
     def _resume(self) -> None:
         assert self._paused_at is not None
-        resumed_at = self._now()
+        resumed_at = self.now()
         self._started, pause_s = 0, resumed_at - self._paused_at
         try:
             while self._waiting:
                 self._started += 1
                 self._waiting.popleft()()
-                start_s = (self._now() - resumed_at) / self._started
+                start_s = (self.now() - resumed_at) / self._started
                 if self._started >= MIN_STARTS and (self._started + self.calls) * start_s >= pause_s:
                     break
         finally:
