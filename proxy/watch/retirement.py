@@ -33,7 +33,8 @@ class ProxyRetirement(Retirement):
     expects_progress = False
 
     def __init__(self, hub: WatchHub, streams: list[WatchStream], status: errors.Status) -> None:
-        groups = {item.credentials: cohort.group for item in streams for cohort in filter(None, item.watches.values())}
+        cohorts = [(item, cohort) for item in streams for cohort in filter(None, item.watches.values())]
+        groups = {item.credentials: cohort.group for item, cohort in cohorts}
         probes: list[Probe] = []
         for credentials, group in list(groups.items())[-MAX_PROBED_CALLERS:]:
             probes.append(partial(_probe_by_read, hub.upstream, credentials, group.spec))
@@ -42,6 +43,8 @@ class ProxyRetirement(Retirement):
         super().__init__([*streams], status, probes, hub.call_later)
         self.credentials = streams[-1].credentials
         self._sessions = {session: None for stream in streams for session in stream.serving_sessions()}
+        # A watch that has received all of its history counts as behind until its own session reports progress.
+        self._sessions |= {hub.sessions[cohort.upstream.key]: None for _, cohort in cohorts if cohort.upstream}
         if hub.version.has_ordered_progress is False or not any(item.stream.is_open for item in self._sessions):
             self.close_streams()
         for session in list(self._sessions):

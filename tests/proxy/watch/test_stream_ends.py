@@ -114,6 +114,19 @@ def test_WP19_watch_with_undelivered_events_gets_no_progress():
     assert ([reply.header.revision for reply in client.take()], client.status) == ([first], errors.STOPPED)
 
 
+def test_WP19_watch_whose_catch_up_is_not_yet_confirmed_gets_progress():
+    world = ProxyWorld()
+    start, *_, revision = (world.put(key) for key in (b"old", b"other", b"other", b"other"))
+    client = world.open()
+    client.create(b"old", start_revision=start)
+    world.settle()
+    assert revisions(client.take()) == [start]
+    world.hub.retire_all(errors.STOPPED)
+    world.compact(revision)
+    world.run()
+    assert ([reply.header.revision for reply in client.take()], client.status) == ([revision], errors.STOPPED)
+
+
 def test_WP19_stream_closes_with_its_known_progress_if_the_member_hangs():
     world = ProxyWorld()
     client = open_watch(world)
