@@ -158,7 +158,7 @@ class Invalidator:
         self.terms.head = reply[:HEAD_BYTES]
         revision = header_revision(reply)
         cache.observe_revision(revision)
-        if cache.needs_keys:
+        if cache.needs_keys or path == paths.COMPACT:  # a response from before the compaction may still arrive
             invalidate = ON_SUCCESS.get(path)
             if invalidate is not None:
                 try:

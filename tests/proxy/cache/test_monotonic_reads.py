@@ -358,6 +358,19 @@ class TwoWorkerCacheMachine(CacheMachine):
     WORKERS = 2
 
 
+@pytest.mark.parametrize("machine", [CacheMachine, TwoWorkerCacheMachine])
+def test_response_that_a_compaction_has_overtaken_does_not_enter_an_empty_cache(machine):
+    state = machine()
+    state.put(b"a", leased=False, acknowledged=False)
+    state.request_range((b"a", b""), is_anonymous=True, serializable=True, lag=0, past=1, respond_now=False)
+    state.compact(back=0)
+    state.deliver_late(0)
+    assert (
+        state.invalidator.lookup(b"", RangeRequest(key=b"a", revision=1, serializable=True).SerializeToString(), 0.0)[0]
+        is None
+    )
+
+
 TestTwoWorkers = TwoWorkerCacheMachine.TestCase
 TestTwoWorkers.settings = settings(max_examples=rounds(100), stateful_step_count=50, deadline=None)
 TestMonotonicReads = CacheMachine.TestCase
