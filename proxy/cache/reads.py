@@ -25,7 +25,6 @@ from kvorum.base.wire.grpc.calls import (
     piece_consumer,
 )
 from kvorum.base.wire.grpc.head import Head
-from kvorum.base.wire.grpc.reply_budget import MEDIUM_REPLY_BYTES
 from kvorum.base.wire.routes import UnaryHandler
 from kvorum.proxy.cache.invalidation import ON_SUCCESS, Invalidator, is_serializable, to_linearizable
 from kvorum.proxy.cache.lists import SharedList, SharedLists, is_shareable, max_response_bytes
@@ -204,11 +203,7 @@ class CachedReads:
         read = _RangeCall(self._reads, call, head, caller, request, response_filter)
         read.invalidator, read.message, read.shared = invalidator, message, None
         read.min_revision = invalidator.cache.max_revision if serializable and self._ordered else 0
-        known_sizes = self._reads.budget.known_sizes
-        if known_sizes and call.connection and (size_bytes := known_sizes.size_of(caller.tenant, request)):
-            read.begin_with_reservation(self._lists, size_bytes)
-        else:
-            read.begin(self._lists)
+        read.begin(self._lists)
 
 
 class _RangeCall(BudgetedCall):
@@ -231,9 +226,6 @@ class _RangeCall(BudgetedCall):
             lists.add(self, self._request, hash((self._call.peer.address, id(self._call.connection))))
         else:
             self.send()
-
-    def begin_with_reservation(self, lists: SharedLists, size_bytes: int) -> None:
-        self._wait(size_bytes, partial(self.begin, lists))
 
     # The `ListCall` interface.
 
@@ -279,8 +271,6 @@ class _RangeCall(BudgetedCall):
     # Forwarding.
 
     def defer(self, dropped_bytes: float = inf) -> None:
-        if dropped_bytes <= MEDIUM_REPLY_BYTES:
-            self._reads.budget.known_sizes.remember(self._caller.tenant, self._request, int(dropped_bytes))
         super().defer(dropped_bytes)
         if not self._has_slot:  # the others must not wait for this client's share of the budget
             self._share([])

@@ -1,14 +1,14 @@
 """Bounds the proxy's memory for large responses with a reply budget, shared per tenant or else per connection.
 
 A read is forwarded immediately. If its response is large while the budget is exhausted, the proxy drops the response
-and retries the read in its client's turn. Such requests are remembered, and next time wait before they are sent. A
-tenant's Txn or DeleteRange that may return many keys always waits first, because a write cannot be retried. A response
-above `PIECEWISE_BYTES` is forwarded in pieces, which the proxy pulls one stream window at a time.
+and retries the read in its client's turn. A tenant's Txn or DeleteRange that may return many keys always waits first,
+because a write cannot be retried. A response above `PIECEWISE_BYTES` is forwarded in pieces, which the proxy pulls one
+stream window at a time.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from functools import partial
 from math import inf
 from typing import ClassVar, Final, Protocol
@@ -22,7 +22,7 @@ from kvorum.base.upstream.interfaces import Call, SentCall, Transport
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.admission.wait_queue import Resume
 from kvorum.base.wire.call import ServerCall
-from kvorum.base.wire.grpc.calls import CANCELLED_TEXT, PIECEWISE_BYTES, ClientCall, PieceConsumer, PieceReceiver
+from kvorum.base.wire.grpc.calls import CANCELLED_TEXT, ClientCall, PieceConsumer, PieceReceiver
 from kvorum.base.wire.grpc.codec import MessageError
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
@@ -35,8 +35,6 @@ from kvorum.proxy.forward.pieces import FilteredPieces, Forwarder
 from kvorum.proxy.namespaces.kv import is_deeply_nested
 from kvorum.proxy.namespaces.response_filter import ResponseFilter
 from kvorum.proxy.settings.dialing import WINDOW_BYTES
-
-MAX_REMEMBERED: Final = 1024
 
 STRIP_COPIES: Final = 3
 """Removing a namespace holds a response as received, parsed and serialized."""
@@ -62,8 +60,6 @@ class LargeReads:
         self.call = self.call_with_slot = call
         self.non_holding: NonHoldingUpstream | None = None
         self.budget = budget
-        self.known_large: set[int] = set()
-        """Hashes of the requests whose last reply was large."""
         self._callers = callers
 
     def unary(self) -> dict[str, UnaryHandler]:
@@ -143,13 +139,8 @@ class BudgetedCall(PieceReceiver):
             self._sent.abandon()
 
     def send(self) -> None:
-        """Forwards the request, now or in the client's turn."""
-        reads = self._reads
-        if reads.known_large and not self._has_slot and hash(self._request) in reads.known_large:
-            self.defer()
-        else:
-            call = reads.call_with_slot if self._has_slot else reads.call
-            self._sent = call(self.path, self._request, self, self._caller.metadata, self._head.timeout_s)
+        call = self._reads.call_with_slot if self._has_slot else self._reads.call
+        self._sent = call(self.path, self._request, self, self._caller.metadata, self._head.timeout_s)
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:
         self._sent = None  # it holds the response
@@ -158,9 +149,7 @@ class BudgetedCall(PieceReceiver):
         if len(reply) <= self._reads.budget.max_unchecked_bytes and not self._has_slot:
             self._respond(code, text, reply)
             return
-        if not code:
-            self._record_size(len(reply))
-        elif self._has_slot and self._try_hold(text):
+        if code and self._has_slot and self._try_hold(text):
             self._release_slot()
             return
         if (
@@ -176,7 +165,6 @@ class BudgetedCall(PieceReceiver):
     # Responses in pieces.
 
     def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
-        self._record_size(size_bytes)
         budget = self._reads.budget
         self._has_slot = self._has_slot or budget.acquire(self._client, self._call)
         # Pulling takes only a window of memory, so busy slots are no reason to make the member read everything again.
@@ -242,24 +230,11 @@ class BudgetedCall(PieceReceiver):
     def _client(self) -> Hashable:
         return self._caller.budget_client(self._call)
 
-    def _record_size(self, size_bytes: int) -> None:
-        known = self._reads.known_large
-        if size_bytes <= PIECEWISE_BYTES:
-            known.discard(hash(self._request))
-            return
-        if len(known) >= MAX_REMEMBERED:
-            known.clear()
-        known.add(hash(self._request))
-
     def defer(self, dropped_bytes: float = inf) -> None:
-        self._wait(dropped_bytes, self.send)
-
-    def _wait(self, size_bytes: float, send: Callable[[], None]) -> None:
-        start = partial(self._start, send)
-        if not self._reads.budget.defer(self._client, self._call, size_bytes, start):
+        if not self._reads.budget.defer(self._client, self._call, dropped_bytes, self._start):
             self._respond(*reject(Reason.CALL_LIMIT), b"")
 
-    def _start(self, send: Callable[[], None], has_slot: bool) -> bool:
+    def _start(self, has_slot: bool) -> bool:
         if self._call.is_closed or self._call.peer.session.denial:
             self._respond(Code.CANCELLED, CANCELLED_TEXT, b"")
             return False
@@ -267,7 +242,7 @@ class BudgetedCall(PieceReceiver):
             self._respond(*error, b"")
             return False
         self._has_slot = has_slot
-        send()
+        self.send()
         return True
 
     def _charge_reply(self, size_bytes: int, reserved_bytes: int = 0) -> None:

@@ -9,11 +9,7 @@ from kvorum import errors
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
-from kvorum.base.wire.grpc.reply_budget import (
-    MEDIUM_REPLY_BYTES,
-    ReplyBudget,
-    reply_shared,
-)
+from kvorum.base.wire.grpc.reply_budget import ReplyBudget, reply_shared
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.reads import Reads
 from kvorum.node.front.dispatch.table import Pending
@@ -28,7 +24,6 @@ from kvorum.node.links.requests import (
     IN_KEYSPACE,
     READ,
     SHARED_ID,
-    Op,
 )
 
 
@@ -40,22 +35,18 @@ class LargeReplies:
         self._has_tenants = has_tenants
         self._budget = budget
         self._reads = reads
-        reads.known_sizes, reads.wait_if_known = budget.known_sizes, self._wait_if_known
-        self._deferred: dict[Hashable, ServerCall] = {}
+        self._deferred: dict[Hashable, Pending] = {}
         """The waiting reads."""
         self._shared_bodies: dict[int, bytes] = {}
         self.admitted: dict[int, Hashable] = {}
         """With the client whose slot each holds."""
 
     def _client_of(self, pending: Pending) -> Hashable:
-        return self._client_at(pending.call, _address_of(pending))
-
-    def _client_at(self, call: ServerCall, address: bytes) -> Hashable:
         """Whose share of the budget a read uses: its keyspace's, since a proxy has one connection for all of them."""
-        if address:
+        if address := _address_of(pending):
             keyspace_id: int = ADDRESS.unpack(address)[0]
             return keyspace_id
-        return 0 if self._has_tenants() else call.connection or call
+        return 0 if self._has_tenants() else pending.call.connection or pending.call
 
     def on_reply(self, sequence: int, pending: Pending, reply: bytes) -> None:
         """Sends a successful reply of any size, or defers the read if the reply exceeds the budget."""
@@ -67,11 +58,8 @@ class LargeReplies:
         if not _flags_of(pending) & DEFERRABLE or budget.may_send(client, call, size_bytes):
             call.reply(reply)
             budget.track_reply(client, call, size_bytes)
-            return
-        if pending.op == Op.RANGE and size_bytes <= MEDIUM_REPLY_BYTES:
-            request = pending.record[READ.size + READ.unpack_from(pending.record)[3] :]
-            budget.known_sizes.remember(_address_of(pending), request, size_bytes)
-        self.defer(pending, size_bytes)
+        else:
+            self.defer(pending, size_bytes)
 
     def on_shared_body(self, body_id: int, body: bytes) -> None:
         if body:
@@ -96,53 +84,23 @@ class LargeReplies:
             self.defer(pending, len(body))
 
     def defer(self, pending: Pending, dropped_bytes: float, *, needs_slot: bool = False) -> None:
-        """With a slot, the read is no longer deferrable, so it is certain to complete."""
-        client = self._client_of(pending)
-
-        def resend(has_slot: bool) -> None:
-            new_sequence = self._reads.resend(pending, is_deferrable=not has_slot)
-            if has_slot:
-                self.admitted[new_sequence] = client
-
-        self._wait(client, pending.call, dropped_bytes, resend, needs_slot=needs_slot)
-
-    def _wait_if_known(self, call: ServerCall, body: bytes, flags: int, user: bytes, address: bytes) -> bool:
-        """Returns whether it has taken over this Range call, which it passes to `Reads` again with a reservation."""
-        size_bytes = self._budget.known_sizes.size_of(address, body)
-        if size_bytes is None or call.connection is None or not flags & DEFERRABLE:
-            return False
-        client = self._client_at(call, address)
-        if call.is_closed or self._budget.reserved_for(client, call):
-            return False
-
-        def read(_has_slot: bool) -> None:
-            self._reads.read(call, Op.RANGE, body, flags, user, address)
-
-        self._wait(client, call, size_bytes, read)
-        return True
-
-    def _wait(
-        self,
-        client: Hashable,
-        call: ServerCall,
-        size_bytes: float,
-        send: Callable[[bool], None],
-        *,
-        needs_slot: bool = False,
-    ) -> None:
-        key = object()
-        self._deferred[key] = call
-        if not self._budget.defer(client, call, size_bytes, partial(self._start, key, send), needs_slot=needs_slot):
+        client, key = self._client_of(pending), object()
+        self._deferred[key] = pending
+        resend = partial(self._resend, key, client)
+        if not self._budget.defer(client, pending.call, dropped_bytes, resend, needs_slot=needs_slot):
             del self._deferred[key]
-            call.fail(*reject(Reason.CALL_LIMIT))
+            pending.call.fail(*reject(Reason.CALL_LIMIT))
 
-    def _start(self, key: Hashable, send: Callable[[bool], None], has_slot: bool) -> bool:
-        if (call := self._deferred.pop(key, None)) is None:
+    def _resend(self, key: Hashable, client: Hashable, has_slot: bool) -> bool:
+        """With a slot, the read is no longer deferrable, so it is certain to complete."""
+        if (pending := self._deferred.pop(key, None)) is None:
             return False
-        if call.is_closed:
-            call.fail(errors.Code.CANCELLED, CANCELLED_TEXT)  # ends its trace
+        if pending.call.is_closed:
+            pending.call.fail(errors.Code.CANCELLED, CANCELLED_TEXT)  # ends its trace
             return False
-        send(has_slot)
+        sequence = self._reads.resend(pending, is_deferrable=not has_slot)
+        if has_slot:
+            self.admitted[sequence] = client
         return True
 
     def release_completed(self, in_flight: Container[int]) -> None:
@@ -151,8 +109,8 @@ class LargeReplies:
 
     def fail_deferred(self, status: Status) -> None:
         deferred, self._deferred = self._deferred, {}
-        for call in deferred.values():
-            call.fail(*status)
+        for pending in deferred.values():
+            pending.call.fail(*status)
 
     def on_references(self, sequence: int, pending: Pending, pieces: list[bytes | References]) -> None:
         """Handles a whole reply by reference. It takes little memory, so it can wait for the budget as it is."""

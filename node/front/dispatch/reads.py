@@ -28,8 +28,6 @@ from kvorum.node.links.shared_indexes import SharedIndexes
 MAX_READS: Final = 100_000
 """The limit on requests in flight; further reads are rejected. Logins, tokens and health checks have twice that."""
 
-_RANGE: Final = int(Op.RANGE)
-
 
 @dataclass(slots=True)
 class ReadBatch:
@@ -64,9 +62,6 @@ class Reads:
         self._reported_tick = 0
         self._has_abandoned = False
         self._apply_stall = ApplyStall(self.indexes)
-        self.known_sizes: dict[int, int] = {}
-        self.wait_if_known: Callable[[ServerCall, bytes, int, bytes, bytes], bool]
-        """`LargeReplies` sets these two. No size is known unless reads wait for memory."""
 
     def read(
         self,
@@ -79,10 +74,9 @@ class Reads:
         window: CallWindow | None = None,
     ) -> None:
         """Sends apply a request that bypasses the Raft log, on behalf of `user`. The call gets the response."""
-        if window is None:
-            if self.known_sizes and op == _RANGE and self.wait_if_known(call, body, flags, user, address):
-                return
-            if self.windows.has_tenants and not (window := self.windows.enter(call, op, body, flags, user, address)):
+        if window is None and self.windows.has_tenants:
+            window = self.windows.enter(call, op, body, flags, user, address)
+            if not window:
                 return
         table, batcher, sequence = self.table, self.batcher, self.next_sequence
         in_flight = len(table) + self._apply_stall.abandoned
@@ -169,4 +163,4 @@ class Reads:
 
 
 def _is_abandoned(read: Pending) -> bool:
-    return read.op in (_RANGE, Op.TXN_READ) and read.call.is_closed
+    return read.op in (Op.RANGE, Op.TXN_READ) and read.call.is_closed

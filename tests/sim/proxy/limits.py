@@ -11,7 +11,7 @@ from kvorum.base.wire.limits import ConnectionLimits
 from kvorum.node.apply import event_feed
 from kvorum.node.front.watch import deliveries, registrations, shared_streams
 from kvorum.node.watch import large, registry
-from kvorum.proxy.forward import large_reads, pools
+from kvorum.proxy.forward import pools
 from kvorum.proxy.settings import dialing
 from kvorum.proxy.watch import buffer, hub, oversized, session
 
@@ -21,7 +21,7 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[float, ...]], ...] = (
     ((ConnectionLimits,), "stream_window_bytes", (32 << 10,)),
     ((ConnectionLimits,), "high_water_bytes", (16 << 10,)),
     ((ConnectionLimits,), "low_water_bytes", (4 << 10,)),
-    ((client_connection, large_reads), "PIECEWISE_BYTES", (32 << 10,)),
+    ((client_connection,), "PIECEWISE_BYTES", (32 << 10,)),
     ((event_feed,), "PART_BYTES", (16 << 10,)),
     ((event_feed,), "PINNED_BYTES", (64 << 10,)),
     ((large, registry), "SLICE_BYTES", (16 << 10,)),

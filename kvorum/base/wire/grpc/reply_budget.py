@@ -2,7 +2,7 @@
 
 The size of a reply is not known before the read has begun. But reads are idempotent: one that turns out large while
 there is no capacity is dropped, waits here without holding data, and is executed again. It then holds one of a few
-slots. A read whose size is known to be medium may reserve that size instead, so that many run at once.
+slots. A read whose dropped reply was medium may reserve that size instead, so that many run at once.
 """
 
 from collections import Counter, deque
@@ -13,7 +13,6 @@ from typing import Any, Final
 
 from kvorum.base.timers import CallLater
 from kvorum.base.wire.admission.accounts import REJECT, SMALL_BYTES, WAIT, Account
-from kvorum.base.wire.admission.known_sizes import KnownSizes
 from kvorum.base.wire.admission.output import Output
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.server_calls import ServerStream, UnaryCall
@@ -121,7 +120,6 @@ class ReplyBudget:
         """The `id` of each call that had a reservation at the last check. A reference would keep its connection."""
         self._aged_s = 0.0
         self._is_polling = self._is_admitting = self._must_admit = False
-        self.known_sizes = KnownSizes(call_later)
 
     @property
     def max_unchecked_bytes(self) -> int:

@@ -8,7 +8,6 @@ import pytest
 
 from kvorum.base.protocol.methods import WATCH
 from kvorum.base.runtime.memory import shares
-from kvorum.base.wire.admission.known_sizes import FORGET_S
 from kvorum.base.wire.admission.output import FULL_STALL_S, IDLE_SWEEP_S, SHARED_STALL_S, SHORT_SWEEP_S, STALL_S
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.reply_budget import (
@@ -25,7 +24,6 @@ from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import MIB, ServerLimits
 from kvorum.base.wire.peer import Peer, Session
 from kvorum.errors import RESPONSE_NOT_READ
-from kvorum.pb.rpc_pb2 import RangeRequest
 from tests.fakes import Clock, Responses, pool_on
 from tests.kvorum.base.wire.peer import Output, ServerPeer, request_fields, reset
 from tests.kvorum.base.wire.serving import Echo
@@ -380,21 +378,6 @@ def test_medium_reads_that_keep_a_proxy_busy_do_not_starve_its_large_read(harnes
         harness.clock.advance(2 * POLL_S)
         send_started()
     assert harness.started == ["shop"]
-
-
-def test_size_of_a_range_is_known_for_similar_requests_and_a_limited_time(harness: BudgetHarness) -> None:
-    def request(**fields) -> bytes:
-        return RangeRequest(**{"key": b"a", "range_end": b"b", "limit": 500, **fields}).SerializeToString()
-
-    sizes = harness.budget.known_sizes
-    sizes.remember("shop", request(), MIB)
-    harness.clock.advance(FORGET_S / 2)
-    assert sizes.size_of("shop", request(limit=501, serializable=True)) == MIB
-    for other in (request(limit=1), request(count_only=True), request(keys_only=True), request(key=b"aa"), b"\xff"):
-        assert sizes.size_of("shop", other) is None
-    assert sizes.size_of("blog", request()) is None
-    harness.clock.advance(FORGET_S)
-    assert not sizes
 
 
 def test_idle_open_streams_hold_memory_budget_until_they_end_and_are_not_reset(harness: BudgetHarness) -> None:

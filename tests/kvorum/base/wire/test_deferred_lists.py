@@ -1,4 +1,4 @@
-"""Lists that wait for memory, through the Range handlers of a member and of a proxy: each is executed only once."""
+"""Lists that wait for memory, through the Range handlers of a member and of a proxy."""
 
 from unittest.mock import Mock
 
@@ -7,7 +7,6 @@ import pytest
 from kvorum import errors
 from kvorum.base.protocol.methods import RANGE
 from kvorum.base.runtime.memory import shares
-from kvorum.base.wire.admission.known_sizes import FORGET_S
 from kvorum.base.wire.grpc.reply_budget import POLL_S, ReplyBudget
 from kvorum.base.wire.http2 import frames
 from kvorum.node.apply.reads.records import iter_reads
@@ -60,12 +59,12 @@ class Server:
         lists = Mock(add=lambda call, *_: call.forward())
         return CachedReads(large, callers, Invalidator(RangeCache()), lists, ordered=False).unary()[RANGE]
 
-    def list(self, count, key=b"a"):
+    def list(self, count):
         for _ in range(count):
             self.stream_id += 2
-            request = RangeRequest(key=key, range_end=b"z").SerializeToString()
+            request = RangeRequest(key=b"a", range_end=b"z").SerializeToString()
             self.peer.feed(self.peer.request(self.stream_id, request, RANGE))
-        self.clock.advance(0)
+        self.clock.advance(POLL_S)  # A member batches its reads.
 
     def respond(self):
         executing, self.executing = self.executing, []
@@ -73,8 +72,8 @@ class Server:
         for deliver in executing:
             deliver()
 
-    def drop_one_response(self):
-        self.list(1)
+    def drop_responses(self, count):
+        self.list(count)
         self.output.charge(self.pool.account, int(0.88 * shares.clients))
         self.respond()
 
@@ -86,21 +85,15 @@ class Server:
                 self.peer.core.refill_output()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["member", "keyspace", "proxy"])
-def test_lists_of_a_dropped_range_wait_before_they_are_executed_until_the_pressure_ends(kind):
+def test_dropped_lists_wait_until_the_pressure_ends_and_are_executed_once_more(kind):
     server = Server(kind)
-    server.drop_one_response()
-    server.list(200)
-    assert not server.executing
-    server.list(1, key=b"other")
-    assert len(server.executing) == 1
-    server.run(10)
-    assert (server.route.ok, server.executions) == (202, 204)  # only the first list of each range ran twice
-    server.clock.advance(3 * FORGET_S)
-    server.list(200)
-    server.clock.advance(POLL_S)
-    assert len(server.executing) == 200
+    server.drop_responses(6)
+    assert (server.route.ok, server.executions) == (0, 6)
+    server.run(2)  # They run together, or a distant member would serve one per round trip.
+    assert (server.route.ok, server.executions) == (6, 12)
+    server.list(20)
+    assert len(server.executing) == 20
 
 
 def test_medium_read_that_apply_has_deferred_cannot_be_deferred_again():
@@ -116,8 +109,7 @@ def test_medium_read_that_apply_has_deferred_cannot_be_deferred_again():
 
 def test_member_that_stops_fails_the_lists_that_wait():
     server = Server("member")
-    server.drop_one_response()
-    server.list(5)
+    server.drop_responses(6)
     server.calls.fail_all()
     server.run(2)
-    assert (server.route.failed, server.executions) == ({errors.STOPPED.code: 6}, 1)
+    assert (server.route.failed, server.executions) == ({errors.STOPPED.code: 6}, 6)
