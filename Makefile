@@ -36,7 +36,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # The subcommands of `python -m loadtest` that are also targets.
 LOAD_TESTS = bench cutover fleet moves neighbours overload restarts soak stack standby
 
-.PHONY: FORCE $(LOAD_TESTS) backup dist test-dist docs reference run cluster tenants test test-full test-slow test-timed test-always test-part test-part-timed test-part-root test-meta test-smoke test-zeromq test-extra test-root test-fast test-pauses test-kubernetes test-systemd lint types types-portable quick-tests proto loadtest crash damage sim upgrade test-lowest clean help
+.PHONY: FORCE $(LOAD_TESTS) backup dist test-dist speed docs reference run cluster tenants test test-full test-slow test-timed test-always test-part test-part-timed test-part-root test-meta test-smoke test-zeromq test-extra test-root test-fast test-pauses test-kubernetes test-systemd lint types types-portable quick-tests proto loadtest crash damage sim upgrade test-lowest clean help
 
 MAIN_TARGETS = run cluster test docs dist clean
 TARGET_LINES = grep -E '^[a-z-]+:.*\#\#' $(MAKEFILE_LIST) | sed -E 's/:.*\#\# /\t/' | expand -t 16
@@ -133,6 +133,12 @@ dist: $(VENV)/installed  ## the wheel, and the archive with its own Python, in D
 
 test-dist: dist  ## the smoke tests and tests/archive, on a new archive
 	$(BIN)/python -m tests.archive.run "$(or $(DIST),dist)" -n $(or $(JOBS),3) --dist loadfile -m 'smoke and $(QUICK)' $(ARGS)
+
+speed: $(VENV)/installed-test-full  ## measure a new archive beside ETCD=BINARY, and write the manual's tables and chart; needs Go
+	$(if $(ETCD),,$(error give ETCD=BINARY on the command line))
+	$(MAKE) dist
+	$(BIN)/python -m loadtest speed --etcd "$(ETCD)" $(ARGS) \
+	  "$(or $(DIST),dist)/$$($(BIN)/python -c 'from ops.archive.build import ARCHIVE; print(ARCHIVE)')"
 
 test-systemd: $(VENV)/installed-test  ## the installer on six disposable machines: ARCHIVE=FILE MACHINES=A,B,C,P,Q,G RUN_ON='ssh -l root' POWER_OFF=COMMAND POWER_ON=COMMAND
 	$(foreach name,ARCHIVE MACHINES RUN_ON POWER_OFF POWER_ON,$(if $(filter command,$(origin $(name))),,$(error give $(name)= on the command line)))

@@ -23,6 +23,7 @@ COMMANDS = {
     "restarts": ("standalone.rolling_restart", "Check that rolling restarts lose no put, watch or lease"),
     "scenario": ("run_scenario", "Run a locust scenario against a member, a proxy or a gateway"),
     "soak": ("standalone.soak", "Check that memory, disk use and p99 stay flat for 30 minutes of load (needs Go)"),
+    "speed": ("speed.bench", "Measure a release's archive beside etcd, and write the manual's figures (needs Go)"),
     "stack": ("stack.__main__", "Measure pauses and losses in every single fault of gateway, proxies and members"),
     "standby": ("keyspaces.standby", "Check one replicator and one cutover for 1,000 keyspaces under load"),
     "users-cost": ("users_cost", "Measure the CPU cost of authentication per request"),

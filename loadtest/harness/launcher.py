@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum
 from importlib.util import find_spec
 from pathlib import Path
@@ -106,6 +106,8 @@ class Server(embed.Server):
     """A member of either kind. Readiness is read from its log, which also works in another network namespace."""
 
     ready_message = "ready to serve client requests"
+    python: Sequence[str] = (sys.executable,)
+    """The command of the interpreter on which kvorum's servers run."""
     forbids_crashes = False
     """Set for benchmarks. A supervisor's restart and the clients' retries would hide a crash, and its CPU time."""
 
@@ -117,7 +119,7 @@ class Server(embed.Server):
         name: str = "m1",
         host: Host = LOOPBACK,
     ) -> None:
-        program = [sys.executable, "-m", "kvorum.node"] if kind is Kind.KVORUM else [str(etcd_tool("etcd"))]
+        program = [*self.python, "-m", "kvorum.node"] if kind is Kind.KVORUM else [str(etcd_tool("etcd"))]
         super().__init__(directory, flags=flags, name=name, port=host.port, program=program)
         self.kind = kind
         self.host = host

@@ -1,7 +1,6 @@
 """Starts and stops kvorum's and etcd's gRPC proxies and gateways, as `launcher` does for members."""
 
 import contextlib
-import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -33,7 +32,7 @@ class _Intermediary(Server):
         flags = (
             {"endpoints": ",".join(self.endpoints), "listen-addr": self.address} | self.required_flags() | self.flags
         )
-        kvorum_program = [sys.executable, "-m", f"kvorum.{self.module}"]
+        kvorum_program = [*self.python, "-m", f"kvorum.{self.module}"]
         program = kvorum_program if self.kind is Kind.KVORUM else [str(etcd_tool("etcd")), self.command_name]
         return [*self.host.enter, *program, "start", *(f"--{name}={value}" for name, value in flags.items())]
 

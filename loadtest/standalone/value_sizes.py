@@ -22,6 +22,7 @@ from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad
 from loadtest.harness import processes
 from loadtest.harness.launcher import Kind
 from loadtest.harness.secure_cluster import SecureCluster, disposable_cluster
+from loadtest.suite.production_bench import Round
 
 KEYS_BY_SIZE: Final = {500: 50_000, 5_600: 12_000, 24_000: 3_000}
 EVENTS: Final = 4000
@@ -57,15 +58,16 @@ def transfer_cpu_s(cluster: SecureCluster, count: int, size_bytes: int) -> float
     return used_s
 
 
-def compare(name: str, shape: str, loads: dict[Kind, GoLoad], rounds: int) -> None:
-    """Prints the medians of one step, and the range of its ratios."""
+def compare(name: str, shape: str, loads: dict[Kind, GoLoad], rounds: list[Round]) -> None:
+    """Adds one step's CPU to each of the rounds. Prints its medians, and the range of its ratios."""
     results: dict[str, list[float]] = defaultdict(list)
-    for number in range(rounds):
+    for number, measured in enumerate(rounds):
         seen = {}
         for kind, load in list(loads.items())[:: -1 if number % 2 else 1]:
             faults = -sum(processes.page_faults(server.pid) for server in load.servers)
             timing, cpu_s = load.measure(shape, total=EVENTS)
             seen[kind] = {"CPU": sum(cpu_s.values()), "time": timing.seconds}
+            measured.setdefault(kind, {})[name] = sum(cpu_s.values())
             results[f"{kind.name.lower()} s"].append(sum(cpu_s.values()))
             if kind is Kind.KVORUM:
                 for role in ("front", "apply", "watch"):
@@ -82,7 +84,9 @@ def compare(name: str, shape: str, loads: dict[Kind, GoLoad], rounds: int) -> No
     print(f"  {name:24} {', '.join(cells)}", flush=True)
 
 
-def measure(size_bytes: int, keys: int, kinds: list[Kind], members: int, rounds: int) -> None:
+def measure(size_bytes: int, keys: int, kinds: list[Kind], members: int, rounds: int) -> list[Round]:
+    """Returns the CPU seconds of the steps that can be repeated."""
+    measured: list[Round] = [{} for _ in range(rounds)]
     with contextlib.ExitStack() as stack:
         clusters = {kind: stack.enter_context(disposable_cluster(kind, MEMBER_FLAGS, size=members)) for kind in kinds}
         loads = {kind: GoLoad(each.members, each.tls, keys, size_bytes, SETTLE_S) for kind, each in clusters.items()}
@@ -104,18 +108,19 @@ def measure(size_bytes: int, keys: int, kinds: list[Kind], members: int, rounds:
 
         run("fill")
         run("update")
-        compare("first lists", "list", loads, 1)
+        compare("first lists", "list", loads, [{}])
         time.sleep(INDEX_S)
-        compare("later lists", "list", loads, rounds)
-        compare("catch-up", "replay", loads, rounds)
+        compare("later lists", "list", loads, measured)
+        compare("catch-up", "replay", loads, measured)
         flush("list")
-        compare("flushed lists", "list", loads, rounds)
-        compare("flushed catch-up", "replay", loads, rounds)
+        compare("flushed lists", "list", loads, measured)
+        compare("flushed catch-up", "replay", loads, measured)
         run("churn")
         flush("catch-up")
-        compare("flushed mixed catch-up", "catch-up", loads, rounds)
+        compare("flushed mixed catch-up", "catch-up", loads, measured)
         transfer_s = transfer_cpu_s(clusters[kinds[0]], 2 * keys, size_bytes)
         print(f"  only the transfer of both lists: {transfer_s:.2f} s", flush=True)
+    return measured
 
 
 def main() -> None:

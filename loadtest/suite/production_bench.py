@@ -36,6 +36,7 @@ STEPS = {
     "list": Step("list", 1, 0),
     "mixed": Step("mixed", 64, 4000),
     "lease": Step("lease", 64, 20000),
+    "stm": Step("stm", 32, 4000),
     "compact": Step("compact", 1, 0),
 }
 

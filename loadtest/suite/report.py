@@ -90,7 +90,7 @@ def save_json(document: object, path: Path) -> None:
     partial.replace(path)
 
 
-def _pyplot() -> Any:
+def load_pyplot() -> Any:
     import matplotlib as mpl  # only here: a run without a plot needs no matplotlib
 
     mpl.use("Agg")
@@ -101,7 +101,7 @@ def _pyplot() -> Any:
 
 def plot(results: Sequence[Result], path: Path) -> None:
     """A bar per figure: kvorum / reference on a logarithmic axis, coloured by the verdict, with target and goal."""
-    pyplot = _pyplot()
+    pyplot = load_pyplot()
     plotted = [result for result in results if not math.isnan(result.ratio) and result.ratio > 0]
     colours = {"goal": "#2a9d4a", "target": "#8bc34a", "MISSED": "#d1495b", "-": "#9e9e9e"}
     figure, axes = pyplot.subplots(figsize=(11, 1.2 + 0.42 * max(1, len(plotted))))
@@ -140,7 +140,7 @@ def plot_watchers(results: Sequence[Result], path: Path) -> None:
             lines.setdefault(f"reference {component}", []).append((int(count), result.etcd))
     if max(map(len, lines.values()), default=0) < 2:
         return
-    pyplot = _pyplot()
+    pyplot = load_pyplot()
     figure, axes = pyplot.subplots(figsize=(8, 5))
     for label, points in lines.items():
         colour = "#2a9d4a" if label.startswith("kvorum") else "#d1495b"

@@ -102,6 +102,7 @@ _PRODUCTION: Final[tuple[tuple[str, str, Bounds], ...]] = (
     ("list CPU", "s", (0.7, 0.3)),
     ("mixed p99", "ms", (1.0, 0.5)),
     ("lease CPU", "s", NO_BOUNDS),
+    ("stm CPU", "s", NO_BOUNDS),
     ("compact CPU", "s", (1.0, 0.3)),
     ("total written", "MiB", (1.0, 0.7)),
     ("total memory", "MiB", (0.65, None)),

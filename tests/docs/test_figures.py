@@ -27,6 +27,7 @@ from kvorum.proxy.server import process
 from kvorum.proxy.settings import namespaces_file
 from kvorum.server import bodies
 from kvorum.server.audit import records
+from loadtest.speed.chart import BARS
 from tests.docs.citations import ROOT
 
 UNITS = {"": 1, "s": 1, "bytes": 1, "characters": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
@@ -123,7 +124,9 @@ def test_memory_page_matches_the_plans():
     assert full == [plan().full_bytes for plan in plans]
 
 
-def test_readme_ratios_match_the_speed_page():
-    results = {row[0]: [row[4].split()[0]] for row in first_table("docs/speed.md", "## Production load")}
-    headlines = {name: ratios for name, *ratios in first_table("README.md", "## Speed")}
-    assert headlines == {name: results[name] for name in headlines}
+def test_readme_chart_matches_the_speed_page():
+    chart, page = ((ROOT / f"docs/speed.{suffix}").read_text() for suffix in ("svg", "md"))
+    (release,) = re.findall(r">(kvorum [\d.]+) / etcd", chart)
+    medians = re.findall(r">(\d+\.\d\d)<", chart.partition('id="matplotlib.axis_2"')[2])  # The x axis comes first.
+    assert f"{release} from its archive" in page and "(docs/speed.svg)" in (ROOT / "README.md").read_text()
+    assert len(medians) == len(BARS) and set(medians) <= set(re.findall(r"(\d+\.\d\d) \(", page))

@@ -3,11 +3,14 @@ package main
 import (
 	"fmt"
 	"math/rand"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	v3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
 )
 
 // A shape prepares its load, calls begin, and reports its latencies.
@@ -28,6 +31,7 @@ var shapes = map[string]func(){
 	"fill":      fill,
 	"put":       func() { begin(); report(run(*total, *clients, *rate, put)) },
 	"pause":     pause,
+	"stm":       stm,
 }
 
 // own picks a key that no other client writes.
@@ -79,6 +83,37 @@ func pause() {
 func get(_, _ int) {
 	found := must(db.Get(ctx, key(rand.Intn(*keys)))).Kvs
 	check(len(found) == 1 && len(found[0].Value) == *size, "get")
+}
+
+// stm increments four of 1,000 counters in each transaction. The client retries after a conflict, so each call commits.
+func stm() {
+	const counters, each = 1000, 4
+	const counterPrefix = "/registry/counters/"
+	count := func(value string) int { return must(strconv.Atoi("0" + value)) }
+	must(db.Delete(ctx, counterPrefix, v3.WithPrefix()))
+	begin()
+	took := run(*total, *clients, 0, func(_, _ int) {
+		chosen := rand.Perm(counters)[:each]
+		increment := func(txn concurrency.STM) error {
+			for _, n := range chosen {
+				key := fmt.Sprint(counterPrefix, n)
+				txn.Put(key, strconv.Itoa(count(txn.Get(key))+1))
+			}
+			return nil
+		}
+		// A later read of a transaction fails at a member that lacks the revision of the first.
+		err := rpctypes.ErrFutureRev
+		for err == rpctypes.ErrFutureRev {
+			_, err = concurrency.NewSTM(db, increment, concurrency.WithAbortContext(ctx))
+		}
+		must(0, err)
+	})
+	report(took)
+	sum := 0
+	for _, kv := range must(db.Get(ctx, counterPrefix, v3.WithPrefix())).Kvs {
+		sum += count(string(kv.Value))
+	}
+	check(sum == each**total, "sum of the counters")
 }
 
 // register is the life of a service registration, in four calls.
