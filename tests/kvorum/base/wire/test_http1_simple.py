@@ -48,6 +48,12 @@ def test_fast_path_parses_accepted_requests_exactly_like_h11():
     assert accepted > 100
 
 
+@pytest.mark.parametrize("field", [*FIELDS, b"X"])
+def test_fast_path_accepts_no_incomplete_head(field):
+    head = b"GET / HTTP/1.1\r\nHost: a\r\n%b\r\n\r\n" % field
+    assert not any(parse(head[:end], 1 << 16) for end in range(len(head)))
+
+
 @pytest.mark.parametrize(
     ("status", "headers", "is_chunked", "closes"),
     [
