@@ -136,7 +136,7 @@ test-dist: dist  ## the smoke tests and tests/archive, on a new archive
 
 speed: $(VENV)/installed-test-full  ## measure a new archive beside ETCD=BINARY, and write the manual's tables and chart; needs Go
 	$(if $(ETCD),,$(error give ETCD=BINARY on the command line))
-	$(MAKE) dist
+	$(if $(findstring --resume,$(ARGS)),,$(MAKE) dist)
 	$(BIN)/python -m loadtest speed --etcd "$(ETCD)" $(ARGS) \
 	  "$(or $(DIST),dist)/$$($(BIN)/python -c 'from ops.archive.build import ARCHIVE; print(ARCHIVE)')"
 

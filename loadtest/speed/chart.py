@@ -13,7 +13,7 @@ BARS: Final = {
     "Fleet joins: CPU": ("fleet", "join CPU"),
     "Fleet gets a burst of writes: CPU": ("fleet", "burst CPU"),
     "Fleet reconnects: CPU": ("fleet", "storm CPU"),
-    "Fleet's proxy restarts: CPU": ("fleet", "rejoin CPU"),
+    "Fleet's proxy restarts: time": ("fleet", "rejoin time"),
     "Fleet: memory per agent": ("fleet", "join KiB per agent"),
     "Leases: CPU": ("production", "lease CPU"),
     "Updates, 64 in flight: CPU": ("production", "update-64 CPU"),

@@ -28,6 +28,7 @@ from kvorum.proxy.settings import namespaces_file
 from kvorum.server import bodies
 from kvorum.server.audit import records
 from loadtest.speed.chart import BARS
+from loadtest.speed.figures import SIZES, TABLES
 from tests.docs.citations import ROOT
 
 UNITS = {"": 1, "s": 1, "bytes": 1, "characters": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
@@ -129,4 +130,11 @@ def test_readme_chart_matches_the_speed_page():
     (release,) = re.findall(r">(kvorum [\d.]+) / etcd", chart)
     medians = re.findall(r">(\d+\.\d\d)<", chart.partition('id="matplotlib.axis_2"')[2])  # The x axis comes first.
     assert f"{release} from its archive" in page and "(docs/speed.svg)" in (ROOT / "README.md").read_text()
-    assert len(medians) == len(BARS) and set(medians) <= set(re.findall(r"(\d+\.\d\d) \(", page))
+    labels = {(load, figure.name): figure.label for load, figures in TABLES.items() for figure in figures}
+    for (load, name), median in zip(BARS.values(), medians, strict=True):
+        rows = {
+            row[0]: row[1:]
+            for row in first_table("docs/speed.md", f"<!--speed:{'sizes' if load in SIZES else load}-->")
+        }
+        cell = rows[name][list(SIZES).index(load)] if load in SIZES else rows[labels[load, name]][-1]
+        assert cell.strip("*").startswith(f"{median} ("), name
