@@ -111,9 +111,18 @@ class Reclaimer(BackgroundJob):
         elif (
             now >= self._not_before
             and not self._migration.has_rows
+            and not self._must_await_compaction()
             and (self._scrubber.is_done if self._migration.in_progress else self._has_garbage())
         ):
             self._job = self._host.run_in_thread("reclaim", self._rewrite_files)
+
+    def _must_await_compaction(self) -> bool:
+        """A rewrite during a compaction also copies rows that are about to be deleted. If that fills the disk, RocksDB
+        demands the size of all inputs before it recovers, and even a defragmentation fails.
+
+        Named keyspaces do not count, because among many, one may always be compacting.
+        """
+        return not self._store.compaction.is_idle and self._database.spare_bytes() < self._database.table_bytes
 
     def _has_garbage(self) -> bool:
         blobs, tables, compaction = self._database.blob_usage, self._database.table_usage, self._store.compaction

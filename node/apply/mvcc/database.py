@@ -458,7 +458,7 @@ class Database:
             remaining = list(files)[: ceil(len(files) * fraction)]
             while remaining:
                 table_bytes = min(self.table_bytes, _MAX_COMPACTION_BYTES)
-                spare_bytes = self._spare_bytes() - table_bytes
+                spare_bytes = self.spare_bytes() - table_bytes
                 count = sum(size_bytes <= spare_bytes for size_bytes in accumulate(map(files.__getitem__, remaining)))
                 self._rewrite_oldest(files, max(1, count), table_bytes)
                 before, files = files, listed_blob_files(self._db)
@@ -487,7 +487,7 @@ class Database:
         finally:
             self._db.set_options({_BLOB_GC: "false"})
 
-    def _spare_bytes(self) -> int:
+    def spare_bytes(self) -> int:
         return shutil.disk_usage(self._path).free - margin_bytes(self.unflushed_bytes)
 
     def check_space(self, size_bytes: int) -> None:
@@ -501,7 +501,7 @@ class Database:
     def _compact(self, options: CompactOptions) -> None:
         errors = self._property(_BACKGROUND_ERRORS)
         # RocksDB splits the work at this many input bytes, and deletes each part's inputs before it starts the next.
-        step_bytes = min(_MAX_COMPACTION_BYTES, max(MIB, self._spare_bytes() // 2))
+        step_bytes = min(_MAX_COMPACTION_BYTES, max(MIB, self.spare_bytes() // 2))
         try:
             self._db.set_options({"max_compaction_bytes": str(step_bytes)})
             self._db.compact_range(None, None, options)  # RocksDB's C API drops the status

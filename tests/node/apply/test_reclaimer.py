@@ -2,6 +2,8 @@
 
 from unittest.mock import Mock
 
+import pytest
+
 from kvorum.node.apply.maintenance.reclaimer import Reclaimer
 from kvorum.node.apply.mvcc.database import BlobUsage, TableUsage
 from kvorum.node.apply.mvcc.store import V2Usage
@@ -23,3 +25,16 @@ def test_last_part_of_a_large_v2_deletion_is_counted_as_garbage():
     assert not host.run_in_thread.called and keyspaces.used_bytes.call_count == 3
     reclaimer.tick(0)
     assert host.run_in_thread.called
+
+
+@pytest.mark.parametrize(("spare_bytes", "waits"), [(99, True), (100, False)])
+def test_rewrite_waits_for_a_compaction_only_if_a_copy_of_the_tables_does_not_fit(monkeypatch, spare_bytes, waits):
+    monkeypatch.setattr(Reclaimer, "_has_garbage", lambda _: True)
+    database, host = Mock(table_bytes=100, spare_bytes=lambda: spare_bytes), Mock()
+    store = Mock(database=database, migration=Mock(has_rows=False, in_progress=False), compaction=Mock(is_idle=False))
+    reclaimer = Reclaimer(Mock(default=Mock(store=store)), Mock(corruption=""), Mock(), host, Mock())
+    reclaimer.tick(0)
+    assert host.run_in_thread.called != waits
+    store.compaction.is_idle = True
+    reclaimer.tick(1)
+    host.run_in_thread.assert_called_once()
