@@ -200,6 +200,9 @@ class SimulatedDatabase(Database):
     def check_writable(self) -> None:
         assert not self.closed
 
+    def spare_bytes(self) -> int:
+        return 0
+
     def flush(self) -> Cursor:
         if self._disk is not None:
             self._disk.before_write()

@@ -69,6 +69,7 @@ class Reclaimer(BackgroundJob):
         store = self._store = keyspaces.default.store
         self._database = store.database
         self._seen_compaction = -1
+        self._awaited_revision = 0
         self._v2_freed_bytes: int | None = None
         """As of the last tick, while the tree has kept freeing space since an estimate."""
         self._table_garbage_bytes = 0
@@ -120,9 +121,15 @@ class Reclaimer(BackgroundJob):
         """A rewrite during a compaction also copies rows that are about to be deleted. If that fills the disk, RocksDB
         demands the size of all inputs before it recovers, and even a defragmentation fails.
 
-        Named keyspaces do not count, because among many, one may always be compacting.
+        The wait must end, so it covers neither compactions that are scheduled meanwhile, nor named keyspaces.
         """
-        return not self._store.compaction.is_idle and self._database.spare_bytes() < self._database.table_bytes
+        compaction = self._store.compaction
+        if not compaction.is_idle and self._database.spare_bytes() < self._database.table_bytes:
+            self._awaited_revision = self._awaited_revision or compaction.compacted_revision
+            if compaction.finished_revision < self._awaited_revision:
+                return True
+        self._awaited_revision = 0
+        return False
 
     def _has_garbage(self) -> bool:
         blobs, tables, compaction = self._database.blob_usage, self._database.table_usage, self._store.compaction

@@ -31,10 +31,11 @@ def test_last_part_of_a_large_v2_deletion_is_counted_as_garbage():
 def test_rewrite_waits_for_a_compaction_only_if_a_copy_of_the_tables_does_not_fit(monkeypatch, spare_bytes, waits):
     monkeypatch.setattr(Reclaimer, "_has_garbage", lambda _: True)
     database, host = Mock(table_bytes=100, spare_bytes=lambda: spare_bytes), Mock()
-    store = Mock(database=database, migration=Mock(has_rows=False, in_progress=False), compaction=Mock(is_idle=False))
+    compaction = Mock(is_idle=False, compacted_revision=5, finished_revision=-1)
+    store = Mock(database=database, migration=Mock(has_rows=False, in_progress=False), compaction=compaction)
     reclaimer = Reclaimer(Mock(default=Mock(store=store)), Mock(corruption=""), Mock(), host, Mock())
     reclaimer.tick(0)
     assert host.run_in_thread.called != waits
-    store.compaction.is_idle = True
+    compaction.finished_revision, compaction.compacted_revision = 5, 9  # The next one must not prolong the wait.
     reclaimer.tick(1)
     host.run_in_thread.assert_called_once()
