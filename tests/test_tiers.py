@@ -49,6 +49,7 @@ def test_stages_and_parts_add_up_to_the_whole_collection(tmp_path):
     assert len(set().union(*files.values())) > 700
     ordinary = expressions("test", "test-slow", "test-timed")
     full, as_root = expressions("test-always", "test-meta"), expressions("test-root", "MARKERS=not part and not timed")
+    as_root += expressions("test-root", "MARKERS=timed and not part")
     for number in PARTS:
         full += expressions("test-part", "test-part-timed", f"PART={number}")
         as_root += expressions("test-part-root", f"PART={number}")

@@ -35,8 +35,9 @@ def test_servers_serve_if_all_optional_interfaces_fail(tmp_path, failure):
     serve_traffic(tmp_path, without([name for name in ALL_OPTIONAL if name != "/proc"], failure), proxy_workers=2)
 
 
+# The whole sandbox gets one process's share of a busy machine. Its proxy then starts in over a minute, instead of 3 s.
 @pytest.mark.root
-@pytest.mark.slow
+@pytest.mark.timed
 @pytest.mark.skipif(not shutil.which("runsc"), reason="needs gVisor's runsc")
 def test_servers_serve_under_gvisor(tmp_path):
     sandbox = ["runsc", f"--root={tmp_path}", "--network=none", "do", "env", "TMPDIR=/tmp"]
