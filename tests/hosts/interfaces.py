@@ -50,7 +50,7 @@ BASELINE = {
     "ssl": "CERT_NONE CERT_REQUIRED MemoryBIO PEM_cert_to_DER_cert PROTOCOL_TLS_CLIENT PROTOCOL_TLS_SERVER "
     "Purpose SSLCertVerificationError SSLContext SSLEOFError SSLError SSLObject SSLSession SSLSocket "
     "SSLWantReadError SSLWantWriteError SSLZeroReturnError TLSVersion cert_time_to_seconds "
-    "get_default_verify_paths",
+    "OPENSSL_VERSION_INFO get_default_verify_paths",
     "select": "EPOLLERR EPOLLIN EPOLLOUT EPOLLRDHUP PIPE_BUF POLLIN POLLOUT select",
     "time": "altzone clock_gettime clock_gettime_ns gmtime localtime mktime monotonic monotonic_ns perf_counter "
     "perf_counter_ns process_time sleep strftime strptime time time_ns timezone tzname",

@@ -18,7 +18,6 @@ from typing import Final
 from kvorum.base.runtime.memory import UNLIMITED
 
 CONNECTION_BYTES: Final = 6 << 10
-TLS_CONNECTION_BYTES: Final = 28 << 10
 STREAM_BYTES: Final = 3 << 10
 CALL_BYTES: Final = 2 << 10
 """The memory of each, in all processes together. A call's includes a request of half that size."""

@@ -16,10 +16,12 @@ from collections import deque
 from types import MappingProxyType
 from typing import Final
 
-from kvorum.base.wire.admission.accounts import TLS_CONNECTION_BYTES
 from kvorum.base.wire.tls.contexts import HandshakeFailed
 from kvorum.base.wire.transport.linger import Linger
 from kvorum.base.wire.transport.socket_transport import CHUNK_BYTES, Piece, SocketTransport, State, Transports
+
+TLS_CONNECTION_BYTES: Final = (38 if ssl.OPENSSL_VERSION_INFO >= (3, 5) else 28) << 10
+"""The memory of a connection. From OpenSSL 3.5, its session also retains the client's post-quantum key."""
 
 LINGER_S: Final = 2.0
 """A closing connection discards input for at least this long: unread input would make the kernel drop the output."""
