@@ -160,7 +160,11 @@ def _run_class(simulator: str, seeds: Sequence[int]) -> None:
     gc.set_threshold(GC_THRESHOLD)
     run_seed = SIMULATORS[simulator]
     for seed in seeds:
-        outcome = run_seed(seed)
+        try:
+            outcome = run_seed(seed)
+        except Exception as error:
+            error.add_note(f"to see it again: make sim SIM={simulator} SEED={seed}")
+            raise
         failure = describe(simulator, run_seed(seed, traced=True)) if outcome.problems else ""
         if outcome.problems and failure.endswith("no problem"):
             failure += f"\nseed {seed} does not replay: {outcome.problems}"

@@ -46,6 +46,12 @@ def test_parked_requests_survive_crashes_and_alarms(seed: int) -> None:
     pytest.fail("no fault hit a parked request")
 
 
+@pytest.mark.full
+def test_member_that_is_added_after_its_client_timed_out_is_started():
+    """In this seed, the MemberAdd waits behind slow requests for so long that the cluster looks settled."""
+    assert not run(1175549462).problems
+
+
 PROXY_SEEDS = (30, 9, 13, *range(100, 130))
 """The first three showed all of `PROXY_KINDS` when they were recorded."""
 

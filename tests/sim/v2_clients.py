@@ -173,6 +173,7 @@ def settle_v2(cluster, watchers):
     """After the faults every TTL ends, removed directories leave no rows, and the watchers get the last events."""
 
     def leftovers():
+        cluster.provision_all()  # A MemberAdd may have waited behind slow requests until its client timed out.
         generations = [cluster.members[member].generation for member in cluster.membership()]
         if not all(generations):
             return ["a member is down"]
