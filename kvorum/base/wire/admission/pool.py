@@ -54,8 +54,9 @@ class MemoryPool:
         self._short_since = inf
         self._short_at = -inf
 
-    def admits_connection(self) -> bool:
-        return self.ledger.used_bytes < CONNECTION_FILL * self.ledger.max_bytes
+    def admits_connection(self, eventual_bytes: int = 0) -> bool:
+        """`eventual_bytes` is what the listener's connections are expected to grow to."""
+        return max(self.ledger.used_bytes, eventual_bytes) < CONNECTION_FILL * self.ledger.max_bytes
 
     # The kernel charges a cgroup for the sockets' queues, but they fill faster than they could be measured. So each
     # connection gets a cap that falls with their number, and a server with few of them has no noticeable cap.

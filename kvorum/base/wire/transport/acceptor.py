@@ -25,7 +25,7 @@ from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.tls.reload import Reloadable
 from kvorum.base.wire.transport.poller import Poller
 from kvorum.base.wire.transport.socket_transport import SocketTransport, Transports
-from kvorum.base.wire.transport.tls_transport import ServerHandshake, SharedBios, TlsTransport
+from kvorum.base.wire.transport.tls_transport import TLS_CONNECTION_BYTES, ServerHandshake, SharedBios, TlsTransport
 
 HANDSHAKE_SLICE_S: Final = 0.01
 """The time for accepting and handshakes in each loop iteration. In a storm, the first calls of that many new
@@ -44,6 +44,11 @@ aborted: a client on a busy machine would only repeat it."""
 
 HANDSHAKE_TIMEOUT_S: Final = 20.0
 """The connect timeout of gRPC clients. For plaintext on a TLS port, it is the time to the first byte."""
+
+TLS_AGENT_BYTES: Final = TLS_CONNECTION_BYTES + (8 << 10)
+"""A connection with a watch and a keep-alive stream. A listener accepts no more connections than fit at this size,
+or a storm would fill the pool with agents that can never watch. A plaintext connection is smaller than its streams, so
+the same rule would exclude most clients that have none."""
 
 RESERVED_FDS: Final = 128
 """Descriptors that clients never get, at most an eighth of the limit: for upstream connections, certificate files,
@@ -232,7 +237,8 @@ class Acceptor:
     def _check_resources(self) -> None:
         """Raises OSError if the next connection would exceed the memory limit, or get a reserved descriptor: the kernel
         takes the lowest one."""
-        if not (self._is_for_monitoring or self._transports.pool.admits_connection()):
+        tls_clients = len(self._transports.open) + len(self._recent) if self._plain is None else 0
+        if not (self._is_for_monitoring or self._transports.pool.admits_connection(tls_clients * TLS_AGENT_BYTES)):
             reject(Reason.CONNECTION_MEMORY)
             raise OSError(errno.ENOMEM, "clients fill their pool of --memory-limit")
         limit = descriptor_limit()

@@ -17,16 +17,20 @@ from typing import Any, cast
 import orjson
 import pytest
 
+from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
+from kvorum.base.wire.admission.accounts import CONNECTIONS, STREAM_BYTES
+from kvorum.base.wire.admission.watches import WATCH_BYTES
 from kvorum.base.wire.tls import Reloadable, server_context
 from kvorum.base.wire.tls.files import read_revoked_serials
 from kvorum.base.wire.tls.guard import PeerPolicy
 from kvorum.base.wire.transport import acceptor as module
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls
 from tests import virtual_time
+from tests.fakes import pool_on
 from tests.node.raft.peers.certificates import Authority, Files
 from tests.virtual_time import LOOPS
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, poll_until
 
 REJECTED = "rejected connection"
 
@@ -109,6 +113,7 @@ async def listening(
     plain: bool = False,
     port: int = 0,
     has_siblings: bool = False,
+    pool=None,
 ) -> AsyncIterator[RunningListener]:
     sock = socket.create_server(("127.0.0.1", port), reuse_port=has_siblings)
     endpoint = RunningListener(sock.getsockname()[1], [])
@@ -123,6 +128,7 @@ async def listening(
         tls=Tls(contexts, lambda: Echo(b"tls:"), rejections),
         plain=(lambda: Echo(b"plain:")) if plain else None,
         has_siblings=has_siblings,
+        pool=pool,
     )
     try:
         yield endpoint
@@ -454,3 +460,40 @@ def test_rejected_connections_are_logged_at_a_limited_rate() -> None:
     now += module.LOG_INTERVAL_S
     rejections.report("a:8", "why")
     assert take_logged() == [("a:8", "why", 1000 - logged)]
+
+
+@pytest.mark.slow
+def test_storm_of_tls_connections_leaves_memory_for_their_watches(run, ca, server_files, monkeypatch):
+    monkeypatch.setattr(module, "ACCEPT_PAUSE_S", 0.01)
+    monkeypatch.setattr(shares, "clients", 20 * module.TLS_AGENT_BYTES)
+    make_context, pool = partial(server_context, server_files.certificate, server_files.key), pool_on()
+
+    async def test():
+        async with listening(server_files, make_context, pool=pool) as endpoint:
+            with contextlib.ExitStack() as stack:
+                agents = [stack.enter_context(await endpoint.connect_tls(client(ca))) for _ in range(18)]
+                late = asyncio.create_task(endpoint.connect_tls(client(ca)))
+                await poll_until(lambda: endpoint.lines or late.done())
+                assert [line["msg"] for line in endpoint.lines] == ["paused accepting connections"]
+                for _ in agents:
+                    account = pool.ledger.new_account()
+                    assert account.fits_watch()
+                    account.charge(2 * STREAM_BYTES + WATCH_BYTES, CONNECTIONS)
+                agents[0].close()
+                stack.enter_context(await late)
+
+    run(test)
+
+
+def test_plaintext_connections_to_a_tls_port_count_with_their_own_size(run, server_files, monkeypatch):
+    monkeypatch.setattr(shares, "clients", 2 * module.TLS_AGENT_BYTES)
+    make_context = partial(server_context, server_files.certificate, server_files.key)
+
+    async def test():
+        async with listening(server_files, make_context, plain=True, pool=pool_on()) as endpoint:
+            with contextlib.ExitStack() as stack:
+                for _ in range(10):
+                    connection = stack.enter_context(await endpoint.connect())
+                    assert await asyncio.to_thread(send_hello, connection) == b"plain:hello"
+
+    run(test)
