@@ -1,12 +1,14 @@
 """The figures that the manual repeats agree with their origin."""
 
 import re
+import ssl
 
 from kvorum.base.net import listeners
 from kvorum.base.protocol import identities, keyspaces, limits, usage
 from kvorum.base.runtime import memory
 from kvorum.base.tenancy import tenant_settings
 from kvorum.base.upstream import upstream
+from kvorum.base.wire.admission.accounts import Ledger
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.transport import acceptor, linger
 from kvorum.node.apply.machine import lessor, named, parking
@@ -119,10 +121,12 @@ def test_table_of_limits_matches_the_constants():
 
 def test_memory_page_matches_the_plans():
     page = "docs/operations/memory.md"
-    minimum, with_two, full, _ = (list(map(quantity, row[1:])) for row in first_table(page, "## Set the limit"))
+    minimum, with_two, full, *clients = (list(map(quantity, row[1:])) for row in first_table(page, "## Set the limit"))
     plans = (memory.member_plan, memory.proxy_plan)
     assert [minimum, with_two] == [[plan(count).min_bytes for plan in plans] for count in (1, 2)]
     assert full == [plan().full_bytes for plan in plans]
+    for plan, count in zip(plans, clients[0 if ssl.OPENSSL_VERSION_INFO >= (3, 5) else 1], strict=True):
+        assert 0.95 < count * acceptor.TLS_AGENT_BYTES / Ledger(plan().sizes(1 << 30)["clients"]).short_bytes < 1
 
 
 def test_readme_chart_matches_the_speed_page():

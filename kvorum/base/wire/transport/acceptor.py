@@ -237,8 +237,7 @@ class Acceptor:
     def _check_resources(self) -> None:
         """Raises OSError if the next connection would exceed the memory limit, or get a reserved descriptor: the kernel
         takes the lowest one."""
-        tls_clients = len(self._transports.open) + len(self._recent) if self._plain is None else 0
-        if not (self._is_for_monitoring or self._transports.pool.admits_connection(tls_clients * TLS_AGENT_BYTES)):
+        if not (self._is_for_monitoring or self._transports.pool.admits_connection(self._eventual_bytes())):
             reject(Reason.CONNECTION_MEMORY)
             raise OSError(errno.ENOMEM, "clients fill their pool of --memory-limit")
         limit = descriptor_limit()
@@ -247,6 +246,13 @@ class Acceptor:
         os.close(lowest_free)
         if lowest_free >= limit - reserved:
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    def _eventual_bytes(self) -> int:
+        """Only a short pool makes gateways prefer other endpoints. So unless it is short, this estimate may pause
+        accepting only until the current handshakes have completed."""
+        if self._plain is None and (self._recent or self._transports.pool.ledger.is_short):
+            return (len(self._transports.open) + len(self._recent)) * TLS_AGENT_BYTES
+        return 0
 
     def _pause(self, error: OSError) -> None:
         now = time.monotonic()

@@ -485,6 +485,20 @@ def test_storm_of_tls_connections_leaves_memory_for_their_watches(run, ca, serve
     run(test)
 
 
+def test_tls_port_accepts_until_its_pool_is_short(run, ca, server_files, monkeypatch):
+    """Gateways would otherwise keep sending clients to a server that does not accept them."""
+    monkeypatch.setattr(shares, "clients", 10 * module.TLS_AGENT_BYTES)
+    monkeypatch.setattr(module, "TLS_AGENT_BYTES", shares.clients)
+    make_context = partial(server_context, server_files.certificate, server_files.key)
+
+    async def test():
+        async with listening(server_files, make_context, pool=pool_on()) as endpoint:
+            with await endpoint.connect_tls(client(ca)), await endpoint.connect_tls(client(ca)):
+                assert not endpoint.lines
+
+    run(test)
+
+
 def test_plaintext_connections_to_a_tls_port_count_with_their_own_size(run, server_files, monkeypatch):
     monkeypatch.setattr(shares, "clients", 2 * module.TLS_AGENT_BYTES)
     make_context = partial(server_context, server_files.certificate, server_files.key)
