@@ -25,7 +25,7 @@ from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.tls.reload import Reloadable
 from kvorum.base.wire.transport.poller import Poller
 from kvorum.base.wire.transport.socket_transport import SocketTransport, Transports
-from kvorum.base.wire.transport.tls_transport import TLS_CONNECTION_BYTES, ServerHandshake, SharedBios, TlsTransport
+from kvorum.base.wire.transport.tls_transport import TLS_AGENT_BYTES, ServerHandshake, SharedBios, TlsTransport
 
 HANDSHAKE_SLICE_S: Final = 0.01
 """The time for accepting and handshakes in each loop iteration. In a storm, the first calls of that many new
@@ -44,11 +44,6 @@ aborted: a client on a busy machine would only repeat it."""
 
 HANDSHAKE_TIMEOUT_S: Final = 20.0
 """The connect timeout of gRPC clients. For plaintext on a TLS port, it is the time to the first byte."""
-
-TLS_AGENT_BYTES: Final = TLS_CONNECTION_BYTES + (8 << 10)
-"""A connection with a watch and a keep-alive stream. A listener accepts no more connections than fit at this size,
-or a storm would fill the pool with agents that can never watch. A plaintext connection is smaller than its streams, so
-the same rule would exclude most clients that have none."""
 
 RESERVED_FDS: Final = 128
 """Descriptors that clients never get, at most an eighth of the limit: for upstream connections, certificate files,
@@ -237,7 +232,8 @@ class Acceptor:
     def _check_resources(self) -> None:
         """Raises OSError if the next connection would exceed the memory limit, or get a reserved descriptor: the kernel
         takes the lowest one."""
-        if not (self._is_for_monitoring or self._transports.pool.admits_connection(self._eventual_bytes())):
+        eventual_bytes = 0 if self._plain else self._transports.eventual_bytes + len(self._recent) * TLS_AGENT_BYTES
+        if not (self._is_for_monitoring or self._transports.pool.admits_connection(eventual_bytes)):
             reject(Reason.CONNECTION_MEMORY)
             raise OSError(errno.ENOMEM, "clients fill their pool of --memory-limit")
         limit = descriptor_limit()
@@ -246,13 +242,6 @@ class Acceptor:
         os.close(lowest_free)
         if lowest_free >= limit - reserved:
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-
-    def _eventual_bytes(self) -> int:
-        """Only a short pool makes gateways prefer other endpoints. So unless it is short, this estimate may pause
-        accepting only until the current handshakes have completed."""
-        if self._plain is None and (self._recent or self._transports.pool.ledger.is_short):
-            return (len(self._transports.open) + len(self._recent)) * TLS_AGENT_BYTES
-        return 0
 
     def _pause(self, error: OSError) -> None:
         now = time.monotonic()

@@ -59,6 +59,8 @@ class Transports:
         self.read_buffer = memoryview(bytearray(READ_BYTES))
         self.read_bytes = READ_BYTES
         self.open: set[SocketTransport] = set()
+        self.eventual_bytes = 0
+        """Their memory once each TLS client has a watch and a lease. The pings of gateways never grow."""
         self._is_closing = False
 
     def _on_ready(self) -> None:
@@ -72,11 +74,13 @@ class Transports:
 
     def add(self, transport: "SocketTransport") -> None:
         self.open.add(transport)
+        self.eventual_bytes += transport.EVENTUAL_BYTES
         self.pool.connections += 1
 
     def remove(self, transport: "SocketTransport") -> None:
         self.pool.connections -= 1
         self.open.remove(transport)
+        self.eventual_bytes -= transport.EVENTUAL_BYTES
         if self._is_closing:
             self.close_when_empty()
 
@@ -99,6 +103,7 @@ class SocketTransport(asyncio.Transport):
     """A plaintext connection. Written data must not be modified afterwards."""
 
     _MEMORY_BYTES = CONNECTION_BYTES
+    EVENTUAL_BYTES = CONNECTION_BYTES
     _INFO_ATTRIBUTES = MappingProxyType(
         {"socket": "_sock", "peername": "_peer", "account": "_account", "send_buffer_bytes": "_buffer_bytes"}
     )

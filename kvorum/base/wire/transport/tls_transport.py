@@ -23,6 +23,12 @@ from kvorum.base.wire.transport.socket_transport import CHUNK_BYTES, Piece, Sock
 TLS_CONNECTION_BYTES: Final = (38 if ssl.OPENSSL_VERSION_INFO >= (3, 5) else 28) << 10
 """The memory of a connection. From OpenSSL 3.5, its session also retains the client's post-quantum key."""
 
+TLS_AGENT_BYTES: Final = TLS_CONNECTION_BYTES + (8 << 10)
+"""A connection with a watch and a keep-alive stream. A listener accepts no more connections than fit at this size,
+or a storm would fill the pool with agents that can never watch. A plaintext connection is smaller than its streams, so
+the same rule would exclude most clients that have none. Without streams, that many TLS connections must still make
+the pool short, because only then do gateways prefer other endpoints."""
+
 LINGER_S: Final = 2.0
 """A closing connection discards input for at least this long: unread input would make the kernel drop the output."""
 
@@ -84,6 +90,7 @@ class TlsTransport(SocketTransport):
     """A connection after its handshake. Only the client can half-close it."""
 
     _MEMORY_BYTES = TLS_CONNECTION_BYTES
+    EVENTUAL_BYTES = TLS_AGENT_BYTES
     _INFO_ATTRIBUTES = MappingProxyType(SocketTransport._INFO_ATTRIBUTES | {"ssl_object": "_session"})
 
     __slots__ = ("_close_timer", "_has_sent_close", "_incoming", "_outgoing", "_session")

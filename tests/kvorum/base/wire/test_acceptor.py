@@ -17,9 +17,10 @@ from typing import Any, cast
 import orjson
 import pytest
 
+from kvorum.base.net.ping import PING
 from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
-from kvorum.base.wire.admission.accounts import CONNECTIONS, STREAM_BYTES
+from kvorum.base.wire.admission.accounts import CONNECTION_BYTES, CONNECTIONS, STREAM_BYTES
 from kvorum.base.wire.admission.watches import WATCH_BYTES
 from kvorum.base.wire.tls import Reloadable, server_context
 from kvorum.base.wire.tls.files import read_revoked_serials
@@ -125,7 +126,7 @@ async def listening(
     listener = Acceptor(
         sock,
         log,
-        tls=Tls(contexts, lambda: Echo(b"tls:"), rejections),
+        tls=Tls(contexts, lambda: Echo(b"tls:"), rejections, lambda: Echo(b"ping:")),
         plain=(lambda: Echo(b"plain:")) if plain else None,
         has_siblings=has_siblings,
         pool=pool,
@@ -463,38 +464,30 @@ def test_rejected_connections_are_logged_at_a_limited_rate() -> None:
 
 
 @pytest.mark.slow
-def test_storm_of_tls_connections_leaves_memory_for_their_watches(run, ca, server_files, monkeypatch):
+@pytest.mark.parametrize("gateways", [0, 9, 90])
+def test_storm_of_tls_connections_leaves_memory_for_their_watches(run, ca, server_files, monkeypatch, gateways):
     monkeypatch.setattr(module, "ACCEPT_PAUSE_S", 0.01)
-    monkeypatch.setattr(shares, "clients", 20 * module.TLS_AGENT_BYTES)
+    monkeypatch.setattr(shares, "clients", (18 * module.TLS_AGENT_BYTES + gateways * CONNECTION_BYTES) * 10 // 9)
     make_context, pool = partial(server_context, server_files.certificate, server_files.key), pool_on()
 
     async def test():
         async with listening(server_files, make_context, pool=pool) as endpoint:
             with contextlib.ExitStack() as stack:
+                for _ in range(gateways):
+                    ping = stack.enter_context(await endpoint.connect())
+                    ping.sendall(PING)
+                    assert await asyncio.to_thread(ping.recv, 100) == b"ping:" + PING
                 agents = [stack.enter_context(await endpoint.connect_tls(client(ca))) for _ in range(18)]
                 late = asyncio.create_task(endpoint.connect_tls(client(ca)))
                 await poll_until(lambda: endpoint.lines or late.done())
                 assert [line["msg"] for line in endpoint.lines] == ["paused accepting connections"]
+                assert pool.ledger.is_short, "gateways would keep sending clients"
                 for _ in agents:
                     account = pool.ledger.new_account()
                     assert account.fits_watch()
                     account.charge(2 * STREAM_BYTES + WATCH_BYTES, CONNECTIONS)
                 agents[0].close()
                 stack.enter_context(await late)
-
-    run(test)
-
-
-def test_tls_port_accepts_until_its_pool_is_short(run, ca, server_files, monkeypatch):
-    """Gateways would otherwise keep sending clients to a server that does not accept them."""
-    monkeypatch.setattr(shares, "clients", 10 * module.TLS_AGENT_BYTES)
-    monkeypatch.setattr(module, "TLS_AGENT_BYTES", shares.clients)
-    make_context = partial(server_context, server_files.certificate, server_files.key)
-
-    async def test():
-        async with listening(server_files, make_context, pool=pool_on()) as endpoint:
-            with await endpoint.connect_tls(client(ca)), await endpoint.connect_tls(client(ca)):
-                assert not endpoint.lines
 
     run(test)
 
