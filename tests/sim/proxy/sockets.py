@@ -179,7 +179,7 @@ class _OneTransport(Transports):
         self.loop, self.poller = sock.loop, sock
         self.pool = pool or MemoryPool(self.loop.call_later, self.loop.time, is_limited=False)
         self.read_buffer, self.read_bytes = _READ_BUFFER, READ_BYTES
-        self.open = set()
+        self.open, self.eventual_bytes = set(), 0
         self._is_closing = False
 
 
