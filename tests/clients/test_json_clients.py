@@ -2,9 +2,11 @@
 
 import contextlib
 import json
+import os
 import subprocess
 import sys
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -18,9 +20,12 @@ from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
 from tests.servers import COMMON_FLAGS, SUBJECT, start_kvorum, start_proxy
 from tests.waiting import DEADLINE_S
 
-etcd3gw = pytest.importorskip("etcd3gw")
-Etcd3Exception = pytest.importorskip("etcd3gw.exceptions").Etcd3Exception
-coordination = pytest.importorskip("tooz.coordination")
+# These libraries import eventlet, whose resolver would patch dnspython for all other tests of this process.
+with mock.patch.dict(os.environ, EVENTLET_NO_GREENDNS="yes"):
+    etcd3gw = pytest.importorskip("etcd3gw")
+    Etcd3Exception = pytest.importorskip("etcd3gw.exceptions").Etcd3Exception
+    coordination = pytest.importorskip("tooz.coordination")
+assert "eventlet.support.greendns" not in sys.modules
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 

@@ -39,6 +39,7 @@ def test_page_shows_a_run_during_its_setup_and_reports_have_the_verdict(browser,
         port = Port()
         stack.callback(port.release)
         flags = f"--endpoints={in_process_member.address} --web --web-port={port.number} --html=report.html --users=2"
+        flags += " --duration=0"  # By default, a run stops itself after 10 s, and its Stop button disappears.
         test = stack.enter_context(command(tmp_path, "slow.py", *flags.split(), "--keys=9", "--user-rate=9", *options))
         db = stack.enter_context(Client(in_process_member.address, timeout=DEADLINE_S))
         page, url = stack.enter_context(browser.new_page()), f"http://127.0.0.1:{port.number}"

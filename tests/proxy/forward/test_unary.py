@@ -5,6 +5,7 @@ import resource
 
 import pytest
 
+from kvorum.base.runtime.fd_limits import fds_in_use
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import (
     DeleteRangeRequest,
@@ -48,7 +49,7 @@ def test_unknown_method_is_unimplemented(api: Api) -> None:
 @pytest.mark.live
 def test_proxy_raises_fd_soft_limit_to_hard_limit(kvorum_server: Server) -> None:
     soft, hard = resource.prlimit(os.getpid(), resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, 256), hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, fds_in_use() + 256), hard))  # it also limits this process
     try:
         with start_proxy([kvorum_server.address]) as proxy:
             assert resource.prlimit(proxy.pid, resource.RLIMIT_NOFILE) == (hard, hard)
