@@ -9,8 +9,9 @@ from functools import partial
 from typing import Final
 
 from kvorum.base.protocol import methods as paths
-from kvorum.base.upstream.interfaces import Transport
+from kvorum.base.upstream.interfaces import Call, Transport
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
+from kvorum.base.wire.routes import UnaryHandler
 from kvorum.errors import Status
 from kvorum.proxy.cache.invalidation import Invalidator
 from kvorum.proxy.cache.lists import SharedLists
@@ -26,6 +27,18 @@ from kvorum.proxy.lease.keep_alive import KeepAliveService
 from kvorum.proxy.watch.hub import WatchHub
 
 _BLOCKING: Final = (paths.LOCK, paths.CAMPAIGN)  # unary, but relayed as streams so that cancellation reaches the member
+UNARY_PATHS: Final = tuple(path for path in paths.UNARY if path not in _BLOCKING)
+
+
+class _UnaryHandlers(dict[str, UnaryHandler]):
+    """Adds a forwarding handler at its first use. All of them together would be most of a keyspace's memory."""
+
+    def __init__(self, send: Call, callers: Callers) -> None:
+        self._send, self._callers = send, callers
+
+    def __missing__(self, path: str) -> UnaryHandler:
+        self.update(calls.pass_through(self._send, self._callers, (path,)))
+        return self[path]
 
 
 class Backend:
@@ -65,8 +78,8 @@ class Backend:
         self.lists = SharedLists(hub)
         self.keep_alives.terms = hub.terms = invalidator.terms
         reads = CachedReads(large_reads, callers, invalidator, self.lists, ordered=ordered, read_owned=read_owned)
-        forwarded = calls.pass_through(transport.call, callers, [path for path in paths.UNARY if path not in _BLOCKING])
-        self.unary = forwarded | large_reads.unary() | reads.unary() | self.keep_alives.unary()
+        self.unary = _UnaryHandlers(transport.call, callers)
+        self.unary.update(large_reads.unary() | reads.unary() | self.keep_alives.unary())
         self.streams = self._relays.handlers_for((*paths.STREAMING, *_BLOCKING))
         self.streams[paths.KEEP_ALIVE] = self.keep_alives.open
         self.streams[paths.WATCH] = partial(hub.open_stream, callers.resolve)

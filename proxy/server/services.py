@@ -27,6 +27,7 @@ from kvorum.pb.rpc_pb2 import AuthenticateRequest
 from kvorum.proxy.callers.call_log import CallLog
 from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.forward.pools import Pools
+from kvorum.proxy.keyspaces.backend import UNARY_PATHS
 from kvorum.proxy.keyspaces.service import KeyspaceService
 from kvorum.proxy.metrics.definitions import Measure
 from kvorum.proxy.operator.login import LeasingLog, Operator, endpoints_operator
@@ -113,7 +114,7 @@ class Services:
             self._member_list() if config.advertise_client_url else None,
         )
         backend = keyspaces.default
-        self.unary, self.streams = backend.unary, backend.streams
+        self.unary, self.streams = {path: backend.unary[path] for path in UNARY_PATHS}, backend.streams
         self.scanner = ClientScanner(pools.renewals, lambda: ProxyWatches(keyspaces.hubs))
         self._stop_callbacks: list[Callable[[], None]] = [keyspaces.stop, self.scanner.close]
         """Close long-lived streams at shutdown, so that their clients reconnect elsewhere."""
@@ -129,7 +130,7 @@ class Services:
             tenancy = TenantService(worker, tenants, tokens, callers, keyspaces, self._operator, tracker)
             backend.unary[AUTHENTICATE] = tenancy.authenticate
             backend.unary[LEASE_REVOKE] = tenancy.guard_revoke(backend.unary[LEASE_REVOKE])
-            self.unary = {path: keyspaces.unary(path) for path in backend.unary}
+            self.unary = {path: keyspaces.unary(path) for path in UNARY_PATHS}
             self.streams = {path: keyspaces.stream(path) for path in backend.streams}
             self._stop_callbacks.append(tenancy.stop)
             if config.namespaces_file:

@@ -1,16 +1,20 @@
-"""A worker frees what a keyspace leaves behind, without the garbage collector."""
+"""A keyspace takes little of a worker's memory, which is freed without the garbage collector."""
 
 import asyncio
 import gc
+import tracemalloc
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
+from kvorum.base.protocol.methods import PUT
 from kvorum.pb.operator_pb2 import CatalogEntry
+from kvorum.proxy.cache.range_cache import RangeCache
 from kvorum.proxy.cache.shared import open_shared, remove_unmapped
 from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.keyspaces import service
+from kvorum.proxy.keyspaces.backend import Backend
 from kvorum.proxy.tenants.routing import Copy, Route
 from kvorum.proxy.watch.hub import WatchHub
 from tests.fakes import pool_on
@@ -52,3 +56,19 @@ def test_recreating_a_keyspace_many_times_leaks_bounded_objects_and_files(tmp_pa
     finally:
         gc.enable()
     assert 1 <= len(list(tmp_path.glob("seen-*"))) <= 10
+
+
+def test_backend_of_a_keyspace_is_small():
+    """A worker may have thousands, and its memory limit does not count them."""
+
+    async def bytes_per_backend():
+        upstream, callers, pools = Mock(), Mock(), Pools(pool_on())
+        tracemalloc.start()
+        try:
+            backends = [Backend(upstream, callers, RangeCache(), None, pools, ordered=False) for _ in range(100)]
+            assert all(callable(backend.unary[PUT]) for backend in backends)
+            return tracemalloc.get_traced_memory()[0] / len(backends)
+        finally:
+            tracemalloc.stop()
+
+    assert asyncio.run(bytes_per_backend()) < 16 << 10
