@@ -85,7 +85,7 @@ def kill_child(context: FaultContext) -> Iterator[str]:
     victim, name = context.pick_victim()
     with context.restarting(victim):
         child = context.rng.choice(processes.children(victim.pid))
-        role = processes.command_line(child).split()[-1]
+        role = processes.role_of(child)
         generations = victim.ready_count()
         os.kill(child, signal.SIGKILL)
         yield f"killed the process {role} of {name}"
@@ -103,7 +103,7 @@ def suspend_child(context: FaultContext) -> Iterator[str]:
     """For less than the supervisor's heartbeat timeout."""
     victim, name = context.pick_victim()
     child = context.rng.choice(processes.children(victim.pid))
-    role = processes.command_line(child).split()[-1]
+    role = processes.role_of(child)
     os.kill(child, signal.SIGSTOP)
     yield f"suspended the process {role} of {name}"
     os.kill(child, signal.SIGCONT)

@@ -57,7 +57,7 @@ def is_serving(server: Server) -> bool:
 
 def kill_child(server: Server, rng: random.Random) -> str:
     victim = rng.choice(processes.children(server.pid))
-    name = processes.command_line(victim).split()[-1]  # the last word names the role
+    name = processes.role_of(victim)
     os.kill(victim, signal.SIGKILL)
     wait_until(lambda: not processes.is_alive(victim), f"{name} to die", DEADLINE_S)
     return f"killed {name}"
