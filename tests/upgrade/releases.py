@@ -1,9 +1,11 @@
 """Runs members of earlier releases, taken from the git history, with the current interpreter and libraries."""
 
+import socket
 from pathlib import Path
 
 import pytest
 
+from kvorum.base.runtime.platforms import unsent_limit_option
 from loadtest.harness import source_trees
 from loadtest.harness.launcher import Server
 
@@ -28,7 +30,10 @@ def export_source_tree(commit: str, directory: Path) -> Path:
     """The source tree of a commit. Skips the test in a checkout without that history."""
     if not source_trees.has_commit(commit):
         pytest.skip(f"the git history lacks commit {commit}")
-    return source_trees.export(commit, directory / commit)
+    tree = source_trees.export(commit, directory / commit)
+    if not hasattr(socket, "TCP_NOTSENT_LOWAT"):  # The first release needs this name, which conda's Python lacks.
+        (tree / "sitecustomize.py").write_text(f"import socket\nsocket.TCP_NOTSENT_LOWAT = {unsent_limit_option()}\n")
+    return tree
 
 
 def use_source_tree(member: Server, tree: Path | None) -> None:
