@@ -38,7 +38,8 @@ class Load(NamedTuple):
     tenants: int = 0
     """The number of keyspaces: one for each part or, if there is only one part, for each client."""
     delays_quiet_client: bool = False
-    """Its work in the quiet client's keyspace may take longer than that client's timeout."""
+    """One request stops the quiet client's keyspace, for a time that depends on the machine's speed. That client then
+    waits instead of timing out, and its longest wait counts as one of the load's times."""
     size: int = 3
     flags: Mapping[str, str] = {}
     leader: int | None = None

@@ -76,6 +76,7 @@ ORDINARY: Final = {
     "mass-delete": Load(
         "500,000 small keys are deleted under one reading watcher and 20 stopped ones",
         (Part("delete", 1, {}, 500_000, 16), Part("stopped", 20, {"prefix": "/load0/"})),
+        delays_quiet_client=True,
         size=1,
     ),
 }

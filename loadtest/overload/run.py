@@ -32,6 +32,8 @@ KILL_MIB: Final = 6144
 """A server above this is killed, to protect the machine."""
 
 TIMEOUT_S: Final = 900
+QUIET_TIMEOUT_S: Final = 7
+DELAYED_QUIET_TIMEOUT_S: Final = 300
 
 ARRIVAL_FLAGS: Final = {"timeout": "1s"}
 MAX_RECOVERY_S: Final = 5
@@ -63,7 +65,7 @@ class Result:
     errors: Counter[str] = field(default_factory=Counter)
     quiet: dict[str, float] = field(default_factory=dict)
     seconds: list[float] = field(default_factory=list)
-    """The time that each part took."""
+    """The time that each part took, followed by the quiet client's longest wait if the load delays it."""
     peaks: dict[str, dict[str, int]] = field(default_factory=dict)
     """The MiB of each process and of the socket queues, at the peak of the largest member and of the proxy."""
     violations: list[str] = field(default_factory=list)
@@ -107,7 +109,8 @@ def run_load(load: Load, settings: Settings) -> Result:
         members = cluster.members
         address = stack.enter_context(long_link(target.address, load.round_trip_s)) if load.round_trip_s else ""
         generators = [_prepare(stack, cluster, target, load, number, address) for number in range(len(load.parts))]
-        quiet_flags = {**_access(cluster, target, load, load.tenants), "load": "quiet", "timeout": "7s"}
+        timeout_s = DELAYED_QUIET_TIMEOUT_S if load.delays_quiet_client else QUIET_TIMEOUT_S
+        quiet_flags = {**_access(cluster, target, load, load.tenants), "load": "quiet", "timeout": f"{timeout_s}s"}
         quiet = _Generator(stack, quiet_flags) if load.has_quorum else None
         before = _raft_trouble(cluster)
         for member in () if load.has_quorum else members[1:]:
@@ -129,11 +132,9 @@ def run_load(load: Load, settings: Settings) -> Result:
                     result.violations += [f"a reading client has failed: {text}" for text in errors]
             if quiet is not None:
                 result.quiet, errors = quiet.finish()
-                result.violations += [
-                    f"the quiet client has failed: {text}"
-                    for text in errors
-                    if not (load.delays_quiet_client and re.search("deadline exceeded|timed out", text))
-                ]
+                result.violations += [f"the quiet client has failed: {text}" for text in errors]
+                if load.delays_quiet_client:
+                    result.seconds.append(result.quiet["max_ms"] / 1000)
         # A proxy that has failed just now is not ready again yet.
         result.violations += [f"the proxy failed: {line['error']}" for line in target.log_records('"the proxy failed"')]
         if not all(

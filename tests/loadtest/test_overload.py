@@ -8,6 +8,7 @@ from kvorum.base.runtime.fd_limits import raise_fd_limit
 from loadtest.harness.launcher import Kind
 from loadtest.overload.comparison import find_harm, fits
 from loadtest.overload.loads import ARRIVALS, LOADS, Load, calls, mix
+from loadtest.overload.ordinary import ORDINARY
 from loadtest.overload.run import Result, Settings, run_arrivals, run_load
 
 CASES = {"no quorum": (LOADS["no-quorum"], False), "puts": (LOADS["puts"], True), "mix": (mix(2), True)}
@@ -47,6 +48,18 @@ def test_ordinary_clients_finish_their_work_through_the_proxy_over_a_long_link(h
     load = Load("", tuple(parts), leader=2, has_passwords=True, round_trip_s=0.05)
     result = run_load(load, Settings(Kind.KVORUM, True, member_mib=512, proxy_mib=256))
     assert (result.errors, result.violations, result.numbers["completed"]) == ({}, [], 36)
+
+
+@pytest.mark.full
+@pytest.mark.timed
+def test_quiet_client_waits_for_a_deletion_and_its_wait_is_compared(has_go_modules):
+    if not has_go_modules:
+        pytest.skip("the load needs Go and its modules")
+    load = ORDINARY["mass-delete"]
+    small = load._replace(parts=tuple(part.scaled(0.1, 0.02) for part in load.parts))
+    result = run_load(small, Settings(Kind.KVORUM, False))
+    assert (result.errors, result.violations) == ({}, [])
+    assert result.seconds[len(load.parts) :] == [result.quiet["max_ms"] / 1000]
 
 
 def run_of(outcome):
