@@ -39,6 +39,8 @@ def _differences(pairs: Sequence[tuple[Result, Result]]) -> Counter[str]:
         for number, (old_s, new_s) in enumerate(zip(old.seconds, new.seconds, strict=True), 1):
             if new_s > MAX_SLOWDOWN * max(old_s, MIN_SECONDS):
                 found[f"part {number} takes more than twice the time"] += 1
+        if new.delay_s > MAX_SLOWDOWN * max(old.delay_s, MIN_SECONDS):
+            found["the quiet client waits more than twice as long"] += 1
     return found
 
 

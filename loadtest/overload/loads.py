@@ -39,7 +39,7 @@ class Load(NamedTuple):
     """The number of keyspaces: one for each part or, if there is only one part, for each client."""
     delays_quiet_client: bool = False
     """One request stops the quiet client's keyspace, for a time that depends on the machine's speed. That client then
-    waits instead of timing out, and its longest wait counts as one of the load's times."""
+    has a long timeout, and an ordinary load compares its wait with the baseline's."""
     size: int = 3
     flags: Mapping[str, str] = {}
     leader: int | None = None

@@ -65,7 +65,9 @@ class Result:
     errors: Counter[str] = field(default_factory=Counter)
     quiet: dict[str, float] = field(default_factory=dict)
     seconds: list[float] = field(default_factory=list)
-    """The time that each part took, followed by the quiet client's longest wait if the load delays it."""
+    """The time that each part took."""
+    delay_s: float = 0.0
+    """The quiet client's longest wait, if the load is expected to delay it."""
     peaks: dict[str, dict[str, int]] = field(default_factory=dict)
     """The MiB of each process and of the socket queues, at the peak of the largest member and of the proxy."""
     violations: list[str] = field(default_factory=list)
@@ -134,7 +136,7 @@ def run_load(load: Load, settings: Settings) -> Result:
                 result.quiet, errors = quiet.finish()
                 result.violations += [f"the quiet client has failed: {text}" for text in errors]
                 if load.delays_quiet_client:
-                    result.seconds.append(result.quiet["max_ms"] / 1000)
+                    result.delay_s = result.quiet["max_ms"] / 1000
         # A proxy that has failed just now is not ready again yet.
         result.violations += [f"the proxy failed: {line['error']}" for line in target.log_records('"the proxy failed"')]
         if not all(

@@ -52,14 +52,15 @@ def test_ordinary_clients_finish_their_work_through_the_proxy_over_a_long_link(h
 
 @pytest.mark.full
 @pytest.mark.timed
-def test_quiet_client_waits_for_a_deletion_and_its_wait_is_compared(has_go_modules):
+def test_quiet_client_waits_for_a_deletion_beyond_its_usual_timeout(has_go_modules, monkeypatch):
     if not has_go_modules:
         pytest.skip("the load needs Go and its modules")
+    monkeypatch.setattr("loadtest.overload.run.QUIET_TIMEOUT_S", 0)
     load = ORDINARY["mass-delete"]
     small = load._replace(parts=tuple(part.scaled(0.1, 0.02) for part in load.parts))
     result = run_load(small, Settings(Kind.KVORUM, False))
     assert (result.errors, result.violations) == ({}, [])
-    assert result.seconds[len(load.parts) :] == [result.quiet["max_ms"] / 1000]
+    assert result.delay_s == result.quiet["max_ms"] / 1000 > 0
 
 
 def run_of(outcome):
@@ -84,6 +85,12 @@ def test_harm_is_a_difference_in_two_of_three_runs(old, new, harm):
     runs = map(run_of, new)
     assert find_harm(lambda number: run_of(old[number]), lambda: next(runs)) == harm
     assert not list(runs)
+
+
+@pytest.mark.parametrize(("old_s", "new_s", "is_harm"), [(0, 0, False), (0.1, 2, False), (5, 9, False), (2, 5, True)])
+def test_doubled_wait_of_the_quiet_client_is_harm(old_s, new_s, is_harm):
+    harm = find_harm(lambda _number: Result(delay_s=old_s), lambda: Result(delay_s=new_s))
+    assert harm == ["the quiet client waits more than twice as long"] * is_harm
 
 
 @pytest.mark.parametrize(("limit_mib", "counts"), [(0, True), (512, False), (1024, True)])
