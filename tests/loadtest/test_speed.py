@@ -10,6 +10,7 @@ import pytest
 from kvorum import __version__
 from loadtest.generators import go_load
 from loadtest.harness.launcher import Kind, Server
+from loadtest.harness.secure_cluster import disposable_cluster
 from loadtest.harness.source_trees import REPOSITORY
 from loadtest.speed import bench
 from loadtest.speed.figures import SIZES, TABLES, fill_page, format_tables
@@ -83,6 +84,11 @@ def test_run_with_tiny_loads_starts_the_archives_python_and_writes_the_pages(tmp
         "INDEX_S": 0,
     }.items():
         monkeypatch.setattr(value_sizes, name, value)
+    # etcd 3.5.1 rejects a renewal that a follower forwards before the leader has applied the lease's grant.
+    monkeypatch.setattr(
+        "loadtest.suite.production_bench.disposable_cluster",
+        lambda kind, flags, **options: disposable_cluster(kind, flags, size=1 if kind is Kind.ETCD else 3, **options),
+    )
     monkeypatch.setattr(Server, "python", bench.unpack(tmp_path / "archive.tar", tmp_path))
     setup = bench.describe_setup(tmp_path / "archive.tar", "etcd 3.5.1")
     bench.write_pages(setup, bench.measure(setup, tmp_path / "rounds.json"), docs)
