@@ -4,6 +4,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
+from kvorum.base.runtime.malloc import release_free_memory
 from kvorum.base.runtime.memory import MIB, UNLIMITED, shares
 from kvorum.base.telemetry.series import MetricValues, counter, gauge
 from kvorum.base.timers import CallLater
@@ -62,8 +63,14 @@ class MemoryPool:
     # connection gets a cap that falls with their number, and a server with few of them has no noticeable cap.
 
     def socket_bytes(self, min_bytes: int, max_bytes: int) -> int:
-        """The cap of a new connection, for its unsent output or for its input in flight."""
+        """The cap of a new connection, for its unsent output."""
         return min(max_bytes, max(min_bytes, self.ledger.max_bytes // (8 * max(1, self.connections))))
+
+    def first_window_bytes(self, max_bytes: int) -> int:
+        """A window cannot be taken back, and all connections may use theirs at once. With the square of their number,
+        the sum stays below half of the pool, apart from the minimum that HTTP/2 gives to each."""
+        share_bytes = self.ledger.max_bytes // max(8, 8 * self.connections, self.connections**2)
+        return min(max_bytes, max(MIN_WINDOW_BYTES, share_bytes))
 
     def next_window_bytes(self, account: Account, window_bytes: int) -> int:
         """The cap for input in flight, once a connection has used half of it. Only the connections that send divide
@@ -76,7 +83,7 @@ class MemoryPool:
         return max(MIN_WINDOW_BYTES, MIB // senders, min(4 * window_bytes, free_bytes // (2 * senders)))
 
     def tick(self) -> None:
-        """Call it about once a second."""
+        """Call it once or twice a second."""
         self.ledger.review_tenants()
         self._senders, self._earlier_senders = set(), len(self._senders)
         now = self._now()
@@ -84,6 +91,10 @@ class MemoryPool:
             self._short_since, self._short_at = min(self._short_since, now), now
         elif now - self._short_at > 2:
             self._short_since = inf
+        if self.ledger.by_purpose[REQUESTS] + self.ledger.by_purpose[INPUT] > self.ledger.max_bytes // 8:
+            # The frames of large requests leave holes in the heap that are too small for the requests themselves.
+            # `Output` returns holes only while responses flow, and without a quorum there are none.
+            release_free_memory()
 
     def usage(self) -> dict[str, int]:
         """In bytes, by purpose."""

@@ -20,7 +20,6 @@ from kvorum.base.wire.admission.accounts import (
 )
 from kvorum.base.wire.admission.gate import Gate
 from kvorum.base.wire.admission.output import Backlog
-from kvorum.base.wire.admission.pool import MIN_WINDOW_BYTES
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.admission.shedding import DELAY_PING
 from kvorum.base.wire.deadlines import SLOTS_PER_S
@@ -124,7 +123,7 @@ class ServerConnection(Connection):
         """All input that its streams have had to buffer, which shows their progress."""
         self._head_bytes = 0
         """What its account is charged for the header cache."""
-        window_bytes = shared.pool.socket_bytes(MIN_WINDOW_BYTES, shared.limits.connection_window_bytes)
+        window_bytes = shared.pool.first_window_bytes(shared.limits.connection_window_bytes)
         super().__init__(shared.limits, wake, now, shared.parse_head, window_bytes)
 
     # For handlers.

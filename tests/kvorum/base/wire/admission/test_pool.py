@@ -223,6 +223,14 @@ def test_socket_caps_fall_with_the_connections_but_a_single_sender_regains_its_w
     assert window == 16 * MIB
 
 
+def test_first_windows_of_all_connections_leave_half_of_the_pool(server):
+    windows = []
+    for server.pool.connections in range(1, 1000):
+        windows.append(server.connect().core.windows.connection_window)
+    assert windows[0] == POOL_BYTES // 8 and windows[-1] == 64 * KIB
+    assert sum(window - 64 * KIB for window in windows) < POOL_BYTES // 2
+
+
 def test_pressure_is_reported_only_while_it_is_sustained(server):
     def pressure_after(seconds):
         for _ in range(int(seconds)):
