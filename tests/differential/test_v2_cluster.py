@@ -57,6 +57,8 @@ def get_stats(server, name, tls=None):
     def is_served():
         with V2(server.address, tls) as v2:
             responses.append(v2.call("GET", f"stats/{name}"))
+        if server.kind is Kind.ETCD and responses[-1][::2] == (200, b""):
+            return False  # etcd cannot encode its infinite rate while it has only one recent append.
         return b"a member process does not respond" not in responses[-1].body
 
     wait_until(is_served, "the statistics")
