@@ -67,9 +67,15 @@ def referenced(member):
     return cache + disk, apply
 
 
-def flush_and_index(member, api):
+def flush(member):
+    """The latest writes may be in an uncommitted batch, which no flush includes. A hash commits that batch."""
     with Api(member.address) as root:
+        root(rpc.HashRequest())
         root(rpc.DefragmentRequest())
+
+
+def flush_and_index(member, api):
+    flush(member)
     before = referenced(member)[0]
     wait_for(lambda: api(rpc.RangeRequest(**ALL, limit=next(LIMITS))) and referenced(member)[0] > before)
 
@@ -223,7 +229,7 @@ def test_unknown_blob_format_takes_the_plain_path(member, api, monkeypatch):
     monkeypatch.setattr(blob_index, "_index_file", lambda *args: indexed.append(args) or index_file(*args))
     write(api, Random(6), 150)
     expected = list_bytes(api)
-    api(rpc.DefragmentRequest())
+    flush(member)
     wait_for(lambda: list_bytes(api) and indexed)
     assert list_bytes(api) == expected and referenced(member) == (0, 0)
 
