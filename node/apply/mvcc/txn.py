@@ -77,6 +77,7 @@ class WriteTxn(Work):
     __slots__ = (
         "_before",
         "_counted",
+        "_deletions",
         "_event_bytes",
         "branches",
         "changes",
@@ -119,6 +120,8 @@ class WriteTxn(Work):
         self.changes: list[Change] = []
         # Each key's row before the transaction: the prev_kv of events for a key written twice (WE10).
         self._before: dict[bytes, bytes | None] = {}
+        # The first sub-revision, keys and rows of each batch that was deleted before the revision became oversized.
+        self._deletions: list[tuple[int, list[bytes], list[bytes]]] = []
 
     @property
     def progress(self) -> bytes:
@@ -133,11 +136,25 @@ class WriteTxn(Work):
                 self.oversized = Oversized()
                 if wants_prev and not self.has_puts:  # otherwise a deleted row may be from this revision (WE10)
                     self.oversized.cache = self.mvcc.deleted_rows[self.main] = DeletedRows(self.main)
+                else:
+                    self._deletions.clear()
             self.oversized.cover(self.changes)
             self.changes, self._before, self._counted = [], {}, 0
 
+    def cache_earlier_deletion(self) -> bool:
+        """Caches one batch from before the revision became oversized. Returns False once the write may continue.
+
+        All batches at once would block other keyspaces. They precede later ones, because the cache is ordered.
+        """
+        if not self._deletions or self.oversized is None:
+            return False
+        assert isinstance(self.oversized.cache, DeletedRows)
+        self.oversized.cache.add(*self._deletions.pop(0))
+        return True
+
     def drop_events(self) -> None:
         self.has_events = False
+        self._deletions.clear()
         self.changes.clear()
         self._before.clear()
 
@@ -166,6 +183,7 @@ class WriteTxn(Work):
             if isinstance(cache := self.oversized.cache, DeletedRows):
                 cache.add(self.sub, keys, stored)
         elif self.has_events:
+            self._deletions.append((self.sub, keys, stored))
             before = map(self._before.setdefault, keys, stored) if self.has_puts else stored
             self.changes += zip(repeat(True), keys, encode_deleted_key_values(tombstones, self.main), before)
         self.sub += len(keys)

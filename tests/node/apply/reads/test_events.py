@@ -170,3 +170,21 @@ def test_cached_rows_of_a_deletion_give_the_same_events_as_history(db, monkeypat
     assert not db.store.mvcc.deleted_rows
     stored, rows_without_cache = read_all()
     assert cached == stored and rows_with_cache < rows_without_cache
+
+
+@pytest.mark.parametrize("keys", [130, 400], ids=["just oversized", "far oversized"])
+def test_rows_deleted_before_the_revision_became_oversized_are_cached_too(db, monkeypatch, keys):
+    monkeypatch.setattr(events, "MAX_VERSIONS", 10)
+    monkeypatch.setattr("kvorum.node.apply.mvcc.steps.STEP_ROWS", 20)
+    monkeypatch.setattr(shares, "events", 35_000)
+    for number in range(keys):
+        db.put(b"k%03d" % number, b"v%d" % number)
+    db.store.take_events()
+    db.delete(b"k", b"l")
+    ((revision, oversized),) = db.store.take_events()
+    rows, select = [], events._Events._select
+    monkeypatch.setattr(events._Events, "_select", lambda *args: rows.extend((found := select(*args))[0]) or found)
+    cached = b"".join(open_span(SharedEvents(), db, revision).read())
+    assert not rows
+    del oversized
+    assert b"".join(open_span(SharedEvents(), db, revision).read()) == cached and len(set(rows)) == keys
