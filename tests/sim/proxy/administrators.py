@@ -27,24 +27,36 @@ async def enable_auth(root: Client) -> None:
         await _until_applied(root, method, method.request(**fields))
 
 
-async def _until_applied(root: Client, method: api.Method, request) -> None:
+async def _until_applied(root: Client, method: api.Method, request) -> bool:
+    """Returns whether an attempt had an unknown outcome."""
+    has_unknown_outcome = False
     while not isinstance(outcome := await root.call(method, request, recorded=False), method.reply):
         if isinstance(outcome, Status) and outcome.code == Code.FAILED_PRECONDITION:
-            return  # an earlier attempt was applied
+            if not has_unknown_outcome:
+                root.world.fail(
+                    root.name, f"{method.path} failed, but no attempt had an unknown outcome: {outcome.message}"
+                )
+            break  # an earlier attempt was applied
+        has_unknown_outcome |= outcome is None
         await asyncio.sleep(0.2)
+    return has_unknown_outcome
 
 
 async def change_permissions(root: Client) -> None:
     while True:
         await root.think(1.5)
         user, role = root.random.choice(list(root.keyspace.roles.items()))
+        if role.may_have_attempt_in_flight(root.keyspace.outages, root.world.now_s):
+            # That attempt could undo the next change, so the checker would not know whether the user has the role.
+            continue
         if role.is_granted:
             kind, method, fields = "role is revoked", api.USER_REVOKE_ROLE, {"name": user}
         else:
             kind, method, fields = "role is granted", api.USER_GRANT_ROLE, {"user": user}
         root.world.count(root.name, kind, user)
         with role.changes.during(root.world.scheduler):
-            await _until_applied(root, method, method.request(role="secret", **fields))
+            if await _until_applied(root, method, method.request(role="secret", **fields)):
+                role.unknown_outcome_ended_s = root.world.now_s
 
 
 async def compact(root: Client) -> None:

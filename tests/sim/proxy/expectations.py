@@ -59,6 +59,13 @@ class Role:
 
     def __init__(self) -> None:
         self.changes = Periods()
+        self.unknown_outcome_ended_s = -inf
+        """The end of the last change in which an attempt had an unknown outcome."""
+
+    def may_have_attempt_in_flight(self, outages: Periods, now_s: float) -> bool:
+        """Until the outage is over, a hung member may still apply an attempt that it has read, or whose connection
+        was closed without a reset."""
+        return outages.time_outside(self.unknown_outcome_ended_s, now_s) == 0
 
     @property
     def is_granted(self) -> bool:

@@ -28,7 +28,7 @@ class Faults:
     async def run(self) -> None:
         """Changes that must disturb no other client alternate with outages, and sometimes fall into one."""
         random, site = self._random, self._site
-        outages = [self._kill_proxy, self._stop_proxy, self._reset_connections]
+        outages = [self._kill_proxy, self._stop_proxy, self._cut_connections]
         outages += [self._kill_member, self._hang_member, self._start_without_cluster]
         changes = [self._revoke_any, self._revoke_any, self._suspend_client, self._delete_keyspace]
         if len(site.tenant_clusters) > 1:
@@ -81,10 +81,10 @@ class Faults:
         await proxy.stop()
         proxy.start()
 
-    async def _reset_connections(self) -> None:
+    async def _cut_connections(self) -> None:
         proxy = self._pick_proxy()
         self._count("proxy loses its connections", proxy.name)
-        proxy.reset_connections()
+        proxy.cut_connections()
 
     async def _random_member(self):
         cluster = self._pick_cluster()

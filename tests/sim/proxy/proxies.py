@@ -69,7 +69,7 @@ class SimulatedProxy:
         self._file.write_text(json.dumps({"clusters": [*self._entries, *more_entries]}))
         self._loop.call_soon(self._proxy.services.reload)
 
-    def reset_connections(self) -> None:
+    def cut_connections(self) -> None:
         """As a firewall that loses its state would."""
         for sock in list(self._loop.host.sockets):
             sock.cut()

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
+import struct
 from collections.abc import Callable
 from functools import partial
-from select import EPOLLIN, EPOLLOUT
+from select import EPOLLERR, EPOLLIN, EPOLLOUT
 from typing import NamedTuple
 
 from kvorum.base.wire.admission.pool import MemoryPool
@@ -89,6 +90,7 @@ class _Socket:
         """Includes those in flight."""
         self._last_arrival_s = 0.0
         self._has_eof = self._is_closed = self._is_cut = self._is_polling = False
+        self._resets_on_close = self._is_reset = False
         self._interest, self._transport = 0, None
         host.sockets[self] = None
 
@@ -123,7 +125,7 @@ class _Socket:
         if not self._is_closed:
             self._is_closed = True
             del self._host.sockets[self]
-            self._transmit(b"")
+            self._transmit(b"", is_reset=self._resets_on_close and not self._is_cut)
 
     def cut(self) -> None:
         """Both ends get an end of file, and lose what they send from now on."""
@@ -134,24 +136,30 @@ class _Socket:
     def fileno(self) -> int:
         return -1
 
-    def getsockopt(self, *_option):
-        raise OSError(errno.ENOPROTOOPT, "protocol not available")
+    def getsockopt(self, level: int, option: int, *_size) -> int:
+        if (level, option) != (socket.SOL_SOCKET, socket.SO_ERROR):
+            raise OSError(errno.ENOPROTOOPT, "protocol not available")
+        return errno.ECONNRESET if self._is_reset else 0
 
-    def setsockopt(self, *_option) -> None:
-        """A reset is not distinguished from a close, so data in flight always arrives."""
+    def setsockopt(self, level: int, option: int, value) -> None:
+        """Only SO_LINGER is simulated. Unlike on Linux, nothing else causes a reset, all output arrives before it, and
+        `send` never reports it."""
+        if (level, option) == (socket.SOL_SOCKET, socket.SO_LINGER):
+            self._resets_on_close = struct.unpack("ii", value) == (1, 0)
 
     def watch(self, _fd: int, events: int, transport: SocketTransport) -> None:
         """See Poller."""
         self._interest, self._transport = events, transport
         self._poll()
 
-    def _transmit(self, data: bytes) -> None:
+    def _transmit(self, data: bytes, *, is_reset: bool = False) -> None:
         scheduler = self._host.scheduler
         arrival_s = scheduler.now_s + scheduler.elapsed_s + scheduler.random.uniform(0.0001, 0.002)
         self._last_arrival_s = max(self._last_arrival_s, arrival_s) + len(data) / BYTES_PER_S
-        scheduler.call_at(self._last_arrival_s, partial(self.peer._arrive, data))
+        scheduler.call_at(self._last_arrival_s, partial(self.peer._arrive, data, is_reset))
 
-    def _arrive(self, data: bytes) -> None:
+    def _arrive(self, data: bytes, is_reset: bool) -> None:
+        self._is_reset |= is_reset
         self._input += data
         self._has_eof |= not data
         self._poll()
@@ -160,7 +168,9 @@ class _Socket:
         is_readable = self._input or self._has_eof
         is_writable = self.peer._unread_bytes < BUFFER_BYTES or self._is_cut or self.peer._is_closed
         events = (EPOLLIN if is_readable else 0) | (EPOLLOUT if is_writable else 0)
-        return 0 if self._is_closed else self._interest & events
+        if self._is_closed or not self._interest:
+            return 0
+        return self._interest & events | (EPOLLERR if self._is_reset else 0)
 
     def _poll(self) -> None:
         if not self._is_polling and self._ready_events():
