@@ -1,7 +1,7 @@
 """Divides a server's memory limit (--memory-limit) into shares, from one table for members and one for proxies.
 
-Each share bounds one kind of buffer or cache. It lies between its minimum and its full size, at the same point for all.
-Without a limit, every share has its full size, and those that grow with the stored state are unlimited.
+Each share bounds one kind of buffer or cache. It lies between its minimum and its full size, at the same point for all
+but the memtables. Without a limit, every share has its full size, and those that grow with stored state are unlimited.
 
 The share `clients` is the pool for everything that clients make a process hold (`kvorum/base/wire/admission`). It is
 larger than what the others leave, because no load fills them all, and no client may be rejected while memory is free.
@@ -42,6 +42,8 @@ class Share(NamedTuple):
     full_mib: int
     surplus: float = 0.0
     """Its part of the memory that remains when all shares are full. If it has one, only a limit bounds it."""
+    min_part: float = 0.0
+    """The part of a limit that it gets at least, up to its full size."""
 
 
 class Table(NamedTuple):
@@ -58,7 +60,9 @@ MEMBER: Final = Table(
     (
         Share("clients", ("front",), 84, 1760, 9 / 16),
         Share("log_cache", ("raft",), 4, 64),
-        Share("write_buffer", ("apply", "apply"), 16, 32),
+        # Writes stall if one memtable fills before the other is flushed, which takes several syncs on a slow disk. So
+        # they have their full size from a container of 1 GiB.
+        Share("write_buffer", ("apply", "apply"), 16, 32, min_part=0.035),
         Share("block_cache", ("apply",), 4, 32),
         Share("row_cache", ("apply", "apply"), 2, 32),
         Share("lists", ("apply", "apply"), 4, 32),
@@ -144,6 +148,7 @@ class MemoryPlan:
         sizes = {}
         for share, count in self._counts.items():
             scaled_mib = share.min_mib + fraction * (share.full_mib - share.min_mib)
+            scaled_mib = max(scaled_mib, min(share.full_mib, share.min_part * limit_bytes / MIB))
             sizes[share.name] = int(scaled_mib * MIB + surplus_bytes * share.surplus / max(1, count))
         pool_bytes = int(CLIENTS_PART * (max(limit_bytes, self.min_bytes) - self._set_aside_bytes) / self._pools)
         return sizes | {"clients": max(sizes["clients"], pool_bytes)}

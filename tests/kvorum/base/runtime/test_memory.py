@@ -25,7 +25,7 @@ def own_shares(monkeypatch):
 
 @pytest.mark.parametrize(("plan", "table", "counts"), PLANS.values(), ids=PLANS)
 def test_caches_and_the_clients_pool_each_fit_in_the_limit_and_grow_with_it(plan, table, counts):
-    limits = sorted([plan.min_bytes, plan.min_bytes + 77 * MIB, plan.full_bytes - 1, plan.full_bytes, 100 * GIB])
+    limits = [*range(plan.min_bytes, plan.full_bytes, 77 * MIB), plan.full_bytes - 1, plan.full_bytes, 100 * GIB]
     for limit_bytes in limits:
         sizes = plan.sizes(limit_bytes)
         total = sum(MIB * size * counts.get(name, 1) for name, size in table.code_mib.items())
@@ -37,6 +37,11 @@ def test_caches_and_the_clients_pool_each_fit_in_the_limit_and_grow_with_it(plan
         assert 0.6 * limit_bytes <= total + 0.8 * pools and total + 1.1 * pools < limit_bytes
     for smaller, larger in pairwise([*map(plan.sizes, limits)]):
         assert all(smaller[name] <= larger[name] for name in smaller)
+
+
+@pytest.mark.parametrize(("limit_mib", "memtable_mib"), [(200, 16), (380, 16), (512, 17), (921, 32), (100_000, 32)])
+def test_memtables_have_their_full_size_from_a_container_of_1_gib(limit_mib, memtable_mib):
+    assert member_plan().sizes(limit_mib * MIB)["write_buffer"] // MIB == memtable_mib
 
 
 def test_without_a_limit_response_sizes_are_unlimited_but_buffers_and_clients_are_not():
