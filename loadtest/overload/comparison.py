@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from loadtest.overload.run import Result, Settings
+from loadtest.overload.run import LOST_WRITE, Result, Settings
 
 BASELINE: Final = "746a44b"
 LIMITS_MIB: Final = (0, 512, 1024)
@@ -14,6 +14,9 @@ MAX_FILL: Final = 0.6
 MAX_SLOWDOWN: Final = 2
 MIN_SECONDS: Final = 1.0
 """Shorter times count as this, because scheduling alone can double them."""
+REQUEST_TIMEOUT_S: Final = 7
+"""The time after which a member fails a write that was lost with its leader. Every release loses some when a stall
+causes an election, and the timing of that stall decides which part of a load has them."""
 
 
 def fits(baseline: Result, settings: Settings) -> bool:
@@ -36,14 +39,16 @@ def _differences(pairs: Sequence[tuple[Result, Result]]) -> Counter[str]:
     found = Counter[str]()
     for old, new in pairs:
         found.update(_error_kinds(new) - known)
-        for number, (old_s, new_s) in enumerate(zip(old.seconds, new.seconds, strict=True), 1):
-            if new_s > MAX_SLOWDOWN * max(old_s, MIN_SECONDS):
-                found[f"part {number} takes more than twice the time"] += 1
+        for index, (old_s, new_s) in enumerate(zip(old.seconds, new.seconds, strict=True)):
+            timeout_s = REQUEST_TIMEOUT_S if index in new.parts_with_lost_writes - old.parts_with_lost_writes else 0
+            if new_s - timeout_s > MAX_SLOWDOWN * max(old_s, MIN_SECONDS):
+                found[f"part {index + 1} takes more than twice the time"] += 1
         if new.delay_s > MAX_SLOWDOWN * max(old.delay_s, MIN_SECONDS):
             found["the quiet client waits more than twice as long"] += 1
     return found
 
 
 def _error_kinds(result: Result) -> set[str]:
-    """Ports, IDs and sizes differ between runs."""
-    return {re.sub(r"\w*\d\w*", "N", text) for text in (*result.errors, *result.violations)}
+    """Omits the writes that the load's own election has lost, and masks ports, IDs and sizes."""
+    errors = [text for text in result.errors if not (result.parts_with_lost_writes and LOST_WRITE in text)]
+    return {re.sub(r"\w*\d\w*", "N", text) for text in (*errors, *result.violations)}

@@ -38,6 +38,9 @@ DELAYED_QUIET_TIMEOUT_S: Final = 300
 ARRIVAL_FLAGS: Final = {"timeout": "1s"}
 MAX_RECOVERY_S: Final = 5
 ELECTION: Final = "there was an election"
+ELECTION_STALL_S: Final = 2
+"""A leader that stalls for longer is replaced."""
+LOST_WRITE: Final = "request timed out, possibly due to previous leader failure"
 RAFT_TROUBLE: Final = {
     "etcd_server_leader_changes_seen_total": ELECTION,
     "etcd_network_peer_sent_failures_total": "a member has dropped messages to a peer",
@@ -66,6 +69,8 @@ class Result:
     quiet: dict[str, float] = field(default_factory=dict)
     seconds: list[float] = field(default_factory=list)
     """The time that each part took."""
+    parts_with_lost_writes: set[int] = field(default_factory=set)
+    """The indexes of the parts whose writes timed out because the load's stall had caused an election."""
     delay_s: float = 0.0
     """The quiet client's longest wait, if the load is expected to delay it."""
     peaks: dict[str, dict[str, int]] = field(default_factory=dict)
@@ -125,11 +130,13 @@ def run_load(load: Load, settings: Settings) -> Result:
                 members[load.leader or 0].suspend()
                 time.sleep(load.stall_s)
                 members[load.leader or 0].resume()
-            for generator, part in zip(generators, load.parts, strict=True):
+            for index, (generator, part) in enumerate(zip(generators, load.parts, strict=True)):
                 numbers, errors = generator.finish()
                 result.seconds.append(numbers.pop("seconds"))
                 result.numbers.update(numbers)
                 result.errors.update(errors)
+                if load.stall_s > ELECTION_STALL_S and any(LOST_WRITE in text for text in errors):
+                    result.parts_with_lost_writes.add(index)
                 if part.must_complete and numbers.get("completed") != part.clients:
                     result.violations += [f"a reading client has failed: {text}" for text in errors]
             if quiet is not None:
@@ -168,7 +175,11 @@ def run_arrivals(part: Part, settings: Settings, seconds: float, rounds: int = 1
     result.numbers.update(numbers)
     result.errors.update(errors)
     if numbers["recovery_s"] > MAX_RECOVERY_S:
-        result.violations.append(f"calls still failed {MAX_RECOVERY_S} s after the overload")
+        result.violations.append(
+            f"calls still failed {MAX_RECOVERY_S} s after the overload: that round offered "
+            f"{numbers['recovery_offered_per_s']:,.0f}/s, of which {numbers['recovery_completed_per_s']:,.0f}/s "
+            f"completed, and the lowest peak of all rounds was {numbers['min_peak_per_s']:,.0f}/s"
+        )
     return result
 
 

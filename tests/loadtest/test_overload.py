@@ -9,7 +9,7 @@ from loadtest.harness.launcher import Kind
 from loadtest.overload.comparison import find_harm, fits
 from loadtest.overload.loads import ARRIVALS, LOADS, Load, calls, mix
 from loadtest.overload.ordinary import ORDINARY
-from loadtest.overload.run import Result, Settings, run_arrivals, run_load
+from loadtest.overload.run import LOST_WRITE, Result, Settings, run_arrivals, run_load
 
 CASES = {"no quorum": (LOADS["no-quorum"], False), "puts": (LOADS["puts"], True), "mix": (mix(2), True)}
 
@@ -85,6 +85,26 @@ def test_harm_is_a_difference_in_two_of_three_runs(old, new, harm):
     runs = map(run_of, new)
     assert find_harm(lambda number: run_of(old[number]), lambda: next(runs)) == harm
     assert not list(runs)
+
+
+SLOW = "part 1 takes more than twice the time"
+
+
+@pytest.mark.parametrize(
+    ("old_parts", "new_parts", "error", "seconds", "harm"),
+    [
+        (set(), {0}, LOST_WRITE, 15, []),
+        (set(), {0}, LOST_WRITE, 16, [SLOW]),
+        (set(), {1}, LOST_WRITE, 9, [SLOW]),
+        ({0}, {0}, LOST_WRITE, 9, [SLOW]),
+        (set(), {0}, "rejected", 8, ["rejected"]),
+        (set(), set(), LOST_WRITE, 8, [LOST_WRITE]),
+    ],
+)
+def test_election_excuses_only_its_lost_writes_and_their_timeout(old_parts, new_parts, error, seconds, harm):
+    old = Result(seconds=[4, 4], parts_with_lost_writes=old_parts)
+    new = Result(errors=Counter([error]), seconds=[seconds, 4], parts_with_lost_writes=new_parts)
+    assert find_harm(lambda _number: old, lambda: new) == harm
 
 
 @pytest.mark.parametrize(("old_s", "new_s", "is_harm"), [(0, 0, False), (0.1, 2, False), (5, 9, False), (2, 5, True)])

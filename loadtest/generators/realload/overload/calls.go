@@ -239,9 +239,12 @@ func overloadOnce(do func() error, idle chan func()) {
 			completed.Add(1)
 		}
 	})
-	var lastFailure atomic.Int64
-	offer(peak/2, *duration*7/10, func(elapsed time.Duration, err error) {
-		if err != nil && int64(elapsed) > lastFailure.Load() {
+	var lastFailure, recovered atomic.Int64
+	recovery := *duration * 7 / 10
+	offer(peak/2, recovery, func(elapsed time.Duration, err error) {
+		if err == nil {
+			recovered.Add(1)
+		} else if int64(elapsed) > lastFailure.Load() {
 			lastFailure.Store(int64(elapsed))
 		}
 	})
@@ -250,5 +253,12 @@ func overloadOnce(do func() error, idle chan func()) {
 	numbers["peak_per_s"] += weight * peak
 	numbers["offered_per_s"] += weight * float64(offered) / duration.Seconds()
 	numbers["completed_per_s"] += weight * float64(completed.Load()) / duration.Seconds()
-	numbers["recovery_s"] = max(numbers["recovery_s"], time.Duration(lastFailure.Load()).Seconds())
+	if lowest, isSet := numbers["min_peak_per_s"]; !isSet || peak < lowest {
+		numbers["min_peak_per_s"] = peak
+	}
+	if seconds := time.Duration(lastFailure.Load()).Seconds(); seconds >= numbers["recovery_s"] {
+		numbers["recovery_s"] = seconds
+		numbers["recovery_offered_per_s"] = peak / 2
+		numbers["recovery_completed_per_s"] = float64(recovered.Load()) / recovery.Seconds()
+	}
 }
