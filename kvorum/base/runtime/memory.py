@@ -42,8 +42,8 @@ class Share(NamedTuple):
     full_mib: int
     surplus: float = 0.0
     """Its part of the memory that remains when all shares are full. If it has one, only a limit bounds it."""
-    min_part: float = 0.0
-    """The part of a limit that it gets at least, up to its full size."""
+    growth: float = 1.0
+    """How many times as fast as the others it grows with the limit, up to its full size."""
 
 
 class Table(NamedTuple):
@@ -61,8 +61,8 @@ MEMBER: Final = Table(
         Share("clients", ("front",), 84, 1760, 9 / 16),
         Share("log_cache", ("raft",), 4, 64),
         # Writes stall if one memtable fills before the other is flushed, which takes several syncs on a slow disk. So
-        # they have their full size from a container of 1 GiB.
-        Share("write_buffer", ("apply", "apply"), 16, 32, min_part=0.035),
+        # a member with one front has their full size in a container of 1 GiB.
+        Share("write_buffer", ("apply", "apply"), 16, 32, growth=6),
         Share("block_cache", ("apply",), 4, 32),
         Share("row_cache", ("apply", "apply"), 2, 32),
         Share("lists", ("apply", "apply"), 4, 32),
@@ -147,8 +147,7 @@ class MemoryPlan:
         surplus_bytes = max(0, limit_bytes - self.full_bytes)
         sizes = {}
         for share, count in self._counts.items():
-            scaled_mib = share.min_mib + fraction * (share.full_mib - share.min_mib)
-            scaled_mib = max(scaled_mib, min(share.full_mib, share.min_part * limit_bytes / MIB))
+            scaled_mib = share.min_mib + min(1.0, fraction * share.growth) * (share.full_mib - share.min_mib)
             sizes[share.name] = int(scaled_mib * MIB + surplus_bytes * share.surplus / max(1, count))
         pool_bytes = int(CLIENTS_PART * (max(limit_bytes, self.min_bytes) - self._set_aside_bytes) / self._pools)
         return sizes | {"clients": max(sizes["clients"], pool_bytes)}

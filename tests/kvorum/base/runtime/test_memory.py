@@ -32,14 +32,15 @@ def test_caches_and_the_clients_pool_each_fit_in_the_limit_and_grow_with_it(plan
         pools, *caches = (
             sum(sizes[share.name] * counts.get(name, 1) for name in share.holders) for share in table.shares
         )
-        assert total + sum(caches) < limit_bytes
+        min_pools = MIB * table.shares[0].min_mib * counts.get(table.shares[0].holders[0], 1)
+        assert total + sum(caches) + min_pools <= limit_bytes
         # With its code, a server can hold what takes 60 % of the limit before its heaviest clients are rejected.
         assert 0.6 * limit_bytes <= total + 0.8 * pools and total + 1.1 * pools < limit_bytes
     for smaller, larger in pairwise([*map(plan.sizes, limits)]):
         assert all(smaller[name] <= larger[name] for name in smaller)
 
 
-@pytest.mark.parametrize(("limit_mib", "memtable_mib"), [(200, 16), (380, 16), (512, 17), (921, 32), (100_000, 32)])
+@pytest.mark.parametrize(("limit_mib", "memtable_mib"), [(200, 16), (380, 16), (512, 20), (921, 32), (100_000, 32)])
 def test_memtables_have_their_full_size_from_a_container_of_1_gib(limit_mib, memtable_mib):
     assert member_plan().sizes(limit_mib * MIB)["write_buffer"] // MIB == memtable_mib
 
