@@ -4,7 +4,8 @@ Each heavy load runs on a new cluster, directly at a member and through the prox
 limit, fails a client that keeps reading or the quiet client, restarts, or holds an election.
 
 Each ordinary load runs on the last release without limits, and on this one at several limits. It fails if only this one
-has an error, or takes more than twice the time, in two of three runs.
+has an error, or takes more than twice the time, in two of three runs. The writes in flight that a load's own
+election loses do not count.
 """
 
 import argparse

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from loadtest.overload.run import LOST_WRITE, Result, Settings
+from loadtest.overload.run import Result, Settings
 
 BASELINE: Final = "746a44b"
 LIMITS_MIB: Final = (0, 512, 1024)
@@ -15,8 +15,7 @@ MAX_SLOWDOWN: Final = 2
 MIN_SECONDS: Final = 1.0
 """Shorter times count as this, because scheduling alone can double them."""
 REQUEST_TIMEOUT_S: Final = 7
-"""The time after which a member fails a write that was lost with its leader. Every release loses some when a stall
-causes an election, and the timing of that stall decides which part of a load has them."""
+"""The time after which a member fails a write that was lost with its leader."""
 
 
 def fits(baseline: Result, settings: Settings) -> bool:
@@ -40,6 +39,7 @@ def _differences(pairs: Sequence[tuple[Result, Result]]) -> Counter[str]:
     for old, new in pairs:
         found.update(_error_kinds(new) - known)
         for index, (old_s, new_s) in enumerate(zip(old.seconds, new.seconds, strict=True)):
+            # Any release can lose writes in an election, and the timing of the stall decides which part has them.
             timeout_s = REQUEST_TIMEOUT_S if index in new.parts_with_lost_writes - old.parts_with_lost_writes else 0
             if new_s - timeout_s > MAX_SLOWDOWN * max(old_s, MIN_SECONDS):
                 found[f"part {index + 1} takes more than twice the time"] += 1
@@ -50,5 +50,5 @@ def _differences(pairs: Sequence[tuple[Result, Result]]) -> Counter[str]:
 
 def _error_kinds(result: Result) -> set[str]:
     """Omits the writes that the load's own election has lost, and masks ports, IDs and sizes."""
-    errors = [text for text in result.errors if not (result.parts_with_lost_writes and LOST_WRITE in text)]
+    errors = result.errors - result.expected_errors
     return {re.sub(r"\w*\d\w*", "N", text) for text in (*errors, *result.violations)}

@@ -11,7 +11,7 @@ import threading
 import time
 import urllib.request
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -40,7 +40,8 @@ MAX_RECOVERY_S: Final = 5
 ELECTION: Final = "there was an election"
 ELECTION_STALL_S: Final = 2
 """A leader that stalls for longer is replaced."""
-LOST_WRITE: Final = "request timed out, possibly due to previous leader failure"
+LOST_WRITE: Final = "due to previous leader"
+"""From the error of a write that was lost with its leader. The generators cut off its end."""
 RAFT_TROUBLE: Final = {
     "etcd_server_leader_changes_seen_total": ELECTION,
     "etcd_network_peer_sent_failures_total": "a member has dropped messages to a peer",
@@ -71,6 +72,8 @@ class Result:
     """The time that each part took."""
     parts_with_lost_writes: set[int] = field(default_factory=set)
     """The indexes of the parts whose writes timed out because the load's stall had caused an election."""
+    expected_errors: Counter[str] = field(default_factory=Counter)
+    """The errors of those writes, which are also in `errors`."""
     delay_s: float = 0.0
     """The quiet client's longest wait, if the load is expected to delay it."""
     peaks: dict[str, dict[str, int]] = field(default_factory=dict)
@@ -135,8 +138,9 @@ def run_load(load: Load, settings: Settings) -> Result:
                 result.seconds.append(numbers.pop("seconds"))
                 result.numbers.update(numbers)
                 result.errors.update(errors)
-                if load.stall_s > ELECTION_STALL_S and any(LOST_WRITE in text for text in errors):
+                if stall_explains_lost_writes(load, part, errors):
                     result.parts_with_lost_writes.add(index)
+                    result.expected_errors.update({text: count for text, count in errors.items() if LOST_WRITE in text})
                 if part.must_complete and numbers.get("completed") != part.clients:
                     result.violations += [f"a reading client has failed: {text}" for text in errors]
             if quiet is not None:
@@ -155,6 +159,12 @@ def run_load(load: Load, settings: Settings) -> Result:
             result.errors.update(trouble)
             result.violations += trouble.keys() & {ELECTION}
     return result
+
+
+def stall_explains_lost_writes(load: Load, part: Part, errors: Mapping[str, int]) -> bool:
+    """One election loses at most the writes that are in flight."""
+    lost = sum(count for text, count in errors.items() if LOST_WRITE in text)
+    return load.stall_s > ELECTION_STALL_S and 0 < lost <= part.clients * int(str(part.flags.get("in-flight", 1)))
 
 
 def run_arrivals(part: Part, settings: Settings, seconds: float, rounds: int = 1) -> Result:

@@ -9,7 +9,7 @@ from loadtest.harness.launcher import Kind
 from loadtest.overload.comparison import find_harm, fits
 from loadtest.overload.loads import ARRIVALS, LOADS, Load, calls, mix
 from loadtest.overload.ordinary import ORDINARY
-from loadtest.overload.run import LOST_WRITE, Result, Settings, run_arrivals, run_load
+from loadtest.overload.run import LOST_WRITE, Result, Settings, run_arrivals, run_load, stall_explains_lost_writes
 
 CASES = {"no quorum": (LOADS["no-quorum"], False), "puts": (LOADS["puts"], True), "mix": (mix(2), True)}
 
@@ -87,6 +87,16 @@ def test_harm_is_a_difference_in_two_of_three_runs(old, new, harm):
     assert not list(runs)
 
 
+@pytest.mark.parametrize(
+    ("stall_s", "lost", "is_explained"), [(3, 1, True), (3, 20, True), (3, 21, False), (3, 0, False), (0.7, 1, False)]
+)
+def test_stall_with_an_election_explains_the_loss_of_at_most_the_writes_in_flight(stall_s, lost, is_explained):
+    part = calls("put", 4, in_flight=5, repeats=8)
+    text = "code = Unavailable desc = etcdserver: request timed out, possibly due to previous leader failure"[:90]
+    errors = {text: lost, "rejected": 1}
+    assert stall_explains_lost_writes(Load("", (part,), stall_s=stall_s), part, errors) == is_explained
+
+
 SLOW = "part 1 takes more than twice the time"
 
 
@@ -104,6 +114,7 @@ SLOW = "part 1 takes more than twice the time"
 def test_election_excuses_only_its_lost_writes_and_their_timeout(old_parts, new_parts, error, seconds, harm):
     old = Result(seconds=[4, 4], parts_with_lost_writes=old_parts)
     new = Result(errors=Counter([error]), seconds=[seconds, 4], parts_with_lost_writes=new_parts)
+    new.expected_errors[LOST_WRITE] = len(new_parts)
     assert find_harm(lambda _number: old, lambda: new) == harm
 
 
