@@ -74,13 +74,14 @@ class MemoryPool:
 
     def next_window_bytes(self, account: Account, window_bytes: int) -> int:
         """The cap for input in flight, once a connection has used half of it. Only the connections that send divide
-        the free memory, so a distant one among thousands of idle ones soon has its full speed."""
+        the free memory, so a distant one among thousands of idle ones soon has its full speed. One gets half of it.
+        Many get a quarter, because their input waits uncharged in the kernel while responses may fill the pool."""
         if not self._is_limited:
             return window_bytes
         self._senders.add(account)
         senders = max(len(self._senders), self._earlier_senders)
         free_bytes = self.ledger.short_bytes - self.ledger.used_bytes
-        return max(MIN_WINDOW_BYTES, MIB // senders, min(4 * window_bytes, free_bytes // (2 * senders)))
+        return max(MIN_WINDOW_BYTES, MIB // senders, min(4 * window_bytes, free_bytes // (4 * senders - 2)))
 
     def tick(self) -> None:
         """Call it once or twice a second."""

@@ -67,8 +67,11 @@ class Waiters:
             fits = account.fits_request(expected_bytes)
         else:  # the second condition keeps a pool that is full of half-received requests busy
             level = SESSION if self._granted_bytes - active_bytes < min_bytes else REJECT
+            # Only the first grant is needed for progress. The others must fit with all that they will take, or they
+            # would fill the pool to the point at which the smallest clients are rejected.
             fits = account.fits(REJECT, expected_bytes, is_large=True) or (
-                self._ledger.by_purpose[REQUESTS] < REQUEST_COPIES * min_bytes and account.fits(level, is_large=True)
+                self._ledger.by_purpose[REQUESTS] < REQUEST_COPIES * min_bytes
+                and account.fits(level, expected_bytes if granted_bytes else 0, is_large=True)
             )
         if not fits:
             return False

@@ -5,7 +5,16 @@ from hpack import NeverIndexedHeaderTuple
 
 from kvorum.base.protocol.methods import AUTHENTICATE, HEALTH_CHECK, KEEP_ALIVE, LOCK, PUT, RANGE, WATCH
 from kvorum.base.runtime.memory import shares
-from kvorum.base.wire.admission.accounts import CALL_BYTES, CONNECTIONS, REJECT, WAIT, Charge, Ledger
+from kvorum.base.wire.admission.accounts import (
+    CALL_BYTES,
+    CONNECTIONS,
+    REJECT,
+    REQUEST_COPIES,
+    REQUESTS,
+    WAIT,
+    Charge,
+    Ledger,
+)
 from kvorum.base.wire.admission.output import IDLE_SWEEP_S, STALL_S
 from kvorum.base.wire.admission.pool import PRESSURE_S
 from kvorum.base.wire.admission.rejections import Reason, rejections
@@ -243,3 +252,23 @@ def test_pressure_is_reported_only_while_it_is_sustained(server):
     assert pressure_after(PRESSURE_S) == ["connections"]
     filler.resize(0)
     assert pressure_after(4) == []
+
+
+@pytest.mark.parametrize("size_bytes", [20 * KIB, 200 * KIB, 500 * KIB])
+@pytest.mark.parametrize("percent", range(70, 98, 3))
+def test_grants_in_a_short_pool_make_progress_and_leave_memory_for_the_smallest_clients(server, percent, size_bytes):
+    ledger, _fill = server.pool.ledger, server.fill(percent / 100)
+    accounts = [ledger.new_account() for _ in range(1000)]
+    granted = [account for account in accounts if server.pool.waiters.try_grant(account, account, size_bytes)]
+    for account in granted:
+        account.charge(REQUEST_COPIES * size_bytes, REQUESTS)
+    assert granted and ledger.new_account().fits_call()
+
+
+@pytest.mark.parametrize(("senders", "part"), [(1, 1 / 2), (2, 1 / 3), (20, 1 / 4), (100, 1 / 4)])
+def test_windows_of_many_senders_take_a_quarter_of_the_free_memory(server, senders, part):
+    pool = server.pool
+    accounts = [pool.ledger.new_account() for _ in range(senders)]
+    for _ in range(2):  # the first round counts the senders
+        windows = [pool.next_window_bytes(account, POOL_BYTES) for account in accounts]
+    assert sum(windows) == pytest.approx(pool.ledger.short_bytes * part, rel=0.03)
