@@ -74,8 +74,8 @@ class MemoryPool:
 
     def next_window_bytes(self, account: Account, window_bytes: int) -> int:
         """The cap for input in flight, once a connection has used half of it. Only the connections that send divide
-        the free memory, so a distant one among thousands of idle ones soon has its full speed. One gets half of it.
-        Many get a quarter, because their input waits uncharged in the kernel while responses may fill the pool."""
+        the free memory, so a distant one among thousands of idle ones soon has its full speed. A single sender gets
+        half. Many share a quarter, because their input waits uncharged in the kernel while responses fill the pool."""
         if not self._is_limited:
             return window_bytes
         self._senders.add(account)

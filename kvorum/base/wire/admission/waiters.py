@@ -21,6 +21,9 @@ MAX_POLL_SHARE: Final = 0.1
 RECENT_S: Final = 0.5
 """While the pool is not short, only the grants of this time are expected, so that slow senders delay no others."""
 
+_FURTHER_GRANTS: Final = 0.075
+"""The level of a pool that is 95 % full. The rest is for the last request and the smallest clients' calls."""
+
 
 class _Waiter(NamedTuple):
     account: Account
@@ -66,12 +69,13 @@ class Waiters:
         if granted_bytes >= min_bytes:
             fits = account.fits_request(expected_bytes)
         else:  # the second condition keeps a pool that is full of half-received requests busy
-            level = SESSION if self._granted_bytes - active_bytes < min_bytes else REJECT
-            # Only the first grant is needed for progress. The others must fit with all that they will take, or they
-            # would fill the pool to the point at which the smallest clients are rejected.
+            # One active grant is enough for progress. Further ones stop earlier and allow for the active ones. They
+            # ignore their own size, or small requests could overtake a large one for ever.
+            level = _FURTHER_GRANTS if granted_bytes else SESSION
+            level = level if self._granted_bytes - active_bytes < min_bytes else REJECT
             fits = account.fits(REJECT, expected_bytes, is_large=True) or (
                 self._ledger.by_purpose[REQUESTS] < REQUEST_COPIES * min_bytes
-                and account.fits(level, expected_bytes if granted_bytes else 0, is_large=True)
+                and account.fits(level, REQUEST_COPIES * granted_bytes, is_large=True)
             )
         if not fits:
             return False

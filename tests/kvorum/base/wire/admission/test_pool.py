@@ -256,19 +256,28 @@ def test_pressure_is_reported_only_while_it_is_sustained(server):
 
 @pytest.mark.parametrize("size_bytes", [20 * KIB, 200 * KIB, 500 * KIB])
 @pytest.mark.parametrize("percent", range(70, 98, 3))
-def test_grants_in_a_short_pool_make_progress_and_leave_memory_for_the_smallest_clients(server, percent, size_bytes):
+def test_grants_of_moderate_size_in_a_short_pool_leave_memory_for_the_smallest_clients(server, percent, size_bytes):
     ledger, _fill = server.pool.ledger, server.fill(percent / 100)
     accounts = [ledger.new_account() for _ in range(1000)]
     granted = [account for account in accounts if server.pool.waiters.try_grant(account, account, size_bytes)]
     for account in granted:
         account.charge(REQUEST_COPIES * size_bytes, REQUESTS)
-    assert granted and ledger.new_account().fits_call()
+    assert len(granted) >= (2 if percent < 92 else 1) and ledger.new_account().fits_call()
+
+
+@pytest.mark.parametrize("percent", range(88, 100))
+def test_small_requests_do_not_overtake_a_large_one_in_a_nearly_full_pool(server, percent):
+    account, waiters, _fill = server.pool.ledger.new_account(), server.pool.waiters, server.fill(percent / 100)
+    for number in range(50):
+        if is_large_granted := waiters.try_grant("large", account, 10 * MIB):
+            waiters.remove("large")
+        assert waiters.try_grant(number, account, 100 * KIB) == is_large_granted
 
 
 @pytest.mark.parametrize(("senders", "part"), [(1, 1 / 2), (2, 1 / 3), (20, 1 / 4), (100, 1 / 4)])
-def test_windows_of_many_senders_take_a_quarter_of_the_free_memory(server, senders, part):
-    pool = server.pool
+def test_windows_take_less_of_the_free_memory_as_more_connections_send(server, senders, part):
+    pool, _fill = server.pool, server.fill(0.2)
     accounts = [pool.ledger.new_account() for _ in range(senders)]
     for _ in range(2):  # the first round counts the senders
         windows = [pool.next_window_bytes(account, POOL_BYTES) for account in accounts]
-    assert sum(windows) == pytest.approx(pool.ledger.short_bytes * part, rel=0.03)
+    assert sum(windows) == pytest.approx((pool.ledger.short_bytes - pool.ledger.used_bytes) * part, rel=0.03)
