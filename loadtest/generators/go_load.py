@@ -5,6 +5,7 @@ import functools
 import json
 import shutil
 import subprocess
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -13,7 +14,7 @@ from typing import NamedTuple
 
 from kvorum import TLS
 from loadtest.harness import processes
-from loadtest.harness.launcher import BUILD_CACHE_DIR, Server
+from loadtest.harness.launcher import BUILD_CACHE_DIR, Kind, Server
 
 SOURCE = Path(__file__).with_name("realload")
 NEEDS_GO = "the production load uses etcd's Go client: install Go 1.26 or later and put `go` on PATH"
@@ -75,17 +76,28 @@ class GoLoad(NamedTuple):
             "shape": shape,
             "keys": self.keys,
             "size": self.value_size,
+            "etcd": self.servers[0].kind is Kind.ETCD,
         }
         command = [str(build()), *(f"-{name}={value}" for name, value in flags.items())]
         starts = [server.ready_count() for server in self.servers]
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+        with (
+            tempfile.TemporaryFile("w+", errors="replace") as errors,
+            subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, bufsize=0
+            ) as process,
+        ):
             stdin, stdout = process.stdin, process.stdout
             assert stdin is not None and stdout is not None
+
+            def exit_failure() -> LoadFailed:
+                status = process.wait()
+                errors.seek(0)
+                return self._failure(shape, f"the generator exited with status {status}\n{errors.read()}".strip())
 
             def read() -> bytes:
                 line: bytes = stdout.readline()
                 if not line:
-                    raise self._failure(shape)
+                    raise exit_failure()
                 return line
 
             def run() -> Timing:
@@ -93,7 +105,7 @@ class GoLoad(NamedTuple):
                     stdin.write(b"\n")
                 timing = Timing(**json.loads(read()))
                 if [server.ready_count() for server in self.servers] != starts:
-                    raise self._failure(f"{shape} (a server restarted)")
+                    raise self._failure(shape, "a server restarted")
                 return timing
 
             try:
@@ -102,8 +114,9 @@ class GoLoad(NamedTuple):
             except BaseException:
                 process.kill()
                 raise
-        if process.returncode:
-            raise self._failure(shape)
+            stdin.close()
+            if process.wait():
+                raise exit_failure()
 
     def measure(self, shape: str, **flags: object) -> tuple[Timing, dict[str, float]]:
         """Runs one load. Returns its timing and the servers' CPU seconds by process role. Raises LoadFailed."""
@@ -118,6 +131,6 @@ class GoLoad(NamedTuple):
     def _cpu_ns(self) -> Counter[str]:
         return sum((processes.cpu_ns_by_role(server.pid) for server in self.servers), Counter[str]())
 
-    def _failure(self, step: str) -> LoadFailed:
+    def _failure(self, shape: str, reason: str) -> LoadFailed:
         logs = "".join(f"\nlog of {server.name}:\n{server.log_tail(5)}" for server in self.servers)
-        return LoadFailed(f"{step} failed on {self.servers[0].kind.value}{logs}")
+        return LoadFailed(f"{shape} failed on {self.servers[0].kind.value}: {reason}{logs}")

@@ -7,7 +7,7 @@ import tarfile
 
 import pytest
 
-from kvorum import __version__
+from kvorum import Client, __version__
 from loadtest.generators import go_load
 from loadtest.harness.launcher import Kind, Server
 from loadtest.harness.secure_cluster import disposable_cluster
@@ -62,6 +62,25 @@ def test_file_of_another_kind_is_rejected_and_kept(tmp_path, text):
     with pytest.raises(go_load.LoadFailed, match="not an archive"):
         bench.unpack(path, tmp_path)
     assert path.read_text() == text
+
+
+@pytest.mark.full
+@pytest.mark.live
+@pytest.mark.skipif(not go_load.has_go(), reason="needs Go")
+@pytest.mark.parametrize("kind", Kind)
+def test_only_etcd_may_begin_a_watch_without_previous_values(kind):
+    events = 4
+    with disposable_cluster(kind, {}, size=1) as cluster, Client(cluster.addresses, tls=cluster.tls) as client:
+        load = go_load.GoLoad(cluster.members, cluster.tls, keys=64, value_size=100, settle_s=0)
+        for shape in ("fill", "update", "replay"):
+            load.measure(shape, total=events)
+        # The empty store has revision 1 and the fill is one transaction, so this removes the first update's old value.
+        client.compact(3)
+        if kind is Kind.ETCD:
+            load.measure("replay", total=events)
+        else:
+            with pytest.raises(go_load.LoadFailed, match=r"status 1\n.*an event lacks its previous value"):
+                load.measure("replay", total=events)
 
 
 @pytest.mark.full

@@ -43,6 +43,7 @@ var (
 	rate      = flag.Float64("rate", 500, "updates per second, for mixed, busy-list, soak and put (0: unlimited)")
 	intervals = flag.Int("intervals", 1, "number of soak intervals")
 	timeout   = flag.Duration("timeout", 5*time.Minute, "timeout of the whole run")
+	isEtcd    = flag.Bool("etcd", false, "the server is etcd, whose watches may begin without previous values")
 	stdin     = bufio.NewScanner(os.Stdin)
 	token     string
 	resumed   time.Time
@@ -104,16 +105,25 @@ func list() {
 // follow returns when count updates from that revision on have come, in order.
 func follow(from int64, count int) {
 	followWith(from, count, func(event *v3.Event) bool {
-		return event.PrevKv != nil && len(event.Kv.Value) == *size && len(event.PrevKv.Value) == *size
+		return event.IsModify() && len(event.Kv.Value) == *size && (event.PrevKv == nil || len(event.PrevKv.Value) == *size)
 	})
 }
 
 func followWith(from int64, count int, isValid func(*v3.Event) bool) {
 	end := from + int64(count)
+	// etcd starts a watch before it records the prev_kv option, so on a busy machine the first events may lack the
+	// previous value. Once an event has it, all later ones must.
+	mayLackPrevious := *isEtcd
 	for reply := range db.Watch(v3.WithRequireLeader(ctx), prefix, v3.WithPrefix(), v3.WithPrevKV(), v3.WithRev(from)) {
 		for _, event := range must(reply.Events, reply.Err()) {
 			check(event.Kv.ModRevision == from, "revision of an event")
 			check(isValid(event), "values of an event")
+			if event.PrevKv == nil {
+				check(event.IsCreate() || mayLackPrevious, "an event lacks its previous value")
+			} else {
+				check(!event.IsCreate(), "a creation has a previous value")
+				mayLackPrevious = false
+			}
 			from++
 		}
 		if from >= end {

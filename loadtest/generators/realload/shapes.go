@@ -186,7 +186,7 @@ func catchUp() {
 	now := begin()
 	report(run(1, 1, 0, func(_, _ int) {
 		followWith(now+1-int64(*total), *total, func(event *v3.Event) bool {
-			return (event.PrevKv == nil) == event.IsCreate() && (len(event.Kv.Value) == 0) == (event.Type == v3.EventTypeDelete)
+			return (len(event.Kv.Value) == 0) == (event.Type == v3.EventTypeDelete)
 		})
 	}))
 }
