@@ -111,7 +111,10 @@ class GoLoad(NamedTuple):
             try:
                 read()
                 yield run
-            except BaseException:
+            except BaseException as error:
+                # A generator that has failed unnoticed may be the cause of the caller's error.
+                if not isinstance(error, LoadFailed) and process.poll():
+                    error.add_note(str(exit_failure()))
                 process.kill()
                 raise
             stdin.close()
