@@ -265,6 +265,13 @@ def test_grants_of_moderate_size_in_a_short_pool_leave_memory_for_the_smallest_c
     assert len(granted) >= (2 if percent < 92 else 1) and ledger.new_account().fits_call()
 
 
+@pytest.mark.parametrize(("percent", "is_granted"), [(88, True), (91, True), (94, True), (96, False)])
+def test_second_grant_stops_before_the_first_in_a_nearly_full_pool(server, percent, is_granted):
+    ledger, waiters, _fill = server.pool.ledger, server.pool.waiters, server.fill(percent / 100)
+    assert waiters.try_grant("first", ledger.new_account(), 20 * KIB)
+    assert waiters.try_grant("second", ledger.new_account(), 20 * KIB) == is_granted
+
+
 @pytest.mark.parametrize("percent", range(88, 100))
 def test_small_requests_do_not_overtake_a_large_one_in_a_nearly_full_pool(server, percent):
     account, waiters, _fill = server.pool.ledger.new_account(), server.pool.waiters, server.fill(percent / 100)
