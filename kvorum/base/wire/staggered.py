@@ -36,6 +36,11 @@ async def run_staggered(attempts: Sequence[Attempt], errors: list[str]) -> bool:
                 return True
             errors += results
         return False
+    except asyncio.CancelledError as error:
+        # From Python 3.14, the frame of `asyncio.wait` holds the current task. A cancelled task keeps its error, so
+        # the traceback would close a reference cycle.
+        error.with_traceback(None)
+        raise
     finally:
         for task in running:
             task.cancel()
