@@ -4,7 +4,6 @@ import contextlib
 import json
 import os
 import re
-import select
 import signal
 import subprocess
 from pathlib import Path
@@ -16,6 +15,7 @@ import pytest
 
 from kvorum import Client
 from loadtest.harness.launcher import Kind, Port, wait_until
+from loadtest.harness.processes import is_alive
 from loadtest.harness.replicas import tool_path
 from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
 from tests.kvorum.locust.runs import EXAMPLE, TIMEOUT_S, command, running
@@ -336,13 +336,12 @@ def test_signal_to_the_parent_of_workers_stops_them_and_the_run(number, endpoint
             running(tmp_path / "workers", "mixed_kv", "--worker", "--processes=2", f"--master-port={port}")
         )
         master.await_stage()
-        children = [os.pidfd_open(int(pid)) for pid in re.findall(r"worker pid (\d+)\.", parent.output)]
-        for child in children:
-            stack.callback(os.close, child)
+        children = [int(pid) for pid in re.findall(r"worker pid (\d+)\.", parent.output)]
+        assert children and all(map(is_alive, children))
         parent.process.send_signal(number)
         parent.expect_status(-number if number == signal.SIGKILL else 0)
         master.expect_status(130)
-        assert children and all(select.select([child], [], [], TIMEOUT_S)[0] for child in children)
+        wait_until(lambda: not any(map(is_alive, children)), "the workers to exit", TIMEOUT_S)
     assert master.errors == ""
 
 
