@@ -22,7 +22,8 @@ RECENT_S: Final = 0.5
 """While the pool is not short, only the grants of this time are expected, so that slow senders delay no others."""
 
 _FURTHER_GRANTS: Final = 0.075
-"""The level of a pool that is 95 % full. The rest is for the last request and the smallest clients' calls."""
+"""For a small account of the largest tenant, this is a pool that is 95 % full. The rest is for the last request and the
+smallest clients' calls."""
 
 
 class _Waiter(NamedTuple):
