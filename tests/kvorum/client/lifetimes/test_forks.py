@@ -20,27 +20,33 @@ FORK_IN_C = """
 import ctypes, os, sys, threading
 sys.setswitchinterval(1000)  # a thread keeps the GIL until it blocks
 
+def pause(paused, gate):
+    paused.release()
+    os.read(gate, 1)
+    os.close(gate)
+
 def fork_in_c():
     gates = []
     for thread in threading.enumerate():
         if thread.name == "kvorum-client":
-            paused, gate = threading.Lock(), threading.Lock()
-            paused.acquire(), gate.acquire(), gates.append(gate)
-            loop = thread._target.__self__._loop
-            loop.call_soon_threadsafe(lambda paused, gate: (paused.release(), gate.acquire()), paused, gate)
+            paused, (read_end, write_end) = threading.Lock(), os.pipe()
+            paused.acquire(), gates.append(write_end)
+            thread._target.__self__._loop.call_soon_threadsafe(pause, paused, read_end)
             paused.acquire()
     for thread in threading.enumerate()[1:]:
         if thread.name != "kvorum-client":
             thread.join()
     pid = ctypes.PyDLL(None).fork()
     for gate in gates if pid else ():
-        gate.release()
+        os.write(gate, b".")
+        os.close(gate)
     return pid
 
 os.fork = fork_in_c
 """
 """Like uWSGI, it runs no hook of Python. It first pauses the client's threads, because CPython hangs in the child if
-one is waiting for the GIL."""
+one is waiting for the GIL. They wait on a pipe: on Python 3.14, a thread that waits for a lock leaves a pointer to its
+stack in the interpreter, and the child can crash once a thread of its own has reused that stack."""
 
 NO_HOOK = """
 import sys
