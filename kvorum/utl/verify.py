@@ -80,7 +80,13 @@ class _Checks:
     def store(self) -> str:
         self._db_path = data_check.pending_snapshot(f"{self._data_dir}/member/snap", self._replay) or self._db_path
         keys = 0
-        with read_store(Path(self._db_path)) as database, ProgressBar("verifying", database.size_bytes) as progress:
+        with (
+            read_store(Path(self._db_path)) as database,
+            ProgressBar("verifying", database.size_bytes + database.blob_usage.size_bytes) as progress,
+        ):
+            database.check_blob_files()
+            for size_bytes in database.verify_blob_files():
+                progress.advance(size_bytes)
             for row, value in database.scan_committed(b"", ROWS_END):
                 keys += row.startswith(CURRENT)
                 progress.advance(len(row) + len(value))

@@ -469,13 +469,8 @@ class Database:
     def _rewrite_oldest(self, files: dict[str, int], count: int, table_bytes: int) -> None:
         """Checks for damage and disk space beforehand, because RocksDB rejects all writes after meeting either."""
         oldest = list(files)[: count + 1]  # RocksDB takes a share, and flushes may add files meanwhile
-        check = BlobCheck(Path(self._path, name) for name in oldest)
-        while not check.advance(MIB):
+        for _ in self.verify_blob_files(oldest):
             self._raise_if_closing()
-        if check.error is not None:
-            raise self._report_read_error(Exception(f"IO error: {check.error}"))
-        if check.corrupt is not None:
-            raise self._report_read_error(Exception(f"Corruption: invalid blob file {check.corrupt}"))
         self.check_space(sum(map(files.__getitem__, oldest[:count])) + table_bytes)
         options = CompactOptions()
         options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
@@ -563,6 +558,18 @@ class Database:
         for name in sorted(listed_blob_files(self._db)):
             if not Path(self._path, name).exists():
                 raise ReadFailed(f"Corruption: {Path(self._path, name)} is missing")
+
+    def verify_blob_files(self, names: Iterable[str] | None = None) -> Iterator[int]:
+        """Read these files, or all, and yield the approximate size of each step. Raise ReadFailed if one is damaged.
+        Unlike a scan of the rows, this also reads the deleted values."""
+        names = listed_blob_files(self._db) if names is None else names
+        check = BlobCheck(Path(self._path, name) for name in names)
+        while not check.advance(MIB):
+            yield MIB
+        if check.error is not None:
+            raise self._report_read_error(Exception(f"IO error: {check.error}"))
+        if check.corrupt is not None:
+            raise self._report_read_error(Exception(f"Corruption: invalid blob file {check.corrupt}"))
 
     def _property(self, name: str) -> int:
         value = self._db.property_int_value(name)
