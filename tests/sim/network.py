@@ -91,7 +91,7 @@ class Network:
             for member in endpoint.removed:
                 removed = self.endpoints.get(member)
                 if removed not in (None, endpoint) and not self.is_cut(endpoint.member, member):
-                    self.scheduler.call_after(self.delay_s(), removed.notify_removed)
+                    endpoint.report_removal(removed)
 
     def leave(self, endpoint: Endpoint) -> None:
         endpoint.died_at_s = self.scheduler.now_s + self.scheduler.elapsed_s
@@ -148,6 +148,7 @@ class Endpoint:
         self._snapshots = snapshots
         self._known: frozenset[int] = frozenset()
         self.removed: frozenset[int] = frozenset()
+        self._removed_at_s = 0.0  # when `removed` last grew
         self._unknown_peers: set[int] = set()  # they have connected and sent their URLs
         self._last_s: dict[tuple[int, str], float] = {}
 
@@ -157,6 +158,7 @@ class Endpoint:
         """See Transport."""
         self._known = frozenset(urls)
         if set(removed) - self.removed:
+            self._removed_at_s = self._scheduler.now_s + self._scheduler.elapsed_s
             self._network.on_removal_reported(self.member)
         self.removed = frozenset(removed)
         self._unknown_peers -= self._known | self.removed
@@ -259,9 +261,17 @@ class Endpoint:
         self._network.notify_removed_members()
         return True
 
-    def notify_removed(self) -> None:
-        """Another member has reported that this one was removed."""
-        self._post_to_handlers(lambda handlers: handlers.on_removed())
+    def report_removal(self, removed: Endpoint) -> None:
+        """An iteration runs at once but takes simulated time, so the removal may come from one whose sync has not
+        ended. Like a message, the report leaves after that sync, and only if this member is still alive."""
+        scheduler = self._scheduler
+        leaves_at_s = max(scheduler.now_s + scheduler.elapsed_s, self._removed_at_s)
+
+        def arrive() -> None:
+            if leaves_at_s <= self.died_at_s:
+                removed._post_to_handlers(lambda handlers: handlers.on_removed())
+
+        scheduler.call_at(leaves_at_s + self._network.delay_s(), arrive)
 
     def on_batch(self, sender: int, data: bytes) -> None:
         if not self._rejects(sender):
