@@ -240,7 +240,7 @@ class WaitingMember:
             self.identity = identity
             return "it is starting"
         running = [found for found in (*owners, *statuses.values()) if found.cluster_id == cluster_id and found.members]
-        if any(member_id in status.removed for status in running):
+        if any(_confirms_removal(member_id, status) for status in running):
             self._disk.save_fence(Fence(FenceCause.REMOVED, member_id))
             self._state = OldData(identity, "", has_served=False)
         elif any(status.id == member_id for status in running):
@@ -260,13 +260,13 @@ class WaitingMember:
     def _poll_with_data(self, old: OldData, statuses: Statuses, failures: str) -> Steps[str]:
         member_id, cluster_id = old.identity.member_id, old.identity.cluster_id
         statuses = {url: status for url, status in statuses.items() if status.cluster_id == cluster_id}
-        if old.damage and any(member_id in status.removed for status in statuses.values()):
+        if old.damage and any(_confirms_removal(member_id, status) for status in statuses.values()):
             # The data may become usable again, as when its WAL's volume returns.
             self._disk.save_fence(Fence(FenceCause.REMOVED, member_id))
             old = self._state = old._replace(damage="")
         if obstacle := self._disk.discard_obstacle():
             return obstacle
-        if not any(member_id in status.removed and self._added_member(status) for status in statuses.values()):
+        if not any(_confirms_removal(member_id, status) and self._added_member(status) for status in statuses.values()):
             request = self._request(cluster_id, member_id)
             request.has_data, request.damage, request.has_served = True, old.damage, old.has_served
             response = yield from _request_leader(request, statuses, failures)
@@ -505,6 +505,11 @@ def _describe_problem(old: OldData) -> str:
     if old.is_copy:
         return f"{old.damage}: empty the data directory to join as a new member"
     return f"its data is damaged ({old.damage})" if old.damage else "it was removed from the cluster"
+
+
+def _confirms_removal(member_id: int, status: JoinStatus) -> bool:
+    """Whether the member may give up its vote for good."""
+    return member_id in status.removed and member_id not in status.still_needed
 
 
 def _has_used(member_id: int, status: JoinStatus) -> bool:

@@ -222,6 +222,8 @@ class Joining:
             return rules.wait("the leader has changed")
         if not self._reconfiguration.is_idle(node):
             return rules.wait("a membership change is in progress")
+        if self._reconfiguration.unsynced_index:  # after a crash, it might need the vote of a member that it removed
+            return rules.wait("the leader has no disk space for its WAL")
         view = self._view(node)
         decision: Decision = (
             rules.allow_discard(request, view) if request.has_data else rules.admit(request, reached_urls, view)
@@ -375,6 +377,7 @@ class Joining:
             status.leader = node.lead
             status.members.extend(state.members)
             status.removed.extend(state.removed)
+            status.still_needed.extend(sorted(set(state.removed).difference(self._reconfiguration.reported_removed)))
             unstarted = (member.ID for member in state.members if not membership.version_of(member.ID))
             status.unstarted.extend(member for member in unstarted if member not in state.join.joining)
             status.lacks_second_voter = self._lacks_second_voter(node)

@@ -79,7 +79,8 @@ class Reconfiguration:
         self._is_removal_confirmed = False
         self.unsynced_index = 0
         """The index of the last applied change while its commit is not known to be durable; otherwise 0."""
-        self._reported_removed: Collection[int] = ()  # last passed to the transport
+        self.reported_removed: Collection[int] = ()
+        """The removed members that may be notified (`on_synced`)."""
         self.on_change: Callable[[RawNode, int, MemberChange, Member], None] = lambda *_: None
         """Called for each valid change as it is applied, with its operation and the member that it concerns."""
         self._promotions = 0
@@ -150,7 +151,7 @@ class Reconfiguration:
         """
         self.unsynced_index = 0
         if not (self._has_single_voter and self.is_learner):
-            self._reported_removed = self.membership.state().removed
+            self.reported_removed = self.membership.state().removed
         self._update_transport()
 
     @property
@@ -162,7 +163,7 @@ class Reconfiguration:
         membership = self.membership
         peers = {member: urls for member, urls in self._remotes.items() if not membership.is_removed(member)}
         peers |= {member.ID: tuple(member.peerURLs) for member in membership.members() if member.ID != self._id}
-        self._transport.set_members(peers, self._reported_removed)
+        self._transport.set_members(peers, self.reported_removed)
 
     @property
     def should_exit(self) -> bool:

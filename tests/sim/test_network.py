@@ -18,7 +18,7 @@ def start(network, member):
     return endpoint
 
 
-@pytest.mark.parametrize("dies_at_s", [0.15, 0.25], ids=["dies during the sync", "dies after the sync"])
+@pytest.mark.parametrize("dies_at_s", [0.15, SYNC_S + 1e-5], ids=["during the sync", "while the report is in flight"])
 @pytest.mark.parametrize("meanwhile", ["nothing", "message", "restart", "heal"])
 def test_removal_is_reported_only_after_the_sync_that_precedes_it(meanwhile, dies_at_s):
     scheduler = Scheduler(1)
