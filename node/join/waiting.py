@@ -219,6 +219,8 @@ class WaitingMember:
         self._calling_cluster = (caller, polls - 1) if polls else (0, 0)
         if any(url not in listed_urls for url in statuses):  # the coordinator of an `init` would not query that member
             self.on_peer_connected(known.cluster_id)
+        if isinstance(state, OldData | OtherAddress):
+            statuses |= yield from _query_remaining_voter(state.identity.member_id, statuses)
         if self.identity is not None:  # committed meanwhile
             return
         if isinstance(state, OldData):
@@ -250,6 +252,8 @@ class WaitingMember:
         elif not owners and not set(self._settings.peer_urls).isdisjoint(state.registered_urls):
             self.identity = identity  # behind NAT, a member may be unable to call the URL that it advertises
             return "it is starting"
+        elif any(member_id in status.still_needed for status in running):
+            return "it was removed from the cluster, but the leader has not confirmed that yet"
         else:
             return (
                 f"its data belongs to member {member_id:x}, whose peer URL {', '.join(state.registered_urls)} does not "
@@ -458,12 +462,23 @@ def _query(urls: Sequence[str]) -> Steps[tuple[Statuses, str]]:
     return {url: status for url, status in responses.items() if not isinstance(status, str)}, failures
 
 
-def _request_leader(request: JoinRequest, statuses: Statuses, failures: str) -> Steps[JoinResponse]:
+def _query_remaining_voter(member_id: int, statuses: Statuses) -> Steps[Statuses]:
+    """A single voter's learners cannot confirm a removal, and that voter need not be listed."""
+    unconfirmed = {url: status for url, status in statuses.items() if member_id in status.still_needed}
+    urls = sorted(set(_leader_urls(unconfirmed)).difference(statuses))
+    return (yield from _query(urls))[0] if urls else {}
+
+
+def _leader_urls(statuses: Statuses) -> list[str]:
     """The leader need not be listed: the other members know its URLs."""
     urls = [url for url, status in statuses.items() if status.leader == status.id]
     for status in statuses.values():
         urls += [url for member in status.members if member.ID == status.leader for url in member.peerURLs]
-    if not urls:
+    return urls
+
+
+def _request_leader(request: JoinRequest, statuses: Statuses, failures: str) -> Steps[JoinResponse]:
+    if not (urls := _leader_urls(statuses)):
         text = "the cluster has no leader; start its other members or, if they are lost, recover from quorum loss"
         return JoinResponse(reason=text + failures)
     response: JoinResponse | str

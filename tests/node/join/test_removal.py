@@ -14,7 +14,7 @@ from kvorum.node.raft.host import JoinHost
 from kvorum.node.raft.wal.errors import LogFull
 from kvorum.pb.internal_pb2 import Cause, MemberChange
 from tests.node.apply.fakes import LogCapture
-from tests.node.raft.driver_group import CLUSTER, A, B, D, Group, url
+from tests.node.raft.driver_group import CLUSTER, A, B, C, D, Group, url
 
 IDENTITY = MemberIdentity(B, CLUSTER, True, ())
 WAITING = pytest.mark.parametrize(
@@ -27,7 +27,7 @@ WAITING = pytest.mark.parametrize(
 @pytest.fixture
 def two(tmp_path):
     host = JoinHost(CLUSTER, float, str, str, lambda _urls: None, StepLog(LogCapture().logger))
-    flags = "--join=127.0.0.1:2379", "--address=127.0.0.1:2379", "--strict-reconfig-check=false"
+    flags = "--join=127.0.0.1:2379", "--address=127.0.0.1:2379", "--strict-reconfig-check=false", "--max-learners=2"
     with closing(Group(tmp_path, *flags, initial_members=(A, B), join_host=host)) as group:
         group.elect(A)
         yield group
@@ -39,16 +39,22 @@ def remove_b(group):
     assert group[A].driver.membership.is_removed(B)
 
 
-def poll(state, group, reachable):
-    """Polls once as the waiting member B, and returns its disk."""
+def add_learner(group, member, address):
+    group.request_change(A, Op.MEMBER_ADD, MemberChange(ID=member, peerURLs=[url(address)], isLearner=True))
+    group.tick(5)
+    assert group[A].driver.membership.get(member)
+
+
+def poll(state, group, *reachable, listed=(A, B, D)):
+    """Polls once as the waiting member B, and returns its disk and the reason why it waits."""
     disk = Mock(discard_obstacle=str)
-    settings = Settings("b", (url(B),), (url(A), url(B), url(D)))
-    steps = WaitingMember(settings, state, disk, lambda: 99, StepLog(LogCapture().logger)).poll()
+    settings = Settings("b", (url(B),), tuple(map(url, listed)))
+    waiting = WaitingMember(settings, state, disk, lambda: 99, StepLog(LogCapture().logger))
+    steps, drivers = waiting.poll(), {url(member): group[member].driver for member in reachable}
 
     def respond(call):
-        if call.url != url(reachable):
+        if (driver := drivers.get(call.url)) is None:
             return "timed out"
-        driver = group[reachable].driver
         return driver.join_status() if call.method == JOIN_STATUS else driver.on_join_request(call.request, [url(B)])
 
     responses = None
@@ -56,7 +62,7 @@ def poll(state, group, reachable):
         while True:
             responses = [respond(call) for call in steps.send(responses)]
     except StopIteration:
-        return disk
+        return disk, waiting.reason
 
 
 @WAITING
@@ -71,19 +77,27 @@ def test_member_keeps_its_vote_and_data_while_the_leader_cannot_persist_the_remo
     with monkeypatch.context() as patched:
         patched.setattr(two[A].wal, "append", append_only_entries)
         remove_b(two)
-        assert poll(state, two, A).method_calls == []
+        disk, reason = poll(state, two, A)
+    assert disk.method_calls == []
+    assert reason.endswith(("the leader has no disk space for its WAL", "the leader has not confirmed that yet"))
     two.tick()
-    disk = poll(state, two, A)
+    disk, _ = poll(state, two, A)
     disk.save_fence.assert_called_once_with(Fence(FenceCause.REMOVED, B))
     assert disk.discard.called == isinstance(state, OldData), "the other state discards at its next poll"
 
 
 @WAITING
-def test_member_keeps_its_vote_if_only_a_learner_reports_the_removal(two, state):
+@pytest.mark.parametrize("is_readmitted", [False, True])
+@pytest.mark.parametrize("listed", [(A, B, D), (B, D)], ids=["voter is listed", "voter is not listed"])
+def test_only_the_single_voter_confirms_a_removal_that_its_learner_knows_of(two, state, listed, is_readmitted):
     two.add(D, ()).start()
-    two.request_change(A, Op.MEMBER_ADD, MemberChange(ID=D, peerURLs=[url(D)], isLearner=True))
-    two.tick(5)
+    add_learner(two, D, D)
     remove_b(two)
+    if is_readmitted:
+        add_learner(two, C, B)
     assert B in two[D].driver.join_status().removed, "a member without data must not take this ID"
-    assert poll(state, two, D).method_calls == []
-    poll(state, two, A).save_fence.assert_called_once_with(Fence(FenceCause.REMOVED, B))
+    disk, _ = poll(state, two, D, listed=listed)
+    assert disk.method_calls == []
+    disk, _ = poll(state, two, A, D, listed=listed)
+    disk.save_fence.assert_called_once_with(Fence(FenceCause.REMOVED, B))
+    assert disk.discard.called == isinstance(state, OldData)
