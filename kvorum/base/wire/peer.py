@@ -56,6 +56,7 @@ class Peer:
     """All calls of a connection share it. Only `session` and `caller` change."""
 
     __slots__ = (
+        "__weakref__",
         "address",
         "auth_name",
         "caller",

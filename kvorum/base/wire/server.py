@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from math import ceil
 from typing import Any, cast
+from weakref import WeakSet
 
 from kvorum.base.net import ping
 from kvorum.base.net.listeners import format_socket_address
@@ -112,6 +113,8 @@ class Server:
         self._flush_scheduled = False
         self._protocols: set[ServedProtocol] = set()
         self._clients: dict[Session, ClientProtocol] = {}
+        self._disconnected: WeakSet[Peer] = WeakSet()
+        """The clients of closed connections, for as long as a pending call refers to them."""
         self.expiring_clients = ExpiringClients()
         self._ticking: set[ServedProtocol] = set()
         self._parked: dict[int, set[GrpcProtocol]] = {}
@@ -146,6 +149,10 @@ class Server:
     def check_clients(self, sessions: Iterable[Session] | None = None) -> None:
         """Checks these connections, or all. A denied or unserved one is closed after a grace period, since only a new
         connection can bring a renewed certificate."""
+        if sessions is None:
+            # A write that waits in a queue outlasts its connection, and must not be sent after a denial either.
+            for peer in list(self._disconnected):
+                peer.session.denial = peer.session.denial or self.denial_of(peer)
         for session in list(self._clients if sessions is None else sessions):
             if session.denial is None and (protocol := self._clients.get(session)) is not None:
                 if (status := self.denial_of(protocol.peer)) is not None:
@@ -273,6 +280,7 @@ class Server:
             self.unpark(protocol)
         if not isinstance(protocol, AcceptedProtocol):
             self._clients.pop(protocol.peer.session, None)
+            self._disconnected.add(protocol.peer)
             self.expiring_clients.remove(protocol.peer)
         self._protocols.discard(protocol)
         self._ticking.discard(protocol)

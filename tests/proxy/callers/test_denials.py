@@ -126,6 +126,23 @@ async def test_denied_http_connection_is_closed_after_the_grace_period(_upstream
     writer.close()
 
 
+@with_members(1)
+async def test_disconnected_client_is_checked_for_as_long_as_its_call_is_pending(_upstream, member):
+    server, channel, member.on_call = member._server, Channel(member.address), member.hold
+    channel.call(PUT, b"", UnaryResult())
+    await poll_until(lambda: member.held_calls)
+    fields = client_fields((), member.held_calls[0].peer.session)
+    await channel.close()
+    await poll_until(lambda: not server.connections_open)
+    server.check_clients()
+    assert not is_denied(fields)
+    server.denial_of = lambda _peer: errors.CERTIFICATE_REVOKED
+    server.check_clients()
+    assert is_denied(fields)
+    member.held_calls.pop().fail(*CLIENT_DENIED)
+    await poll_until(lambda: not server._disconnected)
+
+
 @pytest.fixture
 def rejects_as_a_proxy(monkeypatch):
     monkeypatch.setattr(GrpcProtocol, "deny", lambda protocol, status: protocol.connection.reject(status.message))

@@ -9,13 +9,15 @@ import pytest
 from kvorum import errors
 from kvorum.base.cli.commands import flags_of
 from kvorum.base.cli.flags import parse
-from kvorum.base.protocol.methods import PUT
+from kvorum.base.protocol.methods import DELETE_RANGE, PUT
 from kvorum.base.telemetry.log import MUTED
 from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.stall import TICK_S
+from kvorum.base.wire.client import Channel
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.server import GrpcProtocol
+from kvorum.pb.rpc_pb2 import DeleteRangeRequest
 from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.keyspaces.service import KeyspaceService
 from kvorum.proxy.operator.login import Operator
@@ -23,7 +25,8 @@ from kvorum.proxy.server import command
 from kvorum.proxy.settings.namespaces_file import ClusterEntry
 from kvorum.proxy.tenants.tenants import Tenants
 from tests.fakes import pool_on
-from tests.proxy.fake_member import skip, with_members
+from tests.proxy.fake_member import UnaryResult, skip, with_members
+from tests.waiting import poll_until
 
 
 def service_with_outdated_revocations(upstream):
@@ -55,6 +58,39 @@ def test_require_leader_write_is_held_at_a_standby_and_fails_without_a_leader(re
             service.unary(PUT)(call, head, b"")
             assert [failure.args for failure in call.fail.call_args_list] == ([] if is_held else [errors.NO_LEADER])
             assert PUT not in member.calls
+
+    run()
+
+
+@pytest.mark.parametrize("disconnects", [False, True], ids=["connected", "disconnected"])
+@pytest.mark.parametrize("revoked, is_sent", [(b"own", False), (b"other", True)])
+def test_held_release_is_sent_only_if_its_certificate_is_not_revoked(disconnects, revoked, is_sent):
+    @with_members(2)
+    async def run(upstream, _member, front):
+        """The second fake member stands in for the proxy's listener."""
+        service, server = service_with_outdated_revocations(upstream), front._server
+        server.denial_of, service._callers.check_clients = service._callers.denial_of, server.check_clients
+        send = service.default.unary[DELETE_RANGE] = Mock()
+        held = service._keyspaces[""].held
+
+        def dispatch(call, _path, message):
+            call.peer.certificate = b"own"
+            head = Mock(path=DELETE_RANGE, authority="proxy", metadata={}, timeout_s=None)
+            service.unary(DELETE_RANGE)(call, head, message)
+
+        front.on_call, channel = dispatch, Channel(front.address)
+        channel.call(PUT, DeleteRangeRequest(key=b"k").SerializeToString(), UnaryResult())
+        await poll_until(lambda: held.size_bytes)
+        if disconnects:
+            await channel.close()
+            await poll_until(lambda: not any(client.peer.certificate for client in server.clients))
+
+        service._home.revoked, service._home.read_after = frozenset({revoked}), upstream.interruptions
+        service._on_revoked()
+        held.release()
+        assert (send.called, held.size_bytes) == (is_sent, 0)
+        await channel.close()
+        service.probers[0].close()
 
     run()
 
