@@ -152,7 +152,9 @@ class Server:
         if sessions is None:
             # A write that waits in a queue outlasts its connection, and must not be sent after a denial either.
             for peer in list(self._disconnected):
-                peer.session.denial = peer.session.denial or self.denial_of(peer)
+                if peer.session.denial is None and (status := self.denial_of(peer)) is not None:
+                    self.on_denied(peer, status)
+                    peer.session.denial = status
         for session in list(self._clients if sessions is None else sessions):
             if session.denial is None and (protocol := self._clients.get(session)) is not None:
                 if (status := self.denial_of(protocol.peer)) is not None:

@@ -136,9 +136,12 @@ async def test_disconnected_client_is_checked_for_as_long_as_its_call_is_pending
     await poll_until(lambda: not server.connections_open)
     server.check_clients()
     assert not is_denied(fields)
+    reported = []
     server.denial_of = lambda _peer: errors.CERTIFICATE_REVOKED
+    server.on_denied = lambda _peer, status: reported.append(status)
     server.check_clients()
-    assert is_denied(fields)
+    server.check_clients()
+    assert is_denied(fields) and reported == [errors.CERTIFICATE_REVOKED]
     member.held_calls.pop().fail(*CLIENT_DENIED)
     await poll_until(lambda: not server._disconnected)
 

@@ -68,6 +68,7 @@ class Http2Exchange(Stream):
     def __init__(self, connection: "ServerConnection", stream_id: int, request: HttpRequest) -> None:
         super().__init__(stream_id, connection.peer_initial_window, connection.windows.stream_window)
         self._connection = connection
+        # The connection's own peer must live as long as this copy, or `Server.check_clients` loses track of it.
         self.peer = connection.peer.for_http()
         self.method = request.method.decode("latin-1")
         self.target = request.target.decode("latin-1")
