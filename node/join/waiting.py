@@ -253,7 +253,12 @@ class WaitingMember:
             self.identity = identity  # behind NAT, a member may be unable to call the URL that it advertises
             return "it is starting"
         elif any(member_id in status.still_needed for status in running):
-            return "it was removed from the cluster, but the leader has not confirmed that yet"
+            # The disk may be an outdated copy. Its vote is harmless only if the other voter has every committed entry.
+            return (
+                "it was removed from the cluster, but the leader has not confirmed that yet; check that the other "
+                "voters are running and have disk space; only if there is exactly one other voter, which cannot "
+                f"become leader, return this member to {', '.join(state.registered_urls)}"
+            )
         else:
             return (
                 f"its data belongs to member {member_id:x}, whose peer URL {', '.join(state.registered_urls)} does not "

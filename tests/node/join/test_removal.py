@@ -1,7 +1,7 @@
 """A waiting member that was one of two voters keeps its vote until the other voter cannot forget the removal."""
 
-from contextlib import closing
-from unittest.mock import Mock
+from contextlib import closing, contextmanager
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -46,44 +46,70 @@ def add_learner(group, member, address):
 
 
 def poll(state, group, *reachable, listed=(A, B, D)):
-    """Polls once as the waiting member B, and returns its disk and the reason why it waits."""
+    """Polls once as the waiting member B, and returns its disk and the member."""
     disk = Mock(discard_obstacle=str)
     settings = Settings("b", (url(B),), tuple(map(url, listed)))
     waiting = WaitingMember(settings, state, disk, lambda: 99, StepLog(LogCapture().logger))
     steps, drivers = waiting.poll(), {url(member): group[member].driver for member in reachable}
 
-    def respond(call):
-        if (driver := drivers.get(call.url)) is None:
+    def respond(rpc):
+        if (driver := drivers.get(rpc.url)) is None:
             return "timed out"
-        return driver.join_status() if call.method == JOIN_STATUS else driver.on_join_request(call.request, [url(B)])
+        return driver.join_status() if rpc.method == JOIN_STATUS else driver.on_join_request(rpc.request, [url(B)])
 
     responses = None
     try:
         while True:
-            responses = [respond(call) for call in steps.send(responses)]
+            responses = [respond(rpc) for rpc in steps.send(responses)]
     except StopIteration:
-        return disk, waiting.reason
+        return disk, waiting
 
 
-@WAITING
-def test_member_keeps_its_vote_and_data_while_the_leader_cannot_persist_the_removal(two, state, monkeypatch):
-    append = two[A].wal.append
+@contextmanager
+def unpersisted_removal(group):
+    """A applies the removal of B, but has no space to record that it is committed."""
+    append = group[A].wal.append
 
     def append_only_entries(entries, hard_state=None):
         if not entries:
             raise LogFull("no space")
         return append(entries, hard_state)
 
-    with monkeypatch.context() as patched:
-        patched.setattr(two[A].wal, "append", append_only_entries)
-        remove_b(two)
-        disk, reason = poll(state, two, A)
-    assert disk.method_calls == []
-    assert reason.endswith(("the leader has no disk space for its WAL", "the leader has not confirmed that yet"))
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(group[A].wal, "append", append_only_entries)
+        remove_b(group)
+        assert B in group[A].driver.join_status().still_needed
+        yield
+
+
+@WAITING
+def test_member_keeps_its_vote_and_data_while_the_leader_cannot_persist_the_removal(two, state):
+    with unpersisted_removal(two):
+        disk, waiting = poll(state, two, A)
+    assert (disk.method_calls, waiting.identity) == ([], None)
+    if isinstance(state, OldData):
+        assert waiting.reason.endswith("the leader has no disk space for its WAL")
+    else:
+        assert "the leader has not confirmed that yet" in waiting.reason
+        assert f"return this member to {state.registered_urls[0]}" in waiting.reason
     two.tick()
     disk, _ = poll(state, two, A)
     disk.save_fence.assert_called_once_with(Fence(FenceCause.REMOVED, B))
     assert disk.discard.called == isinstance(state, OldData), "the other state discards at its next poll"
+
+
+def test_member_behind_nat_starts_while_its_removal_is_unconfirmed(two):
+    with unpersisted_removal(two):
+        disk, waiting = poll(OtherAddress(IDENTITY, (url(B),)), two, A)
+    assert (disk.method_calls, waiting.identity) == ([], IDENTITY)
+
+
+def test_copy_of_a_running_member_is_fenced_while_its_removal_is_unconfirmed(two):
+    original = two[B].driver.join_status()  # B has not learned of its removal yet
+    with unpersisted_removal(two), pytest.MonkeyPatch.context() as patched:
+        patched.setattr(two[B].driver, "join_status", lambda: original)
+        disk, waiting = poll(OtherAddress(IDENTITY, (url(B),)), two, A, B)
+    assert (disk.method_calls, waiting.identity) == ([call.save_fence(Fence(FenceCause.COPY, B))], None)
 
 
 @WAITING
@@ -96,8 +122,8 @@ def test_only_the_single_voter_confirms_a_removal_that_its_learner_knows_of(two,
     if is_readmitted:
         add_learner(two, C, B)
     assert B in two[D].driver.join_status().removed, "a member without data must not take this ID"
-    disk, _ = poll(state, two, D, listed=listed)
-    assert disk.method_calls == []
+    disk, waiting = poll(state, two, D, listed=listed)
+    assert (disk.method_calls, waiting.identity) == ([], None)
     disk, _ = poll(state, two, A, D, listed=listed)
     disk.save_fence.assert_called_once_with(Fence(FenceCause.REMOVED, B))
     assert disk.discard.called == isinstance(state, OldData)
