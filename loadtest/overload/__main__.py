@@ -17,6 +17,7 @@ from pathlib import Path
 
 from kvorum.base.runtime.fd_limits import raise_fd_limit
 from loadtest import options
+from loadtest.generators import go_load
 from loadtest.harness import source_trees
 from loadtest.harness.launcher import Kind
 from loadtest.overload.comparison import BASELINE, LIMITS_MIB, find_harm, fits
@@ -38,7 +39,8 @@ def describe(result: Result, *, is_verbose: bool) -> Iterator[str]:
     if result.quiet:
         p99, slowest, errors = (result.quiet.get(name, 0) for name in ("p99_ms", "max_ms", "failed"))
         cells.append(f"quiet client: p99 {p99:,.0f} ms, maximum {slowest:,.0f} ms, {errors:.0f} errors")
-    yield "; ".join(cells)
+    if numbers:
+        yield "; ".join(cells)
     if is_verbose:
         yield from (f"{tier}: {sizes}" for tier, sizes in result.peaks.items())
     yield from (f"{count} times: {text}" for text, count in result.errors.most_common(6))
@@ -60,13 +62,18 @@ def strain(name: str, load: Load | None, args: argparse.Namespace, tree: Path | 
         if kind is Kind.KVORUM and args.commit != BASELINE:
             settings = settings._replace(member_mib=args.member_mib, proxy_mib=args.proxy_mib)
         if load is None:
-            result = run_arrivals(ARRIVALS[name], settings, 10 * args.size, max(1, round(4 * args.size)))
+            rounds = max(1, round(4 * args.size))
+            run = functools.partial(run_arrivals, ARRIVALS[name], settings, 10 * args.size, rounds)
         elif load.applies_to(is_kvorum=kind is Kind.KVORUM, through_proxy=settings.through_proxy):
             parts = tuple(part.scaled(args.clients, args.size) for part in load.parts)
             tenants = load.tenants and parts[0].clients
-            result = run_load(load._replace(parts=parts, tenants=tenants), settings)
+            run = functools.partial(run_load, load._replace(parts=parts, tenants=tenants), settings)
         else:
             continue
+        try:
+            result = run()
+        except go_load.LoadFailed as failure:  # for example, a proxy's clients wait for members that were killed
+            result = Result(violations=[f"no result: {failure}"])
         report(f"{'kvorum' if kind is Kind.KVORUM else 'etcd'} {target}", result, args)
         has_passed = has_passed and (kind is Kind.ETCD or not result.violations)
     return has_passed
@@ -136,6 +143,7 @@ def main() -> int:
     if missing := [commit for commit in commits if not source_trees.has_commit(commit)]:
         parser.error(f"the git history lacks {', '.join(missing)}")
     raise_fd_limit()
+    go_load.build("overload")  # so that a missing compiler does not look like a failure of each server
     failed = []
     with tempfile.TemporaryDirectory(prefix="kvorum-trees-") as directory:
         trees = {commit: source_trees.export(commit, Path(directory, str(n))) for n, commit in enumerate(commits)}

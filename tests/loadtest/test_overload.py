@@ -1,15 +1,25 @@
 """A small form of `make overload`."""
 
+import json
+import socket
+import ssl
+import subprocess
+import sys
 from collections import Counter
+from contextlib import closing
 
 import pytest
 
 from kvorum.base.runtime.fd_limits import raise_fd_limit
+from loadtest.generators import go_load
 from loadtest.harness.launcher import Kind
+from loadtest.harness.secure_cluster import SecureCluster
+from loadtest.overload import __main__ as program
 from loadtest.overload.comparison import find_harm, fits
 from loadtest.overload.loads import ARRIVALS, LOADS, Load, calls, mix
 from loadtest.overload.ordinary import ORDINARY
 from loadtest.overload.run import LOST_WRITE, Result, Settings, run_arrivals, run_load, stall_explains_lost_writes
+from tests.waiting import DEADLINE_S
 
 CASES = {"no quorum": (LOADS["no-quorum"], False), "puts": (LOADS["puts"], True), "mix": (mix(2), True)}
 
@@ -61,6 +71,53 @@ def test_quiet_client_waits_for_a_deletion_beyond_its_usual_timeout(has_go_modul
     result = run_load(small, Settings(Kind.KVORUM, False))
     assert (result.errors, result.violations) == ({}, [])
     assert result.delay_s == result.quiet["max_ms"] / 1000 > 0
+
+
+@pytest.mark.full
+@pytest.mark.live
+@pytest.mark.parametrize("load", ["stalled", "stopped"])
+def test_generator_reports_a_server_that_exits_before_it_creates_a_watch(load, has_go_modules, tmp_path):
+    if not has_go_modules:
+        pytest.skip("the load needs Go and its modules")
+    with closing(SecureCluster(tmp_path, {})) as cluster, socket.create_server(("127.0.0.1", 0)) as listener:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(cluster.server_flags["cert-file"], cluster.server_flags["key-file"])
+        context.set_alpn_protocols(["h2"])
+        flags = {"load": load, "endpoint": f"127.0.0.1:{listener.getsockname()[1]}", **cluster.client_flags}
+        command = [go_load.build("overload"), *(f"-{name}={value}" for name, value in flags.items())]
+        with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as generator:
+            try:
+                listener.settimeout(DEADLINE_S)
+                with context.wrap_socket(listener.accept()[0], server_side=True) as connection:
+                    connection.settimeout(DEADLINE_S)
+                    assert any(b"/load/" in chunk for chunk in iter(connection.recv, b"")), "the request has arrived"
+                output = generator.communicate(timeout=DEADLINE_S)[0]
+            finally:
+                generator.kill()
+    numbers = json.loads(output.splitlines()[-1])["numbers"]
+    assert (numbers.get("completed", 0), numbers["failed"]) == (0, 1)
+
+
+@pytest.mark.parametrize(("unfinished", "exit_code"), [(Kind.ETCD, 0), (Kind.KVORUM, 1)])
+def test_unfinished_heavy_load_does_not_stop_the_others_and_only_kvorums_fails(
+    unfinished, exit_code, monkeypatch, capsys
+):
+    kinds = []
+
+    def run(_load, settings, *_duration):
+        kinds.append(settings.kind)
+        if settings.kind is unfinished:
+            raise go_load.LoadFailed("a load has not finished")
+        return Result()
+
+    monkeypatch.setattr(program, "run_load", run)
+    monkeypatch.setattr(program, "run_arrivals", run)
+    monkeypatch.setattr(program, "raise_fd_limit", lambda: None)
+    monkeypatch.setattr(go_load, "build", lambda _package: None)
+    monkeypatch.setattr(sys, "argv", ["overload", "stalled", "put-rate", "--target=member"])
+    assert program.main() == exit_code
+    assert kinds == [Kind.KVORUM, Kind.ETCD] * 2
+    assert capsys.readouterr().out.count("no result: a load has not finished") == 2
 
 
 def run_of(outcome):

@@ -22,6 +22,7 @@ func post(client int, path string, body io.Reader) (*http.Response, error) {
 	transport.DisableKeepAlives = true
 	if *load == "stalled" || *load == "stopped" { // they never leave, so a connection that waits for memory would wait for ever
 		transport.TLSHandshakeTimeout = *timeout
+		transport.DisableKeepAlives = false // they keep their connections even if the server resets their streams
 	}
 	transport.HTTP2 = &http.HTTP2Config{MaxReceiveBufferPerStream: 256 << 10}
 	if *load == "stopped" { // the window of a gRPC client that has read fast before
@@ -130,7 +131,12 @@ func lists() {
 func watch(client int, start int64) (*http.Response, *bufio.Reader, error) {
 	open, _ := io.Pipe()
 	create := slices.Concat(keyRange(), number(3, start), number(6, 1))
-	response, err := post(client, "/etcdserverpb.Watch/Watch", io.MultiReader(framed(field(1, string(create))), open))
+	// If the connection fails, the transport closes the body and waits for its read to return, so Close must reach the pipe.
+	body := struct {
+		io.Reader
+		io.Closer
+	}{io.MultiReader(framed(field(1, string(create))), open), open}
+	response, err := post(client, "/etcdserverpb.Watch/Watch", body)
 	if err != nil {
 		return nil, nil, err
 	}
