@@ -36,7 +36,7 @@ from tests.metrics import read_metrics
 from tests.node.apply.fakes import LogCapture
 from tests.seeds import rounds, seed
 from tests.v2 import V2
-from tests.waiting import wait_for
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.rounds]
 
@@ -299,7 +299,8 @@ def test_damaged_file_yields_correct_data_or_explicit_error(number, originals, s
     if not while_running:
         before = fingerprint(server.data_dir)
         verify = [*TOOLS[Kind.KVORUM], "verify", server.data_dir]
-        verdict = subprocess.run(verify, capture_output=True, text=True, env=os.environ | io_errors.environment)
+        environment = os.environ | io_errors.environment
+        verdict = subprocess.run(verify, capture_output=True, text=True, env=environment, timeout=2 * DEADLINE_S)
         is_verified = verdict.returncode == 0
         assert is_verified or "FAILED" in verdict.stdout, verdict.stderr
         with suppress(CommandFailed):

@@ -4,6 +4,7 @@ import errno
 import os
 import re
 import shutil
+import struct
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -26,6 +27,11 @@ LARGE_VALUE_BYTES: Final = 1024
 BLOB_FILE_BYTES: Final = 32 * MIB
 
 _BLOB_FILE: Final = re.compile(r"^blob_file_number: (\d+) .*total_blob_bytes: (\d+) .*garbage_blob_bytes: (\d+)", re.M)
+
+_MANIFEST_BLOCK_BYTES: Final = 32 * 1024
+_RECORD_HEADER: Final = struct.Struct("<4xHB")
+"""A checksum, the length and the type. No record of the MANIFEST crosses the end of a block."""
+_RECYCLABLE_RECORD_TYPES: Final = (5, 6, 7, 8, 11)
 
 
 def _options(*, create: bool) -> Options:
@@ -70,6 +76,26 @@ def database_exists(path: str) -> bool:
     return False
 
 
+def _check_manifest(directory: Path) -> None:
+    """Raises a database error for the record types that only RocksDB's own WAL may have. One flipped bit produces such
+    a type, and RocksDB 9.8 then rereads that record for ever, with the GIL held and without testing its checksum."""
+    file = directory / "CURRENT"
+    try:
+        if not (name := re.fullmatch(rb"(MANIFEST-\d+)\n", file.read_bytes())):
+            raise Exception(f"Corruption: {file} does not name a MANIFEST")
+        file = directory / name[1].decode()
+        data = file.read_bytes()
+    except OSError as error:
+        raise Exception(f"IO error: {error.strerror}: reading {file}") from error
+    for block_start in range(0, len(data), _MANIFEST_BLOCK_BYTES):
+        offset, block_end = block_start, min(block_start + _MANIFEST_BLOCK_BYTES, len(data))
+        while offset + _RECORD_HEADER.size <= block_end:
+            length, record_type = _RECORD_HEADER.unpack_from(data, offset)
+            if record_type in _RECYCLABLE_RECORD_TYPES:
+                raise Exception(f"Corruption: invalid record type {record_type} at offset {offset} of {file}")
+            offset += _RECORD_HEADER.size + length
+
+
 def link_files(path: str, links: str) -> None:
     for file in Path(path).iterdir():
         if file.suffix != ".json":
@@ -94,7 +120,9 @@ def _open_once(directory: str, *_identity: int) -> int:
 
 def open_rocksdb(path: str, *, read_only: bool, blobs: bool = False) -> Rdict:
     """`blobs` only affects the files that are written: existing blob files are read either way."""
-    options = _options(create=not database_exists(path))
+    if exists := database_exists(path):
+        _check_manifest(Path(path))
+    options = _options(create=not exists)
     options.set_enable_blob_files(blobs)
     access = AccessType.read_only() if read_only else AccessType.read_write()
     # Without `column_families` rocksdict takes the table options from the OPTIONS file, with an 8 MiB block cache.
