@@ -252,12 +252,10 @@ class WaitingMember:
         elif not owners and not set(self._settings.peer_urls).isdisjoint(state.registered_urls):
             self.identity = identity  # behind NAT, a member may be unable to call the URL that it advertises
             return "it is starting"
-        elif any(member_id in status.still_needed for status in running):
-            # The disk may be an outdated copy. Its vote is harmless only if the other voter has every committed entry.
+        elif unconfirmed := [status for status in running if member_id in status.still_needed]:
             return (
-                "it was removed from the cluster, but the leader has not confirmed that yet; check that the other "
-                "voters are running and have disk space; only if there is exactly one other voter, which cannot "
-                f"become leader, return this member to {', '.join(state.registered_urls)}"
+                "it was removed from the cluster, but the leader has not confirmed that yet; "
+                f"{_unconfirmed_removal_advice(state, unconfirmed)}"
             )
         else:
             return (
@@ -519,6 +517,16 @@ def _address_advice(state: OtherAddress, own_urls: Sequence[str], running: Seque
     if {parse_url(url).host for url in own_urls} & {parse_url(url).host for url in state.registered_urls}:
         return f"it advertises {', '.join(own_urls)}: after a restore, repeat that with such URLs; otherwise {update}"
     return f"if the disk is a copy, empty the data directory; if the member has moved, {update}"
+
+
+def _unconfirmed_removal_advice(state: OtherAddress, unconfirmed: Sequence[JoinStatus]) -> str:
+    # The disk may be an outdated copy. Its vote is harmless only if the other voter has every committed entry.
+    if any(sum(not member.isLearner for member in status.members) != 1 for status in unconfirmed):
+        return "check that the voters are running and have disk space"
+    return (
+        "check that the remaining voter is running and has disk space; only if it still cannot become leader, "
+        f"return this member to {', '.join(state.registered_urls)}"
+    )
 
 
 def _describe_problem(old: OldData) -> str:

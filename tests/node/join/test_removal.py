@@ -98,6 +98,17 @@ def test_member_keeps_its_vote_and_data_while_the_leader_cannot_persist_the_remo
     assert disk.discard.called == isinstance(state, OldData), "the other state discards at its next poll"
 
 
+@pytest.mark.parametrize("is_learner", [True, False])
+def test_removed_member_is_advised_to_return_only_to_a_single_voter(two, is_learner, monkeypatch):
+    with unpersisted_removal(two):
+        status = two[A].driver.join_status()
+    status.members.add(ID=D, peerURLs=[url(D)], isLearner=is_learner)
+    monkeypatch.setattr(two[A].driver, "join_status", lambda: status)
+    _, waiting = poll(OtherAddress(IDENTITY, ("http://127.0.0.1:1",)), two, A)
+    assert "the leader has not confirmed that yet" in waiting.reason
+    assert ("return this member" in waiting.reason) == is_learner
+
+
 def test_member_behind_nat_starts_while_its_removal_is_unconfirmed(two):
     with unpersisted_removal(two):
         disk, waiting = poll(OtherAddress(IDENTITY, (url(B),)), two, A)
