@@ -1,7 +1,8 @@
 """Checks that memory limits and load shedding hold under heavy loads, and do no harm to ordinary ones.
 
 Each heavy load runs on a new cluster, directly at a member and through the proxy. It fails if kvorum exceeds a memory
-limit, fails a client that keeps reading or the quiet client, restarts, or holds an election.
+limit, fails a client that keeps reading or the quiet client, restarts, or holds an election, or if the load has not
+finished within 15 minutes.
 
 Each ordinary load runs on the last release without limits, and on this one at several limits. It fails if only this one
 has an error, or takes more than twice the time, in two of three runs. The writes in flight that a load's own

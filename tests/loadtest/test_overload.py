@@ -27,9 +27,7 @@ CASES = {"no quorum": (LOADS["no-quorum"], False), "puts": (LOADS["puts"], True)
 @pytest.mark.full
 @pytest.mark.timed
 @pytest.mark.parametrize(("load", "through_proxy"), CASES.values(), ids=CASES)
-def test_servers_keep_their_limits_and_serve_the_quiet_client(load, through_proxy, has_go_modules):
-    if not has_go_modules:
-        pytest.skip("the load needs Go and its modules")
+def test_servers_keep_their_limits_and_serve_the_quiet_client(load, through_proxy, go_modules):
     raise_fd_limit()
     small = load._replace(parts=tuple(part.scaled(0.5, 0.3) for part in load.parts))
     result = run_load(small, Settings(Kind.KVORUM, through_proxy, member_mib=512, proxy_mib=256))
@@ -39,9 +37,7 @@ def test_servers_keep_their_limits_and_serve_the_quiet_client(load, through_prox
 
 @pytest.mark.full
 @pytest.mark.timed
-def test_proxy_keeps_its_limit_while_lists_arrive_faster_than_it_serves_them(has_go_modules):
-    if not has_go_modules:
-        pytest.skip("the load needs Go and its modules")
+def test_proxy_keeps_its_limit_while_lists_arrive_faster_than_it_serves_them(go_modules):
     result = run_arrivals(ARRIVALS["list-rate"], Settings(Kind.KVORUM, True, member_mib=512, proxy_mib=256), 2)
     assert result.numbers["completed"] and result.numbers["failed"]
     assert 0 < result.peak_mib("proxy") <= 256 and result.peak_mib("member") <= 512
@@ -49,9 +45,7 @@ def test_proxy_keeps_its_limit_while_lists_arrive_faster_than_it_serves_them(has
 
 @pytest.mark.full
 @pytest.mark.timed
-def test_ordinary_clients_finish_their_work_through_the_proxy_over_a_long_link(has_go_modules):
-    if not has_go_modules:
-        pytest.skip("the load needs Go and its modules")
+def test_ordinary_clients_finish_their_work_through_the_proxy_over_a_long_link(go_modules):
     kinds = [("put", {"watches": 2}), ("list", {"keys": 10}), ("lock", {})]
     parts = [calls(call, 2, repeats=3, timeout="20s", tracing=True, **flags) for call, flags in kinds]
     parts += [part._replace(load="python") for part in parts]
@@ -62,9 +56,7 @@ def test_ordinary_clients_finish_their_work_through_the_proxy_over_a_long_link(h
 
 @pytest.mark.full
 @pytest.mark.timed
-def test_quiet_client_waits_for_a_deletion_beyond_its_usual_timeout(has_go_modules, monkeypatch):
-    if not has_go_modules:
-        pytest.skip("the load needs Go and its modules")
+def test_quiet_client_waits_for_a_deletion_beyond_its_usual_timeout(go_modules, monkeypatch):
     monkeypatch.setattr("loadtest.overload.run.QUIET_TIMEOUT_S", 0)
     load = ORDINARY["mass-delete"]
     small = load._replace(parts=tuple(part.scaled(0.1, 0.02) for part in load.parts))
@@ -76,9 +68,7 @@ def test_quiet_client_waits_for_a_deletion_beyond_its_usual_timeout(has_go_modul
 @pytest.mark.full
 @pytest.mark.live
 @pytest.mark.parametrize("load", ["stalled", "stopped"])
-def test_generator_reports_a_server_that_exits_before_it_creates_a_watch(load, has_go_modules, tmp_path):
-    if not has_go_modules:
-        pytest.skip("the load needs Go and its modules")
+def test_generator_reports_a_server_that_exits_before_it_creates_a_watch(load, go_modules, tmp_path):
     with closing(SecureCluster(tmp_path, {})) as cluster, socket.create_server(("127.0.0.1", 0)) as listener:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(cluster.server_flags["cert-file"], cluster.server_flags["key-file"])

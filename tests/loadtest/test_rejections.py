@@ -349,9 +349,7 @@ async def run_client(reason, call):
 @pytest.mark.full
 @pytest.mark.live
 @pytest.mark.parametrize(("reason", "call", "outcome", "sends", "applied"), CASES)
-def test_go_client_reacts_as_documented(reason, call, outcome, sends, applied, has_go_modules):
-    if not has_go_modules:
-        pytest.skip("the client needs Go and its modules")
+def test_go_client_reacts_as_documented(reason, call, outcome, sends, applied, go_modules):
     before = rejections.copy()
     stub, error = asyncio.run(run_client(reason, call))
     counted = {counted.value for counted in rejections - before}
