@@ -101,6 +101,14 @@ def test_store_opens_after_a_torn_write_of_the_last_record(tmp_path, padding):
         assert stored_keys(tmp_path)[0] == b"c1"
 
 
+def test_store_opens_if_only_the_end_of_the_last_write_has_reached_the_disk(tmp_path):
+    manifest = create_store(tmp_path, [b"c1"])
+    data = manifest.read_bytes()
+    for lost_bytes in range(HEADER_BYTES, 3 * HEADER_BYTES):
+        manifest.write_bytes(data + bytes(lost_bytes) + b"\5" * 20)
+        assert stored_keys(tmp_path) == [b"c1"]
+
+
 @pytest.mark.parametrize("damage", ["record type", "missing MANIFEST", "CURRENT"])
 def test_error_names_the_damaged_file_and_no_file_changes(tmp_path, damage):
     damaged = create_store(tmp_path, [b"c1"])

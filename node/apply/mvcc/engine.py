@@ -91,6 +91,8 @@ def _check_manifest(directory: Path) -> None:
         offset, block_end = block_start, min(block_start + _MANIFEST_BLOCK_BYTES, len(data))
         while offset + _RECORD_HEADER.size <= block_end:
             length, record_type = _RECORD_HEADER.unpack_from(data, offset)
+            if length == record_type == 0:
+                break  # RocksDB skips the rest of this block, where a power failure may have left part of a record.
             if record_type in _RECYCLABLE_RECORD_TYPES:
                 raise Exception(f"Corruption: invalid record type {record_type} at offset {offset} of {file}")
             offset += _RECORD_HEADER.size + length
