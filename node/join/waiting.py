@@ -524,8 +524,8 @@ def _unconfirmed_removal_advice(state: OtherAddress, unconfirmed: Sequence[JoinS
     if any(sum(not member.isLearner for member in status.members) != 1 for status in unconfirmed):
         return "check that the voters are running and have disk space"
     return (
-        "check that the remaining voter is running and has disk space; only if it still cannot become leader, "
-        f"return this member to {', '.join(state.registered_urls)}"
+        "check that the remaining voter is running and has disk space; only if that voter still cannot become leader, "
+        f"start this member at its previous peer URL {', '.join(state.registered_urls)}"
     )
 
 

@@ -91,7 +91,7 @@ def test_member_keeps_its_vote_and_data_while_the_leader_cannot_persist_the_remo
         assert waiting.reason.endswith("the leader has no disk space for its WAL")
     else:
         assert "the leader has not confirmed that yet" in waiting.reason
-        assert f"return this member to {state.registered_urls[0]}" in waiting.reason
+        assert f"at its previous peer URL {state.registered_urls[0]}" in waiting.reason
     two.tick()
     disk, _ = poll(state, two, A)
     disk.save_fence.assert_called_once_with(Fence(FenceCause.REMOVED, B))
@@ -106,7 +106,7 @@ def test_removed_member_is_advised_to_return_only_to_a_single_voter(two, is_lear
     monkeypatch.setattr(two[A].driver, "join_status", lambda: status)
     _, waiting = poll(OtherAddress(IDENTITY, ("http://127.0.0.1:1",)), two, A)
     assert "the leader has not confirmed that yet" in waiting.reason
-    assert ("return this member" in waiting.reason) == is_learner
+    assert ("at its previous peer URL" in waiting.reason) == is_learner
 
 
 def test_member_behind_nat_starts_while_its_removal_is_unconfirmed(two):
