@@ -39,13 +39,20 @@ def _differences(pairs: Sequence[tuple[Result, Result]]) -> Counter[str]:
     for old, new in pairs:
         found.update(_error_kinds(new) - known)
         for index, (old_s, new_s) in enumerate(zip(old.seconds, new.seconds, strict=True)):
-            # Any release can lose writes in an election, and the timing of the stall decides which part has them.
-            timeout_s = REQUEST_TIMEOUT_S if index in new.parts_with_lost_writes - old.parts_with_lost_writes else 0
-            if new_s - timeout_s > MAX_SLOWDOWN * max(old_s, MIN_SECONDS):
+            if new_s - _chance_delay_s(old, new, index) > MAX_SLOWDOWN * max(old_s, MIN_SECONDS):
                 found[f"part {index + 1} takes more than twice the time"] += 1
         if new.delay_s > MAX_SLOWDOWN * max(old.delay_s, MIN_SECONDS):
             found["the quiet client waits more than twice as long"] += 1
     return found
+
+
+def _chance_delay_s(old: Result, new: Result, index: int) -> float:
+    """The time that the load's own stall can add to a part in the new run, and has not added in the old one."""
+    # Any release can lose writes in an election, and the timing of the stall decides which part has them.
+    if index in new.parts_with_lost_writes - old.parts_with_lost_writes:
+        return REQUEST_TIMEOUT_S
+    # A part this short has waited neither for the stall nor for an election. A slightly slower one waits for either.
+    return new.stall_s if old.seconds[index] < min(old.stall_s, MIN_SECONDS) else 0
 
 
 def _error_kinds(result: Result) -> set[str]:

@@ -70,6 +70,8 @@ class Result:
     quiet: dict[str, float] = field(default_factory=dict)
     seconds: list[float] = field(default_factory=list)
     """The time that each part took."""
+    stall_s: float = 0.0
+    """The time for which the load suspended a member."""
     parts_with_lost_writes: set[int] = field(default_factory=set)
     """The indexes of the parts whose writes timed out because the load's stall had caused an election."""
     expected_errors: Counter[str] = field(default_factory=Counter)
@@ -113,7 +115,7 @@ class _Generator:
 
 
 def run_load(load: Load, settings: Settings) -> Result:
-    result = Result()
+    result = Result(stall_s=load.stall_s)
     with contextlib.ExitStack() as stack:
         cluster, target = _start_servers(stack, load, settings)
         members = cluster.members

@@ -165,6 +165,27 @@ def test_election_excuses_only_its_lost_writes_and_their_timeout(old_parts, new_
     assert find_harm(lambda _number: old, lambda: new) == harm
 
 
+@pytest.mark.parametrize(
+    ("stall_s", "old_s", "has_lost_writes", "max_s"),
+    [
+        (0, 0.5, False, 2),
+        (3, 0.5, False, 5),
+        (0.7, 0.5, False, 2.7),
+        (3, 0.5, True, 9),
+        # In these, the baseline may have waited for the stall or for the election too.
+        (0.7, 0.9, False, 2),
+        (3, 1.5, False, 3),
+        (3, 3.5, False, 7),
+    ],
+)
+def test_stall_extends_only_a_part_that_the_baseline_finished_without_waiting(stall_s, old_s, has_lost_writes, max_s):
+    def harm(seconds):
+        new = Result(seconds=[seconds], stall_s=stall_s, parts_with_lost_writes={0} if has_lost_writes else set())
+        return find_harm(lambda _number: Result(seconds=[old_s], stall_s=stall_s), lambda: new)
+
+    assert (harm(max_s - 0.01), harm(max_s + 0.01)) == ([], [SLOW])
+
+
 @pytest.mark.parametrize(("old_s", "new_s", "is_harm"), [(0, 0, False), (0.1, 2, False), (5, 9, False), (2, 5, True)])
 def test_doubled_wait_of_the_quiet_client_is_harm(old_s, new_s, is_harm):
     harm = find_harm(lambda _number: Result(delay_s=old_s), lambda: Result(delay_s=new_s))
