@@ -6,7 +6,8 @@ finished within 15 minutes.
 
 Each ordinary load runs on the last release without limits, and on this one at several limits. It fails if only this one
 has an error, or takes more than twice the time, in two of three runs. The writes in flight that a load's own
-election loses do not count, nor does its stall in a part that the earlier release finished before it.
+election loses do not count. A part that the earlier release finished too quickly to have waited for the load's stall
+may take longer by the stall's duration.
 """
 
 import argparse

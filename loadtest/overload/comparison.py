@@ -14,6 +14,7 @@ MAX_FILL: Final = 0.6
 MAX_SLOWDOWN: Final = 2
 MIN_SECONDS: Final = 1.0
 """Shorter times count as this, because scheduling alone can double them."""
+ELECTION_TIMEOUT_S: Final = 1.0
 REQUEST_TIMEOUT_S: Final = 7
 """The time after which a member fails a write that was lost with its leader."""
 
@@ -51,8 +52,8 @@ def _chance_delay_s(old: Result, new: Result, index: int) -> float:
     # Any release can lose writes in an election, and the timing of the stall decides which part has them.
     if index in new.parts_with_lost_writes - old.parts_with_lost_writes:
         return REQUEST_TIMEOUT_S
-    # A part this short has waited neither for the stall nor for an election. A slightly slower one waits for either.
-    return new.stall_s if old.seconds[index] < min(old.stall_s, MIN_SECONDS) else 0
+    # A part that is shorter than the stall and than an election has waited for neither. A slightly slower run may wait.
+    return new.stall_s if old.seconds[index] < min(old.stall_s, ELECTION_TIMEOUT_S) else 0
 
 
 def _error_kinds(result: Result) -> set[str]:

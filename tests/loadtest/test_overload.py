@@ -56,6 +56,13 @@ def test_ordinary_clients_finish_their_work_through_the_proxy_over_a_long_link(g
 
 @pytest.mark.full
 @pytest.mark.timed
+def test_result_records_the_stall_for_the_comparison(go_modules):
+    result = run_load(Load("", (calls("put"),), size=1, stall_s=0.1), Settings(Kind.KVORUM, False))
+    assert (result.stall_s, result.errors, result.numbers["completed"]) == (0.1, {}, 1)
+
+
+@pytest.mark.full
+@pytest.mark.timed
 def test_quiet_client_waits_for_a_deletion_beyond_its_usual_timeout(go_modules, monkeypatch):
     monkeypatch.setattr("loadtest.overload.run.QUIET_TIMEOUT_S", 0)
     load = ORDINARY["mass-delete"]
@@ -184,6 +191,11 @@ def test_stall_extends_only_a_part_that_the_baseline_finished_without_waiting(st
         return find_harm(lambda _number: Result(seconds=[old_s], stall_s=stall_s), lambda: new)
 
     assert (harm(max_s - 0.01), harm(max_s + 0.01)) == ([], [SLOW])
+
+
+def test_short_part_does_not_extend_the_other_parts():
+    old, new = Result(seconds=[0.5, 4], stall_s=3), Result(seconds=[4, 9], stall_s=3)
+    assert find_harm(lambda _number: old, lambda: new) == ["part 2 takes more than twice the time"]
 
 
 @pytest.mark.parametrize(("old_s", "new_s", "is_harm"), [(0, 0, False), (0.1, 2, False), (5, 9, False), (2, 5, True)])
