@@ -177,10 +177,12 @@ def test_election_excuses_only_its_lost_writes_and_their_timeout(old_parts, new_
     [
         (0, 0.5, False, 2),
         (3, 0.5, False, 5),
+        (3, 0.99, False, 5),
         (0.7, 0.5, False, 2.7),
         (3, 0.5, True, 9),
         # In these, the baseline may have waited for the stall or for the election too.
         (0.7, 0.9, False, 2),
+        (3, 1.0, False, 2),
         (3, 1.5, False, 3),
         (3, 3.5, False, 7),
     ],
@@ -193,9 +195,10 @@ def test_stall_extends_only_a_part_that_the_baseline_finished_without_waiting(st
     assert (harm(max_s - 0.01), harm(max_s + 0.01)) == ([], [SLOW])
 
 
-def test_short_part_does_not_extend_the_other_parts():
-    old, new = Result(seconds=[0.5, 4], stall_s=3), Result(seconds=[4, 9], stall_s=3)
-    assert find_harm(lambda _number: old, lambda: new) == ["part 2 takes more than twice the time"]
+@pytest.mark.parametrize(("old_s", "new_s", "slow_part"), [([0.5, 4], [4, 9], 2), ([4, 0.5], [9, 4], 1)])
+def test_short_part_does_not_extend_the_other_parts(old_s, new_s, slow_part):
+    old, new = Result(seconds=old_s, stall_s=3), Result(seconds=new_s, stall_s=3)
+    assert find_harm(lambda _number: old, lambda: new) == [f"part {slow_part} takes more than twice the time"]
 
 
 @pytest.mark.parametrize(("old_s", "new_s", "is_harm"), [(0, 0, False), (0.1, 2, False), (5, 9, False), (2, 5, True)])
