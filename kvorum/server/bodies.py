@@ -57,7 +57,7 @@ class Upload:
         elif received_bytes > SMALL_BYTES and not (has_grant or self._is_waiting) and not self._account.fits_request():
             self._is_waiting = True
             self.charge.resize(self.charge.size_bytes + READ_BYTES)  # the connection may hold the rest of a read
-            self._pool.waiters.add(self, self._account, self._try_resume, self.charge.size_bytes)
+            self._pool.waiters.add(self, self._account, self._try_resume, lambda: self.charge.size_bytes)
             self._exchange.pause_reading()
 
     def on_complete(self) -> None:

@@ -28,12 +28,13 @@ smallest clients' calls."""
 
 class _Waiter(NamedTuple):
     account: Account
-    own_bytes: int
+    own_bytes: Callable[[], int]
     try_resume: Callable[[], bool]
 
     def rank(self) -> tuple[int, int]:
-        """What it has received itself does not count, or a request would fall behind by making progress."""
-        return self.account.tenant.size_bytes.bit_length(), (self.account.size_bytes - self.own_bytes).bit_length()
+        """What it has received itself does not count, or a request would fall behind by making progress. That
+        includes the input that was in flight when it began to wait."""
+        return self.account.tenant.size_bytes.bit_length(), (self.account.size_bytes - self.own_bytes()).bit_length()
 
 
 class Waiters:
@@ -55,7 +56,9 @@ class Waiters:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def add(self, key: Hashable, account: Account, try_resume: Callable[[], bool], own_bytes: int = 0) -> None:
+    def add(
+        self, key: Hashable, account: Account, try_resume: Callable[[], bool], own_bytes: Callable[[], int] = lambda: 0
+    ) -> None:
         """Calls `try_resume` later, until it returns True."""
         self._waiting[key] = _Waiter(account, own_bytes, try_resume)
         self._poll_soon()

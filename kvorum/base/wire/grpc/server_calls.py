@@ -258,12 +258,13 @@ class UnaryCall(Stream, ServerCall):
 
     def wait_for_grant(self, size_bytes: int | None = None) -> None:
         """Does nothing for a small request, or one that already waits or has its grant."""
-        assert self.reader is not None
+        reader = self.reader
+        assert reader is not None
         waiters, waiting = self.connection.shared.pool.waiters, self.connection.windows.waiting
-        size_bytes = size_bytes or self.reader.announced_bytes
+        size_bytes = size_bytes or reader.announced_bytes
         if size_bytes > SMALL_BYTES and self.id not in waiting and self not in waiters.grants:
             waiting[self.id] = None
-            waiters.add(self, self.account, partial(self._try_grant, size_bytes), self.reader.held_bytes)
+            waiters.add(self, self.account, partial(self._try_grant, size_bytes), lambda: reader.held_bytes)
 
     def _try_grant(self, size_bytes: int) -> bool:
         connection, gate, pool = self.connection, self.connection.gate, self.connection.shared.pool
@@ -276,7 +277,7 @@ class UnaryCall(Stream, ServerCall):
         if self.remote_closed:
             self._deliver(connection)
         else:
-            connection.send_control(connection.windows.grant(self, self.reader.missing_bytes))
+            connection.send_control(connection.windows.grant_request(self, self.reader.missing_bytes))
             pool.output.track(connection, 0)
         connection.on_granted()
         return True

@@ -111,6 +111,16 @@ class ReceiveWindows:
         stream.recv_window = window
         return frames.window_update(stream.id, increment)
 
+    def grant_request(self, stream: Stream, missing_bytes: int) -> bytes:
+        """Also opens the connection's window once for the rest of a request that has been granted its memory. That
+        window is small while memory is short, so a distant client would hold its grant for many round trips."""
+        update = self.grant(stream, missing_bytes)
+        increment = min(missing_bytes, self._limits.connection_window_bytes) - self.connection_window
+        if increment <= 0:
+            return update
+        self.connection_window += increment
+        return update + frames.window_update(0, increment)
+
     @property
     def should_throttle(self) -> bool:
         return bool(self.waiting) or self.unfinished_bytes > self._limits.throttle_bytes >> self.is_throttling

@@ -288,3 +288,35 @@ def test_windows_take_less_of_the_free_memory_as_more_connections_send(server, s
     for _ in range(2):  # the first round counts the senders
         windows = [pool.next_window_bytes(account, POOL_BYTES) for account in accounts]
     assert sum(windows) == pytest.approx((pool.ledger.short_bytes - pool.ledger.used_bytes) * part, rel=0.03)
+
+
+@pytest.mark.parametrize("in_flight_bytes", [0, 16 * KIB, 48 * KIB])
+def test_input_in_flight_does_not_put_a_waiting_request_behind_later_ones(server, in_flight_bytes):
+    fill = server.fill(0.85)
+    first = server.announce(MIB)
+    for _ in range(in_flight_bytes // (16 * KIB)):
+        first.feed(data(1, bytes(16 * KIB)))
+    peers = [first, server.announce(MIB), server.announce(MIB)]
+    assert len(server.pool.waiters) == len(peers)
+    fill.resize(0)
+    server.clock.advance(0.1)
+    assert list(server.pool.waiters.grants) == [peer.core.streams[1] for peer in peers]
+
+
+def connection_credit(peer):
+    return sum(frame.number for frame in peer.drain() if frame.kind == frames.WINDOW_UPDATE and not frame.stream_id)
+
+
+@pytest.mark.parametrize("size_bytes", [20 * KIB, 200 * KIB, MIB])
+def test_granted_request_can_arrive_in_one_round_trip_and_leaves_no_larger_window(server, size_bytes):
+    server.pool.connections, fill = 1000, server.fill(0.85)
+    peer = server.announce(size_bytes)
+    missing_bytes, window_bytes = size_bytes - 100, peer.core.windows.connection_window
+    assert window_bytes < 64 * KIB and server.pool.waiters and not connection_credit(peer)
+    fill.resize(int(0.72 * POOL_BYTES))
+    server.clock.advance(0.1)
+    assert window_bytes + connection_credit(peer) == max(window_bytes, missing_bytes)
+    for start in range(0, missing_bytes, 16 * KIB):
+        piece = bytes(min(16 * KIB, missing_bytes - start))
+        peer.feed(data(1, piece, end=start + len(piece) == missing_bytes))
+    assert 1 in peer.calls and peer.core.windows.connection_window <= peer.core.windows.max_connection_window
