@@ -17,7 +17,7 @@ from typing import Final
 from kvorum import errors
 from kvorum.base.runtime.memory import shares
 from kvorum.base.timers import CallSoon
-from kvorum.base.wire.admission.accounts import CALLS, Charge
+from kvorum.base.wire.admission.accounts import CALLS, RESPONSES, Charge
 from kvorum.base.wire.admission.output import Output
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
@@ -112,6 +112,7 @@ class Transfer:
         self._buffered: list[memoryview] | None = None
         # Not RESPONSES: that memory is expected to drain by itself, whereas this waits for further memory.
         self._charge = Charge(call.account, CALLS)
+        self._pending_read: Charge | None = None
         self._sent_bytes = self._credited_bytes = 0
         self._is_waiting = True  # for `start`, the client, memory, its turn or a read
         self._has_started = self._is_abandoned = False
@@ -241,11 +242,17 @@ class Transfer:
     def _read(self) -> None:
         if self._pieces and isinstance(references := self._pieces[0], References):
             self._owner.values.read(self._address, references, self._on_read)
+            if self._pieces and self._pieces[0] is references:
+                # The pool's estimate for this piece ends with the next sweep, but a disk or apply can take longer.
+                self._pending_read = Charge(self._call.account, RESPONSES, len(references))
 
     def _on_read(self, result: bytes | Status) -> None:
+        was_pending, self._pending_read = self._pending_read is not None, None
         if isinstance(result, Status):
             self.fail(result)
         elif not self.is_closed:
+            if was_pending:
+                self._owner.output.charge(self._call.account, len(result))
             self._charge.resize(self._charge.size_bytes - held_bytes_of(self._pieces[0]) + len(result))
             self._pieces[0], self._is_waiting = memoryview(result), False
             self._advance()

@@ -3,6 +3,7 @@
 import pytest
 
 from kvorum import errors
+from kvorum.base.runtime.memory import shares
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.reply_budget import SLOTS
 from kvorum.errors import Code
@@ -197,6 +198,28 @@ def test_value_that_the_front_cannot_read_is_requested_from_apply(front, error):
     front.respond(sequence, *((error.message.encode(), error.code) if error else (bytes(SIZE),)))
     front.assert_idle()
     assert (client.outcomes, client.received) == (([error], 4) if error else ([Code.OK], SIZE + 8))
+
+
+@pytest.mark.parametrize("source", ["disk", "apply"])
+def test_pieces_that_wait_for_a_slow_read_fit_in_the_pool_and_all_lists_complete(monkeypatch, source):
+    monkeypatch.setattr(shares, "clients", 32 * SIZE)
+    front = Front()
+    front.files.is_cached = False
+    clients = [front.list(1) for _ in range(48)]
+    for _ in range(2):
+        front.clock.advance(2)
+        jobs, front.files.jobs = front.files.jobs, []
+        assert 16 <= len(jobs) <= 32
+        for done in jobs:
+            done(Piece(bytearray(SIZE), [0] if source == "apply" else []))
+        if source == "apply":
+            requests = front.requests(Op.VALUES)
+            front.clock.advance(2)
+            assert not front.files.jobs
+            for sequence, _ in requests:
+                front.respond(sequence, bytes(SIZE))
+    front.assert_idle()
+    assert all(client.outcomes == [Code.OK] for client in clients)
 
 
 def test_hung_disk_fails_the_call_with_a_timeout(front):
