@@ -171,6 +171,7 @@ class Transfer:
         self._call, self._buffered = _CLOSED, None  # the call's callbacks refer to this object
         self._pieces.clear()
         self._charge.resize(0)
+        self._pending_read = None  # a queued read takes no memory, and its result will be dropped at once
         if self.on_close is not None:
             self._owner.call_soon(self.on_close)
             self.on_close = None

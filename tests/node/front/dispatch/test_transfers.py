@@ -178,7 +178,8 @@ def test_transfer_that_ends_while_it_waits_fails_once_and_holds_nothing(front, e
     requests = front.requests(Op.VALUES) if state == "apply" else []
     front.files.is_cached = False
     client.on_cancel() if end == "cancelled" else front.calls.fail_all()
-    front.clock.advance(0.01)
+    front.clock.advance(1)
+    assert not front.pool.ledger.used_bytes
     for done in front.files.jobs:
         done(Piece(bytearray(SIZE), []))
     for sequence, _ in requests:
@@ -220,6 +221,16 @@ def test_pieces_that_wait_for_a_slow_read_fit_in_the_pool_and_all_lists_complete
                 front.respond(sequence, bytes(SIZE))
     front.assert_idle()
     assert all(client.outcomes == [Code.OK] for client in clients)
+
+
+def test_piece_is_charged_during_a_slow_read_and_until_the_next_sweep(front):
+    front.files.is_cached = False
+    client = front.list(1)
+    front.clock.advance(2)
+    assert front.pool.usage()["responses"] == SIZE
+    front.files.jobs.pop()(Piece(bytearray(SIZE), []))
+    assert (client.outcomes, front.pool.usage()["responses"]) == ([Code.OK], SIZE)
+    front.assert_idle()
 
 
 def test_hung_disk_fails_the_call_with_a_timeout(front):
