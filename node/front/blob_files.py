@@ -67,6 +67,14 @@ class BlobFiles:
         """Reads in the thread. `done` gets None if the disk hangs."""
         self._add(_Job(references.directory, references.files, references, done))
 
+    def cancel(self, references: object) -> bool:
+        """Removes the read of this object without calling its `done`. Returns False if the read has begun."""
+        for index, job in enumerate(self._jobs):
+            if index and job.references is references:
+                del self._jobs[index]
+                return True
+        return False
+
     def open(self, directory: bytes, files: set[int]) -> None:
         """Opens files early, so that a response can be completed even if RocksDB deletes them meanwhile."""
         self._used |= files

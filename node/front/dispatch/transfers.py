@@ -169,9 +169,10 @@ class Transfer:
     def close(self) -> None:
         del self._owner.by_sequence[self._sequence]
         self._call, self._buffered = _CLOSED, None  # the call's callbacks refer to this object
+        if self._pending_read is not None and self._owner.values.files.cancel(self._pieces[0]):
+            self._pending_read = None  # a read that has begun keeps its buffer, and so its charge, until it ends
         self._pieces.clear()
         self._charge.resize(0)
-        self._pending_read = None  # a queued read takes no memory, and its result will be dropped at once
         if self.on_close is not None:
             self._owner.call_soon(self.on_close)
             self.on_close = None

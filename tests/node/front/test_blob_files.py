@@ -4,6 +4,7 @@ import errno
 import os
 from array import array
 from collections import deque
+from copy import copy
 from random import Random
 
 import pytest
@@ -170,6 +171,17 @@ def test_files_beyond_the_limit_are_left_to_apply(disk, monkeypatch):
 def test_files_never_take_the_reserved_descriptors(disk, monkeypatch):
     monkeypatch.setattr(blob_files, "descriptor_limit", lambda: blob_files.RESERVED_FDS)
     assert disk.read().missing == [0, 1, 2, 3] and disk.files.open_count == 0
+
+
+@pytest.mark.parametrize("cancelled", range(3))
+def test_only_a_read_that_has_not_begun_can_be_cancelled(disk, cancelled):
+    pieces, completed = [copy(disk.references) for _ in range(3)], []
+    for number, references in enumerate(pieces):
+        disk.files.read(references, lambda _piece, number=number: completed.append(number))
+    assert disk.files.cancel(pieces[cancelled]) == (cancelled > 0)
+    disk.run_jobs()
+    assert completed == [number for number in range(3) if number != cancelled or number == 0]
+    assert not disk.files.cancel(pieces[0])
 
 
 def test_hung_disk_fails_each_read_once_and_a_slow_one_fails_none(disk):

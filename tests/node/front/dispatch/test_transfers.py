@@ -24,6 +24,7 @@ class Files:
 
     def __init__(self):
         self.is_cached, self.jobs, self.retained = True, [], set()
+        self.has_begun = True
 
     def open(self, _directory, _files):
         pass
@@ -33,6 +34,12 @@ class Files:
 
     def read(self, _references, done):
         self.jobs.append(done)
+
+    def cancel(self, references):
+        assert isinstance(references, References)
+        if not self.has_begun:
+            self.jobs.pop()
+        return not self.has_begun
 
     def tick(self, retained, _timeout_s):
         self.retained = retained
@@ -178,8 +185,7 @@ def test_transfer_that_ends_while_it_waits_fails_once_and_holds_nothing(front, e
     requests = front.requests(Op.VALUES) if state == "apply" else []
     front.files.is_cached = False
     client.on_cancel() if end == "cancelled" else front.calls.fail_all()
-    front.clock.advance(1)
-    assert not front.pool.ledger.used_bytes
+    front.clock.advance(0.01)
     for done in front.files.jobs:
         done(Piece(bytearray(SIZE), []))
     for sequence, _ in requests:
@@ -230,6 +236,19 @@ def test_piece_is_charged_during_a_slow_read_and_until_the_next_sweep(front):
     assert front.pool.usage()["responses"] == SIZE
     front.files.jobs.pop()(Piece(bytearray(SIZE), []))
     assert (client.outcomes, front.pool.usage()["responses"]) == ([Code.OK], SIZE)
+    front.assert_idle()
+
+
+@pytest.mark.parametrize("has_begun", [True, False])
+def test_cancelled_list_is_charged_only_for_a_read_that_has_begun(front, has_begun):
+    front.files.is_cached, front.files.has_begun = False, has_begun
+    client = front.list(1)
+    front.clock.advance(0.01)
+    client.on_cancel()
+    front.clock.advance(2)
+    assert (front.pool.ledger.used_bytes, len(front.files.jobs)) == ((SIZE, 1) if has_begun else (0, 0))
+    for done in front.files.jobs:
+        done(Piece(bytearray(SIZE), []))
     front.assert_idle()
 
 
