@@ -57,7 +57,10 @@ class Upload:
         elif received_bytes > SMALL_BYTES and not (has_grant or self._is_waiting) and not self._account.fits_request():
             self._is_waiting = True
             self.charge.resize(self.charge.size_bytes + READ_BYTES)  # the connection may hold the rest of a read
-            self._pool.waiters.add(self, self._account, self._try_resume, lambda: self.charge.size_bytes)
+            length = field_value(self._exchange.headers, b"content-length") or ""
+            size_bytes = min(int(length), self._limit_bytes) if length.isdecimal() else self._limit_bytes
+            try_resume = partial(self._try_resume, size_bytes)
+            self._pool.waiters.add(self, self._account, try_resume, lambda: self.charge.size_bytes, size_bytes)
             self._exchange.pause_reading()
 
     def on_complete(self) -> None:
@@ -75,9 +78,7 @@ class Upload:
             drop = None if self._is_waiting else partial(self._reject, Reason.STALLED_REQUEST)
             yield Backlog(self, self._account, self.charge.size_bytes, (), drop)
 
-    def _try_resume(self) -> bool:
-        length = field_value(self._exchange.headers, b"content-length") or ""
-        size_bytes = min(int(length), self._limit_bytes) if length.isdecimal() else self._limit_bytes
+    def _try_resume(self, size_bytes: int) -> bool:
         if is_granted := self._pool.waiters.try_grant(self, self._account, size_bytes):
             self._is_waiting = False
             self._exchange.resume_reading()

@@ -3,6 +3,9 @@
 A large request is charged only for what has arrived, so half-received requests could fill the pool and wait for each
 other for ever. One that resumes therefore gets a *grant*: it no longer waits, and counts as expected memory until its
 call ends. A few grants are possible beyond the level at which requests wait.
+
+Among similar holders, the oldest and the smallest requests are granted first in alternation. So a request of 20 KB does
+not wait for a whole burst of large ones, and a flood of small ones cannot starve a large one.
 """
 
 from collections.abc import Callable, Hashable
@@ -30,11 +33,13 @@ class _Waiter(NamedTuple):
     account: Account
     own_bytes: Callable[[], int]
     try_resume: Callable[[], bool]
+    size_bytes: int
 
-    def rank(self) -> tuple[int, int]:
+    def rank(self, prefers_small: bool) -> tuple[int, int, int]:
         """What it has received itself does not count, or a request would fall behind by making progress. That
         includes the input that was in flight when it began to wait."""
-        return self.account.tenant.size_bytes.bit_length(), (self.account.size_bytes - self.own_bytes()).bit_length()
+        held_bytes, size_bytes = self.account.size_bytes - self.own_bytes(), self.size_bytes if prefers_small else 0
+        return self.account.tenant.size_bytes.bit_length(), held_bytes.bit_length(), size_bytes.bit_length()
 
 
 class Waiters:
@@ -50,6 +55,7 @@ class Waiters:
         """The grants whose clients have sent nothing lately. They must not delay the others until they are dropped."""
         self._granted_bytes = self._recent_bytes = 0
         self._recent_until = 0.0
+        self._prefers_small = False
         self._timer: Timer | None = None
         self._interval_s = self._min_interval_s = POLL_S
 
@@ -57,10 +63,15 @@ class Waiters:
         return len(self._waiting)
 
     def add(
-        self, key: Hashable, account: Account, try_resume: Callable[[], bool], own_bytes: Callable[[], int] = lambda: 0
+        self,
+        key: Hashable,
+        account: Account,
+        try_resume: Callable[[], bool],
+        own_bytes: Callable[[], int] = lambda: 0,
+        size_bytes: int = 0,
     ) -> None:
-        """Calls `try_resume` later, until it returns True."""
-        self._waiting[key] = _Waiter(account, own_bytes, try_resume)
+        """Calls `try_resume` later, until it returns True. `size_bytes` is the size of a request that needs a grant."""
+        self._waiting[key] = _Waiter(account, own_bytes, try_resume, size_bytes)
         self._poll_soon()
 
     def try_grant(self, key: Hashable, account: Account, size_bytes: int) -> bool:
@@ -116,11 +127,13 @@ class Waiters:
 
     def _poll(self) -> None:
         self._timer, started, has_resumed = None, self._now(), False
-        waiting = self._waiting
-        for key, waiter in sorted(waiting.items(), key=lambda item: item[1].rank()):
+        waiting, prefers_small = self._waiting, self._prefers_small
+        for key, waiter in sorted(waiting.items(), key=lambda item: item[1].rank(prefers_small)):
             # Work that resumes may end other work, or wait again under its key.
             if waiting.get(key) is waiter and waiter.try_resume():
                 has_resumed = True
+                if waiter.size_bytes:
+                    self._prefers_small = not prefers_small
                 if waiting.get(key) is waiter:
                     del waiting[key]
         self._min_interval_s = max(POLL_S, (self._now() - started) / MAX_POLL_SHARE)

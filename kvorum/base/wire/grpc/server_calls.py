@@ -264,7 +264,7 @@ class UnaryCall(Stream, ServerCall):
         size_bytes = size_bytes or reader.announced_bytes
         if size_bytes > SMALL_BYTES and self.id not in waiting and self not in waiters.grants:
             waiting[self.id] = None
-            waiters.add(self, self.account, partial(self._try_grant, size_bytes), lambda: reader.held_bytes)
+            waiters.add(self, self.account, partial(self._try_grant, size_bytes), lambda: reader.held_bytes, size_bytes)
 
     def _try_grant(self, size_bytes: int) -> bool:
         connection, gate, pool = self.connection, self.connection.gate, self.connection.shared.pool

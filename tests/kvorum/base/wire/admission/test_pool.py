@@ -320,3 +320,59 @@ def test_granted_request_can_arrive_in_one_round_trip_and_leaves_no_larger_windo
         piece = bytes(min(16 * KIB, missing_bytes - start))
         peer.feed(data(1, piece, end=start + len(piece) == missing_bytes))
     assert 1 in peer.calls and peer.core.windows.connection_window <= peer.core.windows.max_connection_window
+
+
+def grant_order(server, sizes, *, repeats=()):
+    """Returns the sizes of the first 40 grants. One request is granted at a time, and
+    then ends. If its size is in `repeats`, its client sends another."""
+    fill, waiters, granted, order = server.fill(0.85), server.pool.waiters, [], []
+
+    def wait(size_bytes):
+        key, account = object(), server.pool.ledger.new_account()
+
+        def try_resume():
+            if len(granted) == 1 or not waiters.try_grant(key, account, size_bytes):
+                return False
+            granted.append(key)
+            order.append(size_bytes)
+            return True
+
+        waiters.add(key, account, try_resume, size_bytes=size_bytes)
+
+    for size_bytes in sizes:
+        wait(size_bytes)
+    while len(order) < 40:
+        server.clock.advance(0.2)
+        waiters.remove(granted.pop())
+        if order[-1] in repeats:
+            wait(order[-1])
+    fill.resize(0)
+    return order
+
+
+@pytest.mark.parametrize("size_bytes", [20 * KIB, 200 * KIB])
+def test_smaller_request_does_not_wait_for_a_burst_of_large_ones(server, size_bytes):
+    assert size_bytes in grant_order(server, [MIB] * 200 + [size_bytes])[:2]
+
+
+@pytest.mark.parametrize("earlier", [0, 1, 10])
+def test_flood_of_smaller_requests_at_most_doubles_the_grants_before_a_large_one(server, earlier):
+    sizes = [MIB] * earlier + [MIB + 1] + [20 * KIB] * 200
+    assert MIB + 1 in grant_order(server, sizes, repeats=[20 * KIB])[: 2 * (earlier + 1)]
+
+
+def test_requests_of_similar_size_resume_in_order_of_arrival(server):
+    sizes = [MIB - 1 - index for index in range(40)]
+    assert grant_order(server, sizes) == sizes
+
+
+def test_grpc_request_waits_with_its_announced_size(server):
+    fill = server.fill(0.85)
+    burst, small = [server.announce(MIB) for _ in range(40)], server.announce(20 * KIB)
+    server.clock.advance(0.1)
+    grants = server.pool.waiters.grants
+    for _ in range(2):
+        next(iter(grants)).end_grant()
+        server.clock.advance(0.1)
+    assert small.core.streams[1] in grants and burst[-1].core.streams[1] not in grants
+    fill.resize(0)
