@@ -92,6 +92,9 @@ def test_profile_at_shutdown_has_all_processes_their_functions_and_threads():
     flags = {"enable-pprof": "true", "bcrypt-cost": "10"}  # a second front could exit before it has responded
     with start_kvorum(flags) as server, Api(server.address) as api, profile_in_progress(server, 300) as connection:
         api(rpc.AuthUserAddRequest(name="ann", password="ann"))
+        with api.watch() as stream:  # without a request of its own, the watch process may use no CPU at all
+            stream.send(rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"k")))
+            stream.wait(bool)
         for _ in range(500):
             api(rpc.PutRequest(key=b"k"))
         os.kill(server.pid, signal.SIGTERM)
