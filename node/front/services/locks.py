@@ -340,7 +340,6 @@ class LockService:
         }
 
     def _pace(self, is_attempt: bool, handler: Handler, call: ServerCall, caller: Caller, message: bytes) -> None:
-        self._pacer.calls += 1
         # Among several keyspaces, their time shares pace the transactions, and must be charged for all work.
         if not is_attempt or self.member.time_share is not None:
             handler(call, caller, message)
@@ -349,7 +348,7 @@ class LockService:
         reservation = Charge(call.account, CALLS, RECIPE_BYTES)
         timeout_s, queued_at = call.head.timeout_s if isinstance(call, UnaryCall) else None, self._pacer.now()
 
-        def start() -> None:
+        def start() -> bool:
             reservation.resize(0)
             is_shed = timeout_s and not self._pacer.admits(timeout_s, queued_at, is_abandoned=call.is_closed)
             if call.is_closed:
@@ -358,6 +357,8 @@ class LockService:
                 call.fail(*reject(Reason.MISSED_DEADLINES))
             else:
                 handler(call, caller, message)
+                return True
+            return False
 
         self._pacer.run(start)
 

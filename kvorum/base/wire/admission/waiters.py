@@ -1,11 +1,12 @@
-"""The work that waits for memory. Smaller holders resume first, and similar ones in order of arrival.
+"""The work that waits for memory. Smaller holders resume first.
 
 A large request is charged only for what has arrived, so half-received requests could fill the pool and wait for each
 other for ever. One that resumes therefore gets a *grant*: it no longer waits, and counts as expected memory until its
 call ends. A few grants are possible beyond the level at which requests wait.
 
-Among similar holders, the oldest and the smallest requests are granted first in alternation. So a request of 20 KB does
-not wait for a whole burst of large ones, and a flood of small ones cannot starve a large one.
+Among similar holders, the polls that grant something alternate between the order of arrival and the order of size, in
+which responses and watches come first. So a request of 20 KB does not wait for a whole burst of large ones, and a large
+one still advances in a flood of small ones.
 """
 
 from collections.abc import Callable, Hashable

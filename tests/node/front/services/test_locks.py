@@ -340,8 +340,7 @@ def test_unlock_overtakes_waiting_attempts_and_abandoned_ones_write_nothing(fron
     for caller in abandoned:
         caller.is_closed = True
     front.unary[methods.UNLOCK](Caller(), Head(), UnlockRequest(key=OLDER).SerializeToString())
-    for _ in range(2):
-        front.soon.pop()()
+    front.soon.pop()()
     assert [type(request) for _, request in front.requests] == [DeleteRangeRequest, TxnRequest]
     assert all(caller.responses == [errors.CANCELED] for caller in abandoned)
 

@@ -7,21 +7,50 @@ import pytest
 from kvorum.base.wire.admission.pacer import MIN_STARTS, LockPacer
 
 
-@pytest.mark.parametrize(
-    ("other_load", "lock_calls", "starts"), [(0, 0, MIN_STARTS), (0, 500, MIN_STARTS), (300, 0, 300), (300, 500, 300)]
-)
-def test_starts_get_as_much_time_as_other_load_but_not_as_lock_calls(other_load, lock_calls, starts):
-    soon, start, pause = [], Mock(), 0
-    pacer = LockPacer(soon.append, lambda: start.call_count + pause)
-    for _ in range(1000):
+def starts_per_iteration(other_load, work_per_start):
+    """Of 20 iterations with a full queue. Each takes the time of the other load and of the previous starts' work."""
+    soon, starts, elapsed = [], [0], 0
+
+    def start():
+        nonlocal elapsed
+        elapsed += 1
+        starts[-1] += 1
+        return True
+
+    pacer = LockPacer(soon.append, lambda: elapsed)
+    for _ in range(50_000):
         pacer.run(start)
-    pacer.calls, pause = lock_calls, other_load + lock_calls
+    for _ in range(20):
+        elapsed += other_load + work_per_start * starts[-1]
+        starts.append(0)
+        soon.pop()()
+    return starts[1:]
+
+
+@pytest.mark.parametrize("work_per_start", [0, 1, 5, 20])
+def test_work_that_attempts_cause_does_not_start_more_of_them(work_per_start):
+    assert set(starts_per_iteration(0, work_per_start)) == {MIN_STARTS}
+
+
+@pytest.mark.parametrize("work_per_start", [0, 5, 20])
+@pytest.mark.parametrize("other_load", [100, 5000, 20_000])
+def test_attempts_get_a_steady_share_beside_other_load(other_load, work_per_start):
+    *_, previous, last = starts_per_iteration(other_load, work_per_start)
+    assert previous == last >= max(MIN_STARTS, other_load / 32)
+    assert last == MIN_STARTS or last * work_per_start < 2 * other_load
+
+
+def test_failed_attempts_delay_no_others():
+    soon, fail, start = [], Mock(return_value=False), Mock(return_value=True)
+    pacer = LockPacer(soon.append, float)
+    for work in [start] * MIN_STARTS + [fail] * 1000 + [start] * 1000:
+        pacer.run(work)
     soon.pop()()
-    assert (start.call_count, len(soon)) == (MIN_STARTS + starts, 1)
+    assert (fail.call_count, start.call_count) == (1000, 2 * MIN_STARTS)
 
 
 def test_start_that_raises_does_not_strand_the_later_ones():
-    soon, start = [], Mock(side_effect=[None] * MIN_STARTS + [RuntimeError, None])
+    soon, start = [], Mock(side_effect=[True] * MIN_STARTS + [RuntimeError, True])
     pacer = LockPacer(soon.append, float)
     for _ in range(MIN_STARTS + 2):
         pacer.run(start)
