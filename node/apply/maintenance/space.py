@@ -58,6 +58,9 @@ class SpaceMonitor(BackgroundJob):
         )
         if has_pressure != self._has_disk_pressure:
             self._has_disk_pressure = has_pressure
+            # Shrinking the WAL takes flushes, which must not start a RocksDB compaction before the operator has deleted
+            # anything. If one fills the disk, RocksDB rejects a defragmentation until the size of its inputs is free.
+            store.database.defers_compactions = has_pressure
             self.links.send_control(Process.RAFT, Kind.DISK_PRESSURE, DISK_PRESSURE.pack(has_pressure))
         if 0 < self.flush_at_index <= store.database.position.cursor.index:
             self.flush_at_index = 0

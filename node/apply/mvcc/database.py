@@ -61,6 +61,12 @@ is used that the older release lacks.
 
 _MAX_COMPACTION_BYTES: Final = 25 * 64 * MIB  # RocksDB's default
 
+_L0_FILES: Final = 4  # RocksDB's default
+_DEFERRED_L0_FILES: Final = 16  # RocksDB slows writes down from 20 files.
+
+_SPACE_POLL_S: Final = 6.0
+"""After a compaction has filled the disk, RocksDB rejects others until it notices free space. It checks every 5 s."""
+
 _PARALLEL_ROWS: Final = 120
 
 _BACKGROUND_ERRORS: Final = "rocksdb.background-errors"
@@ -164,6 +170,10 @@ class Database:
     """Disregards parked requests."""
     has_parked = False
 
+    defers_compactions = False
+    """Whether RocksDB should collect more flushed files than usual before it compacts them, from the next `flush`."""
+    _l0_files = _L0_FILES
+
     def __init__(self, path: str, *, read_only: bool = False, links: str = "") -> None:
         assert read_only or not links
         self._path = path
@@ -182,7 +192,7 @@ class Database:
         self._blob_check: BlobCheck | None = None
         self.blob_index = BlobIndex(path, lambda: listed_blob_files(self._db))
         self._reader = ThreadPoolExecutor(1, "store-read")
-        self._is_closing = False
+        self._closing = threading.Event()
         self._rewrite_lock = threading.Lock()
         self.pending: dict[bytes, bytes | None] = {}
         self.before_deletes: list[Seeker] = []
@@ -430,6 +440,10 @@ class Database:
 
         Takes tens of milliseconds: call it from a thread of its own. The cursor is read before the flush begins.
         """
+        l0_files = _DEFERRED_L0_FILES if self.defers_compactions else _L0_FILES
+        if l0_files != self._l0_files:
+            self._l0_files = l0_files  # RocksDB keeps the new value even if it then fails to write its OPTIONS file.
+            self._db.set_options({"level0_file_num_compaction_trigger": str(l0_files)})
         cursor = self.position.cursor
         self._db.flush(wait=True)
         return cursor
@@ -490,10 +504,18 @@ class Database:
         check_space(self._path, size_bytes, self.unflushed_bytes)
 
     def _raise_if_closing(self) -> None:
-        if self._is_closing:
+        if self._closing.is_set():
             raise Exception("Shutdown in progress")
 
     def _compact(self, options: CompactOptions) -> None:
+        if self._try_compact(options):
+            return
+        self._closing.wait(_SPACE_POLL_S)
+        self._raise_if_closing()
+        if not self._try_compact(options):
+            raise Exception(f"RocksDB could not rewrite its files; the disk may be full: see {self._path}/LOG")
+
+    def _try_compact(self, options: CompactOptions) -> bool:
         errors = self._property(_BACKGROUND_ERRORS)
         # RocksDB splits the work at this many input bytes, and deletes each part's inputs before it starts the next.
         step_bytes = min(_MAX_COMPACTION_BYTES, max(MIB, self.spare_bytes() // 2))
@@ -504,8 +526,7 @@ class Database:
             self._db.set_options({"max_compaction_bytes": str(_MAX_COMPACTION_BYTES)})
         self._raise_if_closing()
         self.check_writable()
-        if self._property(_BACKGROUND_ERRORS) > errors:
-            raise Exception(f"RocksDB could not rewrite its files; the disk may be full: see {self._path}/LOG")
+        return self._property(_BACKGROUND_ERRORS) == errors
 
     # --- sizes -------------------------------------------------------------------------------------------------------
 
@@ -580,7 +601,7 @@ class Database:
         """Close, and abort a defragmentation. Iterators still referenced keep the lock."""
         self._reader.shutdown()
         self.blob_index.close_files()
-        self._is_closing = True
+        self._closing.set()
         is_aborting = self._rewrite_lock.locked()
         if is_aborting:
             self._db.cancel_all_background(True)  # flushes first
