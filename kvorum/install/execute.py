@@ -16,7 +16,7 @@ from kvorum.base.runtime.durable_files import durable_file, sync_entry
 from kvorum.install import steps
 from kvorum.install.cluster import HEALTH_WAIT_S, RestartLock
 from kvorum.install.host import account, run, unit_properties
-from kvorum.install.layout import ETC, PREVIOUS, RELEASES, UNITS, is_within
+from kvorum.install.layout import ETC, FILE_LIST, PREVIOUS, RELEASES, UNITS, is_within
 
 POLL_S: Final = 0.2
 SHORT_WAIT_S: Final = 15.0
@@ -73,6 +73,9 @@ def apply(step: steps.Step) -> None:
             top = Path(path).resolve()
             top.chmod(top.stat().st_mode & 0o700)
             run("chown", "--recursive", "{}:{}".format(*account(owner)), str(top))
+        case steps.MakePrivate(path, owner):
+            run("chmod", "--recursive", "go=", path)
+            run("chown", "--recursive", "--no-dereference", "{}:{}".format(*account(owner)), path)
         case steps.Write(path, content, owner):
             file, mode = _make_parents(Path(path)), 0o600 if owner else 0o644
             # Only root makes links there, whereas a server could redirect a write in its own directories.
@@ -106,26 +109,34 @@ def _make_parents(path: Path) -> Path:
 
 
 def _copy_release(source: Path, path: Path) -> None:
-    """The copy has neither the modes nor the SELinux labels of the directory in which the archive was unpacked."""
+    """Copies the archive's own files, and none that the operator has put beside them, such as a secret.
+
+    The copy has neither the modes nor the SELinux labels of the directory in which the archive was unpacked.
+    """
+    names = (source / FILE_LIST).read_text(encoding="utf-8").splitlines()
     part = _make_parents(Path(f"{path}.part"))
     if part.exists():
         shutil.rmtree(part)
     part.mkdir()
     try:
-        for directory, folders, files in os.walk(source):
-            for entry in (Path(directory, name) for name in (*folders, *files)):
-                copy = part / entry.relative_to(source)
-                if entry.is_symlink():
-                    copy.symlink_to(entry.readlink())
-                elif entry.is_dir():
-                    copy.mkdir()
-                else:
-                    shutil.copyfile(entry, copy).chmod(0o755 if entry.stat().st_mode & 0o100 else 0o644)
+        for name in names:
+            _copy_entry(source / name, part / name)
     except OSError:  # On a full disk, the member needs the space back.
         shutil.rmtree(part)
         raise
     run("sync", "--file-system", str(part))
     sync_entry(part.rename(path))
+
+
+def _copy_entry(entry: Path, copy: Path) -> None:
+    """Copies a file, a link, or a directory without its contents. Skips one that the operator has deleted."""
+    if entry.is_symlink():
+        copy.symlink_to(entry.readlink())
+    elif entry.is_dir():
+        copy.mkdir()
+    elif entry.exists():
+        shutil.copyfile(entry, copy)
+        copy.chmod(0o755 if entry.stat().st_mode & 0o100 else 0o644)
 
 
 def _restart(unit: str) -> None:

@@ -14,7 +14,7 @@ from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.runtime.memory import cgroup_limit_bytes
 from kvorum.install import checks, cluster
 from kvorum.install.interfaces import FileInfo, Peers, Release, UnitState, Values
-from kvorum.install.layout import HIDDEN, MEMBER, RELEASES, Role, is_within
+from kvorum.install.layout import FILE_LIST, HIDDEN, MEMBER, RELEASES, Role, is_within
 from kvorum.node.capabilities import CAPABILITIES
 from kvorum.node.config import Config
 from kvorum.tools.backup.layout import FORMAT as BACKUP_FORMAT
@@ -102,6 +102,8 @@ def this_release(host: Host) -> Release:
     prefix, package = Path(sys.prefix).resolve(), Path(kvorum.__file__).parent
     if (prefix.parent / "COMPONENTS.txt").exists():
         source = path = prefix.parent
+        if not (source / FILE_LIST).exists():
+            raise CommandFailed(f"{source} lacks {FILE_LIST}", hint="Unpack the archive again.")
         if source.parent == Path(RELEASES).resolve():
             path = Path(RELEASES, source.name)
         else:  # The digest tells two builds of one version apart.

@@ -1,10 +1,15 @@
 """The roles that a machine can have, and where their files are."""
 
+import re
 from pathlib import PurePath
 from typing import Final, NamedTuple
 
 RELEASES: Final = "/opt/kvorum-releases"
 """Holds copies of archives, and a link to the release of each role. /opt/kvorum belongs to a manual installation."""
+RELEASE_NAME: Final = re.compile(r"\d[\w.+]*-[0-9a-f]{8}(\.part)?")
+"""Matches the copies in that directory, including an incomplete one."""
+FILE_LIST: Final = "FILES.txt"
+"""In an archive, it lists the archive's files, links and directories. Only those are installed."""
 CURRENT: Final = f"{RELEASES}/current"
 PREVIOUS: Final = f"{RELEASES}/previous"
 MANUAL_PREFIX: Final = "/opt/kvorum"

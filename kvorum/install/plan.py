@@ -8,7 +8,7 @@ from pathlib import PurePath
 from typing import Final, NamedTuple
 
 from kvorum.base.cli.commands import CommandFailed
-from kvorum.install import configure, layout, member_file, safety, server_file
+from kvorum.install import configure, layout, leaked_files, member_file, safety, server_file
 from kvorum.install.changes import Changes, digest, is_unedited
 from kvorum.install.interfaces import Machine, Release, Values
 from kvorum.install.layout import (
@@ -17,6 +17,7 @@ from kvorum.install.layout import (
     CURRENT,
     MEMBER,
     PREVIOUS,
+    RELEASE_NAME,
     RELEASES,
     ROLES,
     SERVERS,
@@ -38,7 +39,6 @@ from kvorum.install.steps import (
 )
 from kvorum.install.units import unit_for
 
-_RELEASE_NAME: Final = re.compile(r"\d[\w.+]*-[0-9a-f]{8}(\.part)?")
 _STATUS: Final = "`kvorumctl cluster status`"
 _RELOAD: Final = Systemctl("daemon-reload")
 
@@ -81,6 +81,7 @@ def install(changes: Changes, release: Release, role: Role, given: Values, envir
                 f"this machine has release {version}, which is newer than this one",
                 hint=f"Use {other.link}/bin/kvorum, or go back with this release's `kvorum upgrade`.",
             )
+    leaked_files.protect(changes)
     configured = _plan_role(changes, release, role, given, environ, enable=True)
     if role == MEMBER:
         for companion in COMPANIONS:
@@ -114,6 +115,7 @@ def upgrade(changes: Changes, release: Release) -> None:
     roles = [role for role in ROLES if changes.read(role.unit_file)]
     if not any(_is_in_use(machine, role) or machine.link_target(role.link) for role in roles):
         raise CommandFailed("this machine has no kvorum unit in use", hint="See `kvorum install --help`.")
+    leaked_files.protect(changes)
     unused = [role for role in roles if role in SERVERS and not _is_in_use(machine, role)]
     if machine.info(release.path) is None:
         changes.add(CopyRelease(release.source, release.path))
@@ -131,7 +133,7 @@ def upgrade(changes: Changes, release: Release) -> None:
             previous,
             *(machine.link_target(role.link) for role in ROLES if role in unused or role not in roles),
         }
-        paths = [f"{RELEASES}/{name}" for name in machine.entries(RELEASES) if _RELEASE_NAME.fullmatch(name)]
+        paths = [f"{RELEASES}/{name}" for name in machine.entries(RELEASES) if RELEASE_NAME.fullmatch(name)]
         changes.steps += [DeleteRelease(path) for path in paths if path.removesuffix(".part") not in kept]
         if previous:
             changes.notes.append(f"To go back, run `{PREVIOUS}/bin/kvorum upgrade`.")

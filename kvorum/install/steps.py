@@ -49,6 +49,15 @@ class Own(Step):
 
 
 @dataclass
+class MakePrivate(Step):
+    """Unlike `Own`, it changes the mode of each file in a directory, so no other user may be able to write there."""
+
+    TEXT = "make {path} private to {owner}: every user could read it"
+    path: str
+    owner: str
+
+
+@dataclass
 class Write(Step):
     """With an owner, the file is private. Without one, it keeps its permissions, and a new file is public."""
 

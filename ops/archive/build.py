@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum import __version__
+from kvorum.install.layout import FILE_LIST
 from ops.archive.components import add_standard_texts, conda_components, python_components, write_components
 from ops.archive.portability import GLIBC_MINOR, problems
 
@@ -143,6 +144,15 @@ def assemble(root: Path, tools: Path) -> Path:
     return wheel
 
 
+def write_file_list(root: Path) -> None:
+    """Lists the archive's entries for the installer, each directory before its contents.
+
+    The list names itself first, so that even an interrupted copy shows that it has no other files.
+    """
+    names = sorted(path.relative_to(root) for path in root.rglob("*"))
+    (root / FILE_LIST).write_text("".join(f"{name}\n" for name in (FILE_LIST, *names)), encoding="utf-8")
+
+
 def check(root: Path, readelf: str | Path) -> None:
     reports, found = {}, []
     for file in filter(Path.is_file, root.rglob("*")):
@@ -180,6 +190,7 @@ def main(output: Path) -> None:
         root, tools = Path(work, NAME).resolve(), Path(work, "tools")
         conda_create(tools, "binutils")
         wheel = assemble(root, tools)
+        write_file_list(root)
         check(root, tools / "bin/readelf")
         pack(root, output)
         print(shutil.copy(wheel, output))

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.install.layout import FILE_LIST
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind
 from ops.archive.build import NAME
@@ -76,6 +77,10 @@ def test_bytecode_is_valid_with_other_modification_times(root):
 def test_missing_extra_is_reported_with_the_archives_wheel(root, host):
     error = run([root / "bin/kvorumctl", "loadtest", "mixed_kv"], status=1, **host).stderr
     assert f"pip install '{next(root.glob('*.whl'))}[s3,loadtest]'" in error
+
+
+def test_archive_lists_exactly_its_own_files(root):
+    assert sorted(root / name for name in (root / FILE_LIST).read_text().splitlines()) == sorted(root.rglob("*"))
 
 
 def test_archive_has_a_checksum_units_and_dashboards(root):

@@ -141,7 +141,7 @@ class FakeMachine:
                 self.users.add(name)
             case steps.MakeDirectory(path, owner):
                 self.put(path, None, owner)
-            case steps.Own(path, owner):
+            case steps.Own(path, owner) | steps.MakePrivate(path, owner):
                 self.files |= {
                     name: file._replace(owner=owner) for name, file in self.files.items() if is_within(name, path)
                 }
