@@ -10,7 +10,7 @@ from loadtest.harness import source_trees
 from loadtest.harness.launcher import Server
 
 WITHOUT_AUTH = "cc170d0"
-PREVIOUS = "4bacb9e"
+WITH_AUTH = "4bacb9e"
 """Both call themselves 0.1.0."""
 
 WITH_V2 = "0bc06fb"
@@ -24,6 +24,10 @@ WITH_JOIN = "746a44b"
 
 WITH_IDENTITIES = "1387344d"
 """Release 0.25.0."""
+
+LAST_RELEASE = "e81351e9"
+LAST_VERSION = "0.31.0"
+"""The release before the one in the checkout. Raise both with the first change after a release."""
 
 
 def export_source_tree(commit: str, directory: Path) -> Path:

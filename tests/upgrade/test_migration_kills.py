@@ -11,7 +11,7 @@ from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.kvorum.utl.commands import hash_kv
 from tests.seeds import scaled, seed
-from tests.upgrade.releases import PREVIOUS, export_source_tree, use_source_tree
+from tests.upgrade.releases import WITH_AUTH, export_source_tree, use_source_tree
 from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
@@ -32,7 +32,7 @@ def test_random_kills_during_store_migration_lose_no_data(tmp_path):
 
     # Frequent flushes make the intermediate states durable.
     with closing(Server(Kind.KVORUM, tmp_path, {"snapshot-count": "1"})) as member:
-        use_source_tree(member, export_source_tree(PREVIOUS, tmp_path))
+        use_source_tree(member, export_source_tree(WITH_AUTH, tmp_path))
         member.start()
         with Api(member.address) as api:
             for batch in range(BATCHES):

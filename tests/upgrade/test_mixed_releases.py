@@ -17,7 +17,7 @@ from loadtest.harness.launcher import Kind, wait_until
 from tests.calls import Api
 from tests.keyspaces import create_keyspace
 from tests.node.flags.parsing import config
-from tests.upgrade.releases import PREVIOUS, WITHOUT_AUTH, export_source_tree, use_source_tree
+from tests.upgrade.releases import WITH_AUTH, WITHOUT_AUTH, export_source_tree, use_source_tree
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
 
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.live, pytest.mark.slow]
 @pytest.mark.full
 @pytest.mark.always
 def test_users_are_rejected_until_every_member_supports_them(tmp_path):
-    oldest, previous = export_source_tree(WITHOUT_AUTH, tmp_path), export_source_tree(PREVIOUS, tmp_path)
+    oldest, with_auth = export_source_tree(WITHOUT_AUTH, tmp_path), export_source_tree(WITH_AUTH, tmp_path)
     with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:
         current, second, third = cluster.members
 
@@ -51,10 +51,10 @@ def test_users_are_rejected_until_every_member_supports_them(tmp_path):
         assert_rejected(second, third)
         restart(second, None)
         assert_rejected(third)
-        restart(third, previous)
+        restart(third, with_auth)
         restart(second, oldest)  # a rollback withdraws the capabilities
         assert_rejected(second)
-        restart(second, previous)
+        restart(second, with_auth)
         call("auth/user/add", {"name": "root", "password": "secret"})
         for address in cluster.addresses:
             assert call_json(address, "/v3/auth/user/list", {}, 30)["users"] == ["root"]
@@ -66,10 +66,10 @@ def test_users_are_rejected_until_every_member_supports_them(tmp_path):
 
 
 def test_keyspaces_are_rejected_until_every_member_supports_them(tmp_path):
-    previous = export_source_tree(PREVIOUS, tmp_path)
+    with_auth = export_source_tree(WITH_AUTH, tmp_path)
     with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:
         current, _, older = cluster.members
-        use_source_tree(older, previous)
+        use_source_tree(older, with_auth)
         cluster.start()
         with current.client() as db:
             db.get("k")  # linearizable, so it has applied every member's announcement
@@ -94,11 +94,11 @@ def test_keyspaces_are_rejected_until_every_member_supports_them(tmp_path):
 
 
 def test_v2_writes_are_rejected_until_every_member_supports_them(tmp_path):
-    previous = export_source_tree(PREVIOUS, tmp_path)
+    with_auth = export_source_tree(WITH_AUTH, tmp_path)
     with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:
         current, other, older = cluster.members
         current.flags |= FLAGS
-        use_source_tree(older, previous)
+        use_source_tree(older, with_auth)
         cluster.start()
         with V2(current.address) as db:
             assert 'capability "v2" requires an upgrade' in db.set("/k").json["cause"]

@@ -1,4 +1,4 @@
-"""A rolling upgrade from the previous release, under writes, with mTLS and authentication, loses nothing.
+"""A rolling upgrade from release 0.1.0, under writes, with mTLS and authentication, loses nothing.
 
 `--scale` multiplies the number of acknowledged writes between two steps.
 """
@@ -12,7 +12,7 @@ import pytest
 from kvorum import Client, __version__
 from loadtest.harness.launcher import wait_until
 from tests.upgrade.harness import REPEATS, secure_cluster, writing
-from tests.upgrade.releases import PREVIOUS, export_source_tree, release_of, use_source_tree
+from tests.upgrade.releases import WITH_AUTH, export_source_tree, release_of, use_source_tree
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.live
 
 @pytest.fixture
 def cluster(tmp_path, tls):
-    with closing(secure_cluster(tmp_path, tls, export_source_tree(PREVIOUS, tmp_path))) as cluster:
+    with closing(secure_cluster(tmp_path, tls, export_source_tree(WITH_AUTH, tmp_path))) as cluster:
         cluster.start()
         yield cluster
 
