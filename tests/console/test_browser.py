@@ -163,7 +163,8 @@ def test_operator_switches_into_a_keyspace_with_a_login_of_its_own(page):
         log_in("tenant")
         page.get_by_role("link", name="inside").wait_for()
         assert page.get_by_role("link", name="outside").count() == 0
-        page.goto(f"http://{member.address}/console/#/live")
+        page.reload()
+        page.get_by_role("link", name="Live").click()
         with member.client(
             keyspace="alpha", user="root", password="operator", keyspace_user="root", keyspace_password="tenant"
         ) as db:
@@ -283,7 +284,7 @@ def test_edit_does_not_overwrite_a_concurrent_change(page, api):
     page.get_by_text("Nothing was saved").wait_for()
     assert page.locator(".difference .added").inner_text().strip() == "+ theirs"
     assert api(RangeRequest(key=b"edit/it")).kvs[0].value == b"theirs\nsame"
-    page.get_by_role("button", name="Save").click()
+    page.get_by_role("button", name="Overwrite").click()
     page.get_by_text("Saved at revision").wait_for()
     assert api(RangeRequest(key=b"edit/it")).kvs[0].value == b"mine\nsame"
     page.get_by_role("button", name="History").click()

@@ -3,7 +3,6 @@
 import { after, fromBase64, toBase64 } from "/console/bytes.js";
 
 const OPERATOR_TOKEN = "kvorum-token";
-const KEYSPACE = "kvorum-keyspace";
 const SECRET = "kvorum-console-secret";
 const MOST_TRIES = 6;
 const NEEDS_LOGIN = /user name is empty|invalid auth token|revision (of auth store|in header) is old|operator's valid token|no namespace is served/;
@@ -20,12 +19,19 @@ export class ApiError extends Error {
 /** Set by the app. Called when the server requires a login, with the reason why the previous one is invalid. */
 export const on = { login: () => {} };
 
-/** The keyspace that an operator has switched into, as {name, prefix}; null for the default one. */
-export const keyspace = () => JSON.parse(sessionStorage.getItem(KEYSPACE));
+/**
+ * The keyspace that an operator has switched into; "" for the default one. It is part of the URL, and switching loads
+ * another document, so no view, dialog or call in flight can reach another keyspace than the one that it was made for.
+ */
+export const keyspace = new URLSearchParams(location.search).get("keyspace") ?? "";
 
-// A keyspace has a login of its own, beside the operator's.
-const tokenKey = () => (keyspace() ? "kvorum-keyspace-token" : OPERATOR_TOKEN);
-const userKey = () => (keyspace() ? "kvorum-keyspace-user" : "kvorum-user");
+/** The address of `keyspace` at a member; "" until a logged-in operator has looked it up. */
+let keyspacePrefix = "";
+
+/** A keyspace has a login of its own, after the operator's. */
+export const logsInToKeyspace = () => !!keyspacePrefix;
+const tokenKey = () => OPERATOR_TOKEN + keyspacePrefix;
+const userKey = () => `kvorum-user${keyspacePrefix}`;
 
 /** Set if `kvorumctl console` serves the pages, which then have no login: {user, keyspace, notice}. */
 export const local = document.documentElement.dataset.served === "kvorumctl" ? {} : null;
@@ -38,18 +44,34 @@ export function takeSecret() {
   if (!secret) return false;
   sessionStorage.clear();
   sessionStorage.setItem(SECRET, secret);
-  history.replaceState(null, "", location.pathname);
+  history.replaceState(null, "", location.pathname + location.search);
   return true;
 }
 
-export function enterKeyspace({ name, id, epoch }) {
-  leaveKeyspace();
-  sessionStorage.setItem(KEYSPACE, JSON.stringify({ name, prefix: `/ks/${id}.${epoch}` }));
+export function enterKeyspace(name) {
+  location.assign(`?${new URLSearchParams({ keyspace: name })}#/keys`);
 }
 
-export function leaveKeyspace() {
-  if (keyspace()) signOut();
-  sessionStorage.removeItem(KEYSPACE);
+/** Logs out of the keyspace, and returns the URL of a page outside it. */
+export function leaveKeyspace(fragment) {
+  if (keyspacePrefix) signOut();
+  return location.pathname + fragment;
+}
+
+/** Prepares calls to the URL's keyspace. Throws if this console cannot reach it. */
+export async function findKeyspace(signal) {
+  if (!keyspace || keyspacePrefix || keyspace === local?.keyspace) return;
+  if (local?.keyspace || document.documentElement.dataset.served !== "member") throw new Error(`This console cannot switch to the keyspace ${keyspace}.`);
+  if (local) return; // kvorumctl looks up the name
+  for (let page = { more: true, keyspaces: [{ id: "0" }] }; page.more; ) {
+    page = await get(`keyspaces?after=${page.keyspaces.at(-1).id}`, signal);
+    const found = page.keyspaces.find((one) => one.name === keyspace && one.state === "active");
+    if (found) {
+      keyspacePrefix = `/ks/${found.id}.${found.epoch}`;
+      return;
+    }
+  }
+  throw new Error(`This cluster has no active keyspace ${keyspace}.`);
 }
 
 /** Whether the pages show a whole keyspace. A prefix tenant cannot list leases or users. */
@@ -77,12 +99,13 @@ async function refused(reply, token) {
 /** Returns the error, and shows the login form if it means that `token` is missing or no longer valid. */
 function checkLogin(error, token) {
   if (local) {
-    const name = keyspace()?.name ?? local.keyspace;
+    const name = keyspace || local.keyspace;
     if (NEEDS_LOGIN.test(error.message)) error.message += `. Restart kvorumctl console with ${name ? `--keyspace=${name} and --keyspace-user` : "--user or a user's certificate"}.`;
     return error;
   }
-  if (keyspace() && /operator's valid token/.test(error.message)) {
-    leaveKeyspace();
+  if (keyspacePrefix && /operator's valid token/.test(error.message)) {
+    signOut();
+    keyspacePrefix = "";
     token = sessionStorage.getItem(OPERATOR_TOKEN);
   }
   if (NEEDS_LOGIN.test(error.message) && token === sessionStorage.getItem(tokenKey())) {
@@ -94,16 +117,17 @@ function checkLogin(error, token) {
 }
 
 /** Returns a successful response, or throws an ApiError. */
-async function ask(path, options, isInKeyspace = !!keyspace()) {
+async function ask(path, options, isInKeyspace = !!keyspace) {
   const token = sessionStorage.getItem(isInKeyspace ? tokenKey() : OPERATOR_TOKEN);
   const headers = { "Content-Type": "application/json", ...(token && { Authorization: token }) };
   if (local) {
     headers[SECRET] = sessionStorage.getItem(SECRET) ?? "";
-    if (isInKeyspace) headers["Grpc-Metadata-Keyspace"] = keyspace().name;
+    if (isInKeyspace) headers["Grpc-Metadata-Keyspace"] = keyspace;
   } else if (isInKeyspace) {
+    if (!keyspacePrefix) throw new ApiError(16, "The operator must log in again.");
     const operatorToken = sessionStorage.getItem(OPERATOR_TOKEN);
     path = `/console/api/keyspace${path}`;
-    headers["Grpc-Metadata-Kvorum-Keyspace"] = keyspace().prefix;
+    headers["Grpc-Metadata-Kvorum-Keyspace"] = keyspacePrefix;
     if (operatorToken) headers["Grpc-Metadata-Kvorum-Operator-Token"] = operatorToken;
   } else if (path.startsWith("/v3/") && document.documentElement.dataset.served === "member") {
     path = `/console/api${path}`; // with authentication, a member's /v3/ rejects a certificate that has a common name
@@ -145,7 +169,8 @@ export async function get(path, signal = undefined) {
 }
 
 export async function signIn(name, password) {
-  const { token } = await call("auth/authenticate", { name, password });
+  const reply = await ask("/v3/auth/authenticate", { method: "POST", body: JSON.stringify({ name, password }) }, logsInToKeyspace());
+  const { token } = await reply.json();
   sessionStorage.setItem(tokenKey(), token);
   sessionStorage.setItem(userKey(), name);
 }
@@ -189,10 +214,14 @@ export async function read(key, revision = 0) {
   return kvs[0] ?? null;
 }
 
-/** Puts a value if the key's mod revision still equals `modified` (0: the key must not exist). */
-export async function put(key, value, modified, lease = "") {
-  const operation = { key: toBase64(key), value: toBase64(value), ...(lease && { lease }) };
-  return guarded(key, modified, { request_put: operation });
+/** Creates a key, unless it exists. */
+export async function create(key, value, lease = "") {
+  return guarded(key, 0, { request_put: { key: toBase64(key), value: toBase64(value), ...(lease && { lease }) } });
+}
+
+/** Replaces a key's value and keeps its lease, if its mod revision still equals `modified`. */
+export async function update(key, value, modified) {
+  return guarded(key, modified, { request_put: { key: toBase64(key), value: toBase64(value), ignore_lease: true } });
 }
 
 export async function remove(key, modified) {

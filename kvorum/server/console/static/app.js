@@ -1,7 +1,7 @@
 // Page routing and the login form.
 
 import * as api from "/console/api.js";
-import { fill, h } from "/console/dom.js";
+import { closeDialogs, fill, h } from "/console/dom.js";
 
 const KEYS = [
   ["keys", "Keys"],
@@ -9,6 +9,7 @@ const KEYS = [
   ["leases", "Leases"],
 ];
 const IN_KEYSPACE = [...KEYS, ["users", "Users"]];
+const CLUSTER_PAGES = ["cluster", "catalog", "clients"];
 const PAGES = {
   keyspace: IN_KEYSPACE,
   member: [["cluster", "Cluster"], ...KEYS, ["users", "Users"], ["catalog", "Keyspaces"], ["clients", "Clients"]],
@@ -43,24 +44,35 @@ async function loadSession(signal) {
 
 function showScope() {
   if (api.local?.keyspace) return fill(scope, h("span", {}, "Keyspace ", h("strong", {}, api.local.keyspace)));
-  const leave = () => {
-    api.leaveKeyspace();
-    if (location.hash === "#/catalog") route();
-    else location.hash = "#/catalog";
-  };
-  fill(scope, api.keyspace() && [h("span", {}, "Keyspace ", h("strong", {}, api.keyspace().name)), h("button", { type: "button", onclick: leave }, "Leave")]);
+  const leave = () => location.assign(api.leaveKeyspace("#/catalog"));
+  fill(scope, api.keyspace && [h("span", {}, "Keyspace ", h("strong", {}, api.keyspace)), h("button", { type: "button", onclick: leave }, "Leave")]);
+}
+
+/** Ends the calls and dialogs of the current view. Returns the signal that ends the next one. */
+function leaveView() {
+  closeDialogs();
+  leaving.abort();
+  leaving = new AbortController();
+  return leaving.signal;
 }
 
 async function route() {
   if (api.takeSecret()) pages = null;
   const [name = "", query = ""] = location.hash.replace(/^#\/?/, "").split("?");
-  leaving.abort();
-  const { signal } = (leaving = new AbortController());
-  if (!pages) await loadSession(signal).catch((error) => signal.aborted || fill(main, h("p", { className: "alarm" }, error.message)));
+  const signal = leaveView();
+  if (api.keyspace && CLUSTER_PAGES.includes(name)) return location.replace(api.leaveKeyspace(location.hash));
+  try {
+    if (!pages) await loadSession(signal);
+    await api.findKeyspace(signal);
+  } catch (error) {
+    if (signal.aborted) return;
+    showScope();
+    fill(main, h("p", { className: "alarm" }, error.message));
+    return;
+  }
   if (!knowsTenant) await addUsersPage(signal);
-  if (signal.aborted || !pages) return;
-  if (name === "cluster" || name === "catalog" || name === "clients") api.leaveKeyspace();
-  const offered = api.keyspace() ? IN_KEYSPACE : pages;
+  if (signal.aborted) return;
+  const offered = api.keyspace ? IN_KEYSPACE : pages;
   const page = offered.find(([one]) => one === name) ?? offered[0];
   showScope();
   document.title = `${page[1]} · kvorum`;
@@ -83,7 +95,7 @@ async function route() {
 
 /** As in etcd, a user who was created without a password cannot be given one. */
 function noPassword(name) {
-  const ctl = api.keyspace() ? `kvorumctl --keyspace=${api.keyspace().name}` : "kvorumctl";
+  const ctl = api.logsInToKeyspace() ? `kvorumctl --keyspace=${api.keyspace}` : "kvorumctl";
   const other = name === "admin" ? "console" : "admin";
   return [
     `The user ${name} has no password, and "user passwd" cannot add one. A certificate does not log in here. Create a user with a password:`,
@@ -95,8 +107,7 @@ function noPassword(name) {
 /** Shows the login form. `reason` explains why the previous login is no longer valid. */
 function signIn(reason = "") {
   if (!reason && main.querySelector(".login")) return; // several concurrent calls were rejected
-  leaving.abort();
-  leaving = new AbortController();
+  leaveView();
   const problem = h("p", { role: "alert", className: "problem" }, reason);
   const form = h(
     "form",
@@ -118,7 +129,7 @@ function signIn(reason = "") {
         }
       },
     },
-    h("h1", {}, "Log in", api.keyspace() && ` to keyspace ${api.keyspace().name}`),
+    h("h1", {}, "Log in", api.logsInToKeyspace() && ` to keyspace ${api.keyspace}`),
     h("p", { className: "field" }, h("label", { htmlFor: "name" }, "User"), h("input", { id: "name", name: "name", autocomplete: "username", required: true, autocapitalize: "off" })),
     h("p", { className: "field" }, h("label", { htmlFor: "password" }, "Password"), h("input", { id: "password", name: "password", type: "password", autocomplete: "current-password", required: true })),
     problem,
@@ -132,6 +143,9 @@ function signIn(reason = "") {
 
 api.on.login = api.local ? route : signIn;
 window.addEventListener("hashchange", route);
+// A document in the back/forward cache must not hold one of the browser's few connections with a watch.
+window.addEventListener("pagehide", leaveView);
+window.addEventListener("pageshow", (event) => event.persisted && route());
 document.querySelector(".skip").addEventListener("click", (event) => {
   event.preventDefault(); // the URL fragment is used for routing
   main.focus();

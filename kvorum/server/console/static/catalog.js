@@ -93,7 +93,7 @@ function row(one, busy) {
   return h(
     "tr",
     {},
-    h("th", { scope: "row", title: one.identities.join(", ") }, one.state === "active" ? h("button", { type: "button", className: "link", onclick: () => (api.enterKeyspace(one), (location.hash = "#/keys")) }, one.name) : one.name),
+    h("th", { scope: "row", title: one.identities.join(", ") }, one.state === "active" ? h("button", { type: "button", className: "link", onclick: () => api.enterKeyspace(one.name) }, one.name) : one.name),
     h("td", {}, one.state, one.alarms.map((alarm) => h("strong", { className: "problem" }, ` ${alarm}`)), h("small", { className: "id" }, `epoch ${one.epoch}`)),
     number(size(one.used_bytes)),
     number(one.quota_bytes ? [size(one.quota_bytes), gauge(one.name, one.used_bytes, one.quota_bytes)] : "none"),

@@ -64,6 +64,11 @@ export function button(text, action, given = {}) {
   return h("button", { type: "button", onclick: doing(action), ...given }, text);
 }
 
+/** Cancels every dialog of `ask`. */
+export function closeDialogs() {
+  for (const dialog of document.querySelectorAll("dialog")) dialog.dispatchEvent(new Event("cancel"));
+}
+
 /**
  * Shows a form in a dialog. `fields` is a list of {name, label, type, value, options, required, help}; the result
  * is an object by name, or null.

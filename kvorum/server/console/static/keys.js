@@ -2,8 +2,9 @@
 
 import * as api from "/console/api.js";
 import { after, count, decode, encode, read as unescape, show, size } from "/console/bytes.js";
+import { differences } from "/console/diff.js";
 import { ask, button, doing, fill, h, say } from "/console/dom.js";
-import { difference, textIn, formatsOf } from "/console/values.js";
+import { textIn, formatsOf } from "/console/values.js";
 
 const PAGE = 100;
 const AT_ONCE = 200;
@@ -265,32 +266,37 @@ function editor(details, kv, leave, signal) {
   const text = decode(kv.value);
   const area = h("textarea", { value: text, rows: Math.min(30, Math.max(6, text.split("\n").length + 1)), spellcheck: false, "aria-label": "New value" });
   const meanwhile = h("div", {});
-  let modified = kv.modified;
   // A text field normalizes line endings to LF. Restore CRLF if the value used it.
   const back = text.includes("\r\n") ? (value) => value.replaceAll("\n", "\r\n") : (value) => value;
-  const save = async () => {
-    const { done, revision } = await api.put(kv.key, encode(back(area.value)), modified, kv.lease);
+  /** Saves unless the key differs from `seen`, the version that the user has seen; null stands for a deleted key. */
+  const saveOver = async (seen) => {
+    const value = encode(back(area.value));
+    const { done, revision } = await (seen ? api.update(kv.key, value, seen.modified) : api.create(kv.key, value));
     if (done) {
       say(`Saved at revision ${revision}.`, "good");
       await showKey(details, kv.key, signal);
       return;
     }
     const now = await api.read(kv.key);
-    modified = now?.modified ?? 0;
-    fill(
-      meanwhile,
-      h("p", { className: "alarm" }, now ? `Nothing was saved: another client changed this key at revision ${now.modified}. Its changes are shown below. Save again to overwrite them.` : "Nothing was saved: another client deleted this key. Save again to re-create it."),
-      now && differences(text, decode(now.value) ?? "(binary)"),
-    );
+    // The second click of a double click may hit the button of a conflict that the first one has only just shown.
+    const overwrite = (event) => event.detail <= 1 && saveOver(now);
+    fill(meanwhile, conflict(kv, now), h("p", { className: "toolbar" }, button(now ? "Overwrite" : "Re-create", overwrite, { className: "danger" })));
   };
-  return [area, h("p", { className: "toolbar" }, button("Save", save, { className: "primary" }), button("Cancel", leave)), meanwhile];
+  return [area, h("p", { className: "toolbar" }, button("Save", () => saveOver(kv), { className: "primary" }), button("Cancel", leave)), meanwhile];
 }
 
-function differences(before, now) {
-  const lines = difference(before, now);
-  if (lines === null) return h("p", { className: "empty" }, "Too long to compare.");
-  if (!lines.some(([sign]) => sign !== " ")) return h("p", { className: "empty" }, "No difference.");
-  return h("pre", { className: "difference" }, lines.map(([sign, line]) => h("span", { className: { "+": "added", "-": "removed" }[sign] ?? "" }, `${sign} ${line.slice(0, 5000)}\n`)));
+/** Describes how another client has changed a key during an edit. */
+function conflict(edited, now) {
+  if (!now) {
+    const cause = edited.lease ? "this key was deleted, or its lease has ended. If you re-create it, it has no lease and never expires" : "another client deleted this key";
+    return h("p", { className: "alarm" }, `Nothing was saved: ${cause}.`);
+  }
+  const lease = now.lease ? `It now has the lease ${BigInt(now.lease).toString(16)}, which it keeps if you overwrite the value.` : "It no longer has a lease.";
+  const text = decode(now.value);
+  return [
+    h("p", { className: "alarm" }, `Nothing was saved: another client changed this key at revision ${now.modified}. Its changes are shown below.`, now.lease !== edited.lease && ` ${lease}`),
+    text === null ? h("p", { className: "empty" }, "Binary value.") : differences(decode(edited.value), text),
+  ];
 }
 
 async function removeOne(details, kv, signal) {
@@ -336,7 +342,7 @@ async function create(prefix) {
   if (answer === null) return;
   const key = unescape(answer.key);
   const lease = answer.ttl ? (await api.call("lease/grant", { TTL: answer.ttl })).ID : "";
-  const { done } = await api.put(key, encode(answer.value), 0, lease);
+  const { done } = await api.create(key, encode(answer.value), lease);
   if (!done) {
     if (lease) await api.call("lease/revoke", { ID: lease });
     throw new Error("This key already exists: nothing was changed.");

@@ -163,7 +163,7 @@ async function showContests(place, claims, signal) {
 
 /** Names the clients that hold the leases. Only members list clients, and only for root. */
 async function showHolders(place, held, signal) {
-  const query = new URLSearchParams([["keyspace", api.keyspace()?.name ?? ""], ...held.map((one) => ["lease", one.claimants[0].lease])]);
+  const query = new URLSearchParams([["keyspace", api.keyspace], ...held.map((one) => ["lease", one.claimants[0].lease])]);
   try {
     const { clients, unreachable } = await api.get(`clients?${query}`, signal);
     for (const { claimants: [{ lease }], client } of held) {
@@ -207,7 +207,7 @@ async function heldSince(name, holder, now, signal) {
 
 /** The members' samples of time and revision for the last 30 minutes. Proxies and named keyspaces have none. */
 async function sampled(signal) {
-  if (document.documentElement.dataset.served !== "member" || api.keyspace()) return [];
+  if (document.documentElement.dataset.served !== "member" || api.keyspace) return [];
   const { members } = await api.get("cluster?since=0", signal);
   return members.flatMap((one) => one.samples.filter((sample) => sample.revision)).sort((one, other) => one.at - other.at);
 }
