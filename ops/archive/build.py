@@ -42,6 +42,14 @@ set -- "${LC_CTYPE+=$LC_CTYPE}" "${PYTHONEXECUTABLE+=$PYTHONEXECUTABLE}" "${__PY
 unset PYTHONEXECUTABLE __PYVENV_LAUNCHER__ # Python reads these even with -I.
 exec "$4/bin/python" -I -B "$4/libexec/@NAME@" "$@"
 """  # noqa: E501
+_CALL_MAIN: Final = """
+
+if __name__ == "__main__":  # A worker of `multiprocessing` imports this file again, under another name.
+    undo_launcher()
+    from {module} import {function}
+
+    sys.exit({function}())
+"""
 _RUN_SCRIPT: Final = """\
 export KVORUM_TOOLS="${KVORUM_TOOLS:-${1%/*}/bin}"
 script=$1/libexec/@NAME@
@@ -102,7 +110,7 @@ def write_launchers(root: Path, entry_points: dict[str, str]) -> None:
     shutil.copy(CHECKOUT / "ops/systemd/kvorum-snapshot", libexec)
     for name, entry_point in entry_points.items():
         module, function = entry_point.split(":")
-        call = f"\nfrom {module} import {function}\n\nsys.exit({function}())\n"
+        call = _CALL_MAIN.format(module=module, function=function)
         (libexec / name).write_text((HERE / "entry.py").read_text() + call)
     for name in (*entry_points, "kvorum-snapshot"):
         text = (HERE / "launcher.sh").read_text() + (_RUN_PYTHON if name in entry_points else _RUN_SCRIPT)

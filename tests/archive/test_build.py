@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import shutil
 import sys
 import tarfile
 
@@ -84,6 +85,38 @@ def test_component_is_listed_only_with_its_licence_text(root):
     assert (root / "licenses/a/COPYING").read_text() == "terms"
 
 
+def add_python(root):
+    (root / "python/bin").mkdir()
+    (root / "python/bin/python").symlink_to(os.path.realpath(sys.executable))
+
+
+@pytest.mark.live
+def test_worker_of_multiprocessing_does_not_run_the_command_again(root):
+    write_launchers(root, {"kvorumctl": "program:main"})
+    add_python(root)
+    entry = root / "python/libexec/kvorumctl"
+    entry.write_text(entry.read_text().replace("import sys\n", f"import sys\nsys.path.append({str(root)!r})\n"))
+    (root / "program.py").write_text(
+        "import multiprocessing, sys\n"
+        "def work(): print(sys.argv[1:])\n"
+        "def main(): multiprocessing.get_context('spawn').Process(target=work).start()\n"
+    )
+    assert run([root / "bin/kvorumctl", "check", "perf"]).stdout == "['check', 'perf']\n"
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("name", ["kvorumctl", "kvorum-snapshot"])
+@pytest.mark.parametrize("beside", ["bin", "python"])
+def test_copied_launcher_says_that_it_must_be_a_link(root, tmp_path, name, beside):
+    write_launchers(root, {"kvorumctl": "json:dumps"})
+    for directory in {"bin", beside}:
+        (tmp_path / directory).mkdir()
+    copy = shutil.copy(root / "bin" / name, tmp_path / "bin")
+    error = run([copy], status=127).stderr
+    assert "copied out of its archive" in error
+    assert f"ln -sf ARCHIVE_DIRECTORY/bin/{name} {copy}" in error
+
+
 @pytest.mark.live
 @pytest.mark.parametrize("names", ["", "PATH CDPATH PYTHONHOME PYTHONEXECUTABLE LC_CTYPE file"])
 @pytest.mark.parametrize("command", ["./second", "current/bin/kvorumctl", "bin/kvorumctl"])
@@ -91,8 +124,7 @@ def test_launcher_resolves_links_and_preserves_arguments_and_variables(root, tmp
     write_launchers(root, {"kvorumctl": "json:dumps"})
     entry = root / "python/libexec/kvorumctl"
     entry.write_text(entry.read_text().replace("sys.exit(dumps())", "print(dumps([sys.argv, dict(os.environ)]))"))
-    (root / "python/bin").mkdir()
-    (root / "python/bin/python").symlink_to(os.path.realpath(sys.executable))
+    add_python(root)
     links = {"current": root.name, "bin": "current/bin", "first": "bin/kvorumctl", "second": "first"}
     for name, target in links.items():
         (tmp_path / name).symlink_to(target)

@@ -10,32 +10,12 @@ import pytest
 from kvorum.install.layout import FILE_LIST
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind
-from ops.archive.build import NAME
 from tests.commands import TIMEOUTS, run
 from tests.waiting import DEADLINE_S, wait_for
 
 ARCHIVE = os.environ.get("KVORUM_TEST_ARCHIVE")
 
 pytestmark = [pytest.mark.live, pytest.mark.smoke, pytest.mark.skipif(not ARCHIVE, reason="run by `make test-dist`")]
-
-
-@pytest.fixture(scope="module")
-def root(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("archive")
-    run(["tar", "--touch", "-xf", ARCHIVE, "-C", directory])
-    root = (directory / NAME).rename(directory / "a b%s$HOME")
-    before = {path: path.stat().st_mtime_ns for path in root.rglob("*")}
-    yield root
-    assert {path: path.stat().st_mtime_ns for path in root.rglob("*")} == before
-
-
-@pytest.fixture
-def host(tmp_path):
-    """The options of a subprocess."""
-    for module in ("json", "kvorum", "sitecustomize"):
-        (tmp_path / f"{module}.py").write_text("import os; os._exit(99)")
-    names = ("PYTHONPATH", "PYTHONHOME", "PYTHONEXECUTABLE", "PYTHONMALLOC", "PYTHONIOENCODING")
-    return {"cwd": tmp_path, "env": dict.fromkeys(names, str(tmp_path))}
 
 
 @contextmanager
