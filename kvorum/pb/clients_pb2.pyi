@@ -82,7 +82,7 @@ class ClientList(_message.Message):
     def __init__(self, servers: _Optional[_Iterable[_Union[ServerProcess, _Mapping[str, object]]]] = ..., clients: _Optional[_Iterable[_Union[ClientInfo, _Mapping[str, object]]]] = ...) -> None: ...
 
 class ServerProcess(_message.Message):
-    __slots__ = ("name", "address", "index", "count", "release", "connections", "matches", "certificate_expires_s", "problem", "error", "report_age_s", "has_stopped", "client_url", "lacks_auth", "routing", "expired", "expiring", "reload_error", "expects_proxies", "ignores_catalog", "is_redacted")
+    __slots__ = ("name", "address", "index", "count", "release", "connections", "matches", "certificate_expires_s", "problem", "error", "report_age_s", "has_stopped", "client_url", "lacks_auth", "routing", "expired", "expiring", "reload_error", "expects_proxies", "ignores_catalog", "is_redacted", "aliases")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -104,6 +104,7 @@ class ServerProcess(_message.Message):
     EXPECTS_PROXIES_FIELD_NUMBER: _ClassVar[int]
     IGNORES_CATALOG_FIELD_NUMBER: _ClassVar[int]
     IS_REDACTED_FIELD_NUMBER: _ClassVar[int]
+    ALIASES_FIELD_NUMBER: _ClassVar[int]
     name: str
     address: str
     index: int
@@ -125,7 +126,8 @@ class ServerProcess(_message.Message):
     expects_proxies: bool
     ignores_catalog: bool
     is_redacted: bool
-    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., index: _Optional[int] = ..., count: _Optional[int] = ..., release: _Optional[str] = ..., connections: _Optional[int] = ..., matches: _Optional[int] = ..., certificate_expires_s: _Optional[int] = ..., problem: _Optional[str] = ..., error: _Optional[str] = ..., report_age_s: _Optional[float] = ..., has_stopped: _Optional[bool] = ..., client_url: _Optional[str] = ..., lacks_auth: _Optional[bool] = ..., routing: _Optional[bytes] = ..., expired: _Optional[_Union[ClientSample, _Mapping[str, object]]] = ..., expiring: _Optional[_Union[ClientSample, _Mapping[str, object]]] = ..., reload_error: _Optional[str] = ..., expects_proxies: _Optional[bool] = ..., ignores_catalog: _Optional[bool] = ..., is_redacted: _Optional[bool] = ...) -> None: ...
+    aliases: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., index: _Optional[int] = ..., count: _Optional[int] = ..., release: _Optional[str] = ..., connections: _Optional[int] = ..., matches: _Optional[int] = ..., certificate_expires_s: _Optional[int] = ..., problem: _Optional[str] = ..., error: _Optional[str] = ..., report_age_s: _Optional[float] = ..., has_stopped: _Optional[bool] = ..., client_url: _Optional[str] = ..., lacks_auth: _Optional[bool] = ..., routing: _Optional[bytes] = ..., expired: _Optional[_Union[ClientSample, _Mapping[str, object]]] = ..., expiring: _Optional[_Union[ClientSample, _Mapping[str, object]]] = ..., reload_error: _Optional[str] = ..., expects_proxies: _Optional[bool] = ..., ignores_catalog: _Optional[bool] = ..., is_redacted: _Optional[bool] = ..., aliases: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ClientSample(_message.Message):
     __slots__ = ("count", "names")

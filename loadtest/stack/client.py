@@ -125,7 +125,7 @@ class Load:
 
 async def run(args: argparse.Namespace, journal: TextIO) -> None:
     tls = TLS(args.cacert, args.cert, args.key)
-    async with AsyncClient(args.endpoints, tls=tls, user=args.user, password=args.password) as db:
+    async with AsyncClient(args.endpoints.split(","), tls=tls, user=args.user, password=args.password) as db:
         await Load(db, args, journal).serve()
 
 

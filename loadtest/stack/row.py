@@ -6,6 +6,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import cycle
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,7 +17,7 @@ from loadtest.cutover.clients import Clients, running_program
 from loadtest.generators.go_load import LoadFailed
 from loadtest.harness.launcher import READY_TIMEOUT_S, Kind, use_etcd
 from loadtest.harness.secure_cluster import PASSWORD
-from loadtest.stack.check import Journals, Stored, check, longest_pause_s, outstanding
+from loadtest.stack.check import Journals, Loss, Stored, check, longest_pause_s, outstanding
 from loadtest.stack.client import event_rows
 from loadtest.stack.faults import FAULTS
 from loadtest.stack.servers import TENANTS, WITH_PASSWORD, Stack
@@ -52,19 +53,39 @@ class Result(NamedTuple):
 def _running_clients(plan: Plan, stack: Stack, tenant: str) -> Iterator[dict[str, Clients]]:
     programs = {f"{tenant}-{language}{n}": program for language, program in plan.programs.items() for n in (1, 2)}
     names, tls = list(programs), stack.deployment.tls(tenant)
-    shared = {"endpoints": stack.gateway.address, "prefix": f"{tenant}/"}
+    topology = FAULTS[plan.fault].topology
+    shared = {"prefix": f"{tenant}/"}
     if stack.kind is Kind.KVORUM and tenant == WITH_PASSWORD:
         shared |= {"user": tenant, "password": PASSWORD}
     with contextlib.ExitStack() as resources:
         clients = {}
         # A client's rival has the other language and starts at the other proxy.
-        for name, rival in zip(names, reversed(names), strict=True):
-            flags = {**shared, "ttl": plan.ttl_s, "name": name, "rival": rival}
-            if stack.kind is Kind.KVORUM and name.startswith(f"{tenant}-go"):  # etcd's proxy would pin them to itself
+        for name, rival, route in zip(names, reversed(names), cycle(topology.routes)):
+            flags = {**shared, "endpoints": stack.endpoints(route), "ttl": plan.ttl_s, "name": name, "rival": rival}
+            # etcd's proxy would pin them to itself.
+            if topology.has_auto_sync and stack.kind is Kind.KVORUM and name.startswith(f"{tenant}-go"):
                 flags["auto-sync"] = "1s"
             journal = Path(plan.logs, f"{name}.jsonl")
             clients[name] = resources.enter_context(running_program(programs[name], journal, tls, flags))
         yield clients
+
+
+@contextlib.contextmanager
+def _running_crowds(plan: Plan, stack: Stack) -> Iterator[list[Clients]]:
+    """Connects the topology's further clients. Without Go there are none."""
+    crowds = FAULTS[plan.fault].topology.crowds if "go" in plan.programs else {}
+    tenant = TENANTS[0]
+    with contextlib.ExitStack() as resources:
+        running = []
+        for index, (route, count) in enumerate(crowds.items()):
+            name = f"crowd{index}"
+            flags = {"endpoints": stack.endpoints(route), "prefix": f"{tenant}/", "name": name, "ttl": plan.ttl_s}
+            journal = Path(plan.logs, f"{name}.jsonl")
+            program = running_program(plan.programs["go"], journal, stack.deployment.tls(tenant), flags)
+            crowd = resources.enter_context(program)
+            crowd.command("crowd", count)
+            running.append(crowd)
+        yield running
 
 
 def _wait(clients: Mapping[str, Clients], is_done: Callable[[Sequence[Record]], object], timeout_s: float) -> list[str]:
@@ -130,14 +151,14 @@ def run(plan: Plan) -> Result:
         use_etcd(plan.etcd)
     fault = FAULTS[plan.fault]
     _log("starting the servers")
-    stack = Stack(
-        Kind.ETCD if plan.etcd else Kind.KVORUM, Path(plan.directory), Path(plan.logs), one_name=plan.one_name
-    )
+    kind = Kind.ETCD if plan.etcd else Kind.KVORUM
+    stack = Stack(kind, Path(plan.directory), Path(plan.logs), fault.topology.proxy_flags, one_name=plan.one_name)
     with contextlib.ExitStack() as resources:
         tenants = {tenant: resources.enter_context(_running_clients(plan, stack, tenant)) for tenant in TENANTS}
         clients = {name: client for group in tenants.values() for name, client in group.items()}
         stack.start()
         _log("starting the clients")
+        crowds = resources.enter_context(_running_crowds(plan, stack))
         # They connect in turn, so the gateway gives each proxy one client of each tenant and language.
         for client in clients.values():
             client.command("connect", EMPTY_REVISION)
@@ -159,6 +180,7 @@ def run(plan: Plan) -> Result:
         for reason in broken:
             _log(reason)
         losses = [loss for tenant, group in tenants.items() for loss in _find_losses(stack, tenant, group, repaired_s)]
+        losses += [Loss.LEASE_LOST.value for crowd in crowds for _ in select(crowd.records(), "lease lost")]
         losses += ["servers not recovered"] * len(broken)
         return _summarize({name: client.records() for name, client in clients.items()}, start_s, end_s, losses)
 

@@ -2,7 +2,7 @@
 
 import datetime
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -37,7 +37,9 @@ class Stack:
     The servers are never closed: they exit with the namespaces.
     """
 
-    def __init__(self, kind: Kind, directory: Path, logs: Path, *, one_name: bool) -> None:
+    def __init__(
+        self, kind: Kind, directory: Path, logs: Path, proxy_flags: Mapping[str, str], *, one_name: bool
+    ) -> None:
         self.kind = kind
         self.network = network = Network(directory)
         hosts = [network.add_host() for _ in range(6)]
@@ -54,7 +56,7 @@ class Stack:
         for name, host in (("proxy1", hosts[3]), ("proxy2", hosts[4])):
             flags = cluster.client_flags | cluster.server_flags
             if kind is Kind.KVORUM:
-                flags = cluster.proxy_credentials(name, (host.ip, hosts[5].ip))
+                flags = cluster.proxy_credentials(name, (host.ip, hosts[5].ip)) | dict(proxy_flags)
             self.proxies.append(Proxy(kind, directory, endpoints, flags, name, host))
         self.gateway = Gateway(kind, directory, [proxy.address for proxy in self.proxies], host=hosts[5])
         self.servers = [*self.members, *self.proxies, self.gateway]
@@ -86,6 +88,10 @@ class Stack:
         return self.cluster.client(
             self.cluster.addresses, keyspace=tenant, keyspace_user="root", keyspace_password=PASSWORD
         )
+
+    def endpoints(self, names: Sequence[str]) -> str:
+        """Returns the addresses of these servers, as the value of a client's flag."""
+        return ",".join(server.address for server in self.servers if server.name in names)
 
     def tier_of(self, server: Server) -> Sequence[Server]:
         return self.members if server in self.members else self.proxies if server in self.proxies else [server]

@@ -6,10 +6,10 @@ another tenant.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable
 from copy import copy
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from kvorum.base.net.urls import parse_host_port, split_host_port
 from kvorum.base.protocol.methods import MEMBER_LIST
@@ -25,6 +25,8 @@ from kvorum.proxy.operator.siblings import Siblings
 from kvorum.proxy.settings.config import DEFAULT_ADDRESS, ProxyConfig
 from kvorum.server.json_api.call import JsonHead
 
+_SCHEMES: Final = {b"http": "http", b"https": "https"}
+
 
 class MemberList:
     """A member checks the login and supplies the header."""
@@ -33,6 +35,7 @@ class MemberList:
         self._scheme = "http" if config.listen_tls is None else "https"
         self._self = Member(name=name, clientURLs=[config.client_url])
         self._is_explicit = config.has_explicit_url
+        self._keeps_bare_addresses = config.keeps_bare_addresses
         self._port = config.listen_addr.rpartition(":")[2]
         self._registry, self._siblings = registry, siblings
 
@@ -44,7 +47,9 @@ class MemberList:
                 return callers.tenant_at(call.peer, _with_authority(head, authority))
 
             def reply(listed: MemberListResponse) -> None:
-                members = self.members(head.authority, tenant_at, is_http=isinstance(head, JsonHead))
+                is_http = isinstance(head, JsonHead)
+                scheme = None if is_http else _SCHEMES.get(head.scheme)
+                members = self.members(head.authority, tenant_at, is_http=is_http, scheme=scheme)
                 call.reply(MemberListResponse(header=listed.header, members=members).SerializeToString())
 
             def on_listed(code: int, text: str, listed: MemberListResponse) -> None:
@@ -60,8 +65,13 @@ class MemberList:
 
         return with_admission(callers, MEMBER_LIST, serve)
 
-    def members(self, authority: str, tenant_at: Callable[[str], object], *, is_http: bool) -> list[Member]:
-        """If no other address leads to its tenant, the client stays at the one that it has dialed."""
+    def members(
+        self, authority: str, tenant_at: Callable[[str], object], *, is_http: bool, scheme: str | None = None
+    ) -> list[Member]:
+        """Returns the list for a client that has dialed `authority`, with `scheme` if that is known.
+
+        If no other address leads to its tenant, the client stays at the one that it has dialed.
+        """
         # HTTP has default ports. A gRPC client that sends none has omitted it, or has overridden the authority.
         is_complete = is_http or split_host_port(authority) is not None
         address = authority if is_complete else f"{authority}:{self._port}"
@@ -70,26 +80,34 @@ class MemberList:
             members = (self._registry.members if self._registry is not None else []) or [self._self]
             members = [member for member in members if not (is_http and _address_of(member) == DEFAULT_ADDRESS)]
         else:
-            others, aliases = (self._siblings.members, self._siblings.aliases) if self._siblings else ((), ())
-            members = self._alternatives(dialed, others, aliases, is_certain=is_complete)
+            members = self._alternatives(dialed, is_certain=is_complete)
         tenant = tenant_at(authority)
         members = [member for member in members if tenant_at(_address_of(member)) is tenant] or [dialed]
-        return [self._with_scheme(member) for member in members] if is_http else members
+        if self._keeps_bare_addresses and not is_http:
+            return members
+        return [_with_scheme(member, scheme or self._scheme) for member in members]
 
-    def _alternatives(
-        self, dialed: Member, others: Sequence[Member], aliases: Collection[str], *, is_certain: bool
-    ) -> list[Member]:
-        """Older Go clients send their first endpoint as the authority to all proxies."""
+    def _alternatives(self, dialed: Member, *, is_certain: bool) -> list[Member]:
+        """Returns all proxies if the client has dialed one of them, by any of its names.
+
+        That need not be this one: older Go clients send their first endpoint as the authority to all proxies.
+        """
+        siblings = self._siblings
+        others = siblings.members if siblings else []
         address, proxies = _address_of(dialed).lower(), [self._self, *others]
         if any(address == _address_of(member).lower() for member in proxies):
             return proxies
-        if address in aliases:
+        if siblings and address in siblings.aliases:
             return [dialed, *others]
+        if siblings and (named := siblings.member_with_alias(address)):
+            named_as_dialed = Member(name=named.name, clientURLs=dialed.clientURLs)
+            return [named_as_dialed if member == named else member for member in proxies]
         return [dialed] if is_certain else [dialed, *proxies]  # a gateway or load balancer fails over by itself
 
-    def _with_scheme(self, member: Member) -> Member:
-        url = member.clientURLs[0]
-        return member if "://" in url else Member(name=member.name, clientURLs=[f"{self._scheme}://{url}"])
+
+def _with_scheme(member: Member, scheme: str) -> Member:
+    url = member.clientURLs[0]
+    return member if "://" in url else Member(name=member.name, clientURLs=[f"{scheme}://{url}"])
 
 
 def _address_of(member: Member) -> str:

@@ -21,11 +21,16 @@ from kvorum.pb.rpc_pb2 import Member, MemberListResponse
 from kvorum.proxy.operator.own_calls import OWN_CALL_FIELDS, Spawn
 from kvorum.proxy.settings.config import ProxyConfig
 from kvorum.proxy.settings.namespaces_file import NamespacesFile
+from kvorum.proxy.settings.own_names import is_alias
 from kvorum.server.clients.merge import FORGET_S, QUERY_TIMEOUT_S
 
 CURRENT_S: Final = 1.0
 MAX_WAIT_S: Final = 0.5
 """A member or name server that responds later counts only for the next client."""
+
+DRAINING: Final = "draining"
+LACKS_HOST: Final = "without a certificate for"
+"""Two problems in a status. With the second, a proxy still serves the clients that dial another of its names."""
 
 _LIST_PROXIES: Final = ProxyReport(lists_proxies=True).SerializeToString()
 
@@ -56,13 +61,18 @@ class Siblings:
 
     @property
     def members(self) -> list[Member]:
+        return [_as_member(other) for other in self._others()]
+
+    def member_with_alias(self, address: str) -> Member | None:
+        """Returns the other proxy to which this address also leads, if there is one."""
+        return next((_as_member(other) for other in self._others() if address in other.aliases), None)
+
+    def _others(self) -> list[ServerProcess]:
+        """Returns the last report of each other proxy with the same tenants."""
         own = self._status()
         latest = {other.client_url: other for _, other in sorted(self._reports.values(), key=lambda report: report[0])}
-        return [
-            Member(name=other.name, clientURLs=[url.removeprefix("https://")])
-            for url, other in sorted(latest.items())
-            if url != own.client_url and other.routing == own.routing
-        ]
+        latest.pop(own.client_url, None)
+        return [other for _, other in sorted(latest.items()) if other.routing == own.routing]
 
     def workers_since(self, since: float) -> list[ServerProcess]:
         """The other proxies' workers that have reported since then. Those of older releases report no routing."""
@@ -83,10 +93,14 @@ class Siblings:
             self._refreshing = self._spawn(self._refresh())
         self._spawn(_call_after(self._refreshing, timeout_s and timeout_s / 2, callback))
 
-    async def _refresh(self) -> None:
+    def look_up_aliases(self) -> asyncio.Task[None]:
+        """Updates `aliases` in the background, unless that is in progress."""
         if self._lookup is None or self._lookup.done():
             self._lookup = self._spawn(self._find_aliases())
-        pending: list[asyncio.Future[Any]] = [self._lookup, self.poll()]
+        return self._lookup
+
+    async def _refresh(self) -> None:
+        pending: list[asyncio.Future[Any]] = [self.look_up_aliases(), self.poll()]
         await asyncio.wait(pending, timeout=MAX_WAIT_S)
         now = self._upstream.now()
         self._reports = {key: report for key, report in self._reports.items() if now - report[0] < FORGET_S}
@@ -127,8 +141,15 @@ class Siblings:
         host, port = split_host_port(self._status().client_url.removeprefix("https://")) or ("", "")
         names = [name.lower() for name in self._hosts() if "*" not in name]
         own, *others = await asyncio.gather(*map(_resolve, (host, *names)))
-        same = [name for name, addresses in zip(names, others, strict=True) if addresses & own]
+        same = [name for name, addresses in zip(names, others, strict=True) if is_alias(name, addresses, host, own)]
         self.aliases = {f"[{name}]:{port}" if ":" in name else f"{name}:{port}" for name in same}
+
+
+def _as_member(proxy: ServerProcess) -> Member:
+    """Returns its entry in the member list, with an address for which it has a certificate."""
+    if proxy.problem.startswith(LACKS_HOST) and proxy.aliases:
+        return Member(name=proxy.name, clientURLs=[proxy.aliases[0]])
+    return Member(name=proxy.name, clientURLs=[proxy.client_url.removeprefix("https://")])
 
 
 async def _call_after(task: asyncio.Task[None], timeout_s: float | None, callback: Callable[[], None]) -> None:
@@ -136,8 +157,8 @@ async def _call_after(task: asyncio.Task[None], timeout_s: float | None, callbac
     callback()
 
 
-async def _resolve(host: str) -> set[object]:
+async def _resolve(host: str) -> set[str]:
     with suppress(OSError, UnicodeError):  # a certificate may have names that only its clients can resolve
         found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
-        return {address[0] for *_, address in found}
+        return {str(address[0]) for *_, address in found}
     return set()

@@ -1,57 +1,98 @@
-"""--drain-period=auto: a stopping worker drains only while another proxy serves.
+"""--drain-period=auto: a stopping worker drains only while its clients move to another proxy.
 
-A draining proxy refuses connections. Without another proxy, a drain would only prolong its clients' outage.
+It cannot know whether a client can reach another proxy, so it accepts connections until it stops, and serves those who
+return. Refusing them would also make gRPC back off for longer than the restart takes, and so miss this proxy when the
+next one stops. Gateways learn from their pings to prefer another proxy, and load balancers from the health check.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Hashable
 from typing import Final
 
 from kvorum.base.telemetry.log import Logger
 from kvorum.pb.clients_pb2 import ServerProcess
-from kvorum.proxy.operator.siblings import Siblings
+from kvorum.proxy.operator.siblings import DRAINING, LACKS_HOST, Siblings
 from kvorum.server.clients.merge import UNRESPONSIVE_S
-
-DRAINING: Final = "draining"
-LACKS_HOST: Final = "without a certificate for"
-"""Two problems in a status. With the second, a proxy still serves the clients that dial another of its names."""
 
 CONNECTION_S: Final = 0.025
 """Clients that wait for their turn are still served, whereas those that queue at a busy proxy can lose leases."""
 POLL_S: Final = 0.25
 RESTART_S: Final = 10.0
 """A proxy that has reported this recently may be back, and about to report again."""
+NOTICE_S: Final = 1.5
+"""From the signal to the first retirement. A gateway needs a ping, and a probe of a proxy that has just restarted."""
+TRIAL_S: Final = 8.0
+"""The interval at which returning clients are counted. It outlasts three health checks of a load balancer, and the
+backoff of gRPC clients from the previous proxy of a rolling restart."""
+FUTILE_FRACTION: Final = 0.9
+"""If this many of the retired clients return, the drain only adds a reconnect."""
+
+Clients = Callable[[], Collection[Hashable]]
+"""Returns the open connections of clients."""
 
 
 async def drain_if_replaceable(
     siblings: Siblings | None,
-    connections: int,
+    clients: Clients,
     drain: Callable[[float], asyncio.Future[None]],
+    max_s: float,
     now: Callable[[], float],
     logger: Logger,
 ) -> None:
-    """Returns when the worker should stop. It accepts and serves clients until `drain` is called with a period."""
-    if siblings is None or not connections:
-        logger.info("stopping without a drain", reason="no --credentials" if connections else "no clients")
+    """Returns when the worker should stop, within `max_s`. `drain` retires the connections over a period."""
+    signaled_at = now()
+    if siblings is None or not clients():
+        logger.info("stopping without a drain", reason="no --credentials" if clients() else "no clients")
         return
     if (other := await _find_serving(siblings, now)) is None:
         logger.info("stopping without a drain", reason="the members list no other proxy that serves")
         return
     logger.info("another proxy serves", name=other.name, address=other.address)
-    draining = drain(connections * CONNECTION_S)
+    await asyncio.sleep(signaled_at + NOTICE_S - now())
+    started_at = now()
+    period_s = min(max(1, len(clients())) * CONNECTION_S, signaled_at + max_s - started_at)
+    returns = _Returns(clients, period_s, started_at)
+    draining = drain(period_s)
     try:
-        while not draining.done():
+        # Clients that have returned may still be backing off from the other proxy, if that has just restarted.
+        while not draining.done() or (clients() and now() < started_at + TRIAL_S):
             # A proxy that is not ready still counts, so that an election does not end the drain.
             recent = siblings.workers_since(now() - UNRESPONSIVE_S)
             if all(worker.has_stopped or worker.problem == DRAINING for worker in recent):
                 logger.warn("ending the drain early: no other proxy serves")
                 return
+            if returns.is_futile(now()):
+                logger.info("ending the drain early: the clients return to this proxy")
+                return
             siblings.poll()
-            await asyncio.wait([draining], timeout=POLL_S)
+            await asyncio.sleep(POLL_S)
     finally:
         draining.cancel()
+
+
+class _Returns:
+    """Compares the new connections with those that a drain has retired in the same interval."""
+
+    def __init__(self, clients: Clients, period_s: float, now: float) -> None:
+        self._clients = clients
+        self._period_s = period_s
+        self._known = set(clients())
+        self._total = len(self._known)
+        self._counted_at = now
+
+    def is_futile(self, now: float) -> bool:
+        """Returns whether an interval has just ended in which nearly all retired clients came back."""
+        elapsed_s = now - self._counted_at
+        if elapsed_s < TRIAL_S:
+            return False
+        present = set(self._clients())
+        returned = len(present - self._known)
+        retired = self._total * elapsed_s / self._period_s
+        self._known = present
+        self._counted_at = now
+        return returned >= FUTILE_FRACTION * retired
 
 
 async def _find_serving(siblings: Siblings, now: Callable[[], float]) -> ServerProcess | None:

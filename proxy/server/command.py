@@ -46,6 +46,7 @@ from kvorum.proxy.settings.config import (
     read_metrics_addr,
 )
 from kvorum.proxy.settings.credentials import find_files
+from kvorum.proxy.settings.own_names import resolves_as_machine_name
 from kvorum.server.audit.settings import AuditSettings
 
 TLS_VERSIONS: Final = ("TLS1.2", "TLS1.3")
@@ -125,7 +126,7 @@ FLAGS: Final = (
     duration("grpc-keepalive-timeout", "Timeout for a client's response to a keepalive ping.", 20),
     text(
         "drain-period",
-        "Time over which a stopping proxy closes client connections; auto drains only if another proxy serves.",
+        "Time over which a stopping proxy closes client connections; auto drains only if they move to another proxy.",
         "0s",
     ),
     duration("shed-after", "Close client connections after this long without reaching any member; 0 disables.", 4),
@@ -208,6 +209,7 @@ def _config_of(flags: ParsedFlags) -> ProxyConfig:
         metrics_addr=read_metrics_addr(flags["metrics-addr"]),
         advertise_client_url=flags["advertise-client-url"],
         has_explicit_url="advertise-client-url" in flags.changed or bool(flags["resolver-prefix"]),
+        keeps_bare_addresses=_keeps_bare_addresses(flags),
         resolver_prefix=flags["resolver-prefix"],
         resolver_ttl_s=flags["resolver-ttl"],
         namespace=flags["namespace"],
@@ -253,6 +255,12 @@ def _config_of(flags: ParsedFlags) -> ProxyConfig:
     )
 
 
+def _keeps_bare_addresses(flags: ParsedFlags) -> bool:
+    if "advertise-client-url" in flags.changed:
+        return True
+    return bool(flags["resolver-prefix"]) and not flags["address"]
+
+
 def _drain_period_s(value: str) -> float:
     try:
         return MAX_AUTO_DRAIN_S if value == "auto" else float(parse_value(DURATION, value) / 1e9)
@@ -278,13 +286,23 @@ def _expand_addresses(flags: ParsedFlags) -> None:
             raise StartFailed(
                 "--address must be one at which clients reach this proxy; --listen-addr may be a wildcard"
             )
-        flags.set_defaults({"listen-addr": address, "advertise-client-url": address})
+        flags.set_defaults({"listen-addr": _listen_address(flags, address), "advertise-client-url": address})
     if flags["join"]:
         # With the scheme they equal the members' own URLs, so the first sync changes no connection.
         uses_tls = any(flags[name] for name in ("credentials", "cacert", "cert", "insecure-skip-tls-verify"))
         scheme = "https://" if uses_tls else "http://"
         endpoints = [scheme + _with_port("--join", item, MEMBER_PORT) for item in strip_items(flags["join"])]
         flags.set_defaults({"endpoints": endpoints, "endpoints-auto-sync-interval": JOIN_SYNC_NS})
+
+
+def _listen_address(flags: ParsedFlags, address: str) -> str:
+    """Returns the wildcard for a name that only other machines resolve to this one's real address, as members do.
+
+    A proxy that admits clients without a certificate stays on the loopback address.
+    """
+    host, port = parse_host_port(address, PROXY_PORT)
+    has_mtls = flags["credentials"] or flags["trusted-ca-file"]
+    return f"0.0.0.0:{port}" if has_mtls and resolves_as_machine_name(host) else address
 
 
 def _with_port(flag: str, text: str, default_port: int) -> str:

@@ -38,7 +38,8 @@ from kvorum.pb.clients_pb2 import ServerProcess
 from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
 from kvorum.proxy.http.routes import HttpRoutes, OperatorRoutes
 from kvorum.proxy.metrics.workers import READY_WORKERS, WorkerMetrics
-from kvorum.proxy.server.auto_drain import DRAINING, LACKS_HOST, drain_if_replaceable
+from kvorum.proxy.operator.siblings import DRAINING, LACKS_HOST
+from kvorum.proxy.server.auto_drain import drain_if_replaceable
 from kvorum.proxy.server.listeners import BoundSocket
 from kvorum.proxy.server.services import Services
 from kvorum.proxy.server.shedding import shed_while_unreachable
@@ -48,7 +49,6 @@ from kvorum.proxy.settings.credentials import Credential, read_credential
 from kvorum.proxy.settings.dialing import dial_options
 from kvorum.proxy.settings.tls import reloading_listen_context
 from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
-from kvorum.server.clients.merge import UNRESPONSIVE_S
 from kvorum.server.grpc_metrics import grpc_metrics
 from kvorum.server.json_api.gateway import JsonGateway
 
@@ -127,6 +127,8 @@ class Proxy:
     async def listen(self) -> None:
         worker = self._worker
         await self._worker_metrics.open()
+        if self.services.siblings is not None:
+            self.services.siblings.look_up_aliases()
         async with asyncio.TaskGroup() as tasks:  # early clients wait in the accept queue
             tasks.create_task(self.upstream.search.choose_first_endpoint())
             tasks.create_task(self._keyspaces.catalog.wait_for_first_polls())
@@ -143,20 +145,22 @@ class Proxy:
         self._pages.is_draining = True  # before the decision, so that two stopping proxies do not rely on each other
         max_s = self._config.drain_period_s
         if not self._config.has_auto_drain:
+            self._listeners[self.server].close()
+            self._worker.clients.close()
             await self._drain_over(max_s)
             return
+        self.server.divert_gateways()
         await drain_if_replaceable(
             self.services.siblings,
-            self.server.connections_open,
-            lambda period_s: self.spawn(self._drain_over(min(period_s, max_s - UNRESPONSIVE_S))),
+            lambda: self.server.clients,
+            lambda period_s: self.spawn(self._drain_over(period_s)),
+            max_s,
             self.upstream.now,
             self._logger,
         )
 
     async def _drain_over(self, period_s: float) -> None:
-        """Turn new clients away, and move the connected ones elsewhere over the drain period."""
-        self._listeners[self.server].close()
-        self._worker.clients.close()
+        """Retires the clients' connections evenly over the drain period."""
         self.spawn(self.services.deregister())
         self._logger.info("draining connections", connections=self.server.connections_open, period=f"{period_s:g}s")
         await self.server.retire_all(period_s)
@@ -217,6 +221,7 @@ class Proxy:
             name=credential.name,
             address=config.address,
             client_url=url if "://" in (url := config.client_url) else f"https://{url}",
+            aliases=sorted(siblings.aliases) if (siblings := self.services.siblings) else (),
             routing=self._keyspaces.routing,
             index=self._worker.index,
             count=config.workers,

@@ -72,6 +72,8 @@ class ProxyConfig:
     advertise_client_url: str
     has_explicit_url: bool
     """Whether --advertise-client-url or --resolver-prefix is set."""
+    keeps_bare_addresses: bool = False
+    """Whether gRPC's member list adds no scheme, because etcd's flags choose its addresses. jetcd requires one."""
     resolver_prefix: str
     resolver_ttl_s: int
     namespace: str

@@ -98,6 +98,7 @@ class Server:
         self.resets_backoff = False
         """Whether they are rejected by a completed handshake and a GOAWAY, which gRPC counts as a success."""
         self.ping_connections: set[ServedProtocol] = set()
+        self.diverts_gateways = False
         self.on_violation = on_violation
         self.denial_of: Callable[[Peer], Status | None] = lambda _peer: None
         """Why a connection is no longer served. Call `check_clients` when its result may have changed."""
@@ -203,12 +204,16 @@ class Server:
         for protocol in self.clients:
             protocol.abort()
 
+    def divert_gateways(self) -> None:
+        """Makes gateways send new clients to another server if they have one. They leave the connected ones here."""
+        self.diverts_gateways = True
+
     async def retire_all(self, period_s: float) -> None:
-        """Retires the connections one by one, evenly over the period. Returns at its end, or when all have closed.
-        Close the listeners first."""
-        waiting = list(self._protocols)
+        """Retires the clients' present connections one by one, evenly over the period. Returns at its end, or when no
+        client is connected. Close the listeners or call `divert_gateways` first."""
+        waiting = list(self._protocols - self.ping_connections)
         count, started_at = len(waiting), time.monotonic()
-        while self._protocols and (elapsed_s := time.monotonic() - started_at) < period_s:
+        while self.connections_open and (elapsed_s := time.monotonic() - started_at) < period_s:
             while waiting and count - len(waiting) <= count * elapsed_s / period_s:
                 if (protocol := waiting.pop()) in self._protocols:
                     protocol.retire()
@@ -410,7 +415,8 @@ class AcceptedProtocol(asyncio.Protocol):
             transport.abort()
             return
         server.ping_connections.add(self)
-        is_full = self._first_bytes == ping.CAPACITY_PING and server.shared.pool.ledger.is_short
+        wants_no_clients = server.diverts_gateways or server.shared.pool.ledger.is_short
+        is_full = wants_no_clients and self._first_bytes == ping.CAPACITY_PING
         self._serves_only_pings, self._first_bytes = True, b""
         self._accepted_at = time.monotonic()  # the next ping is due within the preface timeout
         transport.write(ping.NOT_READY if not server.is_ready() else ping.FULL if is_full else ping.READY)

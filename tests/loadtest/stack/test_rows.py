@@ -45,7 +45,9 @@ def test_partition_is_silent_and_affects_only_its_hosts(tmp_path):
 @pytest.mark.root
 @pytest.mark.full
 @pytest.mark.timed
-@pytest.mark.parametrize("row", ["roll-proxies", "hang-proxy", "cut-leader", "cut-proxy-from-members"])
+@pytest.mark.parametrize(
+    "row", ["roll-proxies", "hang-proxy", "cut-leader", "cut-proxy-from-members", "drain-site-proxy"]
+)
 @pytest.mark.usefixtures("namespaces")
 def test_single_fault_causes_no_loss(row, tmp_path, monkeypatch, has_go_modules):
     monkeypatch.setattr(stack, "has_go", lambda: has_go_modules)

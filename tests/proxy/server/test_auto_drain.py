@@ -1,7 +1,11 @@
-"""With --drain-period=auto, a stopping proxy drains only while another one serves."""
+"""With --drain-period=auto, a stopping proxy drains only while its clients move to another one."""
 
 import asyncio
+import contextlib
+import http.client
+import os
 import signal
+import ssl
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -12,10 +16,15 @@ from kvorum.errors import Code
 from kvorum.pb.clients_pb2 import ClientQuery, ServerProcess
 from kvorum.proxy.operator.siblings import Siblings
 from kvorum.proxy.server.auto_drain import drain_if_replaceable
+from loadtest.harness.launcher import Kind
+from loadtest.harness.proxies import Gateway
 from tests import virtual_time
 from tests.identities.site import Site, watching
+from tests.upgrade.releases import LAST_RELEASE, export_source_tree, use_source_tree
+from tests.waiting import wait_for
 
 OWN = ServerProcess(name="own", address="own:1", client_url="https://balancer:1", routing=b"same")
+MAX_S = 60
 DRAINING, STOPPED, NOT_READY = {"problem": "draining"}, {"has_stopped": True}, {"problem": "not ready"}
 
 
@@ -25,12 +34,15 @@ def reports(start_s=-20, end_s=30, **fields):
     return [(second + 0.95, same | fields) for second in range(start_s, end_s)]
 
 
-def stop(history, *, connections=1000, delays_s=(0,), code=Code.OK):
-    """Returns the drain's period, whether it was completed, and the time until the stop. Each member has a delay."""
+def stop(history, *, connections=1000, delays_s=(0,), code=Code.OK, returns=lambda _index, _elapsed_s: False):
+    """Returns the drain's period, whether it was completed, and the time until the stop. Each member has a delay.
+
+    `returns` decides whether a client comes back, from its number and the time of its retirement.
+    """
 
     async def scenario():
         loop, result = asyncio.get_running_loop(), SimpleNamespace(period_s=None, is_complete=False)
-        signaled_at = loop.time()
+        signaled_at, clients = loop.time(), set(range(connections))
 
         def call(path, _request, done, _fields, _timeout_s, endpoint=None):
             now = loop.time() - signaled_at
@@ -40,14 +52,23 @@ def stop(history, *, connections=1000, delays_s=(0,), code=Code.OK):
 
         async def drain(period_s):
             result.period_s = period_s
-            await asyncio.sleep(period_s)
+            result.started_s = loop.time() - signaled_at
+            for index in range(connections):
+                due_s = result.started_s + index * period_s / connections
+                if (wait_s := signaled_at + due_s - loop.time()) > 0:
+                    await asyncio.sleep(wait_s)
+                clients.remove(index)
+                if returns(index, due_s):
+                    clients.add(connections + index)
             result.is_complete = True
 
         endpoints = SimpleNamespace(all=[SimpleNamespace(address="member", delay_s=delay_s) for delay_s in delays_s])
         upstream = SimpleNamespace(loop=loop, now=loop.time, call=call, endpoints=endpoints)
         siblings = Siblings(upstream, lambda: OWN, tuple, loop.create_task)
         stopping = loop.create_task(
-            drain_if_replaceable(siblings, connections, lambda s: loop.create_task(drain(s)), loop.time, Mock())
+            drain_if_replaceable(
+                siblings, lambda: clients, lambda s: loop.create_task(drain(s)), MAX_S, loop.time, Mock()
+            )
         )
         while not stopping.done():
             virtual_time.clock.advance(0.02)
@@ -74,6 +95,33 @@ def stop(history, *, connections=1000, delays_s=(0,), code=Code.OK):
 def test_proxy_drains_completely_if_the_other_serves(history):
     result = stop(history)
     assert result.period_s == 25 and result.is_complete
+
+
+@pytest.mark.parametrize(
+    "returns",
+    [
+        pytest.param(lambda index, _: index % 5, id="a fifth can move"),
+        pytest.param(lambda _, elapsed_s: elapsed_s < 6, id="load balancer after three health checks"),
+    ],
+)
+def test_drain_is_completed_if_it_moves_some_clients(returns):
+    assert stop(reports(), returns=returns).is_complete
+
+
+@pytest.mark.parametrize("connections", [1, 40, 1000, 10_000])
+def test_proxy_whose_clients_return_serves_them_for_the_trial_and_then_stops(connections):
+    result = stop(reports(), connections=connections, returns=lambda *_: True)
+    assert 9 < result.after_s < 10.5
+
+
+def test_small_drain_starts_after_gateways_have_noticed_and_ends_with_its_clients():
+    result = stop(reports(), connections=4)
+    assert result.started_s >= 1.5 and result.after_s < 2.5
+
+
+def test_large_drain_ends_within_the_maximum():
+    result = stop(reports(end_s=70), connections=5000)
+    assert result.is_complete and MAX_S - 1 < result.after_s < MAX_S + 0.5
 
 
 @pytest.mark.parametrize("delays_s", [(1.5,), (0, 60)])
@@ -110,7 +158,7 @@ def test_drain_ends_early_when_the_other_proxy_drains_stops_or_dies(then, within
 
 def test_proxy_without_credentials_logs_why_it_does_not_drain():
     drain, logger = Mock(), Mock()
-    asyncio.run(drain_if_replaceable(None, 1, drain, float, logger))
+    asyncio.run(drain_if_replaceable(None, lambda: [1], drain, MAX_S, float, logger))
     assert not drain.called and logger.info.call_args.kwargs == {"reason": "no --credentials"}
 
 
@@ -128,3 +176,42 @@ def test_first_of_two_real_proxies_drains_and_the_last_does_not(tmp_path, flags)
                 assert proxy.stop() == -signal.SIGTERM
         assert [len(proxy.log_records("draining connections")) for proxy in proxies] == [1, 0]
         assert proxies[0].log_records("another proxy serves")[0]["name"] == "last"
+
+
+def connect(server, context):
+    """Returns an open connection on which a request has been served."""
+    connection = http.client.HTTPSConnection(server.address, context=context)
+    connection.request("GET", "/version")
+    assert connection.getresponse().read()
+    return connection
+
+
+def certificate_at(server, context):
+    with contextlib.closing(connect(server, context)) as connection:
+        return connection.sock.getpeercert(binary_form=True)
+
+
+@pytest.mark.timed
+@pytest.mark.full
+@pytest.mark.parametrize("gateway_release", [None, LAST_RELEASE])
+def test_draining_proxy_serves_clients_without_another_and_gateways_prefer_the_other(tmp_path, gateway_release):
+    tree = gateway_release and export_source_tree(gateway_release, tmp_path)
+    with Site(tmp_path) as site:
+        site.start_cluster()
+        first, other = (site.start_proxy(name, flags={"drain-period": "auto"}) for name in ("first", "other"))
+        only = Gateway(Kind.KVORUM, tmp_path, [first.address], name="only")
+        both = Gateway(Kind.KVORUM, tmp_path, [first.address, other.address], name="both")
+        for gateway in (only, both):
+            use_source_tree(gateway, tree)
+            site.enter_context(gateway)
+        tls = site.tls("root")
+        context = ssl.create_default_context(cafile=tls.ca)
+        context.load_cert_chain(tls.certificate, tls.key)
+        of_first, of_other = certificate_at(first, context), certificate_at(other, context)
+        for _ in range(400):  # Half of them reach the first proxy, and make its drain last 5 s.
+            site.callback(connect(both, context).close)
+
+        os.kill(first.pid, signal.SIGTERM)
+        wait_for(lambda: first.log_records("draining connections"))
+        assert {certificate_at(both, context) for _ in range(4)} == {of_other}
+        assert certificate_at(first, context) == certificate_at(only, context) == of_first

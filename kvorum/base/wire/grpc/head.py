@@ -62,6 +62,7 @@ class Head:
         "path",
         "rejection",
         "route",
+        "scheme",
         "timeout_s",
         "trailers",
         "user_agent",
@@ -71,6 +72,8 @@ class Head:
     """`/package.Service/Method`."""
     metadata: codec.Metadata
     authority: str
+    scheme: bytes
+    """As the client has dialed, which a TLS terminator on the path does not change."""
     user_agent: str
     content_length: int | None
     timeout_s: float | None
@@ -91,6 +94,7 @@ class Head:
         head.path = self.path
         head.metadata = self.metadata
         head.authority = self.authority
+        head.scheme = self.scheme
         head.user_agent = self.user_agent
         head.content_length = self.content_length
         head.gzip = self.gzip
@@ -130,6 +134,7 @@ def parse_request(fields: list[hpack.Field] | None, routes: Callable[[str], obje
     """
     head = Head.__new__(Head)
     head.path = head.authority = head.user_agent = ""
+    head.scheme = b""
     head.metadata = codec.NO_METADATA
     head.content_length = head.timeout_s = head.route = head.rejection = head.http = None
     head.gzip = head.malformed = head.trailers = False
@@ -163,6 +168,7 @@ def parse_request(fields: list[hpack.Field] | None, routes: Callable[[str], obje
             return head
         head.content_length = int(length)
     head.path = path.decode("utf-8", "surrogateescape")
+    head.scheme = pseudo[b":scheme"]
     values = dict(regular)
     head.authority = pseudo.get(b":authority", values.get(b"host", b"")).decode("utf-8", "surrogateescape")
     head.rejection = _check_grpc(head, pseudo[b":method"], values)

@@ -2,6 +2,7 @@ package main
 
 // One client of `make stack`. It records losses instead of exiting, and loadtest/stack/check.py checks them.
 // loadtest/stack/client.py is the same client in Python, and describes the commands.
+// Only this one has the command `crowd N`, which connects N nearly idle clients instead.
 
 import (
 	"context"
@@ -20,6 +21,7 @@ const (
 	steadyInterval = 200 * time.Millisecond
 	steadyTimeout  = 5 * time.Second
 	briefHold      = 400 * time.Millisecond
+	crowdPerLease  = 10
 )
 
 var (
@@ -47,10 +49,24 @@ func runSteady() {
 				delay := time.Duration(*steadyTTL*index) * time.Second / time.Duration(3*count)
 				time.AfterFunc(delay, func() { holdLease(newSession(db)) })
 			}
+		case "crowd":
+			connectCrowd(count)
 		default:
 			log.Fatal("unknown command: ", command)
 		}
 		fmt.Println(0)
+	}
+}
+
+// connectCrowd opens clients that make one call each, and of which some hold a lease. gRPC keeps them connected to
+// all their endpoints.
+func connectCrowd(count int) {
+	for index := range count {
+		db := connect()
+		get(db, *prefix)
+		if index%crowdPerLease == 0 {
+			go holdLease(newSession(db))
+		}
 	}
 }
 
