@@ -100,7 +100,9 @@ class Driver:
         self._leadership = leadership = Leadership(self._read_context, config, links, fronts, now, logger)
         reconfiguration = Reconfiguration(member_id, config, remotes, transport, leadership, forwarder, now, logger)
         self._reconfiguration = reconfiguration
-        self._stall_detector = StallDetector(config, delivery, writer, log, reconfiguration, forwarder, now, logger)
+        self._stall_detector = StallDetector(
+            config, delivery, indexes, writer, log, reconfiguration, forwarder, now, logger
+        )
         self._capability_gate = CapabilityGate(
             member_id, transport.connected_since, forwarder.query_applied, forwarder.reject_batch, now, logger
         )

@@ -191,13 +191,14 @@ class RaftUnderTest:
         self.disk_thread = ManualDisk(self.wal, self.clock)
         self.wire = FakeTransport(network, member)
         self.received = FakeReceivedSnapshots()
+        self.indexes = SharedIndexes()
         self.driver = Driver(
             member_id=member,
             incarnation=INCARNATION,
             config=config or child.config,
             remotes=remotes or {},
             links=cast(Links, self.links),
-            indexes=SharedIndexes(),
+            indexes=self.indexes,
             transport=self.wire,
             storage=HostStorage(self.wal, self.disk_thread, self.received),
             runtime=HostRuntime(self.clock, Random(member), self.log.logger),
@@ -300,6 +301,7 @@ class Group:
             self.clock.now_s += 0.1
             for name, member in self.members.items():
                 if name not in stalled:
+                    member.indexes.count_apply_tick()
                     member.send_control(Kind.PROGRESS, PROGRESS.pack(member.wal.last_index))
                 member.driver.tick()
             self.settle()

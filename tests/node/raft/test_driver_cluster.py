@@ -265,6 +265,24 @@ def test_leader_with_stalled_apply_transfers_leadership(group: Group) -> None:
     assert group.leader() == C
 
 
+def test_leader_with_blocked_apply_transfers_leadership_without_a_writer(group: Group) -> None:
+    group.elect(A)
+    group.tick(20, stalled=[A, B])
+    assert group.leader() == C
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("ticks", "stalled", "new_entries"), [(5, [A], 0), (12, [A], 1), (50, MEMBERS, 1)])
+def test_idle_leader_keeps_leadership_if_apply_is_blocked_briefly_or_on_all_members(
+    group: Group, ticks: int, stalled: list[int], new_entries: int
+) -> None:
+    leader = group.elect(A)
+    term, commit = leader.driver.term_and_commit
+    group.tick(ticks, stalled=stalled)
+    group.tick(30)
+    assert leader.driver.term_and_commit == (term, commit + new_entries)
+
+
 @pytest.mark.slow
 def test_leader_keeps_leadership_if_apply_is_stalled_on_all_members(group: Group) -> None:
     """One request can take many seconds; when the first has executed it, the others are given time to do so, too."""
