@@ -14,9 +14,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from inspect import GEN_CLOSED, getgeneratorstate, isgenerator
 from math import inf
 from typing import Final, Protocol
 
+from kvorum.base.wire.admission.retry_order import RetryQueue
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.state_machine import StateMachine
 
@@ -57,7 +59,7 @@ class _Reads:
     def __init__(self) -> None:
         self.waiting: deque[tuple[int, Task]] = deque()
         """The short reads, each with the number of the last parked request that must be executed before it."""
-        self.queued: deque[Task] = deque()
+        self.queued: RetryQueue[Task] = RetryQueue()
         """The long reads that have not started."""
         self.running: deque[Task] = deque()
         """The long reads that have started. They get slices in rotation."""
@@ -190,7 +192,7 @@ class DeferredWork:
             if may_begin:
                 is_waiting_blocked = self._serve_waiting(waiting, executed, deadline)
             if may_start and len(running) < max(1, spare_tasks):
-                running.append(queued.popleft())
+                _start_next(queued, running)
             if may_read and running:
                 _step(running, blocked)
             is_over = self._now() >= deadline
@@ -211,6 +213,17 @@ class DeferredWork:
     def close(self) -> None:
         """Releases all database views. Pending reads get no response."""
         self.reads.clear()
+
+
+def _start_next(queued: RetryQueue[Task], running: deque[Task]) -> None:
+    while queued and _is_cancelled(queued[0]):
+        queued.drop_oldest()
+    if queued:
+        running.append(queued.take())
+
+
+def _is_cancelled(task: Task) -> bool:
+    return isgenerator(task) and getgeneratorstate(task) == GEN_CLOSED
 
 
 def _step(tasks: deque[Task], blocked: list[Task]) -> None:

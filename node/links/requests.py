@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from kvorum import errors
 from kvorum.base.protocol.limits import MAX_NAME_BYTES as MAX_NAME_BYTES
 from kvorum.base.protocol.ranges import HEALTH_PROBES
-from kvorum.node.links.ops import CALLER, WAITS_FOR
+from kvorum.node.links.ops import CALLER, EVERY_QUEUE, QUEUE, WAITS_FOR
 from kvorum.node.links.ops import Op as Op
 
 
@@ -175,6 +175,11 @@ def read_waits_for(op: int, flags: int, body: bytes) -> int:
     if flags & PROBE or (body in HEALTH_PROBES and op == Op.RANGE):
         return 0
     return CALLER if body == DESCRIBE_IMMEDIATELY and op == Op.DESCRIBE else WAITS_FOR[op]
+
+
+def overtakes_queue(op: int, flags: int, body: bytes) -> bool:
+    """Whether a request does not depend on keys, so that it need not wait for all parked requests."""
+    return not read_waits_for(op, flags, body) & (QUEUE | EVERY_QUEUE)
 
 
 def pack_user(name: str, revision: int, method: AuthMethod) -> bytes:

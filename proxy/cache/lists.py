@@ -20,13 +20,12 @@ from typing import Final, Protocol
 from google.protobuf.message import DecodeError
 
 from kvorum.base.protocol.methods import TXN
-from kvorum.base.protocol.ranges import FROM_KEY
+from kvorum.base.protocol.ranges import FROM_KEY, has_range_end
 from kvorum.base.runtime.memory import shares
 from kvorum.base.timers import Timer
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER, Code
 from kvorum.pb.rpc_pb2 import RangeRequest, ResponseHeader
-from kvorum.pb.varint import read_varint
 from kvorum.proxy.callers.checks import credentials_of, permission_check_txn
 from kvorum.proxy.callers.resolver import Caller
 from kvorum.proxy.forward.terms import header_field_of
@@ -61,12 +60,8 @@ def max_response_bytes() -> int:
 
 
 def is_shareable(request: bytes) -> bool:
-    """Whether a RangeRequest has a range end, in the field order of every encoder. For one key, a check would cost as
-    much as the read."""
-    if not 3 < len(request) <= MAX_REQUEST_BYTES or request[0] != 0x0A or request[1] & request[2] & 0x80:
-        return False
-    end = 2 + request[1] if request[1] < 0x80 else sum(read_varint(request, 1))
-    return request[end : end + 1] == b"\x12"
+    """Whether a RangeRequest is a list of ordinary size. For one key, a check would cost as much as the read."""
+    return len(request) <= MAX_REQUEST_BYTES and has_range_end(request)
 
 
 class ListCall(Protocol):

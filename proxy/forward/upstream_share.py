@@ -1,7 +1,8 @@
 """One keyspace's share of the proxy's connection to a cluster, which all keyspaces use.
 
 Its calls in flight are bounded, so that its requests cannot fill the connection, nor its responses the event loop. As
-at a member, reads never wait behind writes. Its streams deliver their messages in time slices.
+at a member, reads never wait behind writes, nor health probes and logins behind either. Its streams deliver their
+messages in time slices.
 """
 
 from __future__ import annotations
@@ -12,13 +13,15 @@ from collections.abc import Callable
 from typing import Final
 
 from kvorum.base.protocol.keyspaces import ROUTES, route_of
-from kvorum.base.protocol.methods import AUTHENTICATE, HEALTH_CHECK, IDEMPOTENT
+from kvorum.base.protocol.methods import AUTHENTICATE, HEALTH_CHECK, IDEMPOTENT, RANGE
+from kvorum.base.protocol.ranges import HEALTH_GETS
 from kvorum.base.protocol.releases import is_read_only_txn, is_release
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.base.upstream.interfaces import CLIENT_DENIED, is_denied
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S, PendingCall, Upstream
 from kvorum.base.wire.admission.call_window import CallWindow
 from kvorum.base.wire.admission.rejections import Reason, reject
+from kvorum.base.wire.admission.wait_queue import ReadWaitQueue
 from kvorum.base.wire.grpc.calls import (
     CANCELLED_TEXT,
     ClientCall,
@@ -46,6 +49,7 @@ MAX_SESSION_WAIT_S: Final = 60.0
 SWEEP_INTERVAL_S: Final = 0.5
 
 _READS: Final = tuple(sorted(IDEMPOTENT))
+_URGENT: Final = (AUTHENTICATE, HEALTH_CHECK)
 
 
 class UpstreamShare:
@@ -53,7 +57,10 @@ class UpstreamShare:
 
     def __init__(self, upstream: Upstream, slices: TimeSlices, on_rejected: Callable[[], None]) -> None:
         self._upstream = upstream
-        self._reads, self._writes = CallWindow(WINDOW_CALLS, WINDOW_BYTES), CallWindow(WINDOW_CALLS, WINDOW_BYTES)
+        self._reads = CallWindow(WINDOW_CALLS, WINDOW_BYTES, ReadWaitQueue)
+        self._writes = CallWindow(WINDOW_CALLS, WINDOW_BYTES)
+        self._urgent = CallWindow(WINDOW_CALLS, WINDOW_BYTES)
+        self._windows = (self._reads, self._writes, self._urgent)
         self.on_rejected = on_rejected
         self._loop = asyncio.get_running_loop()
         self._time = TimeShare(slices)
@@ -61,10 +68,7 @@ class UpstreamShare:
 
     def call(self, path: str, message: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None) -> WindowCall:
         """See `Upstream.call`."""
-        window = self._reads if path.endswith(_READS) else self._writes
-        # Parsing is left until it matters. The proxy's own permission checks are such transactions.
-        if (window.queue or not window.has_capacity()) and is_read_only_txn(path, message):
-            window = self._reads
+        window = self._window_for(path, message)
         call = WindowCall(self._upstream, window, done, len(message))
         if not window.queue and window.has_capacity():
             call.send(path, message, metadata, timeout_s)
@@ -73,7 +77,7 @@ class UpstreamShare:
 
         def resume(error: Status | None) -> None:
             remaining_s = None if timeout_s is None else timeout_s - (time.monotonic() - queued_at)
-            if call.is_abandoned:
+            if call.is_closed:
                 call.finish(Code.CANCELLED, CANCELLED_TEXT, b"")
             elif is_denied(metadata):
                 call.finish(*CLIENT_DENIED, b"")
@@ -85,17 +89,27 @@ class UpstreamShare:
 
         # A release, login or health check waits for as long as its client does.
         method = route_of(path).removeprefix(ROUTES)
-        keeps_session = method in (AUTHENTICATE, HEALTH_CHECK) or is_release(method, message)
-        window.queue.add(resume, queued_at + ((timeout_s or MAX_SESSION_WAIT_S) if keeps_session else RETRY_TIMEOUT_S))
+        keeps_session = window is self._urgent or is_release(method, message)
+        max_wait_s = (timeout_s or MAX_SESSION_WAIT_S) if keeps_session else RETRY_TIMEOUT_S
+        window.queue.add(resume, queued_at + max_wait_s, call)
         if not self._is_sweeping:
             self._is_sweeping = True
             self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
         return call
 
+    def _window_for(self, path: str, message: bytes) -> CallWindow:
+        if path.endswith(_URGENT) or (message in HEALTH_GETS and path.endswith(RANGE)):
+            return self._urgent
+        if path.endswith(_READS):
+            return self._reads
+        # Parsing is left until it matters. The proxy's own permission checks are such transactions.
+        is_full = self._writes.queue or not self._writes.has_capacity()
+        return self._reads if is_full and is_read_only_txn(path, message) else self._writes
+
     def _sweep(self) -> None:
-        for window in (self._reads, self._writes):
+        for window in self._windows:
             window.queue.expire(time.monotonic())
-        self._is_sweeping = bool(self._reads.queue or self._writes.queue)
+        self._is_sweeping = any(window.queue for window in self._windows)
         if self._is_sweeping:
             self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
 
@@ -115,14 +129,14 @@ class UpstreamShare:
 class WindowCall(PieceReceiver):
     """A unary call; the upstream calls it with the outcome."""
 
-    __slots__ = ("_done", "_sent", "_size_bytes", "_upstream", "_window", "is_abandoned")
+    __slots__ = ("_done", "_sent", "_size_bytes", "_upstream", "_window", "is_closed")
 
     def __init__(self, upstream: Upstream, window: CallWindow, done: UnaryDone, size_bytes: int) -> None:
         self._upstream, self._window = upstream, window
         self._done: UnaryDone = done
         self._size_bytes = size_bytes
         self._sent: PendingCall | None = None
-        self.is_abandoned = False
+        self.is_closed = False
 
     def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
         return piece_consumer(self._done, call, size_bytes)
@@ -132,7 +146,7 @@ class WindowCall(PieceReceiver):
         self._sent = self._upstream.call(path, message, self, metadata, timeout_s)
 
     def abandon(self) -> None:
-        self.is_abandoned = True
+        self.is_closed = True
         if self._sent is not None:
             self._sent.abandon()
 

@@ -8,6 +8,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.protocol.methods import WATCH
+from kvorum.base.protocol.ranges import LINEARIZABLE_PROBE
 from kvorum.base.upstream.replies import unmarshal_error_status
 from kvorum.base.wire.grpc.calls import RpcError
 from kvorum.client import api
@@ -19,6 +20,7 @@ from kvorum.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest, Wa
 GET_TIMEOUT_S: Final = 1.0
 WATCH_TIMEOUT_S: Final = 3.0
 
+_PROBE: Final = RangeRequest.FromString(LINEARIZABLE_PROBE)
 _CREATE: Final = WatchRequest(create_request=WatchCreateRequest(key=b"a")).SerializeToString()
 _HEALTHY_ERRORS: Final = (errors.PERMISSION_DENIED.message, errors.USER_EMPTY.message)
 """Authentication errors count as healthy, because the checks send no token."""
@@ -27,7 +29,7 @@ _HEALTHY_ERRORS: Final = (errors.PERMISSION_DENIED.message, errors.USER_EMPTY.me
 async def check(core: Core, *, with_watch: bool) -> str | None:
     """Returns None if the cluster is healthy, and otherwise the reason."""
     try:
-        await core.call(api.RANGE, RangeRequest(key=b"a"), timeout=GET_TIMEOUT_S)
+        await core.call(api.RANGE, _PROBE, timeout=GET_TIMEOUT_S)
     except EtcdError as error:
         if error.message not in _HEALTHY_ERRORS:
             return f"GET ERROR:{'context deadline exceeded' if error.code == Code.DEADLINE_EXCEEDED else error.message}"

@@ -11,6 +11,20 @@ HEALTH_PROBES: Final = (LINEARIZABLE_PROBE, SERIALIZABLE_PROBE)
 """The RangeRequests with which clients and proxies check a member: the key "health" without its value, and a field 1000
 that etcd ignores. That field marks the response as unused, so a member does not make it wait for parked requests."""
 
+HEALTH_GETS: Final = (*HEALTH_PROBES, b"\n\x06health", b"\n\x06health8\x01")
+"""Also the plain gets of that key, as from `etcdctl endpoint health`."""
+
+
+def has_range_end(request: bytes) -> bool:
+    """Whether a serialized RangeRequest has a range end after its key, where every encoder puts it.
+
+    It does not parse the request, so use it only to choose between equivalent ways to serve one.
+    """
+    if len(request) <= 3 or request[0] != 0x0A or request[1] & request[2] & 0x80:  # also a key of 16 KiB
+        return False
+    end = 2 + request[1] if request[1] < 0x80 else 3 + (request[1] & 0x7F | request[2] << 7)
+    return request[end : end + 1] == b"\x12"
+
 
 def covers(start: bytes, end: bytes, key: bytes) -> bool:
     if not end:

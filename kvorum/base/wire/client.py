@@ -189,7 +189,7 @@ class Channel:
         elif len(self._waiting) >= self.limits.waiting_calls:
             self._loop.call_soon(self._fail_call, call, Code.RESOURCE_EXHAUSTED, "grpc: too many waiting calls")
         else:
-            self._waiting.append(call)
+            self._waiting.insert(0 if call.is_urgent else len(self._waiting), call)
             self._connect()
 
     def defer_flush(self) -> None:

@@ -2,14 +2,14 @@
 
 Every read of every keyspace takes one path, `_serve_read`: it is authorized, and goes to its row in `_handler_table`.
 Short reads are served immediately and long ones in slices (`sliced.py`). `_serve_gets` is a shortcut for single-key
-gets that succeed, and leaves everything else to that path.
+gets that succeed, and leaves everything else to that path. `queues.py` decides the order of a backlog.
 """
 
 from __future__ import annotations
 
 from array import array
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterable
 from functools import partial
 from itertools import islice
 from math import inf
@@ -43,6 +43,7 @@ from kvorum.node.apply.reads.backup_age import BackupAge
 from kvorum.node.apply.reads.events import EventsRead, SharedEvents
 from kvorum.node.apply.reads.leases import LeaseReads
 from kvorum.node.apply.reads.linearizable import RANGE, split_linearizable
+from kvorum.node.apply.reads.queues import FrameQueue, QueuedFrame, ReadQueues
 from kvorum.node.apply.reads.records import ReplyBatch, is_valid_forward, iter_reads, range_error, status_of
 from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, MIN_BYTES
 from kvorum.node.apply.reads.sliced import ReadRequest, SlicedReads
@@ -89,9 +90,6 @@ _pack_reply: Final = REPLY.pack
 
 MAX_FORWARDS: Final = 10_000
 
-QueuedFrame = tuple[bytes, int, bool, float]
-"""A frame, the offset served so far, whether the store has all writes acknowledged before it, and its arrival time."""
-
 ReadHandler = Callable[[ReadRequest], bytes | None]
 """Takes an authorized read. Returns the reply, or None if it sends that itself, now or later. Raises ApiError,
 ReadFailed and DecodeError."""
@@ -127,9 +125,9 @@ class ReadDispatcher(SlicedReads):
         self._request_timeout_s = request_timeout_s
         self.read_index = ReadIndex(request_timeout_s)
         self.leases = LeaseReads(outbox, metrics, now, leadership, self.read_index, request_timeout_s)
-        self._queued_frames: dict[int, deque[QueuedFrame]] = {}  # by front
+        self._queues: defaultdict[int, ReadQueues] = defaultdict(ReadQueues)  # by front
         self._abandoned: dict[Requester, frozenset[int]] = {}
-        self._forwards: deque[tuple[bytes, QueuedFrame]] = deque()
+        self._forwards = ReadQueues()
         self._reply_bytes = 0
         self._quota_bytes = quota_bytes
         self._rate_shares = RateShares(machine.keyspaces.settings_of)
@@ -214,13 +212,8 @@ class ReadDispatcher(SlicedReads):
             self.fail([PendingReads(requester, data, offset, arrived_at)], errors.REQUEST_TOO_MANY_REQUESTS)
 
     def _enqueue(self, requester: Requester, data: bytes, offset: int, is_current: bool, arrived_at: float) -> None:
-        if isinstance(requester, bytes):
-            self._forwards.append((requester, (data, offset, is_current, arrived_at)))
-            return
-        queued = self._queued_frames.get(requester)
-        if queued is None:
-            queued = self._queued_frames[requester] = deque()
-        queued.append((data, offset, is_current, arrived_at))
+        queues = self._forwards if isinstance(requester, bytes) else self._queues[requester]
+        queues.arrived.append((requester, (data, offset, is_current, arrived_at)))
 
     def enqueue_ready(self, ready: Iterable[PendingReads]) -> None:
         for requester, data, offset, deadline in ready:
@@ -254,35 +247,52 @@ class ReadDispatcher(SlicedReads):
         Returns whether more can be served immediately.
         """
         more = False
-        for front, queued in self._queued_frames.items():
-            if not queued or not self._outbox.has_credit(front):
-                continue
-            deadline = self._reset_budget()
-            while queued:
-                frame = queued.popleft()
-                offset = self._serve_frame(front, frame, deadline)
-                if offset < len(frame[0]):
-                    queued.appendleft((frame[0], offset, *frame[2:]))
-                    more = True
-                    break
-        if self._forwards:
-            more = self._serve_forwards() or more
+        for front, queues in self._queues.items():
+            if (queues.arrived or queues.has_backlog) and self._outbox.has_credit(front):
+                more = self._serve_queues(queues, self._abandoned.get(front, ())) or more
+        if self._forwards.arrived or self._forwards.has_backlog:
+            more = self._serve_queues(self._forwards, ()) or more
         return more
+
+    def _serve_queues(self, queues: ReadQueues, abandoned: Container[int]) -> bool:
+        """Returns whether reads remain."""
+        if not queues.has_backlog:
+            self._serve_in_order(queues.arrived)
+            queues.has_backlog = bool(queues.arrived)
+            return queues.has_backlog
+        queues.sort_arrived()
+        self._serve_in_order(queues.urgent)
+        queues.is_turn_of_lists = bool(queues.lists) and not (queues.is_turn_of_lists and queues.others)
+        if queues.is_turn_of_lists:
+            self._serve_lists(queues, abandoned)
+        else:
+            self._serve_in_order(queues.others)
+        queues.has_backlog = len(queues) > 0
+        return queues.has_backlog
 
     def _reset_budget(self) -> float:
         """Returns the deadline."""
         self._reply_bytes = 0
         return self._now() + TIME_BUDGET_S
 
-    def _serve_forwards(self) -> bool:
+    def _serve_in_order(self, queue: FrameQueue) -> None:
         deadline = self._reset_budget()
-        while self._forwards:
-            requester, frame = self._forwards.popleft()
+        while queue:
+            requester, frame = queue.popleft()
             offset = self._serve_frame(requester, frame, deadline)
             if offset < len(frame[0]):
-                self._forwards.appendleft((requester, (frame[0], offset, *frame[2:])))
-                return True
-        return False
+                queue.appendleft((requester, (frame[0], offset, *frame[2:])))
+                return
+
+    def _serve_lists(self, queues: ReadQueues, abandoned: Container[int]) -> None:
+        deadline = self._reset_budget()
+        while self._now() < deadline and self._reply_bytes < REPLY_BUDGET_BYTES:
+            for dropped in queues.drop_abandoned_lists(abandoned):
+                self._outbox.fail(dropped.requester, dropped.sequence, *errors.CANCELED)
+            if not queues.lists:
+                return
+            requester, _, record = queues.lists.take()
+            self._serve_frame(requester, record, inf)
 
     def _serve_frame(self, front: Requester, queued: QueuedFrame, deadline: float, has_turn: bool = False) -> int:
         """Serves the rest of a frame until the deadline; returns the offset of the first unserved read.

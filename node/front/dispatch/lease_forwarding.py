@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from kvorum.node.front.dispatch.calls import PendingCalls
 
 MAX_REQUESTS: Final = 20_000
-"""Among tenants, each may use only as many as it leaves free."""
+"""Among tenants, each may use only as many as it leaves free. Keep-alives and TTL queries are counted separately, so
+that a flood of queries costs no lease."""
 
 NO_MEMBER: Final = 0
 
@@ -72,7 +73,8 @@ class LeaseForwarder:
     def __post_init__(self) -> None:
         self._leader = 0
         self._pending: dict[int, _PendingQuery] = {}  # oldest first, so ordered by deadline
-        self._by_address = Counter[bytes]()
+        self._by_op = Counter[int]()
+        self._by_tenant = Counter[tuple[int, bytes]]()  # by op and address
         self._next_request_id = 0
         self._records: list[bytes] = []
 
@@ -86,7 +88,7 @@ class LeaseForwarder:
 
         A timeout fails with `request timed out`, or `no leader` if there was none (L12).
         """
-        if len(self._pending) + (self._by_address[address] if self.calls.windows.has_tenants else 0) >= MAX_REQUESTS:
+        if self._by_op[op] + (self._by_tenant[op, address] if self.calls.windows.has_tenants else 0) >= MAX_REQUESTS:
             call.fail(*reject(Reason.CALL_LIMIT))
             return
         if address:
@@ -96,7 +98,8 @@ class LeaseForwarder:
         now = self.calls.now()
         pending = _PendingQuery(self, request_id, call, op, body, flags, user, address, now + self.calls.timeout_s)
         self._pending[request_id] = pending
-        self._by_address[address] += 1
+        self._by_op[op] += 1
+        self._by_tenant[op, address] += 1
         self._send_to_leader(pending, now)
 
     def on_leader(self, leader: int) -> None:
@@ -145,9 +148,10 @@ class LeaseForwarder:
         if (query := self._pending.pop(request_id, None)) is None:
             return
         self.calls.table.pop(FIRST_FORWARD_SEQUENCE + request_id, None)
-        self._by_address[query.address] -= 1
-        if not self._by_address[query.address]:
-            del self._by_address[query.address]
+        self._by_op[query.op] -= 1
+        self._by_tenant[query.op, query.address] -= 1
+        if not self._by_tenant[query.op, query.address]:
+            del self._by_tenant[query.op, query.address]
         query.call.respond(code, text, message)
         if query.op == Op.LEASE_TIME_TO_LIVE:  # keep-alives belong to a stream, and are not timed
             took_s = self.calls.now() - query.deadline + self.calls.timeout_s

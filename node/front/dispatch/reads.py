@@ -20,9 +20,17 @@ from kvorum.base.wire.routes import RequestContext
 from kvorum.node.front.dispatch.apply_stall import ApplyStall
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_READS, Batcher
 from kvorum.node.front.dispatch.table import CallTable, Pending, Send, Timeouts, new_pending, with_timeout
-from kvorum.node.front.dispatch.windows import KeyspaceWindows, overtakes_queue
+from kvorum.node.front.dispatch.windows import KeyspaceWindows
 from kvorum.node.links.frames import Kind, Process
-from kvorum.node.links.requests import DEFERRABLE, FIRST_READ_SEQUENCE, READ, STREAM_CREDIT, Op, pack_read
+from kvorum.node.links.requests import (
+    DEFERRABLE,
+    FIRST_READ_SEQUENCE,
+    READ,
+    STREAM_CREDIT,
+    Op,
+    overtakes_queue,
+    pack_read,
+)
 from kvorum.node.links.shared_indexes import SharedIndexes
 
 MAX_READS: Final = 100_000

@@ -1,4 +1,4 @@
-"""Gives each keyspace a window of writes and one of reads in the front, with a queue before each.
+"""Gives each keyspace three windows in the front, each with a queue: for writes, reads, and probes and logins.
 
 Apply decides the keyspaces' shares of its time among the requests in flight. The windows keep one keyspace from filling
 the log, the links and the front's limits ahead of the others. A rejected request has not been proposed.
@@ -13,11 +13,13 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from kvorum.base.protocol.keyspaces import ANY_EPOCH
+from kvorum.base.protocol.ranges import HEALTH_GETS
 from kvorum.base.wire.admission.call_window import CallWindow
+from kvorum.base.wire.admission.wait_queue import ReadWaitQueue
 from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.errors import Status
 from kvorum.node.links import ops
-from kvorum.node.links.requests import ADDRESS, DESCRIBE_IMMEDIATELY, INTERNAL_USER, Op, read_waits_for
+from kvorum.node.links.requests import ADDRESS, DESCRIBE_IMMEDIATELY, INTERNAL_USER, Op, overtakes_queue
 from kvorum.node.links.stats import MetricValues
 from kvorum.pb.operator_pb2 import Catalog, Description, ListRequest
 
@@ -61,14 +63,13 @@ _DEFAULT: Final = 0
 _FIND_KEYSPACES: Final = -1
 
 
-def overtakes_queue(op: int, flags: int, body: bytes) -> bool:
-    return not read_waits_for(op, flags, body) & (ops.QUEUE | ops.EVERY_QUEUE)
-
-
 class _Tenant:
     def __init__(self, keyspace_id: int, max_calls: int) -> None:
         self.writes = CallWindow(max_calls, WINDOW_BYTES)
-        self.reads = CallWindow(max_calls, WINDOW_BYTES)
+        self.reads = CallWindow(max_calls, WINDOW_BYTES, ReadWaitQueue)
+        self.urgent = CallWindow(max_calls, WINDOW_BYTES)
+        """For health probes, and for logins, which a client needs to open its keep-alive stream."""
+        self.windows = (self.writes, self.reads, self.urgent)
         self.name = "" if keyspace_id == _DEFAULT else None
         self.describe_at = inf if keyspace_id == _DEFAULT else 0.0
         self.unreported_rejections = 0
@@ -98,14 +99,18 @@ class KeyspaceWindows:
         if op in PRIORITY_OPS or user == INTERNAL_USER:
             return NO_WINDOW
         # What overtakes the default keyspace's queue also bypasses its windows: a proxy logs in and probes there.
-        if not address and overtakes_queue(op, flags or 0, body):
+        overtakes = overtakes_queue(op, flags or 0, body)
+        if overtakes and not address:
             return NO_WINDOW
         keyspace_id = ADDRESS.unpack(address)[0] if address else _DEFAULT
         tenant = self._tenants.get(keyspace_id)
         if tenant is None:
             tenant = self._tenants[keyspace_id] = _Tenant(keyspace_id, self._max_calls(len(self._tenants)))
         tenant.was_used = True
-        window = tenant.writes if flags is None else tenant.reads
+        if overtakes or (body in HEALTH_GETS and op == Op.RANGE):
+            window = tenant.urgent
+        else:
+            window = tenant.writes if flags is None else tenant.reads
         if not window.queue and window.has_capacity():
             window.enter(len(body))
             return window
@@ -163,20 +168,20 @@ class KeyspaceWindows:
 
     def expire(self, now: float) -> None:
         for tenant in list(self._tenants.values()):
-            for window in (tenant.writes, tenant.reads):
+            for window in tenant.windows:
                 tenant.unreported_rejections += window.queue.expire(now)
                 window.resume_queued()  # a request that was never sent has left its window without `release`
 
     def fail_all(self, status: Status) -> None:
         for tenant in list(self._tenants.values()):
-            for window in (tenant.writes, tenant.reads):
+            for window in tenant.windows:
                 window.queue.resume_all(status)
 
     def tick(self, calls_so_far: int) -> None:
         """Forgets idle keyspaces, and looks for named ones if `calls_so_far` shows that the front is in use."""
         self._report_rejections()
         for keyspace_id, tenant in list(self._tenants.items()):
-            was_used, tenant.was_used = tenant.was_used, bool(tenant.writes.calls or tenant.reads.calls)
+            was_used, tenant.was_used = tenant.was_used, any(window.calls for window in tenant.windows)
             if not was_used and not tenant.was_used:
                 del self._tenants[keyspace_id]
         now = self._calls.now()
@@ -209,7 +214,7 @@ class KeyspaceWindows:
         elif (tenant := self._tenants.get(keyspace_id)) is not None:
             entry = Description.FromString(message).entry
             tenant.name = entry.name
-            for window in (tenant.writes, tenant.reads):
+            for window in tenant.windows:
                 window.weight = min(entry.settings.weight or 1, MAX_WINDOW_WEIGHT)
                 window.resume_queued()
         due_at = self._calls.now() + REFRESH_S

@@ -226,6 +226,7 @@ class KeepAliveStream(OpenStream):
             self._member,
             caller,
             lambda user: query_leader(_Renewal(self, token), Op.LEASE_KEEP_ALIVE, request, 0, user),
+            is_release=True,  # other calls that wait for their tokens must not get it rejected
         )
 
     def on_half_close(self) -> None:

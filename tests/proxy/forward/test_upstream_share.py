@@ -7,9 +7,10 @@ import pytest
 
 from kvorum import errors
 from kvorum.base.protocol import keyspaces, methods
+from kvorum.base.protocol.ranges import LINEARIZABLE_PROBE
 from kvorum.base.tenancy.time_slices import SLICE_S, TimeSlices
 from kvorum.errors import Code
-from kvorum.pb.rpc_pb2 import TxnRequest
+from kvorum.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvorum.proxy.forward import upstream_share
 from kvorum.proxy.forward.upstream_share import UpstreamShare
 
@@ -57,6 +58,17 @@ def test_queued_calls_start_in_order_unless_expired_or_abandoned(run):
     run(scenario)
 
 
+@pytest.mark.parametrize(("path", "expected"), [(methods.RANGE, b"newest"), (methods.PUT, b"oldest")])
+def test_newest_read_starts_first_after_a_client_has_given_up(run, path, expected):
+    async def scenario(world):
+        calls = [world.start(message, path=path) for message in (b"first", b"left", b"oldest", b"newest")]
+        calls[1].abandon()
+        world.sent[b"first"][0](0, "", b"")
+        assert list(world.sent) == [b"first", expected]
+
+    run(scenario)
+
+
 READ_ONLY = TxnRequest(success=[{"request_range": {"key": b"k"}}]).SerializeToString()
 WRITING = TxnRequest(failure=[{"request_put": {"key": b"k"}}]).SerializeToString()
 
@@ -66,7 +78,10 @@ WRITING = TxnRequest(failure=[{"request_put": {"key": b"k"}}]).SerializeToString
     ("method", "message", "waits_behind"),
     [
         (methods.RANGE, b"r", methods.RANGE),
-        (methods.AUTHENTICATE, b"a", methods.RANGE),
+        (methods.AUTHENTICATE, b"a", None),
+        (methods.HEALTH_CHECK, b"h", None),
+        (methods.RANGE, LINEARIZABLE_PROBE, None),
+        (methods.RANGE, RangeRequest(key=b"health").SerializeToString(), None),
         (methods.TXN, READ_ONLY, None),
         (methods.TXN, WRITING, methods.PUT),
         (methods.TXN, b"\xff", methods.PUT),

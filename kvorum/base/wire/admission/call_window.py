@@ -1,4 +1,4 @@
-"""Bounds one tenant's calls in flight. Further calls wait in order of arrival."""
+"""Bounds one tenant's calls in flight. Further calls wait in its queue."""
 
 from kvorum.base.wire.admission.wait_queue import WaitQueue
 
@@ -6,13 +6,13 @@ from kvorum.base.wire.admission.wait_queue import WaitQueue
 class CallWindow:
     """The limits are multiplied by `weight`. A call of any size enters while the window is below both."""
 
-    def __init__(self, max_calls: int, max_bytes: int) -> None:
+    def __init__(self, max_calls: int, max_bytes: int, queue_type: type[WaitQueue] = WaitQueue) -> None:
         self.weight = 1
         self.calls = 0
         self.max_calls = max_calls
         self._max_bytes = max_bytes
         self._size_bytes = 0
-        self.queue = WaitQueue()
+        self.queue = queue_type()
 
     def has_capacity(self) -> bool:
         return self.calls < self.max_calls * self.weight and self._size_bytes < self._max_bytes * self.weight

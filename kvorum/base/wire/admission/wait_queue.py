@@ -1,11 +1,10 @@
 """The one kind of queue in which calls wait inside a server. The pool is charged for them, so it needs no limit."""
 
-from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from kvorum.base.wire.admission.rejections import Reason, reject
-from kvorum.base.wire.call import ServerCall
+from kvorum.base.wire.admission.retry_order import RetryQueue
 from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
 from kvorum.errors import Code, Status
 
@@ -15,10 +14,16 @@ Resume = Callable[[Status | None], None]
 _CANCELLED = Status(Code.CANCELLED, CANCELLED_TEXT)
 
 
+class WaitingCall(Protocol):
+    @property
+    def is_closed(self) -> bool:
+        """Whether its client has given up."""
+
+
 class _Entry(NamedTuple):
     resume: Resume
     deadline: float
-    call: ServerCall | None
+    call: WaitingCall | None
     error: Status | None
     is_release: bool
 
@@ -27,16 +32,14 @@ class _Entry(NamedTuple):
         return self.call is not None and self.call.is_closed
 
 
-class WaitQueue(deque[_Entry]):
-    """Its owner calls `expire` periodically while it is not empty."""
-
-    __slots__ = ()
+class WaitQueue(RetryQueue[_Entry]):
+    """Calls resume in order of arrival. Its owner calls `expire` periodically while it is not empty."""
 
     def add(
         self,
         resume: Resume,
         deadline: float,
-        call: ServerCall | None = None,
+        call: WaitingCall | None = None,
         error: Status | None = None,
         *,
         is_release: bool = False,
@@ -70,3 +73,16 @@ class WaitQueue(deque[_Entry]):
         for entry in over:
             entry.resume(_CANCELLED if entry.is_abandoned else entry.error or reject(Reason.QUEUE_TIMEOUT))
         return timed_out
+
+
+class ReadWaitQueue(WaitQueue):
+    """A queue of reads, which resume in the order of `RetryQueue`."""
+
+    def resume_while(self, has_capacity: Callable[[], bool]) -> None:
+        while self and has_capacity():
+            entry = self.drop_oldest() if self[0].is_abandoned else self.take()
+            entry.resume(_CANCELLED if entry.is_abandoned else None)
+
+    def expire(self, now: float) -> int:
+        self.count_abandoned(sum(entry.is_abandoned for entry in self))
+        return super().expire(now)

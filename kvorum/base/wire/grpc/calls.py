@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
+from kvorum.base.protocol.methods import KEEP_ALIVE
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.codec import PieceConsumer as PieceConsumer
 from kvorum.base.wire.grpc.reply_head import ReplyHead
@@ -105,6 +106,10 @@ class ClientCall(Stream):
         self.connection: ClientConnection | None = None
         self.head: ReplyHead | None = None
         self.reader: codec.MessageReader | None = None
+
+    @property
+    def is_urgent(self) -> bool:
+        return self.path.endswith(KEEP_ALIVE)
 
     def send_initial_messages(self, connection: "ClientConnection") -> None:
         """Sends pending messages, after the headers."""
@@ -222,7 +227,7 @@ class ClientStream(ClientCall):
         connection = self.connection
         if connection is None or self.throttled:
             return False
-        if connection.congested:
+        if connection.congested and not self.is_urgent:
             connection.throttle(self)
             return False
         return True

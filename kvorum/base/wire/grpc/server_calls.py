@@ -389,6 +389,10 @@ class ServerStream(Stream):
         return self.queued_bytes
 
     @property
+    def is_urgent(self) -> bool:
+        return self.route.keeps_session
+
+    @property
     def writable(self) -> bool:
         """False above the high-water mark or while the socket is full; `on_writable` is then called later."""
         return self._held is None and self._has_capacity()
@@ -397,7 +401,7 @@ class ServerStream(Stream):
         if self.throttled:
             return False
         is_congested = self.connection.congested and not self.local_closed and not self.connection.streams_may_queue
-        if is_congested or (self.queue is not None and not self.account.fits(WAIT)):
+        if (is_congested and not self.is_urgent) or (self.queue is not None and not self.account.fits(WAIT)):
             self.connection.throttle(self)
             return False
         return True

@@ -2,7 +2,8 @@
 
 Output is a list of chunks, which the shell joins and writes once per event loop iteration. Data that a window, the
 iteration's limit or a full socket holds back waits in its stream's queue, so a slow stream never blocks the others.
-Streams that wait only for the connection are served round-robin.
+Streams that wait only for the connection are served round-robin. A round of hundreds of large messages takes long, so
+keep-alive streams and short messages, such as the response to a health probe, get the first half of all credit.
 """
 
 from collections import deque
@@ -14,6 +15,7 @@ from kvorum.base.wire.http2.frames import ErrorCode, ProtocolViolation
 from kvorum.base.wire.limits import ConnectionLimits
 
 _ROUND_FRAMES = 4  # frames per stream in one round-robin round
+_SHORT_BYTES = 1024  # a stream with no more queued than this does not wait for a whole round
 
 
 class Stream:
@@ -47,6 +49,11 @@ class Stream:
         """While it has a queue, this grows by what the peer reads."""
         self.tail: bytes | None = None
         """The frame that closes the local side, sent after the queue. Empty while a response is incomplete."""
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether its messages keep a session alive, so that they go before those of other streams."""
+        return False
 
 
 class SendWindow:
@@ -86,6 +93,7 @@ class Sender:
     """The output of one connection. Subclasses handle a stream's local close, and its becoming writable again."""
 
     __slots__ = (
+        "_first_streams",
         "_send_window",
         "_throttled",
         "congested",
@@ -122,6 +130,8 @@ class Sender:
         self.credit = self._send_window.renew(0, limits.turn_bytes)
         self.ready_streams: dict[int, Any] = {}
         """Streams that have something to send and a window, and wait for credit."""
+        self._first_streams: dict[int, Any] = {}
+        """Those among them that are urgent or have little queued."""
         self._throttled: dict[int, Any] = {}
 
     # Subclass hooks.
@@ -230,7 +240,7 @@ class Sender:
         if stream.send_window > frames.MAX_WINDOW:
             return False
         if stream.queue is not None and stream.send_window > 0:
-            self.ready_streams[stream.id] = stream
+            self._mark_ready(stream)
             self._serve_ready_streams()
             self._notify_writable()
         return True
@@ -276,6 +286,7 @@ class Sender:
             stream.queue = None
             stream.queued_bytes = 0
             self.ready_streams.pop(stream_id, None)
+            self._first_streams.pop(stream_id, None)
         if stream.throttled:
             self._throttled.pop(stream_id, None)
         stream.remote_closed = stream.local_closed = True
@@ -308,6 +319,7 @@ class Sender:
                 offset = 0
                 size -= remaining
         stream.queue_offset = offset
+        self._first_streams.pop(stream.id, None)
         if not stream.queued_bytes:
             stream.queue = None
             self.ready_streams.pop(stream.id, None)
@@ -316,12 +328,20 @@ class Sender:
                 stream.local_closed = True
                 self._on_local_close(stream)
         elif stream.send_window > 0:
-            self.ready_streams[stream.id] = stream
+            self._mark_ready(stream)
         else:
             self.ready_streams.pop(stream.id, None)
 
+    def _mark_ready(self, stream: Stream) -> None:
+        self.ready_streams[stream.id] = stream
+        if stream.queued_bytes <= _SHORT_BYTES or stream.is_urgent:
+            self._first_streams[stream.id] = stream
+
     def _serve_ready_streams(self) -> None:
-        ready_streams = self.ready_streams
+        ready_streams, first_streams = self.ready_streams, self._first_streams
+        reserved_credit = max(0, self.credit // 2)
+        while first_streams and self.credit > reserved_credit:
+            self._send_round(next(iter(first_streams.values())))
         while ready_streams and self.credit > 0:
             self._send_round(ready_streams.pop(next(iter(ready_streams))))
 

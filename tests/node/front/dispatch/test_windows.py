@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum import errors
+from kvorum.base.protocol.ranges import HEALTH_GETS
 from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import Code
 from kvorum.node.front.dispatch import lease_forwarding, proposals, windows
@@ -158,14 +159,13 @@ def test_keep_alives_and_operator_bypass_full_window():
     assert front.sent_tokens == [0, 1, 2, 3, 10, 11]
 
 
-@pytest.mark.parametrize(("address", "sent"), [(b"", [10]), (NOISY, [])])
-def test_login_bypasses_only_the_window_of_the_default_keyspace(address, sent):
+@pytest.mark.parametrize(("address", "sent"), [(b"", WINDOW + 1), (NOISY, WINDOW)])
+def test_logins_have_a_window_only_in_a_named_keyspace(address, sent):
     front = Front()
     for token in range(WINDOW + 1):
-        front.calls.reads.read(front(token), Op.RANGE, b"%d" % token, 0, b"", address)
-    front.calls.reads.read(front(10), Op.PASSWORD, b"10", 0, b"", address)
+        front.calls.reads.read(front(token), Op.PASSWORD, b"%d" % token, 0, b"", address)
     front.run()
-    assert front.sent_tokens == [0, 1, 2, 3, *sent]
+    assert front.sent_tokens == list(range(sent))
 
 
 def test_queued_write_is_rejected_after_timeout_and_never_proposed():
@@ -249,6 +249,37 @@ def test_keyspace_leaves_half_of_lease_queries_to_others(monkeypatch):
     for token in range(7):
         front.calls.leader_reads.query(front(token), Op.LEASE_KEEP_ALIVE, b"", 0, b"", NOISY if token < 6 else QUIET)
     assert front.results == dict.fromkeys((4, 5), errors.REQUEST_TOO_MANY_REQUESTS)
+
+
+def test_ttl_queries_do_not_use_up_the_limit_of_renewals(monkeypatch):
+    monkeypatch.setattr(lease_forwarding, "MAX_REQUESTS", 2)
+    front = Front(has_tenants=False)
+    for token, op in enumerate([*[Op.LEASE_TIME_TO_LIVE] * 3, Op.LEASE_KEEP_ALIVE]):
+        front.calls.leader_reads.query(front(token), op, b"")
+    assert list(front.results) == [2]
+
+
+@pytest.mark.parametrize("address", [NOISY, b""])
+@pytest.mark.parametrize(("op", "body"), [*((Op.RANGE, body) for body in HEALTH_GETS), (Op.PASSWORD, b"user")])
+def test_probe_or_login_passes_the_queued_reads_of_its_keyspace(address, op, body):
+    front = Front()
+    for token in range(2 * WINDOW):
+        front.calls.reads.read(front(token), Op.RANGE, b"%d" % token, 0, b"", address)
+    front.calls.reads.read(front(100), op, body, 0, b"", address)
+    front.run()
+    assert body in front.sent
+
+
+@pytest.mark.parametrize("is_swept", [False, True])
+def test_newest_read_enters_the_window_first_after_a_client_has_given_up(is_swept):
+    front = Front()
+    for token in range(2 * WINDOW):
+        front.calls.reads.read(Mock(is_closed=token == WINDOW), Op.RANGE, b"%d" % token, 0, b"", NOISY)
+    front.run()
+    if is_swept:
+        front.calls.expire()
+    front.respond(front.sent[b"0"])
+    assert front.sent_tokens[WINDOW:] == [2 * WINDOW - 1]
 
 
 def test_status_calls_that_arrive_during_a_query_share_the_next():
