@@ -1,4 +1,7 @@
-"""The archive's commands that start processes. test_unpacked.py has the member, `lock` and `loadtest`."""
+"""The archive's commands that start processes.
+
+test_unpacked.py has the member, `lock` and `loadtest`, and a smoke test of keyspaces has `cutover --stop-source`.
+"""
 
 import os
 import signal
@@ -76,12 +79,6 @@ def test_v2_exec_watch_runs_a_program(root, host, member, tmp_path):
     command += ["exec-watch", "/watched", "--", "/usr/bin/env"]
     with running(command, host, log := tmp_path / "log"), V2(member.address) as db:
         wait_for(lambda: db.set("/watched", "value") and "ETCD_WATCH_KEY" in log.read_text())
-
-
-def test_cutover_checks_its_stop_command_with_a_shell(root, host, member):
-    cutover = ["replica", "cutover", f"--source={member.address}", "--stop-source=no-such-program"]
-    result = subprocess.run([*kvorumctl(root, member), *cutover], capture_output=True, text=True, **host)
-    assert '"no-such-program" does not exist' in result.stderr
 
 
 def test_proxy_starts_workers_and_creates_its_certificate(root, host, member, tmp_path):

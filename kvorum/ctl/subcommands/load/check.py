@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import sys
 import threading
 import time
 from collections import Counter
@@ -214,12 +215,20 @@ def _run_worker(worker_load: WorkerLoad, stop: StopEvent | None = None) -> Write
     return asyncio.run(work())
 
 
+def _isolate_workers() -> None:
+    """Removes the variables that Python reads even with -I, which the archive's launcher hides only from kvorumctl."""
+    if sys.flags.isolated:
+        for name in ("PYTHONEXECUTABLE", "__PYVENV_LAUNCHER__"):
+            os.environ.pop(name, None)
+
+
 async def _write_until_signal(worker_loads: Sequence[WorkerLoad]) -> tuple[WriteResults, bool]:
     """Returns the results so far, and whether the run completed without a signal."""
     stop: StopEvent = threading.Event()
     if len(worker_loads) > 1:
         from multiprocessing import get_context
 
+        _isolate_workers()
         stop = get_context("spawn").Event()
 
     with on_first_signal(stop.set):
