@@ -60,6 +60,8 @@ class Membership:
         """The store format that every member must support; 0 if unknown. The database persists it."""
         self.join = JoinState()
         """It is replaced, never modified."""
+        self.bump_index = 0
+        """The last entry with which --force-new-cluster raised the revision, or 0. The origin persists it."""
         self.changes = 0
         for key, value in rows:
             member_id = int.from_bytes(key[len(TABLE) : ID_END], "big")
@@ -97,6 +99,7 @@ class Membership:
             cluster_version=self.cluster_version,
             versions=[Publish(member_id=member, version=version) for member, version in sorted(self._versions.items())],
             store_format=self.store_format,
+            bump_index=self.bump_index,
             join=self.join if self.join.ByteSize() else None,
         )
 
@@ -168,6 +171,7 @@ class Membership:
     def _copy_versions(self, state: MembershipState) -> None:
         self.cluster_version = state.cluster_version
         self.store_format = state.store_format
+        self.bump_index = state.bump_index
         self._versions = {published.member_id: published.version for published in state.versions}
 
     def version_of(self, member_id: int) -> str:

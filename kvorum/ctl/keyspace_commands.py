@@ -3,7 +3,8 @@
 from typing import Final
 
 from kvorum.base.cli.commands import Command
-from kvorum.base.cli.flags import REPEATED, STRINGS, UINT, Flag, duration, switch, text
+from kvorum.base.cli.flags import REPEATED, STRINGS, Flag, duration, switch, text
+from kvorum.base.cli.revision_bump import BUMP_FLAGS
 
 
 def cluster_flags(flag: str, role: str, endpoints: str = "gRPC endpoints") -> tuple[Flag, ...]:
@@ -101,8 +102,7 @@ KEYSPACE: Final = Command(
             *SETTINGS,
             *TENANT_SETTINGS,
             *_SNAPSHOT_FILE_FLAGS,
-            Flag("bump-revision", UINT, 0, "Amount to add to the revision, so clients never see it decrease."),
-            switch("mark-compacted", "Compact the history before the new revision; required by --bump-revision."),
+            *BUMP_FLAGS,
         ),
         _keyspace(
             "restore",

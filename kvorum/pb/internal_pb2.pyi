@@ -54,20 +54,22 @@ class ClusterVersion(_message.Message):
     def __init__(self, version: _Optional[str] = ..., downgrade: _Optional[str] = ...) -> None: ...
 
 class MembershipState(_message.Message):
-    __slots__ = ("members", "removed", "cluster_version", "versions", "store_format", "join")
+    __slots__ = ("members", "removed", "cluster_version", "versions", "store_format", "join", "bump_index")
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     STORE_FORMAT_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
+    BUMP_INDEX_FIELD_NUMBER: _ClassVar[int]
     members: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.Member]
     removed: _containers.RepeatedScalarFieldContainer[int]
     cluster_version: str
     versions: _containers.RepeatedCompositeFieldContainer[Publish]
     store_format: int
     join: JoinState
-    def __init__(self, members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ..., removed: _Optional[_Iterable[int]] = ..., cluster_version: _Optional[str] = ..., versions: _Optional[_Iterable[_Union[Publish, _Mapping[str, object]]]] = ..., store_format: _Optional[int] = ..., join: _Optional[_Union[JoinState, _Mapping[str, object]]] = ...) -> None: ...
+    bump_index: int
+    def __init__(self, members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ..., removed: _Optional[_Iterable[int]] = ..., cluster_version: _Optional[str] = ..., versions: _Optional[_Iterable[_Union[Publish, _Mapping[str, object]]]] = ..., store_format: _Optional[int] = ..., join: _Optional[_Union[JoinState, _Mapping[str, object]]] = ..., bump_index: _Optional[int] = ...) -> None: ...
 
 class Departure(_message.Message):
     __slots__ = ("id", "peer_urls", "cause", "stays_learner")

@@ -8,6 +8,7 @@ from kvorum.base.cli import completion
 from kvorum.base.cli.commands import Command
 from kvorum.base.cli.flags import DURATION, UINT, Flag, number, switch, text
 from kvorum.base.cli.main import main as run
+from kvorum.base.cli.revision_bump import BUMP_FLAGS
 
 FORMATS: Final = ("simple", "json", "fields", "table")
 
@@ -42,8 +43,7 @@ _SNAPSHOT: Final = Command(
                 *_NEW_MEMBER_FLAGS,
                 text("from-wal-dir", "WAL directory of the data directory to restore, if it has a separate one."),
                 switch("skip-hash-check", "Accept a file without a checksum, such as a copy from a data directory."),
-                Flag("bump-revision", UINT, 0, "Amount to add to the revision, so clients never see it decrease."),
-                switch("mark-compacted", "Compact the history before the new revision; required by --bump-revision."),
+                *BUMP_FLAGS,
                 switch("replica", "Seed a replica, which rejects clients and follows the snapshot's source."),
                 Flag("initial-memory-map-size", UINT, 0, "Ignored with a warning: no database is mapped into memory."),
             ),

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.base.cli.flags import BadFlag
+from kvorum.base.cli.revision_bump import bump_from_flags, bump_notice
 from kvorum.base.net.resolver import Resolver
 from kvorum.base.net.urls import parse_urls
 from kvorum.base.telemetry.log import Level, LogFormat, Logger, LogSettings
@@ -21,10 +22,7 @@ def restore(invocation: Invocation) -> None:
     flags = invocation.flags
     if len(flags.arguments) != 1:
         raise CommandFailed("snapshot restore requires exactly one argument", EXIT_BAD_ARGUMENTS)
-    if (flags["bump-revision"] > 0) != flags["mark-compacted"]:
-        raise CommandFailed("--mark-compacted and --bump-revision must be set together", EXIT_BAD_ARGUMENTS)
-    if flags["replica"] and flags["bump-revision"]:
-        raise CommandFailed("--replica keeps the source's revisions: remove --bump-revision", EXIT_BAD_ARGUMENTS)
+    bump = bump_from_flags(flags, is_replica=flags["replica"])
     if flags["replica"] and Path(flags.arguments[0]).is_dir():
         raise CommandFailed("--replica requires a snapshot file, not a directory", EXIT_BAD_ARGUMENTS)
     log = _stderr_logger()
@@ -36,10 +34,12 @@ def restore(invocation: Invocation) -> None:
             raise CommandFailed("--from-wal-dir applies only when restoring a data directory", EXIT_BAD_ARGUMENTS)
         if path.is_dir():
             source = Source(path, flags["from-wal-dir"], lock_timeout_s(invocation))
-            restore_store(source, _new_member(invocation), flags["bump-revision"], Resolver(log), log)
+            restore_store(source, _new_member(invocation), bump, Resolver(log), log)
         else:
-            options = restoring.RestoreOptions(flags["skip-hash-check"], flags["bump-revision"], flags["replica"])
+            options = restoring.RestoreOptions(flags["skip-hash-check"], bump, flags["replica"])
             restoring.restore(flags.arguments[0], _new_member(invocation), options, Resolver(log), log)
+    if not flags["replica"]:
+        log.warn(bump_notice(bump))
     log.warn("the restored data lacks any later revocation of a certificate: repeat `kvorumctl certificate revoke`")
 
 

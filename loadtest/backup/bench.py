@@ -68,7 +68,7 @@ class Bench:
     def run(self) -> Results:
         snapshot = self._directory / "objects.db"
         write_snapshot(snapshot, self._args.objects)
-        restore(self._cluster, snapshot)
+        restore(self._cluster, snapshot, "--bump-revision=0")
         snapshot.unlink()
         self._cluster.start()
         self._cluster.enable_auth({USER: PREFIX})

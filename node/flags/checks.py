@@ -5,6 +5,7 @@ from typing import Final, Never
 
 from kvorum.base.durations import format_duration
 from kvorum.base.net.urls import Url, is_ip, quote
+from kvorum.base.protocol.bumps import MAX_BUMP
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.telemetry.log import DEFAULT, LEVELS
 from kvorum.base.upstream.endpoints import parse_endpoint
@@ -50,6 +51,11 @@ def check_host_urls(flag: str, urls: Sequence[Url]) -> None:
         if not url.is_unix and not url.address[0]:
             text = quote(",".join(map(str, urls)))
             _fail(f'--{flag} {text} must be "host:port" (unexpected empty host ({url}))')
+
+
+def check_revision_bump(amount: int) -> None:
+    if amount >= MAX_BUMP:
+        _fail(f"--force-new-cluster-bump-revision must be below {MAX_BUMP}")
 
 
 def check_bootstrap(flags: Mapping[str, object]) -> None:
@@ -156,6 +162,7 @@ _REQUIRED_FLAGS: Final = {
     "client-key-file": "proxy",
     "distributed-tracing-": "enable-distributed-tracing",
     "audit-log-reads": "audit-log-path",
+    "force-new-cluster-": "force-new-cluster",
     "log-rotation-": "enable-log-rotation",
 }
 """Name prefix -> the setting without which it has no effect. The first match wins."""

@@ -6,6 +6,7 @@ Names, types and defaults match etcd's. The environment variable and configurati
 from enum import Enum
 from typing import Final, NamedTuple
 
+from kvorum.base.protocol.bumps import DEFAULT_BUMP
 from kvorum.base.runtime.memory import FLAG_HELP
 from kvorum.node.flags.values import ValueKind
 
@@ -391,6 +392,13 @@ MONITORING: Final = (
 UNSAFE: Final = (
     Flag("unsafe-no-fsync", B, "false", "Skip fsync. A power failure or OS crash can lose or corrupt data."),
     Flag("force-new-cluster", B, "false", "Recover from quorum loss: keep the data, remove all other members."),
+    Flag(
+        "force-new-cluster-bump-revision",
+        U,
+        str(DEFAULT_BUMP),
+        "Amount that --force-new-cluster adds to the revision if it removes other voters; it also compacts the "
+        "history. 0 keeps both, which is safe only if this member has every write (kvorum only).",
+    ),
 )
 
 START: Final = (

@@ -157,6 +157,8 @@ class Retention:
 
     def tick(self, matches: Iterable[int]) -> None:
         """Removes unused checkpoints, and segments if disk space is short. `matches` are a leader's match indexes."""
+        # Members that join after --force-new-cluster get a snapshot, since release 0.31 cannot apply its revision bump.
+        self.storage.compact(self._reconfiguration.membership.bump_index)
         if self._log.lacks_space or not self._log.keeps_spare:
             self._replicated_index = min(
                 (match for match in matches if match >= self._log.first_index - 1), default=inf

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
+from kvorum.base.protocol.bumps import DEFAULT_BUMP
 from kvorum.base.runtime.lifeline import Lifeline
 from kvorum.base.telemetry.log import Level, Logger
 from kvorum.node.capabilities import KEYSPACES, REPLICATION, required_by
@@ -133,13 +134,17 @@ def latest_membership(log: WriteAheadLog, state: MembershipState, applied: int) 
     return membership
 
 
-def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState, applied: int) -> list[int]:
+def force_new_cluster(
+    log: WriteAheadLog, member_id: int, state: MembershipState, applied: int, bump: int = DEFAULT_BUMP
+) -> list[int]:
     """Removes all other members (--force-new-cluster) by appending changes that count as committed.
 
     `state` is as of entry `applied`. The whole log is retained, including possibly uncommitted entries: applying a
     write with an unknown outcome is safer than losing one. Returns the removed members; a second call finds none.
 
-    The log may lack a cutover that the other members committed, so keyspaces with a catalog entry are retired.
+    The log may lack a cutover that the other members committed, so keyspaces with a catalog entry are retired. If
+    there were other voters, it may also lack writes, so the revision rises by `bump`. Both precede the removals, which
+    a repetition after a torn write would find complete.
     """
     membership = latest_membership(log, state, applied)
     has_catalog = REPLICATION.name in required_by(state.store_format)
@@ -155,9 +160,12 @@ def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState
     operations += [(Op.MEMBER_REMOVE, other) for other in others]
     term = max(log.hard_state.term, log.last_term)
     entries: list[Entry] = []
-    if has_catalog:
-        batch = pack_batch(Process.RAFT, member_id, NO_INCARNATION, 1, [pack_record(Op.RETIRE_ALL, b"", INTERNAL_USER)])
-        entries.append((term, log.last_index + 1, EntryType.NORMAL, batch))
+    requests = [pack_record(Op.RETIRE_ALL, b"", INTERNAL_USER)] if has_catalog else []
+    if bump and any(member_id != voter.ID for voter in membership.voters()):
+        requests.append(pack_record(Op.BUMP_REVISION, bump.to_bytes(8), INTERNAL_USER))
+    for request in requests:
+        batch = pack_batch(Process.RAFT, member_id, NO_INCARNATION, 1 + len(entries), [request])
+        entries.append((term, log.last_index + 1 + len(entries), EntryType.NORMAL, batch))
     for op, target in operations:
         data = encode_change(internal_change(member_id, 1 + len(entries), op, MemberChange(ID=target)))
         entries.append((term, log.last_index + 1 + len(entries), EntryType.CONF_CHANGE, data))

@@ -115,7 +115,7 @@ def test_a_member_is_restored_from_its_store_and_its_damaged_wal(server, tmp_pat
     server.flags["wal-dir"] = str(tmp_path / "wal")
     for mount_point in (server.data_dir, tmp_path / "wal"):
         (mount_point / "lost+found").mkdir(parents=True)
-    result = restore(Kind.KVORUM, damaged, server, f"--wal-dir={tmp_path}/wal")
+    result = restore(Kind.KVORUM, damaged, server, f"--wal-dir={tmp_path}/wal", "--bump-revision=0")
     assert result.returncode == 0, result.stderr
     result = tool(Kind.KVORUM, "snapshot", "restore", damaged / "member" / "db", "--data-dir", tmp_path / "store-only")
     assert result.returncode == 0 and "without its WAL" in result.stderr

@@ -125,7 +125,7 @@ def test_cutover_reports_uncopied_data_and_only_one_cluster_serves_a_v2_lock(sou
         with V2(server.address) as v2:
             return v2.set("/lock", "owner", prevValue="owner", ttl=3600).status == 200
 
-    with restored(source[1], tmp_path / "old") as (old, _):
+    with restored(source[1], tmp_path / "old", "--bump-revision=0") as (old, _):
         activate(old)
         with restored(source[1], tmp_path / "new", "--replica") as (new, log):
             assert '"keyspaces":["alpha"]' in log.replace(" ", "") and "v2 keys and users are not restored" in log

@@ -132,6 +132,11 @@ def _has_lost_compaction(position: Description, head: Head) -> bool:
     return not head.checksums and max(1, position.compact_revision) < head.revision
 
 
+def _has_skipped_head(position: Description, head: Head) -> bool:
+    """Returns whether --force-new-cluster has raised the revision of a survivor that had not reached the head."""
+    return any(bump.from_revision < head.revision < bump.to_revision for bump in position.origin.bumps)
+
+
 def _head_of(timeline: Timeline) -> Head:
     """Returns a copy, since a watch may advance the timeline during a check."""
     return Head.FromString(timeline.head.SerializeToString())
@@ -229,6 +234,8 @@ class SourceVerifier:
         try:
             position, _ = await check_continuity(cluster.copies("")[0], head)
         except Gap:
+            return Continuity.LOST
+        if _has_skipped_head(position, head):
             return Continuity.LOST
         if _has_lost_compaction(position, head) or _relation(position, index, timeline) is _Relation.UNRELATED:
             return Continuity.LOST

@@ -17,7 +17,7 @@ from kvorum.node.links.requests import (
 )
 from kvorum.node.membership import Membership
 from kvorum.pb.internal_pb2 import MemberChange, Publish
-from kvorum.pb.operator_pb2 import Origin, V2Summary
+from kvorum.pb.operator_pb2 import Origin, RevisionBump, V2Summary
 from kvorum.pb.rpc_pb2 import (
     DowngradeRequest,
     MemberAddResponse,
@@ -37,6 +37,7 @@ class ClusterState:
         self._store, self._add_rows = keyspaces.default.store, keyspaces.default.add_rows
         self.membership = membership
         membership.store_format = self._store.database.format
+        membership.bump_index = max((bump.index for bump in self.read_origin().bumps), default=0)
         self.may_park = self._supports_parking()
         self.v2: V2Machine | None = None
         """None until the store has v2 data or a client requests some."""
@@ -47,6 +48,7 @@ class ClusterState:
             Op.CLUSTER_VERSION: self._set_cluster_version,
             Op.DOWNGRADE: self._downgrade,
             Op.RETIRE_ALL: keyspaces.retire_all,
+            Op.BUMP_REVISION: self._bump_revision,
             Op.KEYSPACE_CREATE: keyspaces.create,
             Op.KEYSPACE_STAGE: partial(keyspaces.create, is_staged=True),
             Op.KEYSPACE_REPLACE: keyspaces.replace,
@@ -90,6 +92,24 @@ class ClusterState:
 
     def read_origin(self) -> Origin:
         return Origin.FromString(self._store.database.get(origin.ROW) or b"")
+
+    def _bump_revision(self, body: bytes) -> bytes:
+        """Skips the revisions and v2 indexes that lost writes may have had, and compacts, so that watchers list again.
+
+        A default keyspace that is not active is left to its promotion.
+        """
+        amount, store = int.from_bytes(body), self._store
+        bump = RevisionBump(from_revision=store.revision, index=self._context.request_index)
+        if self._keyspaces.default.replica.rejection is None:
+            store.mvcc.bump_revision_to(store.revision + amount)
+            store.compact_to(store.revision, may_hash=False)
+        bump.to_revision = store.revision
+        if self.v2 is not None and store.database.format >= V2_FORMAT:
+            self.v2.bump_index(amount)
+        self._add_rows([(origin.ROW, origin.with_bump(self.read_origin(), bump))])
+        self.membership.bump_index = bump.index
+        self.membership.changes += 1
+        return b""
 
     def _publish(self, body: bytes) -> bytes:
         # A member of an earlier release may have missed the origin ID, so all take a new one after its upgrade.

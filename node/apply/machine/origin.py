@@ -10,15 +10,25 @@ from __future__ import annotations
 from typing import Final
 
 from kvorum.node.apply.mvcc.rows import META
-from kvorum.pb.operator_pb2 import Origin
+from kvorum.pb.operator_pb2 import Origin, RevisionBump
 
 ROW: Final = META + b"origin"
 
 MAX_ANCESTORS: Final = 64
+MAX_BUMPS: Final = 16
 
 
 def successor(before: Origin, new_id: int = 0, *, is_empty: bool = False) -> bytes:
     """Returns the row that replaces `before`. A restore passes no ID, since each member restores separately."""
     ancestors = [*before.ancestors, before.id] if before.id else before.ancestors
     began_empty = before.began_empty if ancestors else is_empty
-    return Origin(id=new_id, ancestors=ancestors[-MAX_ANCESTORS:], began_empty=began_empty).SerializeToString()
+    bumps = before.bumps if new_id else ()  # a restore begins another log
+    after = Origin(id=new_id, ancestors=ancestors[-MAX_ANCESTORS:], began_empty=began_empty, bumps=bumps)
+    return after.SerializeToString()
+
+
+def with_bump(before: Origin, bump: RevisionBump) -> bytes:
+    """Returns the row that also records a revision bump, from which a backup can tell whether writes were lost."""
+    bumps = [*before.bumps, bump][-MAX_BUMPS:]
+    after = Origin(id=before.id, ancestors=before.ancestors, began_empty=before.began_empty, bumps=bumps)
+    return after.SerializeToString()

@@ -28,6 +28,8 @@ pytestmark = pytest.mark.live
 
 KVORUM, ETCD = Kind.KVORUM, Kind.ETCD
 
+NO_BUMP = "--bump-revision=0"
+
 
 @pytest.fixture(scope="module", params=[KVORUM, ETCD], ids=lambda kind: kind.value)
 def source(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Server]]:
@@ -44,7 +46,7 @@ def test_snapshot_restores_keys_history_and_leases_across_kvorum_and_etcd(
 ) -> None:
     file, origin = source
     with closing(Server(kind, tmp_path)) as member:
-        result = restore(kind, file, member)
+        result = restore(kind, file, member, *([NO_BUMP] if kind is KVORUM else []))
         assert (result.returncode, result.stdout) == (0, ""), result.stderr
         member.start()
         assert hash_kv(member.address) == hash_kv(origin.address)
@@ -89,7 +91,7 @@ def test_member_added_to_restored_cluster_receives_the_restored_data(
     cluster = Cluster(KVORUM, tmp_path)
     with closing(cluster):
         for member in cluster.members:
-            result = restore(KVORUM, file, member)
+            result = restore(KVORUM, file, member, NO_BUMP)
             assert result.returncode == 0, result.stderr
         cluster.start()
         for member in cluster.members:
@@ -145,7 +147,7 @@ def test_snapshot_with_bumped_revision_restores_identically_in_kvorum_and_etcd(
     hashes = []
     for name, kind, restored, flags in (
         ("theirs", ETCD, bumped_file, []),
-        ("ours", KVORUM, bumped_file, []),
+        ("ours", KVORUM, bumped_file, [NO_BUMP]),
         ("bumped here", KVORUM, file, ["--bump-revision", "1000", "--mark-compacted"]),
     ):
         (tmp_path / name).mkdir()
@@ -216,7 +218,7 @@ def test_restore_rejects_used_directories_and_inconsistent_flags(source: tuple[P
         (["--data-dir", tmp_path / "used"], 1, f'data-dir "{tmp_path}/used" not empty or could not be read'),
         (["--wal-dir", tmp_path / "used"], 1, f'wal-dir "{tmp_path}/used" exists'),
         (["--name", "m9"], 1, 'couldn\'t find local name "m9" in the initial cluster configuration'),
-        (["--bump-revision", "5"], 128, "--mark-compacted and --bump-revision must be set together"),
+        (["--mark-compacted=false"], 128, "--mark-compacted and --bump-revision must be set together"),
     ):
         result = tool(KVORUM, "snapshot", "restore", source[0], "--data-dir", tmp_path / "new", *arguments)
         assert (result.returncode, result.stderr.splitlines()[0]) == (code, f"Error: {reason}")

@@ -163,8 +163,8 @@ def test_force_new_cluster_removes_other_members_and_keeps_data(group: Group, tm
     forced = RaftUnderTest(child, group[B].disk.killed(), member=B, members=())
     forced.start()
     entries = forced.entries()
-    assert sum(map(len, data(entries))) == len(PUT)
-    assert [type_ for _, _, type_, _ in entries[last:]][:2] == [EntryType.CONF_CHANGE] * 2
+    assert sum(map(len, data(entries[:last]))) == len(PUT)
+    assert [type_ for _, _, type_, _ in entries[last:]][:3] == [EntryType.NORMAL, *[EntryType.CONF_CHANGE] * 2]
     assert forced.leadership()[-1][1] == B
     assert forced.leadership() == [] and forced.wire.members == {}
     forced.propose(proposal(first=9))

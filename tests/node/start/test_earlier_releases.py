@@ -123,7 +123,7 @@ def test_format_7_data_completes_its_parked_requests(tmp_path: Path) -> None:
     unpack(FORMAT_1.with_name("format_7.tar.xz"), tmp_path)
     (tmp_path / "copy").mkdir()
     with closing(Server(Kind.KVORUM, tmp_path)) as member, closing(Server(Kind.KVORUM, tmp_path / "copy")) as copy:
-        assert restore(Kind.KVORUM, member.data_dir / "member" / "db", copy).returncode == 0
+        assert restore(Kind.KVORUM, member.data_dir / "member" / "db", copy, "--bump-revision=0").returncode == 0
         for server in (copy, member):
             server.start()
             with Api(server.address) as api:

@@ -18,6 +18,7 @@ from kvorum import AsyncClient, Compacted, EtcdError, LeaseNotFound, Timeout, Un
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.terminal import supports_escapes
+from kvorum.base.protocol.bumps import DEFAULT_BUMP
 from kvorum.base.quoting import quoted
 from kvorum.client import api
 from kvorum.client.exceptions import RolledBack
@@ -38,6 +39,9 @@ QUEUED_CHANGES: Final = 1000
 
 REPORT_INTERVAL_S: Final = 30.0
 """The interval at which the number of changes is printed, as in etcdctl."""
+
+BUMP_THRESHOLD: Final = DEFAULT_BUMP // 2
+"""A source that is this far ahead had its revision raised by a recovery, less the revisions that it has lost."""
 
 REDRAW_S: Final = 1.0
 
@@ -186,8 +190,16 @@ class Mirror:
                     raise self._source_behind_error() from None
                 self._warn("The source was rolled back: copying again")
             except Compacted:
-                self._warn("The source has compacted the changes that the mirror has missed: copying again")
+                await self._report_compaction()
             await self._copy(delete_extra=True)
+
+    async def _report_compaction(self) -> None:
+        """Raises CommandFailed if the cause is a recovery, as for a source that is behind."""
+        revision = (await self._source_header()).revision
+        if revision - self.revision >= BUMP_THRESHOLD and not self._options.prune:
+            text = f"the source has jumped from revision {self.revision} to {revision}, so it may have lost writes"
+            raise CommandFailed(f"{text}: if the source was restored, --prune rolls the mirror back too")
+        self._warn("The source has compacted the changes that the mirror has missed: copying again")
 
     def _source_behind_error(self) -> CommandFailed:
         """The mirror may hold the only copy of the newer data, so it is not overwritten without --prune."""
@@ -229,7 +241,7 @@ class Mirror:
             async for key, item in differences(current_keys, previous_keys, KeyMapping(b"", b""), self._options.leases):
                 await self._add(mapping(key), item)
         except Compacted:
-            self._warn("The source has compacted the changes that the mirror has missed: copying again")
+            await self._report_compaction()
             await self._copy(delete_extra=False)
             return
         if self._options.revision:

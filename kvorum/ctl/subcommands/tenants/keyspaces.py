@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.cli.progress_bar import ProgressBar
+from kvorum.base.cli.revision_bump import bump_from_flags, bump_notice
 from kvorum.base.durations import format_duration
 from kvorum.base.etcd_files import checksum
 from kvorum.base.quoting import quoted
@@ -33,7 +34,6 @@ from kvorum.tools.source.interfaces import Fenced
 from kvorum.tools.source.operator_client import state_name
 from kvorum.tools.source.snapshot_file import SnapshotFile, snapshot_errors
 
-MAX_BUMP: Final = 1 << 61
 MAX_EDIT_ATTEMPTS: Final = 100
 EDIT_BACKOFF_S: Final = 0.02
 
@@ -213,11 +213,7 @@ def _open_snapshot(context: OperatorContext) -> Iterator[SnapshotFile]:
 @operator_command
 async def import_(context: OperatorContext) -> None:
     importer = context.importer(context.keyspaces, _name_argument(context))
-    settings, bump = settings_from_flags(context), context.flags["bump-revision"]
-    if (bump > 0) != context.flags["mark-compacted"]:
-        raise CommandFailed("--mark-compacted and --bump-revision must be set together", EXIT_BAD_ARGUMENTS)
-    if bump >= MAX_BUMP:
-        raise CommandFailed(f"--bump-revision must be below {MAX_BUMP}", EXIT_BAD_ARGUMENTS)
+    settings, bump = settings_from_flags(context), bump_from_flags(context.flags)
     with _open_snapshot(context) as file:
         if file.original is not None:
             settings = settings_from_flags(context, await importer.inherited_settings(file.original))
@@ -229,11 +225,7 @@ async def import_(context: OperatorContext) -> None:
                 f"issued again: run `kvorumctl secret issue --tenant={importer.name}` for each."
             )
     _warn_without_retention(context, result.entry)
-    if not bump:
-        context.host.log(
-            "Warning: the keyspace has the snapshot's revision. A client that has seen a later one misses events: "
-            "restart it, or use --bump-revision and --mark-compacted, or `keyspace restore`."
-        )
+    context.host.log(f"Warning: {bump_notice(bump)}.")
     text = f"Keyspace {importer.name} imported at revision {result.header.revision}, with {result.keys} keys\n"
     context.show(text, _fields(context, result))
 

@@ -209,7 +209,7 @@ def test_etcd_snapshot_is_imported_and_live_etcd_is_followed_into_a_keyspace(clu
             assert "damaged" in ctl(east, f"keyspace import copy {damaged}", 1)
         assert "quota" in ctl(east, f"keyspace import copy {path} --quota=20KB", 1)
         assert list_keyspaces(east, "copy") == []
-        assert "revision 21, with 7 keys" in ctl(east, f"keyspace import copy {path}")
+        assert "revision 21, with 7 keys" in ctl(east, f"keyspace import copy {path} --bump-revision=0")
         assert east.client(keyspace="copy", **ROOT).hash_keys().hash == old.hash_keys().hash
         assert "require members" in ctl(etcd, "keyspace list", 1)
 
@@ -307,14 +307,17 @@ def test_keyspace_restore_rejects_unfinished_copy_and_warns_of_retired_one(clust
 def test_keyspace_import_bumps_the_revision_or_warns_about_missed_events(clusters, backup):
     east, _ = clusters
     line = f"{backup} --from-keyspace=saved"
-    assert "set together" in ctl(east, f"keyspace import bumped {line} --bump-revision=100", 128)
+    assert "set together" in ctl(east, f"keyspace import bumped {line} --mark-compacted=false", 128)
     result = ctl(east, f"keyspace import bumped {line} --bump-revision=100 --mark-compacted")
     assert "revision 104, with 3 keys" in result
     with east.client(keyspace="bumped", **ROOT) as db, pytest.raises(Compacted), db.watch("a", after=50) as changes:
         changes.next(30)
     assert list_keyspaces(east, "bumped")[0]["quota_bytes"] == 10**9
     result = subprocess.run(
-        command(east, f"keyspace import plain {line}"), capture_output=True, text=True, timeout=DEADLINE_S
+        command(east, f"keyspace import plain {line} --bump-revision=0"),
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
     )
     assert "revision 4, with 3 keys" in result.stdout and "misses events" in result.stderr
 

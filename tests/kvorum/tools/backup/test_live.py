@@ -147,7 +147,7 @@ def test_exported_cluster_restores_with_v2_keys_and_keyspaces_and_is_backed_up_a
             with following(backup, *flags_of(restored)):
                 wait_for_revision(backup, promoted, "alpha")
                 wait_until(lambda: len(periods(backup)) == 2, "a new base", TIMEOUT_S)
-    assert periods(backup)[1] == (2, 2)
+    assert periods(backup)[1] == (1_000_000_002, 1_000_000_002)
     before, after = (timeline.origin for timeline in timelines(backup))
     assert before.began_empty and after.ancestors == [before.id] != [after.id]
     with start_kvorum_cluster(1) as other:

@@ -9,6 +9,7 @@ import pytest
 from kvorum import API_VERSION
 from kvorum.node.apply.machine import origin
 from kvorum.node.capabilities import THIS_RELEASE, published_version
+from kvorum.node.links.requests import Op
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.internal_pb2 import Publish
 from kvorum.tools.backup.interfaces import WrongBackup
@@ -16,6 +17,7 @@ from kvorum.tools.backup.reader import Target
 from tests.kvorum.tools.backup.wipes import fill, is_running, start_application, token_in, wipe
 from tests.kvorum.tools.backup.world import BackupWorld, Follow, following
 from tests.kvorum.tools.replication.harness import simulated
+from tests.kvorum.tools.replication.standby_world import propose
 from tests.node.apply.entries import MEMBER
 
 EARLIER = THIS_RELEASE._replace(capabilities=THIS_RELEASE.capabilities - {"origin"})
@@ -107,6 +109,28 @@ async def test_reverted_disk_is_a_gap_and_suspends_pruning(new_cluster, clusters
         world.compact_at("", revision)
     assert token_in(*await outlast_retention(world, follow, is_running, tmp_path))
     assert await world.periods("") == [(head, head), (revision, revision)]
+
+
+@pytest.mark.slow
+@is_running
+@pytest.mark.parametrize("lost", ["nothing", "a new key", "an update", "a key and its deletion"])
+@simulated
+async def test_forced_revision_bump_suspends_pruning_only_if_writes_were_lost(
+    new_cluster, clusters, tmp_path, is_running, lost
+):
+    world = BackupWorld([started(new_cluster(1), origin_id=7), *clusters[1:]])
+    survived = fill(world, 8)
+    if lost != "nothing":
+        world.write("", b"000" if lost == "an update" else b"lost")
+    if lost == "a key and its deletion":
+        world.source.write(b"", rpc.DeleteRangeRequest(key=b"lost"))
+    follow = await following(world, retention_ms=4000)
+    await wipe(world, follow, survivor := started(new_cluster(1), origin_id=7), is_running)
+    fill(world, 8)
+    propose(survivor, Op.BUMP_REVISION, (1000).to_bytes(8))
+    warnings = await outlast_retention(world, follow, is_running, tmp_path)
+    assert (await world.periods(""))[-1] == (survived + 1000, survived + 1000)
+    assert warnings == [] if lost == "nothing" else token_in(*warnings)
 
 
 @pytest.mark.slow

@@ -222,6 +222,8 @@ def test_snapshot_restores_v2_data_in_kvorum_and_v3_data_in_etcd(tmp_path):
                 f"--initial-cluster={member.name}={peers}",
             ]
             command = [program, "snapshot", "restore", file, *flags, f"--initial-advertise-peer-urls={peers}"]
+            if kind is Kind.KVORUM:
+                command.append("--bump-revision=0")
             subprocess.run(command, check=True, capture_output=True, timeout=DEADLINE_S)
             member.start()
             assert member.client().get("v3").value == b"kept"

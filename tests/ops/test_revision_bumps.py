@@ -1,0 +1,178 @@
+"""By default, no recovery uses a lost write's revision again, so a watch that resumes learns of the loss."""
+
+import json
+from contextlib import closing
+from urllib.request import Request, urlopen
+
+import pytest
+
+from kvorum import Compacted
+from loadtest.harness.cluster import Cluster, call_json
+from loadtest.harness.launcher import Kind, Server
+from tests.commands import kvorumctl_command, output
+from tests.keyspaces import create_keyspace
+from tests.kvorum.utl.commands import hash_kv, restore, save, tool
+from tests.quorum_loss import force_new_cluster, lose_two_writes
+from tests.servers import COMMON_FLAGS, start_kvorum, start_kvorum_cluster
+from tests.waiting import DEADLINE_S
+
+pytestmark = [pytest.mark.live, pytest.mark.slow]
+
+BUMP = 1_000_000_000
+SAVED = 2
+"""The revision of the data that is recovered."""
+SEEN = 4
+"""The revision of the last lost write, which a watcher has seen."""
+
+
+@pytest.fixture(scope="module")
+def sources(tmp_path_factory):
+    with start_kvorum() as member:
+        member.client().put("kept", "1")
+        file = save(member.address, tmp_path_factory.mktemp("bumps") / "saved.db")
+        member.stop()
+        yield {"snapshot": file, "data directory": member.data_dir, "store": member.data_dir / "member" / "db"}
+
+
+def check_bumped(db, bump=BUMP):
+    """Without a bump, the watch would skip the first two of these writes."""
+    assert db.get("kept").value == b"1"
+    revisions = [db.put("new", "1").revision for _ in range(3)]
+    assert revisions[0] == SAVED + bump + 1
+    with pytest.raises(Compacted), db.watch("new", after=SEEN) as changes:
+        changes.next(DEADLINE_S)
+
+
+def check_unchanged(db):
+    assert db.put("new", "1").revision == SAVED + 1
+    with db.watch("kept", after=1) as changes:
+        assert changes.next(DEADLINE_S).revision == SAVED
+
+
+@pytest.mark.parametrize(
+    ("source", "flags", "bump"),
+    [
+        ("snapshot", [], BUMP),
+        ("data directory", [], BUMP),
+        ("store", [], BUMP),
+        ("snapshot", ["--mark-compacted"], BUMP),
+        ("snapshot", ["--bump-revision=50"], 50),
+        ("snapshot", ["--bump-revision=0"], 0),
+        ("data directory", ["--bump-revision=0", "--mark-compacted=false"], 0),
+    ],
+)
+def test_restore_raises_the_revision_and_reports_it(sources, tmp_path, source, flags, bump):
+    with closing(Server(Kind.KVORUM, tmp_path, COMMON_FLAGS)) as member:
+        result = restore(Kind.KVORUM, sources[source], member, *flags)
+        assert result.returncode == 0, result.stderr
+        member.start()
+        with member.client() as db:
+            if bump:
+                check_bumped(db, bump)
+                assert f"raised the revision by {bump}" in result.stderr
+                assert f"again needs more, such as --bump-revision={bump + BUMP}" in result.stderr
+            else:
+                check_unchanged(db)
+                assert "misses events" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("flags", "text"),
+    [
+        (["--mark-compacted=false"], "use --bump-revision=0"),
+        (["--bump-revision=0", "--mark-compacted"], "must be set together"),
+        (["--replica", "--bump-revision=5"], "--replica keeps the source's revisions"),
+        (["--replica", "--mark-compacted"], "must be set together"),
+        ([f"--bump-revision={1 << 63}"], "must be below"),
+    ],
+)
+def test_contradictory_bump_flags_restore_nothing(sources, tmp_path, flags, text):
+    result = tool(Kind.KVORUM, "snapshot", "restore", sources["snapshot"], f"--data-dir={tmp_path}/new", *flags)
+    assert result.returncode == 128 and text in result.stderr
+    assert not (tmp_path / "new").exists()
+
+
+def test_replica_keeps_the_revision(sources, tmp_path):
+    with closing(Server(Kind.KVORUM, tmp_path, COMMON_FLAGS)) as member:
+        assert "revision by" not in restore(Kind.KVORUM, sources["snapshot"], member, "--replica").stderr
+        member.start()
+        assert hash_kv(member.address)[1:] == (SAVED, -1)
+
+
+def test_members_restored_from_one_file_have_identical_stores(sources, tmp_path):
+    with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:
+        for member in cluster.members:
+            assert restore(Kind.KVORUM, sources["snapshot"], member).returncode == 0
+        cluster.start()
+        (hashed,) = {hash_kv(member.address) for member in cluster.members}
+        assert hashed[1:] == (SAVED + BUMP, SAVED + BUMP)
+
+
+def test_imported_keyspace_has_a_raised_revision_unless_the_bump_is_zero(sources):
+    with start_kvorum() as member:
+        for name, flags, check in (("bumped", "", check_bumped), ("exact", "--bump-revision=0", check_unchanged)):
+            output(kvorumctl_command(member, f"keyspace import {name} {sources['snapshot']} {flags}"))
+            with member.client(keyspace=name) as db:
+                check(db)
+
+
+def test_mirror_keeps_the_writes_that_its_restored_source_has_lost(sources, tmp_path):
+    with closing(Server(Kind.KVORUM, tmp_path, COMMON_FLAGS)) as source, start_kvorum() as mirror:
+
+        def make_mirror(flags, status=0):
+            return output(kvorumctl_command(source, f"make-mirror --resume {flags} {mirror.address}"), status)
+
+        source.start()
+        for key in ("kept", "lost"):
+            source.client().put(key, "later")
+        make_mirror("--once")
+        source.stop()
+        source.wipe()
+        assert restore(Kind.KVORUM, sources["snapshot"], source).returncode == 0
+        source.start()
+        for flags in ("--once", ""):
+            assert "may have lost writes" in make_mirror(flags, 1)
+        with mirror.client() as db:
+            assert (db.get("kept").value, db.get("lost").value) == (b"later", b"later")
+            make_mirror("--once --prune")
+            assert (db.get("kept").value, db.get("lost")) == (b"1", None)
+
+
+def test_forced_new_cluster_raises_the_revision_once():
+    with start_kvorum_cluster() as cluster:
+        survivor = lose_two_writes(cluster)
+        for _ in range(2):
+            force_new_cluster(survivor)
+        with survivor.client() as db:
+            check_bumped(db)
+
+
+def test_forced_new_cluster_without_other_voters_keeps_the_revision():
+    with start_kvorum() as member:
+        member.client().put("kept", "1")
+        call_json(member.address, "/v3/cluster/member/add", {"peerURLs": ["http://127.0.0.1:1"], "isLearner": True})
+        force_new_cluster(member)
+        with member.client() as db:
+            check_unchanged(db)
+
+
+def test_forced_new_cluster_raises_the_v2_index_and_leaves_named_keyspaces_to_their_promotion():
+    with start_kvorum_cluster(flags={"enable-v2": "true"}) as cluster:
+        first = cluster.members[0]
+        create_keyspace(first, "shop")
+        first.client(keyspace="shop").put("kept", "1")
+        before = set_v2_key(first)
+        survivor = lose_two_writes(cluster)
+        force_new_cluster(survivor)
+        assert set_v2_key(survivor) > before + BUMP
+        output(kvorumctl_command(survivor, "replica promote --restored --force --yes"))
+        for keyspace in (None, "shop"):
+            with survivor.client(keyspace=keyspace) as db:
+                check_bumped(db)
+
+
+def set_v2_key(member):
+    """Returns the index of the write."""
+    request = Request(f"http://{member.address}/v2/keys/key?value=1", method="PUT")
+    with urlopen(request, timeout=DEADLINE_S) as response:
+        return json.load(response)["node"]["modifiedIndex"]
