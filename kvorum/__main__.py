@@ -12,6 +12,7 @@ from kvorum.base.runtime.importer import install_importer
 from kvorum.base.runtime.lazy_imports import defer_unused_imports
 from kvorum.base.runtime.platforms import exit_unless_linux
 from kvorum.base.runtime.signals import exit_on_stop_signals, ignore_hangup
+from kvorum.base.runtime.utf8 import use_utf8
 
 COMMANDS: Final = {
     "gateway": "kvorum.gateway.command",
@@ -23,6 +24,7 @@ COMMANDS: Final = {
 def main() -> NoReturn:
     exit_unless_linux()
     ignore_hangup()
+    use_utf8()
     if sys.argv[1:2] in (["install"], ["upgrade"], ["uninstall"]):
         importlib.import_module("kvorum.install.command").main()
     exit_on_stop_signals()

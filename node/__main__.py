@@ -13,9 +13,11 @@ from kvorum.base.runtime.collector import suspend_collections
 from kvorum.base.runtime.importer import install_importer
 from kvorum.base.runtime.lazy_imports import defer_unused_imports
 from kvorum.base.runtime.platforms import exit_unless_linux
+from kvorum.base.runtime.utf8 import use_utf8
 
 if __name__ == "__main__":
     exit_unless_linux()
+    use_utf8()
     install_importer()
     defer_unused_imports()
     suspend_collections()  # the supervisor resumes them

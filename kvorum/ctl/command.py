@@ -6,12 +6,14 @@ import sys
 from typing import Final
 
 from kvorum.base.runtime.importer import install_importer
+from kvorum.base.runtime.utf8 import use_utf8
 
 GC_THRESHOLD: Final = 50_000
 """More objects than the imports of a short command create, so that it never collects garbage."""
 
 
 def main() -> None:
+    use_utf8()
     gc.set_threshold(GC_THRESHOLD)
     install_importer()
     from kvorum.base.cli.main import main as run

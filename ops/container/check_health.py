@@ -15,6 +15,7 @@ from kvorum.__main__ import COMMANDS
 from kvorum.base.cli.flags import parse as parse_flags
 from kvorum.base.net.http import Connection
 from kvorum.base.net.urls import parse_url
+from kvorum.base.runtime.utf8 import UTF8_MODE
 from kvorum.base.wire.tls import client_context
 from kvorum.node.config import Config, ProxyMode
 from kvorum.node.flags import Start, parse
@@ -26,7 +27,8 @@ def server_arguments(command: Sequence[str]) -> Sequence[str] | None:
     """The arguments of `python …/kvorum` or `python -m kvorum`, or None for another command."""
     if not command or not Path(command[0]).name.startswith("python"):
         return None
-    rest = command[2:] if command[1:2] == ["-m"] else command[1:]
+    rest = command[3:] if tuple(command[1:3]) == UTF8_MODE else command[1:]
+    rest = rest[1:] if rest[:1] == ["-m"] else rest
     return rest[1:] if rest and Path(rest[0]).name == "kvorum" else None
 
 

@@ -131,6 +131,7 @@ def test_health_check_of_the_image_follows_the_members_flags(member: tuple[Servi
         check_health.check(member_command(port.number)[2:], {})
     assert check_health.server_arguments(["/opt/bin/python", "/opt/bin/kvorum", "--name=a"]) == ["--name=a"]
     assert check_health.server_arguments(["python", "-m", "kvorum"]) == []
+    assert check_health.server_arguments(["python", "-X", "utf8", "-m", "kvorum"]) == []
     assert check_health.server_arguments(["/run/podman-init", "--", "kvorum"]) is None
     assert check_health.server_arguments(["python", "/opt/bin/kvorumctl", "backup"]) is None
     assert (

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import codecs
 import os
 import sys
 from collections.abc import Callable, Sequence
 from importlib import import_module
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from kvorum.base.cli.commands import (
     COMPLETE,
@@ -27,7 +26,7 @@ from kvorum.base.cli.commands import (
     write_stderr,
 )
 from kvorum.base.cli.flags import BadFlag, HelpRequested
-from kvorum.base.runtime.platforms import known_signals, use_utf8_output
+from kvorum.base.runtime.platforms import known_signals
 
 
 def run(root: Command, arguments: Sequence[str]) -> int:
@@ -82,9 +81,8 @@ def main(root: Command, run_command: Callable[[Command, Sequence[str]], int] = r
     commands."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:  # closed by the parent
-            setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115, PTH123  # for as long as the process lives
-    use_utf8_output()
-    _allow_any_text()
+            stream = open(os.devnull, mode, errors="replace")  # noqa: SIM115, PTH123  # it lasts as long as the process
+            setattr(sys, name, stream)
     try:
         code = run_command(root, sys.argv[1:])
         sys.stdout.flush()
@@ -95,16 +93,6 @@ def main(root: Command, run_command: Callable[[Command, Sequence[str]], int] = r
     except KeyboardInterrupt:
         _exit_by_signal("SIGINT")
     os._exit(code)
-
-
-def _allow_any_text() -> None:
-    """Keys are UTF-8 whatever the locale. ASCII usually means that none is set, so UTF-8 is the better guess."""
-    streams: list[Any] = [sys.stdout, sys.stderr]
-    for stream in streams:
-        if (encoding := codecs.lookup(stream.encoding).name) != "utf-8":
-            stream.reconfigure(encoding="utf-8" if encoding == "ascii" else encoding, errors="backslashreplace")
-        elif stream.errors == "strict":  # A path need not be UTF-8.
-            stream.reconfigure(errors="surrogateescape")
 
 
 def _exit_by_signal(name: str) -> NoReturn:

@@ -203,14 +203,6 @@ def signal_process_group(pid: int, number: int | None = None) -> None:
 # Terminals
 
 
-def use_utf8_output() -> None:
-    """Makes redirected output the same on all systems. Windows would use a legacy code page and CRLF."""
-    if _IS_WINDOWS:
-        streams: list[Any] = [sys.stdout, sys.stderr]
-        for stream in streams:
-            stream.reconfigure(encoding="utf-8", errors=stream.errors, newline="\n")
-
-
 def terminal_has_escapes() -> bool:
     """Whether the terminal interprets ANSI escape sequences. Windows Terminal does, but sets no TERM."""
     return os.environ.get("TERM", os.environ.get("WT_SESSION", "")) not in ("", "dumb")

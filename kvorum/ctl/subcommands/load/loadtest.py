@@ -13,6 +13,7 @@ from typing import Final
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.base.cli.help import align_columns, help_page
+from kvorum.base.runtime.utf8 import UTF8_MODE
 from kvorum.ctl.commands import GLOBAL_FLAGS
 from kvorum.ctl.session import Session
 from kvorum.ctl.settings import PREFIXES, env_variable, format_flag_value
@@ -57,7 +58,7 @@ def loadtest(invocation: Invocation) -> int:
     else:
         defaults = _run_options(session, locustfile.stem, configured)
     # -P: a file such as locust.py in the working directory must not replace the package.
-    command = [sys.executable, "-P", "-m", "locust", "-f", str(locustfile), *defaults, *options]
+    command = [sys.executable, *UTF8_MODE, "-P", "-m", "locust", "-f", str(locustfile), *defaults, *options]
     environment = _environment(session)
     sys.stdout.flush()
     if os.name == "posix":  # on Windows, exec would return to the shell at once
