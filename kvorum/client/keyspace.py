@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from kvorum.base.protocol import keyspaces, methods
-from kvorum.base.upstream.endpoints import Endpoints
+from kvorum.base.upstream.endpoints import Endpoint, Endpoints
 from kvorum.base.upstream.upstream import DialOptions, PendingCall, Upstream
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.grpc.calls import ClientStream, UnaryClientCall
@@ -85,6 +85,12 @@ class KeyspaceCore(Core):
     def _new_upstream(self) -> Upstream:
         endpoints = self._new_endpoints()
         return _RoutedUpstream(endpoints, self._dial_options, self._route, partial(self._credentials.set_token, None))
+
+    def _unreachable_error(self, target: Endpoint | None = None) -> Unavailable:
+        """Until the lookup succeeds, only the operator's core has connected, so only it knows why that fails."""
+        if self._credentials.must_log_in and self._operator._upstream is not None:
+            return self._operator._unreachable_error(target)
+        return super()._unreachable_error(target)
 
     async def _authenticate(self, deadline_at: float | None, logins: int = 0) -> None:
         entry = await self._look_up_keyspace()

@@ -76,6 +76,14 @@ class UserDeleteResponse(_message.Message):
     pattern: str
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., pattern: _Optional[str] = ...) -> None: ...
 
+class UserChangePasswordResponse(_message.Message):
+    __slots__ = ("header", "no_password")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    NO_PASSWORD_FIELD_NUMBER: _ClassVar[int]
+    header: _rpc_pb2.ResponseHeader
+    no_password: bool
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., no_password: _Optional[bool] = ...) -> None: ...
+
 class RoleGetResponse(_message.Message):
     __slots__ = ("header", "perm", "per_user")
     HEADER_FIELD_NUMBER: _ClassVar[int]

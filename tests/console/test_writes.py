@@ -137,6 +137,15 @@ def test_operator_with_an_invalid_token_logs_in_again_and_stays_in_the_keyspace(
         assert page.locator(".details pre").inner_text() == "v"
 
 
+def test_password_change_reports_a_user_who_cannot_have_one(page, member, default):
+    default.add_user("agent")
+    page.goto(f"http://{member.address}/console/#/users")
+    page.get_by_role("button", name="password").click()
+    page.get_by_role("dialog").locator("input").fill("secret")
+    page.keyboard.press("Enter")
+    page.get_by_text("agent was created without a password").wait_for()
+
+
 def test_only_a_single_click_on_overwrite_replaces_a_concurrent_change(page, member, default):
     default.put("clicks", "first")
     begin_edit(page, member, "clicks")

@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 
 from kvorum.errors import ApiError, Status
 from kvorum.pb.rpc_pb2 import (
+    AuthUserChangePasswordResponse,
     CompactionRequest,
     DeleteRangeRequest,
     HashKVRequest,
@@ -316,6 +317,8 @@ def normalise(request: Message, reply: Any) -> None:
         exceptions.normalise_range(request, reply)
     elif isinstance(request, TxnRequest):
         exceptions.normalise_txn(request, reply)
+    elif isinstance(reply, AuthUserChangePasswordResponse):
+        reply.DiscardUnknownFields()  # A54: kvorum adds a field for a user without a password
     elif isinstance(reply, HashKVResponse):
         exceptions.normalise_hash(reply)
     elif isinstance(reply, LeaseTimeToLiveResponse):

@@ -51,9 +51,10 @@ def test_tenant_at_a_member_is_sent_to_a_proxy(site, line):
 
 
 @pytest.mark.parametrize("name", ["root", "alice", "admin"])
-def test_password_change_through_a_proxy_warns_only_for_a_user_without_a_password(site, name):
+def test_password_change_through_a_proxy_fails_only_for_a_user_without_a_password(site, name):
     result = ctl(*site.arguments(f"user passwd {name} --interactive=false --user=admin:pw", site.proxy), lambda: "pw")
-    assert result[:2] == (0, "Password updated\n") and ("has no password" in result.errors) == (name == "root")
+    assert result[:2] == ((1, "") if name == "root" else (0, "Password updated\n"))
+    assert ("has no password" in result.errors) == (name == "root")
 
 
 def test_operator_in_a_keyspace_with_authentication_is_sent_to_its_users(site):

@@ -259,7 +259,7 @@ class BlockingCalls:
         return self._run(self._calls.delete_user(name, timeout=timeout))
 
     def change_password(self, name: str, password: str, *, timeout: Timeout = ...) -> None:
-        """Change a user's password."""
+        """Change a user's password. Raises AuthError for a user who was added without one, except at etcd."""
         return self._run(self._calls.change_password(name, password, timeout=timeout))
 
     def roles_of(self, user: str, *, timeout: Timeout = ...) -> tuple[str, ...]:

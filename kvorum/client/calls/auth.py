@@ -12,6 +12,7 @@ from kvorum.client.values import Permission, Text
 from kvorum.errors import AUTH_NOT_ENABLED, Code
 from kvorum.pb import auth_pb2 as auth
 from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.identity_pb2 import UserChangePasswordResponse
 
 Access = Literal["read", "write", "readwrite"]
 
@@ -71,9 +72,12 @@ class AuthCalls:
         await self._core.call(api.USER_DELETE, rpc.AuthUserDeleteRequest(name=name), timeout=timeout)
 
     async def change_password(self, name: str, password: str, *, timeout: Timeout = ...) -> None:
-        """Change a user's password."""
+        """Change a user's password. Raises AuthError for a user who was added without one, except at etcd."""
         request = rpc.AuthUserChangePasswordRequest(name=name, password=password)
-        await self._core.call(api.USER_CHANGE_PASSWORD, request, timeout=timeout)
+        response = await self._core.call(api.USER_CHANGE_PASSWORD, request, timeout=timeout)
+        if UserChangePasswordResponse.FromString(response.SerializeToString()).no_password:
+            text = f"kvorum: the user {name!r} was added without a password, and cannot get one"
+            raise AuthError(text, Code.FAILED_PRECONDITION)
 
     async def roles_of(self, user: str, *, timeout: Timeout = ...) -> tuple[str, ...]:
         """The roles that a user has."""

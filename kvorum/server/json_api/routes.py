@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from kvorum.base.protocol.methods import JSON_PATHS, ROLE_GET
+from kvorum.base.protocol.methods import JSON_PATHS, ROLE_GET, USER_CHANGE_PASSWORD
 from kvorum.pb import election_pb2, identity_pb2, lock_pb2, rpc_pb2
 
 
@@ -39,5 +39,8 @@ METHODS: Final = _methods()
 """All RPCs by gRPC path. Also used for metric labels."""
 
 ROUTES: Final = {http_path: METHODS[path] for http_path, path in JSON_PATHS.items()}
-# The console also shows per-user permissions, which strict clients of etcd's path would reject as an unknown field.
+# The console also reads kvorum's own fields, which strict clients of etcd's paths would reject as unknown.
 ROUTES["/v3/kvorum/role/get"] = METHODS[ROLE_GET]._replace(reply=identity_pb2.RoleGetResponse)
+ROUTES["/v3/kvorum/user/changepw"] = METHODS[USER_CHANGE_PASSWORD]._replace(
+    reply=identity_pb2.UserChangePasswordResponse
+)

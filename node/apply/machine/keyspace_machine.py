@@ -37,13 +37,14 @@ from kvorum.node.links.requests import (
     Op,
     pack_user,
 )
-from kvorum.pb.identity_pb2 import UserDeleteResponse
+from kvorum.pb.identity_pb2 import UserChangePasswordResponse, UserDeleteResponse
 from kvorum.pb.internal_pb2 import Login
 from kvorum.pb.operator_pb2 import Description, EditRevocationsRequest, EnableRevokedNamesRequest
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
     AuthenticateResponse,
+    AuthUserChangePasswordRequest,
     AuthUserDeleteRequest,
     LeaseCheckpointRequest,
     LeaseGrantRequest,
@@ -271,6 +272,8 @@ class KeyspaceMachine(Account):
                 self.store.header()
                 + UserDeleteResponse(pattern=self.users.pattern_for(parsed.name)).SerializeToString()
             )
+        if isinstance(parsed, AuthUserChangePasswordRequest) and self.users.is_passwordless(parsed.name):
+            return self.store.header() + UserChangePasswordResponse(no_password=True).SerializeToString()
         return self.store.header()
 
     def retire(self) -> bytes:

@@ -32,7 +32,13 @@ def names():
         ("--endpoints={plain} --keyspace=b replica follow --source={tls}", "pass --source-cacert"),
         ("--endpoints={plain} migrate --into=v2 --source={tls}", "pass --source-cacert"),
         ("--endpoints={plain} make-mirror --once {tls}", "pass --dest-cacert"),
+        ("--endpoints={plain} make-mirror --once --dest-keyspace=a {tls}", "pass --dest-cacert"),
+        ("--endpoints={plain} make-mirror --dest-keyspace=a {tls}", "pass --dest-cacert"),
+        ("--endpoints={plain} make-mirror --once --dest-keyspace=a {tls} --dest-cacert={ca}", "--dest-cert and"),
+        ("--endpoints={plain} --keyspace=b replica follow --source={tls} --source-keyspace=a", "pass --source-cacert"),
         ("--endpoints={tls} make-mirror --once {plain}", "pass --cacert"),
+        ("--endpoints={tls} --keyspace=a make-mirror --once {plain}", "pass --cacert"),
+        ("--endpoints={tls} --keyspace=a get k --command-timeout=2s", "pass --cacert"),
         ("--endpoints={tls} snapshot save {ca}.db", "pass --cacert"),
     ],
 )

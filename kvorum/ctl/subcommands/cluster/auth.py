@@ -22,6 +22,7 @@ from kvorum.pb.identity_pb2 import (
     GrantPerUserRequest,
     RevokePerUserRequest,
     RoleGetResponse,
+    UserChangePasswordResponse,
     UserDeleteResponse,
     UserGetResponse,
 )
@@ -139,15 +140,18 @@ def user_password(invocation: Invocation) -> None:
         from kvorum.ctl.subcommands.tenants.as_operator import change_password
 
         reply = change_password(session, session.keyspace, request)
+    if UserChangePasswordResponse.FromString(reply.SerializeToString()).no_password or _is_passwordless(
+        session, request
+    ):
+        raise CommandFailed(
+            f"the user {quoted(name)} was added with --no-password, so it has no password and cannot get one",
+            hint="For a login, add another user with a password, and grant it the same roles.",
+        )
     session.show(reply, lambda: "Password updated\n")
-    if _is_passwordless(session, request):
-        remedy = "For a login, add another user with a password, and grant it the same roles"
-        text = f"the user {quoted(name)} was added with --no-password, so it still has no password and cannot log in"
-        print(f"Warning: {text}. {remedy}.", file=sys.stderr)
 
 
 def _is_passwordless(session: Session, change: AuthUserChangePasswordRequest) -> bool:
-    """As in etcd, the change succeeds without effect for such a user, and its response does not show that."""
+    """The change succeeds without effect for such a user. The responses of etcd and earlier releases hide that."""
     from kvorum.ctl.subcommands.tenants.as_operator import read_users
 
     settings = session.client_kwargs

@@ -8,10 +8,10 @@ import { described, kindOf } from "/console/rights.js";
 const ROOT = "root";
 const KINDS = ["READWRITE", "READ", "WRITE"];
 
-/** As in etcd, the change also succeeds for a user who cannot have a password. Only a login shows that. */
+/** As in etcd, the change also succeeds for a user who cannot have a password. Only kvorum reports that; with etcd, a login shows it. */
 async function changePassword(name, password) {
-  const reply = await api.call("auth/user/changepw", { name, password });
-  if (name !== api.user() && (await api.call("auth/authenticate", { name, password }).then(() => false, api.lacksPassword))) {
+  const reply = await api.call("kvorum/user/changepw", { name, password });
+  if (reply.no_password || (name !== api.user() && (await api.call("auth/authenticate", { name, password }).then(() => false, api.lacksPassword)))) {
     throw new Error(`${name} was created without a password, and cannot get one. Create another user.`);
   }
   return reply;

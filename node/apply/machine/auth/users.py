@@ -243,6 +243,9 @@ class AuthStore:
     def has_user(self, name: str) -> bool:
         return name in self._users
 
+    def is_passwordless(self, name: str) -> bool:
+        return self._require_user(name).options.no_password
+
     def has_role(self, name: str, role: str) -> bool:
         return name in self._users and role in self._users[name].roles
 

@@ -151,13 +151,3 @@ def test_keyspace_without_a_retention_gets_a_warning_and_a_notice(run):
     run(advice.removeprefix("kvorumctl "))
     wait_for(lambda: not notices())
     assert not run("keyspace create kubernetes --auto-compaction-retention=0").errors
-
-
-@pytest.mark.slow
-@pytest.mark.live
-@pytest.mark.parametrize("keyspace", ["", "--keyspace=shop"])
-def test_password_change_warns_only_for_a_user_without_a_password(run, keyspace):
-    for user in ("a --no-password", "b:secret"):
-        run(f"user add {user} {keyspace}")
-        result = run(f"user passwd {user[0]} --interactive=false {keyspace}", typed="new")
-        assert result.out == "Password updated\n" and ("has no password" in result.errors) == (user[0] == "a")
