@@ -167,6 +167,9 @@ NO_MEMORY_FOR_STREAM: Final = Status(
 NO_MEMORY: Final = Status(
     Code.UNAVAILABLE, "kvorum: the server is short of memory (--memory-limit); retry, or use another server"
 )
+AUTH_NOW_ENABLED: Final = Status(Code.UNAVAILABLE, "kvorum: authentication was enabled; open a new stream")
+OPERATOR_CHANGED: Final = Status(Code.UNAVAILABLE, "kvorum: an operator has lost the root role; open a new stream")
+"""After these two, a client resumes its watches, and the new stream's credentials decide."""
 LOGIN_DEFERRED: Final = Status(Code.UNAVAILABLE, "kvorum: the server is too busy for this login; retry")
 """The Go client retries it before a stream. After `too many requests`, it would close its watches for good."""
 UNDELIVERED: Final = "kvorum: the request was applied, but its response was not sent: "

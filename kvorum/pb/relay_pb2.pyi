@@ -1,11 +1,21 @@
 from kvorum.pb import rpc_pb2 as _rpc_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from collections.abc import Iterable as _Iterable, Mapping as _Mapping
 from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class WatchVerdict(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    UNIDENTIFIED: _ClassVar[WatchVerdict]
+    ALLOWED: _ClassVar[WatchVerdict]
+    DENIED: _ClassVar[WatchVerdict]
+UNIDENTIFIED: WatchVerdict
+ALLOWED: WatchVerdict
+DENIED: WatchVerdict
 
 class RelayedRenewalRequest(_message.Message):
     __slots__ = ("ID", "token", "number")
@@ -46,15 +56,71 @@ class EncodedEvents(_message.Message):
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., watch_id: _Optional[int] = ..., fragment: _Optional[bool] = ..., events: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class WatchExtension(_message.Message):
-    __slots__ = ("grant", "skips_start", "awaited_revision", "may_evict", "evicted_at")
+    __slots__ = ("grant", "skips_start", "awaited_revision", "may_evict", "evicted_at", "access_version", "user", "losses")
     GRANT_FIELD_NUMBER: _ClassVar[int]
     SKIPS_START_FIELD_NUMBER: _ClassVar[int]
     AWAITED_REVISION_FIELD_NUMBER: _ClassVar[int]
     MAY_EVICT_FIELD_NUMBER: _ClassVar[int]
     EVICTED_AT_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_VERSION_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    LOSSES_FIELD_NUMBER: _ClassVar[int]
     grant: bytes
     skips_start: bool
     awaited_revision: int
     may_evict: bool
     evicted_at: int
-    def __init__(self, grant: _Optional[bytes] = ..., skips_start: _Optional[bool] = ..., awaited_revision: _Optional[int] = ..., may_evict: _Optional[bool] = ..., evicted_at: _Optional[int] = ...) -> None: ...
+    access_version: int
+    user: bytes
+    losses: bytes
+    def __init__(self, grant: _Optional[bytes] = ..., skips_start: _Optional[bool] = ..., awaited_revision: _Optional[int] = ..., may_evict: _Optional[bool] = ..., evicted_at: _Optional[int] = ..., access_version: _Optional[int] = ..., user: _Optional[bytes] = ..., losses: _Optional[bytes] = ...) -> None: ...
+
+class AccessLosses(_message.Message):
+    __slots__ = ("version", "losses")
+    class Loss(_message.Message):
+        __slots__ = ("user", "key", "range_end")
+        USER_FIELD_NUMBER: _ClassVar[int]
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        RANGE_END_FIELD_NUMBER: _ClassVar[int]
+        user: bytes
+        key: bytes
+        range_end: bytes
+        def __init__(self, user: _Optional[bytes] = ..., key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ...) -> None: ...
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    LOSSES_FIELD_NUMBER: _ClassVar[int]
+    version: int
+    losses: _containers.RepeatedCompositeFieldContainer[AccessLosses.Loss]
+    def __init__(self, version: _Optional[int] = ..., losses: _Optional[_Iterable[_Union[AccessLosses.Loss, _Mapping[str, object]]]] = ...) -> None: ...
+
+class WatchCheck(_message.Message):
+    __slots__ = ("key", "range_end", "identity", "token")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    RANGE_END_FIELD_NUMBER: _ClassVar[int]
+    IDENTITY_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    range_end: bytes
+    identity: bytes
+    token: bytes
+    def __init__(self, key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ..., identity: _Optional[bytes] = ..., token: _Optional[bytes] = ...) -> None: ...
+
+class CheckWatchesRequest(_message.Message):
+    __slots__ = ("checks",)
+    CHECKS_FIELD_NUMBER: _ClassVar[int]
+    checks: _containers.RepeatedCompositeFieldContainer[WatchCheck]
+    def __init__(self, checks: _Optional[_Iterable[_Union[WatchCheck, _Mapping[str, object]]]] = ...) -> None: ...
+
+class CheckWatchesResponse(_message.Message):
+    __slots__ = ("results",)
+    class Result(_message.Message):
+        __slots__ = ("verdict", "user", "identity")
+        VERDICT_FIELD_NUMBER: _ClassVar[int]
+        USER_FIELD_NUMBER: _ClassVar[int]
+        IDENTITY_FIELD_NUMBER: _ClassVar[int]
+        verdict: WatchVerdict
+        user: bytes
+        identity: bytes
+        def __init__(self, verdict: _Optional[_Union[WatchVerdict, str]] = ..., user: _Optional[bytes] = ..., identity: _Optional[bytes] = ...) -> None: ...
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
+    results: _containers.RepeatedCompositeFieldContainer[CheckWatchesResponse.Result]
+    def __init__(self, results: _Optional[_Iterable[_Union[CheckWatchesResponse.Result, _Mapping[str, object]]]] = ...) -> None: ...

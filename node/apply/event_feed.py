@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from itertools import takewhile
 from typing import Final, NamedTuple, Protocol
 
+from kvorum.base.protocol.access_losses import LossLog, encode_losses
 from kvorum.base.runtime.memory import shares
 from kvorum.errors import COMPACTED, ApiError
 from kvorum.node.apply.mvcc.database import HistoryView
@@ -35,6 +36,7 @@ from kvorum.node.links.events import (
     encode_history,
     encode_history_error,
     encode_history_for_clients,
+    encode_losses_item,
     encode_marker,
     encode_oversized,
     encode_part,
@@ -157,7 +159,7 @@ class EventFeed:
     """One keyspace's part of the EVENTS stream. `wants_events` and `wants_prev` select what the store reports.
 
     `new_view` is needed for previous values that are pointers. `pin` and `pinned` are `WatchPins.add` and
-    `WatchPins.revisions`.
+    `WatchPins.revisions`. `losses` is the log of the keyspace's users.
     """
 
     def __init__(
@@ -167,7 +169,10 @@ class EventFeed:
         new_view: Callable[[], HistoryView | None] = lambda: None,
         pin: Callable[[int, float], None] = lambda _revision, _seconds: None,
         pinned: Callable[[], list[int]] = list,
+        losses: LossLog | None = None,
     ) -> None:
+        self._losses = losses or LossLog()
+        self._access_version = self._losses.version
         self._pin, self._pinned = pin, pinned
         self._new_view = new_view
         self._backlog: deque[_Queued] = deque()
@@ -328,6 +333,8 @@ class EventFeed:
         self.has_credit = has_credit
         if not has_credit:
             return None
+        if self._access_version != self._losses.version:
+            self._announce_losses()
         if self._backlog:
             self._encode_backlog()
         if self._backlog:
@@ -345,7 +352,8 @@ class EventFeed:
             if isinstance(request, MarkerRequest):
                 self.wants_events = request.want_events
                 self.wants_prev = request.want_prev
-                items.append(encode_marker(request.request_id, revision, compacted, self._auth_enabled()))
+                is_enabled = self._auth_enabled()
+                items.append(encode_marker(request.request_id, revision, compacted, is_enabled, self._access_version))
             else:
                 self._history_read = self._history_read or self._read_history_slice(request, compacted)
                 pieces = next(self._history_read)
@@ -360,6 +368,12 @@ class EventFeed:
         self._items = []
         self.pending_bytes = self._held_bytes = 0
         return items
+
+    def _announce_losses(self) -> None:
+        """Puts the new losses before all unsent events, some of which may be of later revisions."""
+        losses = self._losses.since(self._access_version)
+        self._access_version = self._losses.version
+        self._items.insert(0, encode_losses_item(encode_losses(self._access_version, losses)))
 
     def close(self) -> None:
         """Releases the view of the database that an unfinished slice or revision holds."""

@@ -164,6 +164,8 @@ class Front:
         unary |= operator_log.wrap_creation(unary)
         self.scopes.wrappers.append(operator_log.wrap_scoped)
         named = router.KeyspaceRouter(member, self.scopes, self.operators)
+        self.calls.notices.on_lost_root = named.on_lost_root
+        self.scopes.on_auth_enabled = named.on_auth_enabled
         named_unary = dict.fromkeys(router.UNARY, named.handle_unary)
         return Handlers(unary, streams, named_unary, dict.fromkeys(router.STREAMS, named.open_stream))
 

@@ -9,6 +9,7 @@ A keyspace's section of an EVENTS frame holds items in revision order:
     PART       the next events of a large revision; the REVISION or HISTORY item that follows has the rest
     OVERSIZED  a revision that is too large to hold, as a new one or in response to a history request
     PROBE      requests the watchers' `Positions` above a pinned revision
+    LOSSES     encoded `AccessLosses`, which precede the events of all later revisions
 
 An item is a header (`_ITEM`) and a body. Integers are little-endian.
 """
@@ -38,6 +39,7 @@ class Item(IntEnum):
     PART = 5
     OVERSIZED = 6
     PROBE = 7
+    LOSSES = 8
 
 
 class Oversized(list[Change]):
@@ -92,6 +94,13 @@ class Marker(NamedTuple):
     compacted: int
     auth_enabled: bool = False
     """Whether authentication was enabled at this marker."""
+    access_version: int = 0
+
+
+class Losses(NamedTuple):
+    """The watch process passes these on to every front."""
+
+    encoded: bytes
 
 
 class EncodedEvents(NamedTuple):
@@ -155,7 +164,7 @@ PREV_TAG: Final = b"\x1a"  # Event.prev_kv
 
 _ITEM: Final = struct.Struct("<BBxxIQ")  # type, flags, length of the body, revision
 _CHANGE: Final = struct.Struct("<BIII")  # is_delete, lengths of key, KeyValue, previous KeyValue (or NO_VALUE)
-_MARKER: Final = struct.Struct("<Qq")  # request ID, compacted revision
+_MARKER: Final = struct.Struct("<QqQ")  # request ID, compacted revision, access version
 _HISTORY: Final = struct.Struct("<QQq")  # request ID, start, compacted revision
 _PAST_REVISION: Final = struct.Struct("<QI")  # revision, length of its changes
 _EVENT_COUNT: Final = struct.Struct("<I")
@@ -198,9 +207,15 @@ def encode_event_field(change: Change, with_prev: bool) -> bytes:
     return b"".join((EVENTS_TAG, varint(size), kind, KV_TAG, kv_size, kv, PREV_TAG, prev_size, prev))
 
 
-def encode_marker(request_id: int, revision: int, compacted: int, auth_enabled: bool = False) -> bytes:
+def encode_marker(
+    request_id: int, revision: int, compacted: int, auth_enabled: bool = False, access_version: int = 0
+) -> bytes:
     flags = _AUTH_ENABLED if auth_enabled else 0
-    return _ITEM.pack(Item.MARKER, flags, _MARKER.size, revision) + _MARKER.pack(request_id, compacted)
+    return _ITEM.pack(Item.MARKER, flags, _MARKER.size, revision) + _MARKER.pack(request_id, compacted, access_version)
+
+
+def encode_losses_item(encoded: bytes) -> bytes:
+    return _ITEM.pack(Item.LOSSES, 0, len(encoded), 0) + encoded
 
 
 def encode_oversized(revision: int, keys: Oversized, request_id: int = 0) -> bytes:
@@ -271,7 +286,7 @@ def _decode_changes(data: bytes, offset: int, end: int) -> list[Change]:
     return changes
 
 
-DecodedItem = Revision | Part | Marker | History | Gap | OversizedRevision | Probe
+DecodedItem = Revision | Part | Marker | History | Gap | OversizedRevision | Probe | Losses
 
 
 def decode_items(data: bytes, offset: int = 0) -> Iterator[DecodedItem]:
@@ -287,8 +302,8 @@ def decode_items(data: bytes, offset: int = 0) -> Iterator[DecodedItem]:
         elif kind == Item.PART:
             yield Part(revision, flags == _IS_HISTORY, _decode_changes(data, offset, end), size)
         elif kind == Item.MARKER:
-            request_id, compacted = _MARKER.unpack_from(data, offset)
-            yield Marker(request_id, revision, compacted, flags == _AUTH_ENABLED)
+            request_id, compacted, access_version = _MARKER.unpack_from(data, offset)
+            yield Marker(request_id, revision, compacted, flags == _AUTH_ENABLED, access_version)
         elif kind == Item.HISTORY:
             request_id, start, compacted = _HISTORY.unpack_from(data, offset)
             offset += _HISTORY.size
@@ -310,6 +325,8 @@ def decode_items(data: bytes, offset: int = 0) -> Iterator[DecodedItem]:
             yield OversizedRevision(revision, Oversized(keys[:key_bytes], keys[key_bytes:]), request_id)
         elif kind == Item.PROBE:
             yield Probe(revision)
+        elif kind == Item.LOSSES:
+            yield Losses(data[offset:end])
         else:
             assert kind == Item.GAP, f"an item of the event stream has kind {kind}"
             (start,) = _GAP.unpack_from(data, offset)

@@ -168,7 +168,8 @@ class Op(IntEnum):
     PASSWORD = OpSpec(80, ANY_STATE, waits_for=AUTH_MODE | ACCOUNT)
     TOKEN = OpSpec(81, ANY_STATE, waits_for=LOGIN)  # body: a token; reply: its packed user
     ROLE_LIST = OpSpec(82, rpc=methods.ROLE_LIST)
-    MAY_READ = OpSpec(83, ANY_STATE)  # these three are permission checks; only the first has a body, a RangeRequest
+    # These three are permission checks. Only the first has a body, a RangeRequest. Reply: the access version.
+    MAY_READ = OpSpec(83, ANY_STATE)
     IS_ROOT = OpSpec(84, ANY_STATE, waits_for=CALLER)
     IS_USER = OpSpec(85, ANY_STATE, waits_for=CALLER)
     STREAM_CREDIT = OpSpec(89, ANY_STATE, waits_for=0)
@@ -185,6 +186,7 @@ class Op(IntEnum):
     REVISION_EVENTS = OpSpec(102, ANY_STATE | NO_TIMEOUT)  # reply: a header, then a watch's `events` of one revision
     VALUES = OpSpec(103, ANY_STATE | MONITORING, waits_for=0)  # those that a front could not read: `references.py`
     RENEW_PIN = OpSpec(104, ANY_STATE | MONITORING, waits_for=0)  # body: a large revision that a proxy still needs
+    CHECK_WATCHES = OpSpec(105, ANY_STATE | MONITORING, waits_for=0)  # see `watch_checks.py`
     REPORT_BACKUP = OpSpec(110, ANY_STATE | CLUSTER_ONLY, methods.OPERATOR_REPORT_BACKUP, waits_for=CALLER)
 
 

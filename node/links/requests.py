@@ -33,6 +33,8 @@ class AuthMethod(IntEnum):
     """An invalid token. The revision and name fields hold the error code and text."""
     FORWARDED = 6
     """A proxy has verified a certificate with this name. Only in the default keyspace, whose root role it never has."""
+    WATCHER = 7
+    """The user of a watch that a token has opened: valid until the user is deleted. It is never logged."""
 
 
 FORMAT_VERSION: Final = 1
@@ -124,6 +126,9 @@ its ADDRESS follows, and then its revoked names, each after a newline."""
 
 V2_EVENTS_SEQUENCE: Final = (1 << 64) - 1
 """The sequence of the unsolicited partial replies that carry v2 events."""
+
+LOST_ROOT_SEQUENCE: Final = (1 << 64) - 2
+"""The sequence of an unsolicited partial reply that names a user who has lost the default keyspace's root role."""
 
 ACCESS: Final = struct.Struct("<?B")
 """Whether authentication is enabled, and the state of the catalog entry."""

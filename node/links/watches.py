@@ -6,7 +6,7 @@ registrations of one front for the same events form a *group*, so an event is ad
 A front's creates and marker requests complete in order (`COMPLETED`), each with a store revision read after the
 request. DELIVERIES items are in revision order:
 
-    COMPLETED  the next n creates and marker requests are complete, with the revision and authentication state
+    COMPLETED  the next n creates and marker requests are complete, with the revision and the state of authentication
     LIVE       a registration has joined a group and has all its events below a revision
     EVENTS     events of one revision, for live groups
     CAUGHT_UP  past events for registrations that are behind, and the last revision covered
@@ -18,6 +18,7 @@ request. DELIVERIES items are in revision order:
     OVERSIZED  registrations are cancelled: the front reads their next revision from apply, and registers them again
     PART       the next encoded events of a large EVENTS or CAUGHT_UP item, which follows with the rest
     PROBE      requests the front's `Positions` above a pinned revision
+    LOSSES     encoded `AccessLosses`, which precede the events of all later revisions
 
 COMPLETED, LIVE, BEHIND, PROBE and past events carry the revision up to which all live groups are served; EVENTS implies
 the previous revision.
@@ -55,6 +56,7 @@ class WatchDelivery(IntEnum):
     SLICE = 10
     REFERENCES = 11
     PROBE = 12
+    LOSSES = 13
 
 
 class Create(NamedTuple):
@@ -125,9 +127,13 @@ PAIR: Final = struct.Struct("<QQ")
 _EVENTS: Final = int(WatchDelivery.EVENTS)  # an enum member lookup costs as much as a call
 
 
-def encode_completed(count: int, revision: int, auth_enabled: bool) -> bytes:
-    """A COMPLETED item. Its event count field holds whether authentication was enabled."""
-    return ITEM.pack(WatchDelivery.COMPLETED, count, auth_enabled, 0, revision)
+def encode_completed(count: int, revision: int, auth_enabled: bool, access_version: int) -> bytes:
+    """A COMPLETED item. Its event count field holds whether authentication was enabled, and its body the version."""
+    return ITEM.pack(WatchDelivery.COMPLETED, count, auth_enabled, 8, revision) + access_version.to_bytes(8, "little")
+
+
+def encode_losses_delivery(encoded: bytes) -> bytes:
+    return ITEM.pack(WatchDelivery.LOSSES, 0, 0, len(encoded), 0) + encoded
 
 
 def encode_live(handle: int, group: int, next_revision: int) -> bytes:

@@ -29,6 +29,7 @@ from kvorum.node.links.events import (
     Gap,
     History,
     HistoryRequest,
+    Losses,
     Marker,
     MarkerRequest,
     OversizedRevision,
@@ -49,6 +50,7 @@ from kvorum.node.links.watches import (
     encode_events,
     encode_failed,
     encode_live,
+    encode_losses_delivery,
     encode_oversized,
     encode_probe,
 )
@@ -233,6 +235,8 @@ class Registry:
                     self._on_oversized(item)
                 elif type(item) is Probe:
                     self._on_probe(item)
+                elif type(item) is Losses:
+                    self._on_losses(item)
                 else:
                     assert type(item) is Gap
                     self._on_gap(item)
@@ -315,6 +319,10 @@ class Registry:
     def _all_groups(self) -> list[Group]:
         return [group for front in self._fronts.values() for group in front.groups.values()]
 
+    def _on_losses(self, losses: Losses) -> None:
+        for front in self._fronts.values():
+            front.outbox.push(encode_losses_delivery(losses.encoded))
+
     def _on_probe(self, probe: Probe) -> None:
         """Only the fronts know the watchers whose streams are full."""
         if not any(front.is_probed for front in self._fronts.values()):
@@ -358,7 +366,7 @@ class Registry:
             self._activate_future(self.revision + 1)
         awaiting, self._awaiting_marker = self._awaiting_marker, []
         for front, watcher in awaiting:
-            front.outbox.push(encode_completed(1, self.revision, marker.auth_enabled))
+            front.outbox.push(encode_completed(1, self.revision, marker.auth_enabled, marker.access_version))
             if watcher is None or watcher.phase is Phase.CANCELLED:
                 continue
             if watcher.position == 0:

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple, cast
 
 from kvorum.base.protocol.identities import FORWARDED_USER, strip_bearer
 from kvorum.base.protocol.methods import AUTHENTICATE
+from kvorum.base.protocol.relayed_renewals import FORWARDED_NAME
 from kvorum.base.upstream.interfaces import client_fields
 from kvorum.base.upstream.upstream import encode_metadata
 from kvorum.base.wire.call import ServerCall
@@ -93,6 +94,11 @@ class Caller:
     @property
     def prefix(self) -> bytes:
         return b"" if self.namespace is None else self.namespace.prefix
+
+    @property
+    def relayed_token(self) -> str:
+        """The credential as it is sent within a message that serves many callers."""
+        return FORWARDED_NAME + self.credential if self.kind is CERTIFICATE else self.credential
 
     def budget_client(self, call: ServerCall | ServerStream) -> Hashable:
         """Whose share of the reply budget this call uses."""

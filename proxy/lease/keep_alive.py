@@ -20,7 +20,7 @@ from kvorum import errors
 from kvorum.base.backoff import Backoff
 from kvorum.base.protocol.identities import FORWARDED_USER
 from kvorum.base.protocol.methods import KEEP_ALIVE, LEASE_REVOKE
-from kvorum.base.protocol.relayed_renewals import FORWARDED_NAME, MAX_TOKEN_BYTES, PER_RENEWAL_TOKEN
+from kvorum.base.protocol.relayed_renewals import MAX_TOKEN_BYTES, PER_RENEWAL_TOKEN
 from kvorum.base.timers import CallLater, CallSoon, Timer
 from kvorum.base.upstream.interfaces import Transport
 from kvorum.base.wire.admission.rejections import Reason, reject
@@ -32,7 +32,7 @@ from kvorum.base.wire.routes import CancelReason, StreamHandler, UnaryHandler
 from kvorum.errors import ApiError, Code, Status, unmarshal_error
 from kvorum.pb.relay_pb2 import RelayedRenewalResponse
 from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseRevokeRequest
-from kvorum.proxy.callers.resolver import CERTIFICATE, Caller, Callers
+from kvorum.proxy.callers.resolver import Caller, Callers
 from kvorum.proxy.forward import calls
 from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.forward.terms import HEAD_BYTES, TermTracker
@@ -80,10 +80,6 @@ _TOKEN_FIELDS: Final = (b"token", b"authorization", FORWARDED_USER.encode())
 
 _TRANSPORT_CODES: Final = frozenset((Code.OK, Code.CANCELLED, Code.UNAVAILABLE, Code.INTERNAL, Code.RESOURCE_EXHAUSTED))
 """Status codes that indicate a transport failure, unless the message is an API error."""
-
-
-def _relayed_token(caller: Caller) -> str:
-    return FORWARDED_NAME + caller.credential if caller.kind is CERTIFICATE else caller.credential
 
 
 class KeepAliveStream:
@@ -154,7 +150,7 @@ class KeepAliveStream:
             self._send_responses()
 
     def _key_of(self, lease_id: int) -> LeaseKey:
-        return (lease_id, _relayed_token(self._caller)) if self._shared.key.is_relaying else lease_id
+        return (lease_id, self._caller.relayed_token) if self._shared.key.is_relaying else lease_id
 
     def _pending(self) -> dict[int, LeaseKey]:
         """The requests without a response, by token."""
@@ -481,7 +477,7 @@ class KeepAliveService:
             del self._upstreams[shared.key]
 
     def upstream_for(self, caller: Caller) -> _SharedUpstream:
-        metadata, token = caller.metadata, _relayed_token(caller)
+        metadata, token = caller.metadata, caller.relayed_token
         is_relaying = 0 < len(token) <= MAX_TOKEN_BYTES and token.isascii() and self.now() >= self.relay_again_at
         if is_relaying:
             others = (field for field in metadata if field[0] not in _TOKEN_FIELDS)

@@ -37,6 +37,10 @@ class Wire(ReplyStream, Protocol):
 
 class CohortMember(Protocol):
     credentials: Fields
+    identity: bytes
+    """The member's proof of the user of its token, or empty (`access.py`)."""
+    user_name: bytes | None
+    """None while it is not known."""
     watches: dict[bytes, Cohort | None]
     """Cohorts by ID field. None if the create is pending or a compaction canceled the watch."""
     parked: dict[tuple[Spec, int], Cohort]

@@ -7,7 +7,7 @@ through a separate upstream watch and then joins. The events of a catch-up exten
 Subscribers have any credentials, and each was authorized by a member. An upstream watch is created with those of the
 subscriber that needs it first. When it is interrupted, a direct client would have to be authorized again, so the
 group's *authorization round* changes: subscribers with the watch's credentials are authorized by its re-creation,
-and all others are parked until their own check has passed.
+and all others are parked until their own check has passed. `access.py` finds those who lose their permission later.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from heapq import heappop, heappush
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from kvorum.base.wire.grpc.calls import Fields
+from kvorum.base.protocol.access_losses import with_identity
 from kvorum.errors import Status
 from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.proxy.forward.pools import Pool, Share
@@ -41,6 +41,7 @@ from kvorum.server.watch.ids import WatchIds
 from kvorum.server.watch.options import FRAGMENT
 
 if TYPE_CHECKING:
+    from kvorum.proxy.watch.access import AccessCheck
     from kvorum.proxy.watch.hub import WatchHub
 
 CATCH_UP_WAIT_S: Final = 1.0
@@ -57,11 +58,14 @@ class Group:
         "_authorized",
         "_holds",
         "_is_retained",
+        "_last_grant",
         "_oldest_catch_up",
         "_pool",
         "_starts",
         "_users",
         "_waiting",
+        "access_round",
+        "access_version",
         "auth_round",
         "behind",
         "buffer",
@@ -73,6 +77,7 @@ class Group:
         "position",
         "progress_watches",
         "spec",
+        "suspects",
         "upstream",
     )
 
@@ -82,6 +87,14 @@ class Group:
         self.auth_round = 0
         self._authorized: dict[Cohort, None] = {}
         """The parked cohorts whose authorization ends with this round."""
+        self.access_version: int | None = None
+        """Up to which the member has reported losses; None unless it does."""
+        self.access_round = 0
+        """Changes with each report. A check that was sent in an earlier round may have preceded a loss."""
+        self.suspects: dict[CohortMember, AccessCheck] = {}
+        """The subscribers that get no event until this check has a verdict."""
+        self._last_grant = b""
+        """That of an upstream watch whose user has lost the permission. The other subscribers continue with it."""
         self.spec = spec
         self.upstream: UpstreamWatch | None = None
         self.position = 0
@@ -128,7 +141,10 @@ class Group:
             self._is_retained = True
             self.hub.retain(self)
         self._count_watch(revision)
-        if may_be_compacted:
+        if stream in self.suspects:
+            self._ensure_upstream(stream)
+            self._park(stream, id_field, start or revision + 1)
+        elif may_be_compacted:
             self._catch_up(stream, id_field, start, is_resumed=False)  # the member decides
         elif not self._await_catch_up(stream, id_field, start):
             self._join(stream, id_field, start or revision + 1)
@@ -145,7 +161,7 @@ class Group:
     def _join(self, stream: CohortMember, ids: Ids, next_revision: int, max_bytes: float = inf) -> None:
         """Adds watches that have received all events before `next_revision`. They are parked again after `max_bytes`
         of buffered events."""
-        self._ensure_upstream(stream.credentials)
+        self._ensure_upstream(stream)
         if next_revision > self.position:
             self._assign_cohort(stream, ids, next_revision)
         elif next_revision > self.buffer.floor:
@@ -155,13 +171,15 @@ class Group:
 
     def _catch_up(self, stream: CohortMember, ids: Ids, next_revision: int, *, is_resumed: bool = True) -> None:
         """Adds watches that get their first events from the member."""
-        self._ensure_upstream(stream.credentials)
+        self._ensure_upstream(stream)
         cohort = self.behind.get((next_revision, is_resumed))
         if cohort is None:
             cohort = self.behind[next_revision, is_resumed] = Cohort(self, CohortPhase.BEHIND, next_revision)
             cohort.is_resumed = is_resumed
             key = self.hub.session_key(stream.credentials, self.spec, Purpose.CATCH_UP, stream)
-            cohort.upstream = self.hub.open_upstream(UpstreamWatch(self, cohort, key, exact=True))
+            cohort.upstream = self.hub.open_upstream(
+                UpstreamWatch(self, cohort, key, self.grant_for(stream), exact=True)
+            )
             cohort.history = EventBuffer(self._pool, next_revision - 1)
             if self._oldest_catch_up is None or cohort.history.floor < self._oldest_catch_up.floor:
                 self._oldest_catch_up = cohort.history
@@ -188,10 +206,15 @@ class Group:
         for stream in waiting:
             stream.resume()
 
-    def _ensure_upstream(self, credentials: Fields) -> None:
+    def _ensure_upstream(self, stream: CohortMember) -> None:
         if self.upstream is None:
-            key = self.hub.session_key(credentials, self.spec, Purpose.SHARED)
-            self.upstream = self.hub.open_upstream(UpstreamWatch(self, None, key, exact=False))
+            key = self.hub.session_key(stream.credentials, self.spec, Purpose.SHARED)
+            self.upstream = self.hub.open_upstream(UpstreamWatch(self, None, key, self.grant_for(stream), exact=False))
+            self._last_grant = b""
+
+    def grant_for(self, stream: CohortMember) -> bytes:
+        """The grant with which an upstream watch continues for a subscriber, even if its token has expired."""
+        return with_identity(self._last_grant if self.upstream is None else self.upstream.grant, stream.identity)
 
     def _assign_cohort(self, stream: CohortMember, ids: Ids, next_revision: int) -> None:
         if next_revision <= self.position + 1:
@@ -355,6 +378,29 @@ class Group:
         for cohort in list(self._authorized):
             self.set_authorization(cohort, Authorization.STALE)
 
+    # Lost permissions.
+
+    def authorized_cohorts(self) -> list[Cohort]:
+        """All cohorts, except the parked ones whose token will be checked anyway."""
+        return [self.live, *self.future.values(), *self.behind.values(), *self._authorized]
+
+    def _park_suspects(self) -> None:
+        for check in self.suspects.values():
+            self._park_watches(check)
+
+    def _park_watches(self, check: AccessCheck) -> None:
+        for cohort in dict.fromkeys(check.cohorts().values()):
+            if cohort.phase is not CohortPhase.PARKED:
+                self.park(cohort, check.stream, self.position + 1 if cohort is self.live else cohort.next_revision)
+                self._drop_if_empty(cohort)
+
+    def require_token(self, check: AccessCheck) -> None:
+        """Parks watches that the member cannot identify. Their stream's token is checked when it resumes them."""
+        self._park_watches(check)
+        for cohort in check.cohorts().values():
+            if cohort.authorization is Authorization.VALID:
+                self.set_authorization(cohort, Authorization.STALE)
+
     # Event buffer.
 
     def end_retention(self) -> None:
@@ -378,6 +424,8 @@ class Group:
         batch = self._batch_of(message).since(self.position + 1)
         if batch is None:
             return  # nothing new: some versions repeat events after a slow stream (X16)
+        if self.suspects:
+            self._park_suspects()
         self.position = batch.last
         is_buffering = self._holds > 0
         if is_buffering:
@@ -474,8 +522,10 @@ class Group:
     # Cohorts that catch up.
 
     def on_behind_events(self, cohort: Cohort, message: EventsResponse) -> None:
+        if self.suspects:
+            self._park_suspects()
         batch = self._batch_of(message).since(cohort.next_revision)
-        if batch is not None:
+        if batch is not None and cohort.upstream is not None:  # unless all its watches were parked
             if cohort.history is not None:
                 cohort.history.append(batch)
             self._deliver_or_park(cohort, batch)
@@ -513,7 +563,9 @@ class Group:
         self.acquire()
         upstream.grant = b""  # its re-creation must authorize its subscribers again
         cohorts = self._park_others(upstream)
+        self.begin_auth_round()
         if upstream.cohort is None:
+            self.access_version = None
             self.buffer.clear(self.position)  # the next member may have another history
             if not any(cohort.size for cohort in cohorts):
                 self._close_live()
@@ -525,11 +577,9 @@ class Group:
         """The member rejects an upstream watch's credentials. Only subscribers with the same ones are affected: a
         status closes their streams, and a response cancels their watches."""
         self.acquire()
-        if upstream.cohort is None:
-            self._close_live()
-        else:
-            self._close_upstream(upstream.cohort)
-        for cohort in self._park_others(upstream):
+        cohorts = self._give_up(upstream)
+        self.begin_auth_round()
+        for cohort in cohorts:
             if isinstance(outcome, Status):
                 for stream in list(cohort.members):
                     stream.end(*outcome)
@@ -537,8 +587,44 @@ class Group:
                 self._cancel_cohort(cohort, outcome)
         self.release()
 
+    def on_denied(self, upstream: UpstreamWatch, reply: WatchResponse) -> None:
+        """The user of an upstream watch lacks the permission. If the member reports losses, the other subscribers
+        continue without a check of their tokens, which may have expired."""
+        if self.access_version is None:
+            self.on_rejected(upstream, reply)
+            return
+        self.acquire()
+        if upstream.cohort is None:
+            self._last_grant = upstream.grant
+            self._close_live()
+            self.hub.access.on_revoked(upstream)
+            self._hand_over()
+        else:
+            for cohort in self._give_up(upstream):
+                self._cancel_cohort(cohort, reply)
+        self.release()
+
+    def _hand_over(self) -> None:
+        """Continues the shared watch for a subscriber that is no suspect. Without one, a verdict continues it."""
+        streams = [stream for cohort in self.authorized_cohorts() for stream in cohort.members]
+        candidates = [stream for stream in streams if stream not in self.suspects]
+        if candidates:  # the token of one that is not identified may have expired
+            self._ensure_upstream(next((item for item in candidates if item.user_name is not None), candidates[0]))
+
+    def on_confirmed(self, stream: CohortMember) -> None:
+        """A suspect still has the permission, and a watch in this group."""
+        self._ensure_upstream(stream)
+
+    def _give_up(self, upstream: UpstreamWatch) -> list[Cohort]:
+        """Closes an upstream watch. Returns its cohorts, in which only subscribers with its credentials remain."""
+        if upstream.cohort is None:
+            self._close_live()
+        else:
+            self._close_upstream(upstream.cohort)
+        return self._park_others(upstream)
+
     def _park_others(self, upstream: UpstreamWatch) -> list[Cohort]:
-        """Starts a new round, and parks subscribers with other credentials. Returns the upstream watch's cohorts."""
+        """Parks the subscribers with other credentials. Returns the upstream watch's cohorts."""
         cohorts = [self.live, *self.future.values()] if upstream.cohort is None else [upstream.cohort]
         for cohort in cohorts:
             next_revision = self.position + 1 if cohort is self.live else cohort.next_revision
@@ -547,7 +633,6 @@ class Group:
                     self.park(cohort, stream, next_revision)
                     self._waiting[stream] = None
             self._drop_if_empty(cohort)
-        self.begin_auth_round()
         if self._waiting:
             self.hub.call_soon(self._resume_waiting)
         return cohorts
@@ -569,21 +654,21 @@ class Group:
         # After any other cancellation a retry would fail again, so that is left to the next watch that joins.
         if compacted and self._users and self.upstream is None:
             self._promote()
-            following = UpstreamWatch(self, None, upstream.key, exact=True)
-            following.grant = upstream.grant
-            self.upstream = self.hub.open_upstream(following)
+            self.upstream = self.hub.open_upstream(UpstreamWatch(self, None, upstream.key, upstream.grant, exact=True))
 
     def on_moved(self, upstream: UpstreamWatch, revision: int) -> None:
         """The upstream watch has become busy, or quiet again, and left its stream with the member at `revision`."""
         self.hub.close_upstream(upstream)
         purpose, owner = (Purpose.BUSY, self) if upstream.key.purpose is Purpose.SHARED else (Purpose.SHARED, None)
         key = self.hub.session_key(upstream.key.credentials, self.spec, purpose, owner)
-        self.upstream = self.hub.open_upstream(UpstreamWatch(self, None, key, exact=revision > self.position))
+        moved = UpstreamWatch(self, None, key, upstream.grant, exact=revision > self.position)
+        self.upstream = self.hub.open_upstream(moved)
 
     def on_behind_canceled(self, upstream: UpstreamWatch, cohort: Cohort, reply: WatchResponse) -> None:
         self._close_upstream(cohort)
         if 0 < reply.compact_revision <= cohort.next_revision:
-            cohort.upstream = self.hub.open_upstream(UpstreamWatch(self, cohort, upstream.key, exact=True))
+            following = UpstreamWatch(self, cohort, upstream.key, upstream.grant, exact=True)
+            cohort.upstream = self.hub.open_upstream(following)
         else:
             self._cancel_cohort(cohort, reply)
 

@@ -17,6 +17,7 @@ from kvorum.proxy.callers.resolver import Caller
 from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.forward.terms import TermTracker
 from kvorum.proxy.namespaces.namespace import Namespace
+from kvorum.proxy.watch.access import AccessReview
 from kvorum.proxy.watch.fan_out import BurstDetector
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.requests import QueuedRequest, RequestQueue
@@ -62,6 +63,7 @@ class WatchHub:
         self.bursts = BurstDetector(call_soon)
         self.terms = TermTracker()
         self.version = MemberVersion(upstream, now)
+        self.access = AccessReview(upstream, pools, call_soon, call_later)
         self.header = b""
         """The header from the last successful check; empty before the first."""
         self.progress_revision = 0
@@ -114,6 +116,7 @@ class WatchHub:
             return None
         wire, on_watch = split_watch_stream(wire)
         stream = WatchStream(self, wire, caller.metadata, self.namespace(caller.prefix), caller.tenant)
+        stream.set_token(caller.relayed_token)
         stream.on_watch = on_watch
         if next(iter(head.metadata.get("hasleader", ())), "") == "true":  # only the first value counts (WP13)
             self._leader_streams[stream] = None

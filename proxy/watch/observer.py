@@ -22,6 +22,8 @@ class RangeObserver:
     """
 
     expects_progress = False
+    identity = b""
+    user_name: bytes | None = None
 
     def __init__(
         self,

@@ -61,7 +61,8 @@ class QueuedRequest:
     group: Group | None = None
     """Of a create or recheck, which has acquired it."""
     auth_round: int = 0
-    """The group's round when the check was sent."""
+    access_round: int = 0
+    """The group's rounds when the check was sent."""
     cohort: Cohort | None = None
     start: int = 0
     reason: str = ""
@@ -117,6 +118,7 @@ class RequestQueue:
             group = request.group
             if group is not None:
                 request.auth_round = group.auth_round
+                request.access_round = group.access_round
                 self._min_revision = max(self._min_revision, group.position)
                 if request.start:  # the member may never see this start, which can be its next revision
                     starts.append(min(request.oldest_revision, group.position or max(request.start - 1, 1)))
@@ -225,7 +227,8 @@ class RequestQueue:
             stream.on_watch(*request.key_range, *(checked if isinstance(checked, Status) else (0, "")))
         if request.kind is RequestKind.RECHECK:
             assert request.cohort is not None
-            stream.on_rechecked(request.cohort, header, checked if isinstance(checked, Status) else None)
+            denial = checked if isinstance(checked, Status) else None
+            stream.on_rechecked(request.cohort, request.access_round, header, denial)
         elif request.kind is RequestKind.REJECT:  # a permission error takes precedence (W25)
             reason = rejection_text(*checked) if isinstance(checked, Status) else request.reason
             stream.wire.send(encode_rejected(header, reason))
@@ -242,4 +245,5 @@ class RequestQueue:
             may_be_compacted = (
                 0 < request.oldest_revision < revision and not 0 < not_compacted <= request.oldest_revision
             )
+            self._hub.access.on_authorized(stream, group, [request.id_field], request.access_round)
             group.add_watch(stream, request.id_field, start, revision, may_be_compacted=may_be_compacted)

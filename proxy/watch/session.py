@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from kvorum import errors
 from kvorum.base.backoff import Backoff
+from kvorum.base.protocol.access_losses import Suspicion, decode_losses
 from kvorum.base.protocol.methods import WATCH
 from kvorum.base.timers import Timer
 from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields, ignore
@@ -148,6 +149,10 @@ class WatchSession:
                 self.stream.move(busy_id)
         self._refresh()
         self._forget_received()
+
+    def on_upstream_losses(self, encoded: bytes) -> None:
+        version, losses = decode_losses(encoded)
+        self._hub.access.on_losses(self.stream.watches, version, Suspicion(losses))
 
     def _return_quiet_watches(self, covered: int) -> None:
         """Moves them back to the shared stream, which frees this one for the next busy watch. It follows a progress

@@ -8,6 +8,7 @@ from math import inf
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
+from kvorum.base.protocol.relayed_renewals import FORWARDED_NAME
 from kvorum.base.protocol.watch_replies import (
     CREATED,
     NO_WATCH,
@@ -17,7 +18,7 @@ from kvorum.base.protocol.watch_replies import (
 )
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.base.wire.routes import CancelReason
-from kvorum.errors import ApiError, Status
+from kvorum.errors import PERMISSION_DENIED, ApiError, Status
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from kvorum.proxy.callers.checks import credentials_of
 from kvorum.proxy.namespaces.namespace import Namespace
@@ -48,6 +49,10 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     """A watch has no cohort while its create is pending, or after a compaction has canceled it."""
 
     wire: Wire
+    token = ""
+    """Its token or forwarded name, as in a relayed request."""
+    identity = b""
+    user_name: bytes | None = None
     _relay: Relay | None = None
     _order: ResumeOrder | None = None
     _catch_up: Cohort | None = None
@@ -83,6 +88,12 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         self._delayed: list[tuple[WatchRequest, int]] = []
         """A create that waits for the tenant's rate, and any requests that arrived before reading was paused."""
         self._progress_pending = False
+
+    def set_token(self, token: str) -> None:
+        if token:
+            self.token = token
+        if token.startswith(FORWARDED_NAME):
+            self.user_name = token.removeprefix(FORWARDED_NAME).encode()
 
     def on_cancel(self, reason: CancelReason | None) -> None:
         if not self.is_closed:
@@ -120,10 +131,9 @@ class WatchStream(BaseWatchStream[Cohort | None]):
             self._resume_each(())
         self._note_if_full()
 
-    @staticmethod
-    def _has_events(cohort: Cohort) -> bool:
-        is_ready = cohort.authorization is Authorization.VALID and not cohort.is_oversized
-        return is_ready and cohort.next_revision <= cohort.group.position
+    def _has_events(self, cohort: Cohort) -> bool:
+        is_authorized = cohort.authorization is Authorization.VALID and self not in cohort.group.suspects
+        return is_authorized and not cohort.is_oversized and cohort.next_revision <= cohort.group.position
 
     def _is_parked(self, cohort: Cohort) -> bool:
         return self.parked.get((cohort.spec, cohort.next_revision)) is cohort
@@ -185,6 +195,8 @@ class WatchStream(BaseWatchStream[Cohort | None]):
 
     def _resume_cohort(self, cohort: Cohort, max_bytes: float = inf) -> None:
         group = cohort.group
+        if self in group.suspects:
+            return  # its verdict resumes it
         if cohort.is_oversized:
             self._start_relay(cohort)
         elif cohort.authorization is Authorization.VALID:
@@ -211,20 +223,34 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         self.resume()
         self._end_if_finished()
 
-    def on_rechecked(self, cohort: Cohort, header: bytes, denial: Status | None) -> None:
+    def on_rechecked(self, cohort: Cohort, access_round: int, header: bytes, denial: Status | None) -> None:
+        """A check of its token, which was sent in that access round of the group, has a result."""
         if not self._is_parked(cohort):
             return  # its watches were canceled
         if denial is None:
             cohort.group.set_authorization(cohort, Authorization.VALID)
+            if not self.token.startswith(FORWARDED_NAME):  # its identity may be of another connection
+                self.user_name = None
+            self._hub.access.on_authorized(self, cohort.group, fields_of(cohort.members[self]), access_round)
             self._resume_cohort(cohort)
             self._repeat_progress_request()
         elif denial in LOGIN_ERRORS:
             self.end(*LOGIN_NEEDED)
         else:
-            for id_field in fields_of(cohort.members[self]):
-                if not self.is_closed:
-                    self._remove_watch(cohort, id_field)
-                    self.wire.send(encode_canceled(header, id_field, rejection_text(*denial)))
+            self._deny_watches(dict.fromkeys(fields_of(cohort.members[self]), cohort), header, denial)
+
+    def revoke(self, cohorts: dict[bytes, Cohort]) -> None:
+        """Cancels watches of one range, by ID field, because their user has lost the permission."""
+        if self.on_watch is not None:
+            self.on_watch(*next(iter(cohorts.values())).spec[:2], *PERMISSION_DENIED)
+        self._deny_watches(cohorts, self._hub.terms.with_latest_term(self._hub.header), PERMISSION_DENIED)
+
+    def _deny_watches(self, cohorts: dict[bytes, Cohort], header: bytes, denial: Status) -> None:
+        for id_field, cohort in cohorts.items():
+            if not self.is_closed:
+                self._remove_watch(cohort, id_field)
+                self.wire.send(encode_canceled(header, id_field, rejection_text(*denial)))
+        self._end_if_finished()
 
     def _repeat_progress_request(self) -> None:
         if self._progress_pending and not self.is_closed:

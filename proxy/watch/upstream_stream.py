@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
+from kvorum.base.protocol.access_losses import NOTICE_WATCH_ID
 from kvorum.base.protocol.watch_replies import NO_WATCH
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientCall, ClientStream, Fields, PieceConsumer, PieceReceiver
@@ -72,11 +73,11 @@ class UpstreamWatch:
 
     __slots__ = ("busy_until", "cohort", "created_after", "exact", "grant", "group", "key", "state", "watch_id")
 
-    def __init__(self, group: Group, cohort: Cohort | None, key: SessionKey, *, exact: bool) -> None:
+    def __init__(self, group: Group, cohort: Cohort | None, key: SessionKey, grant: bytes, *, exact: bool) -> None:
         self.key = key
         self.group = group
         self.cohort = cohort
-        self.grant: bytes = b"" if group.upstream is None else group.upstream.grant
+        self.grant = grant
         """The member's proof that it has authorized the range. A watch that continues the group's presents it."""
         self.exact = exact
         """Whether it must start exactly at the next needed revision."""
@@ -114,6 +115,8 @@ class UpstreamWatch:
         self.busy_until = hub.now() + MIN_BUSY_S if extension.may_evict else None
         if extension.grant or extension.may_evict:
             hub.version.on_extension()
+        if self.cohort is None and (extension.grant or self.group.access_version is not None):
+            hub.access.on_created(self, extension)
 
     def on_progress(self, revision: int) -> None:
         if self.cohort is None:
@@ -294,6 +297,8 @@ class UpstreamWatchStream(PieceReceiver):
             self._on_created(watch, reply)
         elif reply.watch_id == NO_WATCH and not reply.canceled:
             self._on_progress(reply.header.revision, header_field(reply.header))
+        elif reply.watch_id == NOTICE_WATCH_ID:
+            self._owner.on_upstream_losses(WatchExtension.FromString(message).losses)
         elif watch is not None and reply.canceled:
             self._on_canceled(watch, reply)
         elif watch is not None:
@@ -340,7 +345,9 @@ class UpstreamWatchStream(PieceReceiver):
             watch.group.on_rejected(watch, LOGIN_NEEDED)
         elif reply.cancel_reason.endswith(errors.NO_MEMORY_FOR_STREAM.message):
             watch.group.on_rejected(watch, errors.NO_MEMORY_FOR_STREAM)
-        elif reply.created or reply.cancel_reason.endswith(errors.PERMISSION_DENIED.message):
+        elif reply.cancel_reason.endswith(errors.PERMISSION_DENIED.message):
+            watch.group.on_denied(watch, reply)
+        elif reply.created:
             watch.group.on_rejected(watch, reply)
         elif evicted_at := WatchExtension.FromString(reply.SerializeToString()).evicted_at:
             watch.on_progress(evicted_at - 1)

@@ -41,6 +41,7 @@ EXCEPTIONS: Final = {
     "X35": "flags: --max-learners is absent in 3.5.1",
     "X38": "MemberUpdate of a learner: 3.5.1 makes a voter of it",
     "X39": "an old JSON web token: 3.5.1 answers UNKNOWN with a text of its own",
+    "X40": "a watch whose user has lost the permission continues in 3.5.1",
     "Z1": "Range with an unknown sort_target crashes 3.5.1",
     "Z2": "Alarm with an unknown action crashes etcd",
     "Z3": "MemberUpdate with a URL that does not parse crashes etcd",

@@ -487,7 +487,7 @@ def test_A59_empty_key_is_rejected_before_the_auth_check(auth_server: AuthServer
         assert auth_server.anonymous.status(request) == errors.EMPTY_KEY
 
 
-def test_A30_W24_watch_permission_is_checked_only_at_creation(auth_server: AuthServer) -> None:
+def test_A30_W24_watch_outlasts_its_token_and_a_new_one_is_checked(auth_server: AuthServer) -> None:
     name, role = new_name(), new_name()
     for request in (
         rpc.AuthUserAddRequest(name=name, password="p"),
@@ -502,9 +502,11 @@ def test_A30_W24_watch_permission_is_checked_only_at_creation(auth_server: AuthS
         stream.wait(lambda replies: replies and replies[0].created)
         auth_server.root(rpc.PutRequest(key=b"watched", value=b"0"))
         stream.wait(lambda replies: replies[1:])  # a proxy creates its upstream watch after it has responded
-        auth_server.root(rpc.AuthRoleRevokePermissionRequest(role=role, key=b"watched"))
+        auth_server.root(rpc.AuthUserChangePasswordRequest(name=name, password="q"))
         auth_server.root(rpc.PutRequest(key=b"watched", value=b"1"))
         assert stream.wait(lambda replies: [r for r in replies if r.events][1:])[0].events[0].kv.value == b"1"
+    with logged_in(auth_server.address, name, "q") as api, api.watch(api.metadata) as stream:
+        auth_server.root(rpc.AuthRoleRevokePermissionRequest(role=role, key=b"watched"))
         stream.send(create)
         rejection = stream.wait(lambda replies: [r for r in replies if r.canceled])[0]
         assert "permission denied" in rejection.cancel_reason

@@ -176,23 +176,19 @@ def create_watch(stream: WatchStream, key: bytes, range_end: bytes = b"") -> Wat
     return stream.wait(lambda replies: [reply for reply in replies if reply.created][seen:])[0]
 
 
-def test_A30_W24_running_watch_survives_revoked_permission_and_user_deletion(realm: Realm) -> None:
-    """The watch also continues after its user is deleted."""
+@differs("X40")
+def test_A30_W24_running_watch_ends_with_its_permission(realm: Realm) -> None:
     alice = realm.new_user_client("alice", read(b"a"))
     with alice.watch(alice.metadata) as stream:
         created = create_watch(stream, b"a")
         assert not created.canceled
         realm(PutRequest(key=b"a"))
         wait_events(stream, 1, created.watch_id)  # a proxy creates its upstream watch after it has responded
-        for change in (
-            AuthUserRevokeRoleRequest(name="alice", role="alice"),
-            AuthUserChangePasswordRequest(name="alice", password="new"),
-            AuthUserDeleteRequest(name="alice"),
-        ):
-            realm(change)
-            realm(PutRequest(key=b"a", value=type(change).__name__.encode()))
-        seen = wait_events(stream, 4, created.watch_id)
-        assert [event.kv.value for event in seen][-1] == b"AuthUserDeleteRequest"
+        realm(AuthUserRevokeRoleRequest(name="alice", role="alice"))
+        realm(PutRequest(key=b"a"))
+        (canceled,) = stream.wait(lambda replies: replies[2:])
+        assert (canceled.canceled, canceled.watch_id) == (True, created.watch_id)
+        assert canceled.cancel_reason == "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 
 
 def test_A31_lock_and_election_calls_use_the_permissions_of_the_caller(realm: Realm) -> None:

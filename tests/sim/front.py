@@ -240,8 +240,8 @@ class SimulatedFront:
         head = _head(method, token, keyspace_id)
         self._handlers[keyspaces.route_of(head.path)](sink, head, message)
 
-    def open_stream(self, name: str, client: StreamClient, keyspace_id: int = 0) -> SimulatedStream:
-        stream, head = SimulatedStream(client, self._scheduler, self.worker), _head(STREAMS[name], "", keyspace_id)
+    def open_stream(self, name: str, client: StreamClient, keyspace_id: int = 0, token: str = "") -> SimulatedStream:
+        stream, head = SimulatedStream(client, self._scheduler, self.worker), _head(STREAMS[name], token, keyspace_id)
         stream.handler = self._handlers[keyspaces.route_of(head.path)](stream, head)
         return stream
 

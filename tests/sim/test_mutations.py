@@ -29,6 +29,7 @@ from kvorum.node.apply.writes.speculative import Speculation
 from kvorum.node.front.services.lease import RenewalBatch
 from kvorum.node.front.v2 import calls as v2_calls
 from kvorum.node.front.v2.watches import Watches
+from kvorum.node.front.watch.access import AccessReview
 from kvorum.node.join import waiting
 from kvorum.node.join.waiting import WaitingMember
 from kvorum.node.links import ops
@@ -46,6 +47,7 @@ from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.keyspaces.cluster import Cluster as ProxyCluster
 from kvorum.proxy.keyspaces.service import KeyspaceService
 from kvorum.proxy.watch import spec
+from kvorum.proxy.watch.session import WatchSession
 from kvorum.proxy.watch.upstream_stream import UpstreamWatchStream
 from tests.node.raft.simulated_disk import SimulatedFile
 from tests.sim.database import DatabaseFiles
@@ -101,6 +103,10 @@ def responds_before_wal_sync(patch: Patch) -> None:
 
 def keeps_leadership_with_hung_disk(patch: Patch) -> None:
     patch.setattr(StallDetector, "_is_sync_stalled", lambda self, node: False)
+
+
+def delivers_events_before_the_verdict(patch: Patch) -> None:
+    patch.setattr(AccessReview, "withhold", lambda self, registrations: None)
 
 
 def reads_without_read_index(patch: Patch) -> None:
@@ -405,6 +411,7 @@ PLANTED = [
     (rewrites_without_dropping_failed_pages, Theme.DISKS, 3),
     (caches_revoked_permissions, Theme.ANYTHING, 2),
     (accepts_tokens_after_password_change, Theme.ANYTHING, 47),
+    (delivers_events_before_the_verdict, Theme.ANYTHING, 1),
     (snapshots_only_flushed_data, Theme.ANYTHING, 3),
     (v2_reads_ignore_quorum, Theme.ANYTHING, 60),
     (v2_keys_expire_early, Theme.ANYTHING, 4),
@@ -517,6 +524,11 @@ def moves_open_connection_to_default_keyspace(patch: Patch) -> None:
     patch.setattr(Callers, "_confirm", lambda self, peer, authority, old: old)
 
 
+def ignores_lost_permissions(patch: Patch) -> None:
+    """Only the client whose credentials opened a shared watch loses it."""
+    patch.setattr(WatchSession, "on_upstream_losses", lambda self, encoded: None)
+
+
 PROXY_SEEDS = 150
 PLANTED_FOR_PROXIES = [
     (leaves_compacted_upstream_watch_open, "no progress", 53),
@@ -525,6 +537,7 @@ PLANTED_FOR_PROXIES = [
     (ignores_revocations_of_joined_cluster, "although the client is cut off", 13),
     (sends_calls_before_reading_revocations, "although the client is cut off", 1),
     (moves_open_connection_to_default_keyspace, GUEST, 1),
+    (ignores_lost_permissions, "after it had lost the permission", 1),
 ]
 
 

@@ -1,5 +1,6 @@
 """Users of the simulated cluster. An administrator grants and revokes their permissions. A read that began after a
-revocation must fail, and one that is certainly permitted must not be denied.
+revocation must fail, and one that is certainly permitted must not be denied. A watch gets no event of a revision
+after the revocation, and is canceled for no other reason.
 
 All other clients use a certificate for root, so they also run with authentication enabled.
 """
@@ -39,9 +40,12 @@ from kvorum.pb.rpc_pb2 import (
     AuthUserRevokeRoleRequest,
     AuthUserRevokeRoleResponse,
     RangeRequest,
+    WatchRequest,
+    WatchResponse,
 )
-from tests.sim.clients import END, METHODS, PREFIX, Client, Outcome
+from tests.sim.clients import END, METHODS, PREFIX, Client, Outcome, random_serving_front
 from tests.sim.cluster import Cluster, InvariantViolation
+from tests.sim.front import SimulatedFront
 
 _AUTH = "/etcdserverpb.Auth/"
 METHODS.update(
@@ -73,6 +77,18 @@ class TemporaryUser:
     granted_at_s: float = inf
     revoke_sent_at_s: float = inf
     revoked_at_s: float = inf
+    may_have_lost_permission: bool = False
+    """A new password takes only the token."""
+    last_permitted_revision: float = inf
+    last_event_revision: int = 0
+
+    def check_events(self) -> None:
+        """Call it after each event and after the revocation, whose responses may arrive in any order."""
+        if self.last_event_revision > self.last_permitted_revision:
+            raise InvariantViolation(
+                f"{self.name} got an event of revision {self.last_event_revision}, "
+                f"although it lost the permission at {self.last_permitted_revision}"
+            )
 
     def check_read(self, began_s: float, ended_s: float, outcome: Outcome) -> None:
         """Raises InvariantViolation for an impossible outcome."""
@@ -156,8 +172,13 @@ class UserAdmin(Client):
                 AuthUserChangePasswordRequest(name=name, password="another"),
             )
         )
-        if was_applied((yield revocation)):
+        user.may_have_lost_permission = not isinstance(revocation, AuthUserChangePasswordRequest)
+        outcome = yield revocation
+        if was_applied(outcome):
             user.revoked_at_s = self.scheduler.now_s
+            if user.may_have_lost_permission:
+                user.last_permitted_revision = outcome.header.revision
+                user.check_events()
             self._cluster.note(0, f"{type(revocation).__name__} has revoked the access of {name}")
         yield self.random.uniform(0.05, 0.5)
 
@@ -168,12 +189,13 @@ def was_applied(outcome: Outcome) -> bool:
 
 
 class Reader(Client):
-    """Logs in as one user after another and reads, also after the revocation."""
+    """Logs in as one user after another and reads and watches, also after the revocation."""
 
     def __init__(self, admin: UserAdmin, number: int) -> None:
         super().__init__(admin.cluster_view, number)
         self._admin = admin
         self._tokens: dict[TemporaryUser, str] = {}
+        self._watching: set[TemporaryUser] = set()
 
     def send_next_request(self) -> None:
         latest = self._admin.users[-2:]
@@ -188,6 +210,8 @@ class Reader(Client):
             self.send_request(request, lambda outcome: self._on_login(user, outcome), recorded=False)
             return
         began_s = self.scheduler.now_s
+        if user not in self._watching and user.granted_at_s <= began_s:
+            self._watch(user, token)
         self.token = token
         request = RangeRequest(key=PREFIX, range_end=END, limit=1)
         self.send_request(request, lambda outcome: self._on_read(user, began_s, outcome), recorded=False)
@@ -197,11 +221,46 @@ class Reader(Client):
             self._tokens[user] = outcome.token
         self.schedule_next()
 
+    def _watch(self, user: TemporaryUser, token: str) -> None:
+        front = random_serving_front(self.scheduler, self.pick_generation())
+        if front is not None:
+            self._watching.add(user)
+            front.worker.post(lambda: _UserWatch(self, user).open(front, token))
+
     def _on_read(self, user: TemporaryUser, began_s: float, outcome: Outcome) -> None:
         user.check_read(began_s, self.scheduler.now_s, outcome)
         if isinstance(outcome, Status) and outcome.code == Code.UNAUTHENTICATED:
             del self._tokens[user]  # simple tokens do not survive a member's restart
         self.schedule_next()
+
+
+class _UserWatch:
+    """A watch that stays open until the member ends it. Some read slowly or begin in the past, and so fall behind."""
+
+    def __init__(self, reader: Reader, user: TemporaryUser) -> None:
+        self._user = user
+        self._delay_s = reader.random.choice((0.001, 0.001, 0.3))
+        self._start_revision = reader.random.choice((0, 0, 1))
+
+    def open(self, front: SimulatedFront, token: str) -> None:
+        create = {"key": PREFIX, "range_end": END, "start_revision": self._start_revision}
+        front.open_stream("Watch", self, token=token).receive(WatchRequest(create_request=create).SerializeToString())
+
+    def on_response(self, message: bytes) -> None:
+        """See StreamClient."""
+        response, user = WatchResponse.FromString(message), self._user
+        if response.events:
+            user.last_event_revision = max(user.last_event_revision, response.events[-1].kv.mod_revision)
+            user.check_events()
+        elif response.cancel_reason and not response.created and not user.may_have_lost_permission:
+            raise InvariantViolation(f"a permitted watch of {user.name} was canceled: {response.cancel_reason}")
+
+    def on_end(self, _code: int, _text: str) -> None:
+        """See StreamClient."""
+
+    def read_delay_s(self) -> float:
+        """See StreamClient."""
+        return self._delay_s
 
 
 def create_auth_clients(cluster: Cluster, readers: int) -> Iterator[Client]:

@@ -17,6 +17,7 @@ METHODS: Final = frozenset(
     {
         *(path for path in (*methods.UNARY, *methods.STREAMING) if any(f".{name}/" in path for name in _SERVICES)),
         *(methods.MEMBER_LIST, methods.ALARM, methods.STATUS, methods.HASH_KV, methods.SNAPSHOT),
+        methods.CHECK_WATCHES,
     }
 )
 """The methods that a keyspace has. All others concern the cluster."""

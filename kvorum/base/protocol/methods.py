@@ -96,6 +96,8 @@ USER_ADD_PATTERN: Final = _rpc("/kvorum.Identity/UserAddPattern")
 ROLE_GRANT_PER_USER: Final = _rpc("/kvorum.Identity/RoleGrantPerUser")
 ROLE_REVOKE_PER_USER: Final = _rpc("/kvorum.Identity/RoleRevokePerUser")
 
+CHECK_WATCHES: Final = _rpc("/kvorum.Relay/CheckWatches", idempotent=True, forwarded=False)
+
 CLIENTS_LIST: Final = _rpc("/kvorum.Clients/List", idempotent=True, forwarded=False)
 CLIENTS_REPORT: Final = _rpc("/kvorum.Clients/Report", streaming=True, forwarded=False)
 

@@ -97,13 +97,15 @@ class Reply:
     `tails` holds the bytes after the ID: the events, or one item per fragment, all but the last flagged.
     """
 
-    __slots__ = ("_framed", "events", "header", "holders", "pieces", "tails")
+    __slots__ = ("_framed", "events", "header", "holders", "last_revision", "pieces", "tails")
 
     def __init__(self, header: bytes, tails: Sequence[bytes], events: int) -> None:
         self.header = header
         self.tails = tails
         self.events = events
         self.pieces = len(tails)
+        self.last_revision = 0
+        """That of its last event, once a member has needed it."""
         self.holders = 0
         """Registrations that have yet to receive it."""
         self._framed: dict[bytes, bytes] = {}

@@ -26,6 +26,7 @@ class Session:
         "granted_leases",
         "is_unserved",
         "keyspace",
+        "operators",
         "user",
         "user_agent",
         "watch_secret",
@@ -48,6 +49,8 @@ class Session:
         self.keyspace = self.user_agent = ""
         self.granted_leases: tuple[int, ...] = ()
         """The last few, which it may hold without having renewed them yet."""
+        self.operators: tuple[str, ...] = ()
+        """The root users of the default keyspace who have opened streams in named keyspaces."""
         self.watch_secret = b""
         """A member signs the grants of a proxy's watches with it."""
 

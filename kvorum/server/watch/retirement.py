@@ -38,9 +38,10 @@ class Retirement:
         if streams := self._streams:
             self._streams = []
             self._timer.cancel()
-            self._timer = self._call_later(STEP_TIMEOUT_S, self._finish)
             self._progress = {stream: stream.detach() for stream in streams if not stream.is_closed}
             self._undecided = sorted({start for items in self._progress.values() for start, _ in items})
+            # Only now, because removing very many watches can take longer than a step.
+            self._timer = self._call_later(STEP_TIMEOUT_S, self._finish)
             self._on_probed((1, inf))
 
     def _on_probed(self, bounds: tuple[float, float] | None) -> None:

@@ -186,11 +186,16 @@ class BaseWatchStream(ABC, Generic[W]):
 
     def detach(self) -> list[tuple[int, bytes]]:
         """Removes the watches, but leaves the wire open. Returns their progress notifications, each with the revision
-        at which the client would resume without it, or 0 if it has requested them."""
+        at which the client would resume without it, or 0 if it has requested them.
+
+        There is none at the revision of an event: Go clients before 3.5.8 would resume there, and get the event again.
+        """
         progress = []
         for id_field, last_event, revision, header in self._caught_up_watches():
             start = self._resume_from.get(id_field, 0)
-            if (start := last_event + 1 if 0 < start < last_event else start) <= revision:
+            if 0 < start < last_event:
+                start = last_event + 1
+            if start <= revision and last_event < revision:
                 progress.append((start, header + id_field))
         self._close()
         return progress

@@ -72,6 +72,7 @@ class KeyspaceFeeds(BackgroundJob):
                 lambda: HistoryView(keyspace.store.database),
                 partial(_pin, self._pinned, keyspace.id, pins),
                 pins.revisions,
+                keyspace.users.losses,
             )
         return self._feeds[keyspace.id]
 

@@ -74,7 +74,7 @@ class ExecutionContext:
         database.require_format(number)
         self._membership.set_store_format(database.format)
 
-    def notify_fronts(self, notice: bytes) -> None:
-        """Sends an ACCESS, ahead of the current request's reply and all later ones."""
+    def notify_fronts(self, notice: bytes, sequence: int = ACCESS_SEQUENCE) -> None:
+        """Sends a notice, ahead of the current request's reply and all later ones."""
         for front in self._fronts:
-            self.replies.setdefault(front, []).append(REPLY.pack(ACCESS_SEQUENCE, len(notice), MORE) + notice)
+            self.replies.setdefault(front, []).append(REPLY.pack(sequence, len(notice), MORE) + notice)

@@ -33,6 +33,7 @@ from kvorum.node.links.request_text import request_type
 from kvorum.node.links.requests import (
     ACCESS,
     DEFAULT_KEYSPACE_ID,
+    LOST_ROOT_SEQUENCE,
     AuthMethod,
     Op,
     pack_user,
@@ -288,6 +289,10 @@ class KeyspaceMachine(Account):
 
     def _notify_access_change(self) -> None:
         """A notice also makes the fronts read the revoked certificates."""
+        while self.users.lost_roots:
+            name = self.users.lost_roots.pop()
+            if self.id == DEFAULT_KEYSPACE_ID:
+                self._context.notify_fronts(name.encode(), LOST_ROOT_SEQUENCE)
         if self._notified != (current := (self.access, self.users.identities_digest, self.packed_revoked_names)):
             self._notified = current
             self._context.notify_fronts(ACCESS.pack(*self.access) + self.address + self.packed_revoked_names)

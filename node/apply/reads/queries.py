@@ -11,6 +11,8 @@ from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.mvcc import steps
 from kvorum.node.apply.reads.sliced import ReadRequest
 from kvorum.node.links.requests import ACCESS
+from kvorum.node.links.watch_checks import decode_checks
+from kvorum.pb.relay_pb2 import WatchVerdict
 from kvorum.pb.rpc_pb2 import (
     AuthRoleGetRequest,
     AuthStatusResponse,
@@ -41,6 +43,18 @@ def renew_pin(read: ReadRequest) -> bytes:
     for pin in read.keyspace.store.mvcc.pins:
         pin.is_renewed |= pin.revision + 1 == int.from_bytes(read.body)
     return b""
+
+
+def access_version(read: ReadRequest) -> bytes:
+    """The reply to a permission check that has passed."""
+    return read.keyspace.users.losses.version.to_bytes(8)
+
+
+def check_watches(read: ReadRequest) -> bytes:
+    checks = decode_checks(read.body)
+    if not read.keyspace.users.enabled:
+        return bytes(WatchVerdict.ALLOWED for _ in checks)
+    return bytes(map(read.keyspace.authorizer.verdict_on, checks))
 
 
 def auth_status(read: ReadRequest) -> bytes:

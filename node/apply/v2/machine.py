@@ -29,6 +29,9 @@ MAX_SUMMARY_BYTES: Final = 8 << 20
 
 UNACKNOWLEDGED: Final = "kvorum: the keyspace stopped being active; the write may have been applied"
 
+_MUST_RESUME: Final = -2
+"""A front's index that lies before any event window. It resumes all its watches, which authorizes them again."""
+
 _COUNTER_NAMES: Final = {action: "sets" if name == b"set" else name.decode() for action, name in ACTION_NAMES.items()}
 _GET: Final = int(Action.GET)
 _REMOVALS: Final = (Action.DELETE, Action.COMPARE_AND_DELETE)
@@ -110,7 +113,10 @@ class V2Machine:
         self._require_root(caller)
         if action == Action.CHANGE_AUTH:
             self._check_alarms(grows=False)  # as in v3; users and roles have a limit of their own
-            return self.accounts.change(request.path, request.value)
+            response = self.accounts.change(request.path, request.value)
+            if self.accounts.enabled:
+                self._sent_indexes = dict.fromkeys(self._sent_indexes, _MUST_RESUME)
+            return response
         if action == Action.SWEEP:
             self.tree.sweep(request.now_ns)
         else:

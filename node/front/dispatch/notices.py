@@ -7,9 +7,9 @@ request that enabled it.
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from kvorum.node.links.requests import ACCESS, ACCESS_SEQUENCE, ADDRESS, V2_EVENTS_SEQUENCE
+from kvorum.node.links.requests import ACCESS, ACCESS_SEQUENCE, ADDRESS, LOST_ROOT_SEQUENCE, V2_EVENTS_SEQUENCE
 
-NOTICE_SEQUENCES: Final = (ACCESS_SEQUENCE, V2_EVENTS_SEQUENCE)
+NOTICE_SEQUENCES: Final = (ACCESS_SEQUENCE, LOST_ROOT_SEQUENCE, V2_EVENTS_SEQUENCE)
 
 
 class Access(NamedTuple):
@@ -27,11 +27,15 @@ class Notices:
     def __init__(self) -> None:
         self.on_access: Callable[[Access], None] = lambda _access: None
         self.on_v2_event: Callable[[bytes], None] = lambda _event: None
+        self.on_lost_root: Callable[[str], None] = lambda _name: None
         self._has_default_access = False
 
     def on_notice(self, sequence: int, body: bytes) -> None:
         if sequence == V2_EVENTS_SEQUENCE:
             self.on_v2_event(body)
+            return
+        if sequence == LOST_ROOT_SEQUENCE:
+            self.on_lost_root(body.decode())
             return
         address = ADDRESS.unpack_from(body, ACCESS.size) if len(body) > ACCESS.size else ()
         names = frozenset(body[ACCESS.size + ADDRESS.size :].split(b"\n")[1:])

@@ -48,6 +48,7 @@ PRIORITY_OPS: Final = frozenset(
     {
         *(Op.LEASE_KEEP_ALIVE, Op.LEASE_TIME_TO_LIVE),  # `LeaseForwarder` bounds them
         *(Op.TOKEN, Op.MAY_READ, Op.IS_ROOT, Op.IS_USER, Op.ACCESS),  # keep-alives and other keyspaces need them
+        Op.CHECK_WATCHES,  # paused watches wait for it
         *(Op.PUBLISH, Op.DOWNGRADE, Op.DOWNGRADE_VALIDATE, Op.DEFRAGMENT, Op.LEADER_BARRIER, Op.SHARE_RATES),
         Op.RANGE_STREAM,  # it lasts as long as its client likes
         *(op for op, rpc in ops.UNARY_RPCS.items() if rpc.startswith("/kvorum.Operator/")),

@@ -77,6 +77,11 @@ class OperatorAuth:
         for on_done in self._checking.pop(credential):
             on_done(result)
 
+    def forget(self, name: str) -> None:
+        """Drops the credentials of a user who has lost the root role."""
+        self._recent = {credential: user for credential, user in self._recent.items() if user != name}
+        self._older = {credential: user for credential, user in self._older.items() if user != name}
+
     def _rotate_cache(self) -> None:
         self._older, self._recent = self._recent, {}
         self._has_timer = bool(self._older)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from kvorum import errors
@@ -19,7 +20,7 @@ from kvorum.node.front.keyspaces.scopes import Scopes
 from kvorum.node.front.member import Member, is_proxy
 from kvorum.server.json_api.call import JsonHead
 
-UNARY: Final = tuple(dict.fromkeys((*methods.UNARY, *OPERATOR_UNARY)))
+UNARY: Final = tuple(dict.fromkeys((*methods.UNARY, methods.CHECK_WATCHES, *OPERATOR_UNARY)))
 STREAMS: Final = (*methods.STREAMING, *OPERATOR_STREAMS)
 
 HandlerCallback = Callable[[Callable[..., Any] | Status], None]
@@ -54,10 +55,42 @@ class KeyspaceRouter:
         if handler is not None:
             if not isinstance(head, JsonHead):
                 stream.connection.trust()
+            self._note_operator(stream.peer, head)
             return handler(stream, head)
         held = HeldStream(stream, head)
-        self._resolve(stream.peer, head, held.release)
+        self._resolve(stream.peer, head, partial(self._release, held, stream.peer, head))
         return held
+
+    def _release(self, held: HeldStream, peer: Peer, head: Head, resolved: Callable[..., Any] | Status) -> None:
+        """Opens a stream that has waited, unless its operator's check is out of date by now."""
+        if isinstance(resolved, Status):
+            held.release(resolved)
+        elif self._is_admitted(peer, head, _is_for_operator(head)):
+            self._note_operator(peer, head)
+            held.release(resolved)
+        else:
+            self._resolve(peer, head, partial(self._release, held, peer, head))
+
+    def _note_operator(self, peer: Peer, head: Head) -> None:
+        name = self._operator_auth.cached_name(credential_of(peer, head, _is_for_operator(head)))
+        if name and name not in peer.session.operators:
+            peer.session.operators += (name,)
+
+    def on_lost_root(self, name: str) -> None:
+        """Closes the streams in named keyspaces on all connections that this operator has used (W24)."""
+        self._operator_auth.forget(name)
+        for scope in self._scopes.named:
+            scope.close_streams_of(lambda peer: name in peer.session.operators, errors.OPERATOR_CHANGED)
+
+    def on_auth_enabled(self) -> None:
+        """Closes the streams in named keyspaces that would now need an operator."""
+        for scope in self._scopes.named:
+            needs_operator = partial(self._needs_operator, is_operator=scope.is_operator)
+            scope.close_streams_of(needs_operator, errors.AUTH_NOW_ENABLED)
+
+    def _needs_operator(self, peer: Peer, *, is_operator: bool) -> bool:
+        """A proxy may relay tenants' calls, but is no operator."""
+        return is_operator or not is_proxy(self._member, peer)
 
     def _cached_handler(self, peer: Peer, head: Head) -> Callable[..., Any] | None:
         cached = self._scopes.handlers.get(head.path)
@@ -70,8 +103,8 @@ class KeyspaceRouter:
         return handler
 
     def _is_admitted(self, peer: Peer, head: Head, is_operator: bool) -> bool:
-        """Whether the caller needs no check now. A proxy may relay tenants' calls, but is no operator."""
-        if not self._member.calls.auth_enabled or (not is_operator and is_proxy(self._member, peer)):
+        """Whether the caller needs no check now."""
+        if not self._member.calls.auth_enabled or not self._needs_operator(peer, is_operator=is_operator):
             return True
         return self._operator_auth.is_cached_valid(credential_of(peer, head, is_operator))
 
@@ -97,3 +130,8 @@ class KeyspaceRouter:
             self._scopes.open((keyspace_id, epoch), on_scope)
         else:
             self._operator_auth.check(credential_of(peer, head, is_operator), on_checked)
+
+
+def _is_for_operator(head: Head) -> bool:
+    parts = keyspaces.split_path(head.path)
+    return parts is not None and parts[1] == keyspaces.ANY_EPOCH

@@ -10,6 +10,7 @@ from kvorum.base.protocol import methods
 from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.wire.admission.pacer import LockPacer
 from kvorum.base.wire.admission.pool import MemoryPool
+from kvorum.base.wire.peer import NO_PEER, Peer
 from kvorum.errors import Status
 from kvorum.node.config import Config
 from kvorum.node.front.auth.passwords import PasswordQueue
@@ -20,6 +21,7 @@ from kvorum.node.front.member import Member, set_revoked_names
 from kvorum.node.front.runtime import FrontRuntime
 from kvorum.node.front.services.locks import LockService
 from kvorum.node.front.services.snapshots import SnapshotService
+from kvorum.node.front.services.streams import OpenStream
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.requests import INTERNAL_USER, REJECTIONS
@@ -122,3 +124,12 @@ class Scope:
         self.watches.close_all(status)
         for stream in list(self.member.streams):
             stream.stop(status)
+
+    def close_streams_of(self, is_selected: Callable[[Peer], bool], status: Status) -> None:
+        """Closes the streams of some clients. The internal watch of a lock belongs to a unary call, and stays."""
+        for watch_stream in list(self.deliveries.streams):
+            if watch_stream.wire.peer is not NO_PEER and is_selected(watch_stream.wire.peer):
+                watch_stream.end(*status)
+        for stream in list(self.member.streams):
+            if isinstance(stream, OpenStream) and is_selected(stream.client):
+                stream.stop(status)

@@ -52,6 +52,8 @@ class Scopes:
         self.handlers: dict[str, tuple[Scope, Callable[..., Any]]] = {}
         """By request path."""
         self.past_events = 0
+        self.on_auth_enabled: Callable[[], None] = lambda: None
+        """Called when authentication is enabled in the default keyspace."""
         self._by_address: dict[Address, Scope] = {}
         self._paths: dict[Scope, list[str]] = {}
         self._opening: dict[Address, list[ScopeCallback]] = {}
@@ -60,6 +62,10 @@ class Scopes:
         self._last_number = 0
         self._has_timer = False
         calls.notices.on_access = self._on_access_notice
+
+    @property
+    def named(self) -> list[Scope]:
+        return list(self._by_address.values())
 
     def open(self, address: Address, on_done: ScopeCallback) -> None:
         """Gives `on_done` the scope or an error, possibly synchronously."""
@@ -132,9 +138,11 @@ class Scopes:
             if address in self._opening:
                 self._notices[address] = notice
         for scope in [scope for scope in self.by_number.values() if scope.keyspace_id == keyspace_id]:
-            rejection = scope.member.calls.rejection
+            rejection, was_enabled = scope.member.calls.rejection, scope.member.calls.auth_enabled
             scope.set_access(notice)
             if scope is self.default:
+                if notice.auth_enabled and not was_enabled:
+                    self.on_auth_enabled()
                 if rejection != scope.member.calls.rejection:
                     self._on_default_state()
             elif status := _closing_error(scope.epoch, state if scope.epoch in (epoch, ANY_EPOCH) else DELETED):

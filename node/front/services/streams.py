@@ -6,6 +6,7 @@ from typing import Any, ClassVar
 
 from google.protobuf.message import DecodeError, Message
 
+from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import Code, Status, unmarshal_error
 from kvorum.node.front.member import ANONYMOUS, Caller, CallHeaders, Member, register_stream
@@ -17,6 +18,10 @@ class OpenStream:
     def __init__(self, member: Member, stream: ReplyStream, caller: Caller = ANONYMOUS) -> None:
         self._member, self._stream, self.caller = member, stream, caller
         self._closed = False
+
+    @property
+    def client(self) -> Peer:
+        return self._stream.peer
 
     @classmethod
     def opener(cls, member: Member, *arguments: Any) -> Callable[[Any, CallHeaders], Any]:

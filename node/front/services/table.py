@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kvorum.base.protocol import methods
 from kvorum.node.front.handlers import ByPath
 from kvorum.node.front.member import with_admission
-from kvorum.node.front.services import auth, cluster, kv, lease, maintenance, operator
+from kvorum.node.front.services import auth, cluster, kv, lease, maintenance, operator, relay
 
 if TYPE_CHECKING:
     from kvorum.node.front.keyspaces.scope import Scope
@@ -46,6 +46,7 @@ _UNARY: Final[dict[tuple[str, ...], Callable[[Scope], Mapping[str, Callable[...,
     ("Cluster",): lambda scope: {methods.MEMBER_LIST: cluster.member_list_handler(scope.member)},
     ("Maintenance",): lambda scope: maintenance.unary_handlers(scope.member, scope.shared.states),
     ("Operator",): lambda scope: operator.unary_handlers(scope.member, scope.shared.runtime.unix_s),
+    ("Relay",): lambda scope: relay.unary_handlers(scope.member),
     ("Auth", "Identity"): _auth_handlers,
     ("Lock", "Election"): lambda scope: scope.locks.unary_handlers(),
 }

@@ -117,6 +117,11 @@ class V2Calls:
             return credentials.user if credentials.key in self._verified else b""
         return credentials.caller.removeprefix(v2.CERTIFICATE)
 
+    def without_password(self, credentials: Credentials) -> Credentials:
+        """Credentials that outlast a change of the password, if that was checked. A watch continues with them."""
+        user = self.verified_user(credentials)
+        return Credentials(v2.CERTIFICATE + user) if user else credentials
+
     def cache_verified(self, credentials: Credentials, password_hash: bytes) -> Credentials:
         if len(self._verified) >= MAX_VERIFIED:
             del self._verified[next(iter(self._verified))]

@@ -12,7 +12,7 @@ from sortedcontainers import SortedDict
 
 from kvorum.base.wire.exchange import Request
 from kvorum.errors import Status
-from kvorum.node.front.v2.calls import MEMBER, Credentials, V2Calls, error_response
+from kvorum.node.front.v2.calls import Credentials, V2Calls, error_response
 from kvorum.node.front.v2.responder import Responder
 from kvorum.node.links import v2
 from kvorum.node.links.v2 import EVENT, OF_DIRECTORY, REMOVAL, KeysError
@@ -93,7 +93,17 @@ class Watches:
 
 
 class _Watch:
-    __slots__ = ("_http", "_is_started", "_next_index", "_request", "_stream", "_table", "path", "recursive")
+    __slots__ = (
+        "_credentials",
+        "_http",
+        "_is_started",
+        "_next_index",
+        "_request",
+        "_stream",
+        "_table",
+        "path",
+        "recursive",
+    )
 
     def __init__(self, table: Watches, http: Request, request: v2.Request, stream: bool) -> None:
         self._table = table
@@ -106,6 +116,7 @@ class _Watch:
         self.recursive = request.flags & v2.RECURSIVE
 
     def start(self, credentials: Credentials) -> None:
+        self._credentials = credentials
         self._table.count += 1
         self._table.calls.member.streams[self] = None
         self._http.exchange.on_disconnect = self._unregister
@@ -117,7 +128,7 @@ class _Watch:
         exchange = self._http.exchange
         if exchange.writable:
             exchange.on_writable = None
-            self._table.calls.send(self._request._replace(number=self._next_index), MEMBER, self._on_reply)
+            self._table.calls.send(self._request._replace(number=self._next_index), self._credentials, self._on_reply)
         elif not exchange.ended:
             exchange.on_writable = self.resume
 
@@ -134,6 +145,7 @@ class _Watch:
             return
         if not self._is_started:
             self._is_started = True
+            self._credentials = self._table.calls.without_password(self._credentials)
             exchange.start(200, responder.key_headers(self._http, 200, index, raft_index))
         if status == v2.WAITING:
             self._next_index = max(self._next_index, index + 1)

@@ -10,6 +10,7 @@ from heapq import heapify, heappop, heappush
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from kvorum.base.protocol.access_losses import decode_losses
 from kvorum.base.protocol.watch_replies import HeaderEncoder, Reply, ReplySequence
 from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.time_slices import Steps
@@ -21,6 +22,7 @@ from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import Code, Status
 from kvorum.node.front.member import Member
 from kvorum.node.front.watch import pacing
+from kvorum.node.front.watch.access import AccessReview
 from kvorum.node.front.watch.groups import Registration, SharedWatch
 from kvorum.node.front.watch.shared_streams import EvictionPins, LargeReplies
 from kvorum.node.links.events import Positions
@@ -105,6 +107,7 @@ class Deliveries:
         """The revision up to which all live registrations have received their events."""
         self.auth_enabled = False
         """Whether authentication was enabled at the marker being processed."""
+        self.access = AccessReview(member.calls, self.streams, call_soon, call_later)
         self.max_retained_bytes = shares.events
         self.retained_bytes = 0
         """Size of the replies retained for streams that accepted them for only some of their watches."""
@@ -273,6 +276,8 @@ class Deliveries:
             elif item == WatchDelivery.COMPLETED:
                 self.delivered_revision = revision
                 self.auth_enabled = events == 1
+                if (access_version := int.from_bytes(data[offset:end], "little")) != self.access.losses.version:
+                    self.access.on_losses(access_version)  # they occurred while this front had no registration
                 pending = self._pending_markers
                 for _ in range(count):
                     on_marker, subject = pending.popleft()
@@ -293,6 +298,8 @@ class Deliveries:
                 self._on_behind(struct.unpack_from(f"<{count}Q", data, offset), revision)
             elif item == WatchDelivery.PROBE:
                 self._on_probe(int.from_bytes(data[offset:end], "little"), revision)
+            elif item == WatchDelivery.LOSSES:
+                self.access.on_losses(*decode_losses(data[offset:end]))
             elif item == WatchDelivery.FAILED:
                 registration = self._registrations.get(int.from_bytes(data[offset : offset + 8], "little"))
                 if registration is not None:  # the client resumes all its watches, at another member if it has one
@@ -312,6 +319,9 @@ class Deliveries:
         body_at = offset + 8 * count
         numbers = struct.unpack_from(f"<{count}Q", data, offset)
         events = self._join_parts(data[body_at:end]) if self._parts else data[body_at:end]
+        if self.access.is_active:
+            for shared in [self._groups[number] for number in numbers if number in self._groups]:
+                self.access.withhold(shared.by_stream.values())
         if len(events) > SMALL_BYTES and not self.pool.output.admit(self.pool.account, events, REJECT):
             for shared in [self._groups[number] for number in numbers if number in self._groups]:
                 for stream in list(shared.by_stream):
@@ -349,7 +359,7 @@ class Deliveries:
         group = self._groups.get(int.from_bytes(number, "little"))
         if group is None or len(group.by_stream) < pacing.MIN_STREAMS or group.multi_watch or group.is_fragmented:
             return 0
-        if self._parts:
+        if self._parts or self.access.is_active:
             return 0
         replies: list[Reply] = []
         limit = min(len(data), offset + pacing.MAX_HELD_BYTES)
@@ -395,6 +405,7 @@ class Deliveries:
         replies: list[Reply | None] = [None, None]
         output = self.pool.output
         is_charged = False
+        self._withhold(handles)
         for handle in handles:
             registration = self._registrations.get(handle)
             if registration is None:
@@ -424,6 +435,7 @@ class Deliveries:
     def _on_oversized(self, numbers: tuple[int, ...], revision: int) -> None:
         self.delivered_revision, *handles = numbers
         self.oversized_revision = revision
+        self._withhold(handles)
         streams: dict[WatchStream, None] = {}
         for registration in filter(None, map(self._registrations.get, handles)):
             if registration.stream.is_of_proxy:
@@ -436,6 +448,11 @@ class Deliveries:
         for stream in streams:
             stream.pause()
             stream.on_writable()
+
+    def _withhold(self, handles: list[int]) -> None:
+        """Parks those of these registrations whose permission is in doubt."""
+        if self.access.is_active:
+            self.access.withhold(filter(None, map(self._registrations.get, handles)))
 
     def may_read_ahead(self, wire: ReplyStream) -> bool:
         if self.pool.ledger.is_short:

@@ -43,6 +43,8 @@ class ClientWatch:
     id_field: bytes
     start: int
     registration: Registration | None = None
+    user: bytes | None = None
+    """Once it is created: the packed user for which it was authorized, or empty if authentication was disabled."""
     event_at_last_tick: int = 0
     """The last event as of the previous progress tick; if it is unchanged, the watch is idle (WP3)."""
 
@@ -90,6 +92,11 @@ class Registration:
         watch.registration = None
 
     def absorb(self, other: Registration) -> None:
+        if other.last_event > self.last_event:  # its own watches started after that event
+            for watch in self.watches.values():
+                if watch.event_at_last_tick == self.last_event:
+                    watch.event_at_last_tick = other.last_event
+            self.last_event = other.last_event
         for watch in other.watches.values():
             # Preserve whether the watch has had an event since the last progress tick.
             watch.event_at_last_tick = self.last_event if watch.event_at_last_tick == other.last_event else NO_MARK

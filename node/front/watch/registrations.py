@@ -39,6 +39,7 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
     """Parked registrations whose next revision is oversized. The stream stays paused until each watch has it."""
     _transfer: RevisionTransfer | None = None
     _waits_for_memory = False
+    _waits_for_permission = False
     _read_position = (0, 0)
     _read_at = 0.0
     may_evict = False
@@ -64,7 +65,7 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
 
     def on_writable(self) -> None:
         self._overflow = None
-        if self._waits_for_memory or self._transfer is not None:
+        if self._waits_for_memory or self._waits_for_permission or self._transfer is not None:
             return
         if self._oversized:
             self._transfer_next()
@@ -94,6 +95,28 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
         self._waits_for_memory = False
         if not self.is_closed and self.wire.writable:
             self.on_writable()
+
+    def withhold(self, registration: Registration) -> None:
+        """Parks a registration that may have lost its permission (`access.py`). `on_confirmed` follows."""
+        if not self.is_closed and registration in self.registrations:
+            self._park(registration)
+
+    def wait_for_permission(self) -> None:
+        """Pauses until `on_confirmed`, because a watch that is being created may have lost its permission."""
+        self._waits_for_permission = True
+        self.pause()
+
+    def on_confirmed(self) -> None:
+        """All remaining watches are permitted, so those that were withheld resume."""
+        self._waits_for_permission = False
+        if self.is_closed or not (self.parked or self.paused):
+            return
+        if not self.wire.writable:
+            self.pause()
+        elif self.paused:
+            self.on_writable()
+        else:
+            self._resume()
 
     def add_oversized(self, registration: Registration, revision: int) -> None:
         """Call `pause` and `on_writable` afterwards."""

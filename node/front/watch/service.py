@@ -6,22 +6,23 @@ revision. `deliveries.py` handles the messages from the watch process, and `regi
 
 from __future__ import annotations
 
-import hmac
-import secrets
 import sys
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
 from kvorum import errors
+from kvorum.base.protocol.access_losses import NOTICE_WATCH_ID, Loss, Range, Suspicion, encode_losses
+from kvorum.base.protocol.ranges import overlap
 from kvorum.base.protocol.watch_replies import (
     CANCELED,
     CREATED,
     NO_WATCH,
     Reply,
+    encode_canceled,
     encode_rejected,
     watch_id_field,
 )
@@ -32,14 +33,16 @@ from kvorum.base.wire.grpc.interceptors import split_watch_stream
 from kvorum.base.wire.peer import NO_PEER
 from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.errors import Code, Status
-from kvorum.node.front.member import ANONYMOUS, WATCH, Caller, CallHeaders, admit_stream, authorize, resolve_user
+from kvorum.node.front.member import ANONYMOUS, WATCH, Caller, CallHeaders, admit_stream, cached_user_of, resolve_user
 from kvorum.node.front.watch.deliveries import Deliveries, MarkerCallback
+from kvorum.node.front.watch.grants import Grants
 from kvorum.node.front.watch.groups import ClientWatch, Registration, WatchState
 from kvorum.node.front.watch.registrations import StreamRegistrations
-from kvorum.node.front.watch.shared_streams import FIRST_ID, delays_others, first_revision, renew_pin
+from kvorum.node.front.watch.shared_streams import FIRST_ID, delays_others, first_revision, last_revision, renew_pin
 from kvorum.node.links.requests import DESCRIBE_IMMEDIATELY, INTERNAL_USER, Op
+from kvorum.node.links.watch_checks import name_of, without_token
 from kvorum.pb.operator_pb2 import Description
-from kvorum.pb.relay_pb2 import WatchExtension
+from kvorum.pb.relay_pb2 import WatchExtension, WatchVerdict
 from kvorum.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
 from kvorum.server.watch.ids import WatchIds
 from kvorum.server.watch.options import RESUMED, flags_of
@@ -47,19 +50,32 @@ from kvorum.server.watch.retirement import OnProbed, Retirement
 from kvorum.server.watch.stream import MAX_PENDING, rejection_text
 
 
+class _Permit(NamedTuple):
+    """Apply has authorized a create for this packed user, at this access version."""
+
+    user: bytes
+    access_version: int
+
+
+_NewWatch = tuple[ClientWatch, Registration, int, _Permit | None]
+"""With the size of its request, and its permit unless authentication was disabled."""
+
+
 @dataclass(slots=True)
 class _QueuedRequest:
-    """For a create, `rejection` is why it was denied and `is_allowed` means that apply authorized it."""
+    """For a create, `rejection` is why it was denied."""
 
     request: WatchRequest
     size_bytes: int
     awaits_permission: bool
     rejection: str = ""
-    is_allowed: bool = False
+    permit: _Permit | None = None
 
 
 AUTH_CHANGED_REASON: Final = rejection_text(*errors.AUTH_OLD_REVISION)
 """For a create that raced with enabling authentication; clients retry on this error (A19)."""
+
+REVOKED_REASON: Final = rejection_text(*errors.PERMISSION_DENIED)
 
 
 def _extension_of(request: Message) -> WatchExtension:
@@ -70,12 +86,20 @@ class WatchStream(StreamRegistrations):
     is_operator = False
     """The stream belongs to the Operator service: it requires root, and works in every state of the keyspace."""
     _has_evicted_watches = False
-    _is_allowed = False
-    """Whether apply has authorized the create that is being handled."""
+    _permit: _Permit | None = None
+    """That of the create that is being handled."""
+    _users: tuple[bytes, ...] = ()
+    """The distinct users of its watches. There are several only if a proxy presents grants."""
+    gets_losses = False
+    """Whether a proxy shares its watches, and must therefore learn of losses."""
+    access_version = 0
+    """The last one for which its watches were reviewed."""
 
     def __init__(self, deliveries: Deliveries, wire: ReplyStream, caller: Caller) -> None:
         super().__init__(deliveries, wire)
         self._caller = caller
+        if deliveries.access.losses.version:
+            self.access_version = deliveries.access.losses.version
         self._queue: deque[_QueuedRequest] | None = None
         self.opened_s = deliveries.now()
         self.interval_s = deliveries.progress_interval_s()
@@ -123,24 +147,20 @@ class WatchStream(StreamRegistrations):
         elif self._queue or (is_create and calls.auth_enabled):
             self._queue_for_permission(request, size_bytes, is_create)
         else:
-            self._is_allowed = False
+            self._permit = None
             self._handle(request, size_bytes)
 
-    def _grant_for(self, key: bytes, range_end: bytes) -> bytes:
-        """A watch outlasts its token and permission (W24). With its grant, a proxy continues it on another stream.
-
-        Other connections get none, because a load balancer's may outlast its client.
-        """
-        session, calls = self.wire.peer.session, self._deliveries.member.calls
+    def _grants(self) -> Grants | None:
+        """Only a proxy gets and presents grants."""
+        session = self.wire.peer.session
         if self.is_operator or not session.account.is_shared:
-            return b""
-        session.watch_secret = session.watch_secret or secrets.randbits(128).to_bytes(16)
-        subject = b"%d %d %d %b%b" % (calls.keyspace_id, calls.epoch, len(key), key, range_end)
-        return hmac.digest(session.watch_secret, subject, "sha256")
+            return None
+        return Grants(session, self._deliveries.member.calls)
 
-    def _has_grant(self, create: WatchCreateRequest) -> bool:
+    def _granted_user(self, create: WatchCreateRequest) -> bytes | None:
         grant = _extension_of(create).grant if create.filters else b""
-        return bool(grant) and hmac.compare_digest(grant, self._grant_for(create.key, create.range_end))
+        grants = self._grants() if grant else None
+        return None if grants is None else grants.user_of_grant(grant, create.key, create.range_end)
 
     def _queue_for_permission(self, request: WatchRequest, size_bytes: int, is_create: bool) -> None:
         """With authentication enabled, queues a create and all later requests until apply has authorized its range."""
@@ -149,24 +169,27 @@ class WatchStream(StreamRegistrations):
         queued = _QueuedRequest(request, size_bytes, is_create)
         self._queue.append(queued)
         self._add_pending(size_bytes)
-        if is_create and self._has_grant(request.create_request):
-            queued.is_allowed = True
-            self._on_permission(queued, "")
+        if is_create and (granted := self._granted_user(request.create_request)) is not None:
+            self._request_permission(queued, granted)
         elif is_create:
             resolve_user(self._deliveries.member, self._caller, lambda user: self._request_permission(queued, user))
 
     def _request_permission(self, queued: _QueuedRequest, user: bytes) -> None:
-        queued.is_allowed = self._deliveries.member.calls.auth_enabled  # otherwise no check is made
-        create = queued.request.create_request
-        range_request = RangeRequest(key=create.key or b"\0", range_end=create.range_end).SerializeToString()
-        authorize(
-            self._deliveries.member,
-            user,
-            Op.IS_ROOT if self.is_operator else Op.MAY_READ,
-            range_request,
-            lambda: self._on_permission(queued, ""),
-            lambda code, text: self._on_denied(queued, code, text),
-        )
+        """The root role is checked even while authentication appears disabled, because this front may be behind."""
+        calls, create = self._deliveries.member.calls, queued.request.create_request
+        is_enabled = calls.auth_enabled
+
+        def on_allowed(access_version: bytes) -> None:
+            if is_enabled:
+                queued.permit = _Permit(without_token(user), int.from_bytes(access_version))
+            self._on_permission(queued, "")
+
+        if is_enabled or self.is_operator:
+            call = CallbackCall(on_allowed, lambda status: self._on_denied(queued, *status))
+            range_request = RangeRequest(key=create.key or b"\0", range_end=create.range_end).SerializeToString()
+            calls.read(call, Op.IS_ROOT if self.is_operator else Op.MAY_READ, range_request, user=user)
+        else:
+            self._on_permission(queued, "")
 
     def _on_denied(self, queued: _QueuedRequest, code: int, text: str) -> None:
         if code == Code.UNAVAILABLE:  # the check failed, say in an election: clients retry a stream, but no create
@@ -189,7 +212,7 @@ class WatchStream(StreamRegistrations):
             if first.rejection:
                 self._request_marker(self._on_rejected, first.rejection, first.size_bytes)
             else:
-                self._is_allowed = first.is_allowed
+                self._permit = first.permit
                 self._handle(first.request, first.size_bytes)
         self._maybe_resume_reading()
 
@@ -208,6 +231,7 @@ class WatchStream(StreamRegistrations):
         on_created: MarkerCallback = self._on_created
         if registration.is_resumed and 0 < watch.start < sys.maxsize:
             extension = _extension_of(request)
+            self.gets_losses = self.is_of_proxy
             self.may_evict |= extension.may_evict and self.is_of_proxy
             registration.next_revision += extension.skips_start
             if extension.evicted_at and self.is_of_proxy:
@@ -215,7 +239,7 @@ class WatchStream(StreamRegistrations):
                 self._deliveries.eviction_pins.on_continued(extension.evicted_at)
             if self.is_of_proxy and not self.may_evict:
                 on_created = self._skip_known_revision(registration)
-        self._register(registration, on_created, (watch, registration, size_bytes, self._is_allowed))
+        self._register(registration, on_created, (watch, registration, size_bytes, self._permit))
 
     def _skip_known_revision(self, registration: Registration) -> MarkerCallback:
         """Spares the watch process a large first revision that this front can serve. Returns the create's callback."""
@@ -224,7 +248,7 @@ class WatchStream(StreamRegistrations):
         if retained is None and first != deliveries.oversized_revision:
             return self._on_created
 
-        def on_created(subject: tuple[ClientWatch, Registration, int, bool], revision: int) -> None:
+        def on_created(subject: _NewWatch, revision: int) -> None:
             registration.next_revision = first
             self._on_created(subject, revision)
             if not registration.watches:
@@ -299,11 +323,11 @@ class WatchStream(StreamRegistrations):
 
     # responses at a marker
 
-    def _on_created(self, subject: tuple[ClientWatch, Registration, int, bool], revision: int) -> None:
+    def _on_created(self, subject: _NewWatch, revision: int) -> None:
         if self.is_closed:
             return
-        watch, registration, size_bytes, is_allowed = subject
-        if self._deliveries.auth_enabled and not is_allowed and watch.registration is registration:
+        watch, registration, size_bytes, permit = subject
+        if self._deliveries.auth_enabled and permit is None and watch.registration is registration:
             self._remove_watch(watch)
             self._on_rejected((AUTH_CHANGED_REASON, size_bytes), revision)
             return
@@ -311,15 +335,34 @@ class WatchStream(StreamRegistrations):
             registration.next_revision = revision + 1
         registration.is_resumed |= registration.next_revision > revision
         response = self._deliveries.header(revision) + watch.id_field + CREATED
-        if is_allowed and (grant := self._grant_for(*registration.spec[:2])):
-            response += WatchExtension(grant=grant).SerializeToString()
+        self._set_user(watch, b"" if permit is None else permit.user)
+        if permit is not None:
+            response += self._encode_grant(permit.user, registration.spec[:2])
         if self._has_evicted_watches:
             response += WatchExtension(may_evict=True).SerializeToString()
         if watch.registration is not None and watch not in self._progress_notify_watches:
             self._resume_from[watch.id_field] = watch.start or revision
         self.wire.send(response)
+        access = self._deliveries.access
+        if permit is not None and permit.access_version != access.losses.version and not self.is_closed:
+            access.on_created(self, watch, registration.spec[:2], permit.access_version)
         self._on_registered(registration, revision)
         self.complete_request(size_bytes)
+
+    def _set_user(self, watch: ClientWatch, user: bytes) -> None:
+        """Watches of one user share the object."""
+        if user not in self._users:
+            self._users += (user,)
+        watch.user = self._users[self._users.index(user)]
+
+    def _encode_grant(self, user: bytes, key_range: Range) -> bytes:
+        """The fields that a proxy gets in a `created` response."""
+        grants = self._grants()
+        if grants is None:
+            return b""
+        version = self._deliveries.access.losses.version
+        extension = WatchExtension(grant=grants.grant_for(user, *key_range), access_version=version, user=name_of(user))
+        return extension.SerializeToString()
 
     def _on_rejected(self, subject: tuple[str, int], revision: int) -> None:
         if not self.is_closed:
@@ -357,6 +400,59 @@ class WatchStream(StreamRegistrations):
             self._resume_from = dict.fromkeys(self._resume_from, revision + 1)
             for _ in range(replies):
                 self.wire.send(self._deliveries.header(revision) + watch_id_field(NO_WATCH))
+
+    # lost permissions (`access.py`)
+
+    def user_of(self, watch: ClientWatch) -> bytes:
+        """The packed user whose permission the watch needs."""
+        return watch.user or self._certificate_user()
+
+    def _certificate_user(self) -> bytes:
+        """The user of watches from before authentication was enabled. A proxy's may serve anonymous clients."""
+        if self._caller.token is not None or self.wire.peer.session.account.is_shared:
+            return b""
+        return cached_user_of(self._deliveries.member, self._caller) or b""
+
+    def user_names(self) -> list[bytes | None]:
+        """The names of its watches' users; None for an anonymous one."""
+        return [name_of(user or self._certificate_user()) for user in self._users]
+
+    def find_suspects(self, suspicion: Suspicion) -> Iterator[tuple[Range, list[ClientWatch]]]:
+        """Yields the created watches that may have lost their permission, with their ranges."""
+        for user, name in zip(self._users, self.user_names(), strict=True):
+            for lost_key, lost_end in suspicion.ranges_of(name):
+                for registration in (*self.registrations, *self.parked):
+                    key, range_end, _ = registration.spec
+                    if overlap(key, range_end, lost_key, lost_end) and (
+                        watches := [watch for watch in registration.watches.values() if watch.user is user]
+                    ):
+                        yield (key, range_end), watches
+
+    def report_losses(self, losses: Sequence[Loss]) -> None:
+        """Lets a proxy review the other clients that share its watches."""
+        extension = WatchExtension(losses=encode_losses(self.access_version, losses)).SerializeToString()
+        header = self._deliveries.header(self._deliveries.delivered_revision)
+        self.wire.send(header + watch_id_field(NOTICE_WATCH_ID) + extension)
+
+    def on_verdict(self, watches: list[ClientWatch], verdict: int) -> None:
+        if verdict == WatchVerdict.UNIDENTIFIED:
+            self.end(*errors.AUTH_NOW_ENABLED)
+        elif verdict == WatchVerdict.DENIED:
+            for watch in watches:
+                self._revoke(watch)
+            if not self.is_closed:
+                self.check_caught_up()
+                self._end_if_finished()
+
+    def _revoke(self, watch: ClientWatch) -> None:
+        registration = watch.registration
+        if self.is_closed or registration is None:  # the client or a compaction has cancelled it meanwhile
+            return
+        if self.on_watch is not None:
+            self.on_watch(*registration.spec[:2], *errors.PERMISSION_DENIED)
+        self._remove_watch(watch)
+        header = self._deliveries.header(self._deliveries.delivered_revision)
+        self.wire.send(encode_canceled(header, watch.id_field, REVOKED_REASON))
 
     # the timer of progress_notify
 
@@ -414,7 +510,12 @@ class WatchStream(StreamRegistrations):
 
     def on_history(self, registration: Registration, reply: Reply, revision: int) -> None:
         super().on_history(registration, reply, revision)
-        if self._resume_from and registration.last_event == revision:  # a slice may end long after its events
+        if registration.last_event != revision:
+            return
+        # A slice may end long after its events. Only in the newest one is it worth finding the last of them.
+        if revision >= self._deliveries.delivered_revision:
+            registration.last_event = last_revision(reply)
+        elif self._resume_from:
             registration.last_event = first_revision(reply)
 
     def _caught_up_watches(self) -> Iterator[tuple[bytes, int, int, bytes]]:

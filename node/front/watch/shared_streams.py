@@ -49,6 +49,17 @@ def first_revision(reply: Reply) -> int:
     return Event.FromString(events[start : start + size_bytes]).kv.mod_revision
 
 
+def last_revision(reply: Reply) -> int:
+    """The revision of a reply's last event. The reply caches it, because many streams may share that."""
+    if not reply.last_revision:
+        events, start, end = reply.tails[-1].removeprefix(FRAGMENT), 0, 0
+        while end < len(events):
+            size_bytes, start = read_varint(events, end + 1)
+            end = start + size_bytes
+        reply.last_revision = Event.FromString(events[start:end]).kv.mod_revision
+    return reply.last_revision
+
+
 def delays_others(reply: Reply, watches: int, queued_bytes: int) -> bool:
     size_bytes = reply.size_bytes
     if size_bytes <= SMALL_BYTES:

@@ -248,6 +248,7 @@ class Caller:
         self.prefix = prefix
         self.tenant = tenant
         self.credentials = None
+        self.relayed_token = ""
 
 
 class ProxyWorld:

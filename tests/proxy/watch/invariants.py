@@ -92,7 +92,8 @@ def _check_group(group, cohorts, requests: int) -> None:
     assert group._authorized.keys() == {cohort for cohort in parked if cohort.authorization is Authorization.VALID}
     assert group._holds or not group.buffer._batches
     assert group.buffer.floor <= group.position
-    assert group.upstream is not None or not (group.live.size or group.future)
+    if group.upstream is None:  # then only suspects remain, until their verdict
+        assert all(stream in group.suspects for item in (group.live, *group.future.values()) for stream in item.members)
     for start, cohort in group.future.items():
         assert cohort.next_revision == start > group.position + 1 and start in group._starts
     for key, cohort in group.behind.items():

@@ -113,7 +113,7 @@ def old_watch(realm, monkeypatch):
         stream.send(rpc.WatchRequest(create_request={"key": b"quiet"}))
         stream.send(rpc.WatchRequest(progress_request={}))
         stream.wait(lambda replies: len(replies) == 3)
-        realm(rpc.AuthUserDeleteRequest(name="agent"))
+        realm(rpc.AuthUserChangePasswordRequest(name="agent", password="new"))
         yield stream
 
 
@@ -126,7 +126,7 @@ def test_W24_first_progress_request_needs_no_valid_token(realm):
         stream.wait(lambda replies: len(replies) == 1)
         revision = realm(rpc.PutRequest(key=b"k")).header.revision
         await_events(stream, 1)
-        realm(rpc.AuthUserDeleteRequest(name="agent"))
+        realm(rpc.AuthUserChangePasswordRequest(name="agent", password="new"))
         stream.send(rpc.WatchRequest(progress_request={}))
         stream.wait(lambda replies: len(replies) == 3)
         assert (stream.replies[2].watch_id, stream.replies[2].header.revision) == (-1, revision)

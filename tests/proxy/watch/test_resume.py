@@ -254,7 +254,7 @@ def test_WP5_progress_response_does_not_advance_watch_created_after_request() ->
     created = WatchResponse(header=ResponseHeader(revision=9), created=True, watch_id=1).SerializeToString()
     progress = WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString()
     upstream_stream.request_progress()
-    upstream_stream.create(UpstreamWatch(group, cohort, SessionKey((), None, Purpose.CATCH_UP, None), exact=True))
+    upstream_stream.create(UpstreamWatch(group, cohort, SessionKey((), None, Purpose.CATCH_UP, None), b"", exact=True))
     upstream_stream.on_message(created)
     upstream_stream.on_message(progress)
     assert (owner.covered, group.advanced) == ([1], 0)

@@ -1,17 +1,20 @@
 """The ends of watch streams, at members and proxies: after a half-close, and when the server plans them."""
 
 from contextlib import ExitStack, closing
+from unittest.mock import Mock
 
 import pytest
 
 from kvorum import errors
+from kvorum.base.wire.peer import Peer
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.proxy.watch.session import REFRESH_S
-from kvorum.server.watch.retirement import STEP_TIMEOUT_S
+from kvorum.server.watch.retirement import STEP_TIMEOUT_S, Retirement
 from loadtest.harness.launcher import Kind
 from tests.calls import Api
 from tests.differential.realm import Realm
+from tests.fakes import Clock
 from tests.node.watch.assembly import World, create_watch, revisions
 from tests.proxy.watch.assembly import ProxyWorld, open_watch
 from tests.servers import start_in_process, start_in_process_proxy
@@ -193,6 +196,57 @@ def test_WP19_planned_close_finds_the_compacted_revision_without_a_valid_token(h
             create(stream, watch_id, b"quiet")
             revision = realm(rpc.PutRequest(key=b"other")).header.revision
         realm(rpc.CompactionRequest(revision=revision - 2))
-        realm(rpc.AuthUserDeleteRequest(name="agent"))
+        realm(rpc.AuthUserChangePasswordRequest(name="agent", password="new"))
         server.close()
         assert progress_at_close(stream) == {1: revision}
+
+
+def retire(world):
+    if isinstance(world, ProxyWorld):
+        world.hub.retire_all(errors.STOPPED)
+    else:
+        world.fronts[0].service.retire_all(errors.STOPPED, world.clock.call_later)
+    world.run()
+
+
+@pytest.mark.parametrize("progress_notify", [False, True])
+@pytest.mark.parametrize("source", ["live", "history", "start revision", "merged"])
+@pytest.mark.parametrize("is_last_revision", [False, True])
+def test_WP19_planned_close_sends_no_progress_at_the_revision_of_an_event(
+    world, progress_notify, source, is_last_revision
+):
+    """The compacted revision stays unknown at the member, which then sends progress to every watch that may need it."""
+    client = world.fronts[0].open()
+    client.peer = Peer("client", None, is_grpc=True)  # a lock's stream has none, and gets no progress
+    if source == "live":
+        create_watch(world, client, progress_notify=progress_notify)
+    first, last = world.put(), world.put()
+    revision = last if is_last_revision else world.put(b"other")
+    world.run()
+    if source == "merged":
+        create_watch(world, client, progress_notify=progress_notify)
+    if source != "live":
+        client.create(start_revision=last if source == "start revision" else first, progress_notify=progress_notify)
+    world.run()
+    assert revisions(client.take())[-1] == last
+    retire(world)
+    world.pass_time(2 * STEP_TIMEOUT_S)
+    progress = {reply.header.revision for reply in client.take()}
+    assert client.status == errors.STOPPED
+    assert progress <= {revision} - {last}
+    assert progress or is_last_revision or not progress_notify
+
+
+def test_WP19_time_spent_removing_watches_does_not_count_as_the_members_delay():
+    clock, probes, sent = Clock(), [], []
+
+    def detach():
+        clock.now += 5 * STEP_TIMEOUT_S
+        return [(7, b"progress")]
+
+    stream = Mock(is_closed=False, detach=detach, wire=Mock(send=sent.append))
+    Retirement([stream], errors.STOPPED, [lambda _start, done: probes.append(done)], clock.call_later).close_streams()
+    clock.advance(STEP_TIMEOUT_S / 2)
+    probes[0]((3, 3))
+    assert not sent
+    stream.wire.end.assert_called_once_with(*errors.STOPPED)

@@ -165,10 +165,13 @@ class Client:
     def may_lack_permission(self, key: bytes, since_s: float) -> bool:
         return self._needs_role(key) and not self._role.is_certainly(True, since_s, self.world.now_s)
 
+    def lacks_permission(self, key: bytes, since_s: float) -> bool:
+        return self._needs_role(key) and self._role.is_certainly(False, since_s, self.world.now_s)
+
     def check_success(self, what: str, key: bytes, began_s: float, route: Route) -> None:
         if self.must_be_cut_off(began_s, route):
             self.world.fail(self.name, f"{what} was served, although the client is cut off")
-        elif self._needs_role(key) and self._role.is_certainly(False, began_s, self.world.now_s):
+        elif self.lacks_permission(key, began_s):
             self.world.fail(self.name, f"{what} was served without permission")
 
     def check_failure(self, what: str, status: Status, key: bytes, began_s: float) -> None:

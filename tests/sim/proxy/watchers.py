@@ -234,6 +234,8 @@ class Watcher:
             world.fail(self._name, f"it got revision {last}, which is not of its keyspace")
         elif self._client.must_be_cut_off(self._keyspace.history.revisions[last - 2].seen_s, self._route):
             world.fail(self._name, f"it got revision {last}, although the client is cut off")
+        elif self._client.lacks_permission(watched.prefix, self._keyspace.history.revisions[last - 2].seen_s):
+            world.fail(self._name, f"it got revision {last}, which was written after it had lost the permission")
         for event in events if watched.prev_kv else ():
             is_missing = (event.type == Event.DELETE or event.kv.version > 1) and not event.HasField("prev_kv")
             if is_missing and (self._is_current(watched) or event.kv.mod_revision > self._keyspace.compacted):

@@ -15,7 +15,9 @@ from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.mvcc.steps import Steps, Work
 from kvorum.node.check import check_range
 from kvorum.node.guarded_txn import parse_guarded_put
+from kvorum.node.links import watch_checks
 from kvorum.node.links.requests import Op
+from kvorum.pb.relay_pb2 import WatchVerdict
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     AuthRoleGetRequest,
@@ -47,6 +49,7 @@ ROOT_ONLY: Final = (
 ANY_USER: Final = (Op.LEASE_GRANT, Op.MEMBER_LIST, Op.IS_USER)
 UNCHECKED: Final = (
     *(Op.STREAM_CREDIT, Op.ACCESS, Op.REVISION_EVENTS, Op.VALUES, Op.RENEW_PIN),  # internal to the front
+    Op.CHECK_WATCHES,  # the same
     *(Op.AUTHENTICATE, Op.AUTH_STATUS, Op.PASSWORD, Op.TOKEN),  # precede authentication (A36, A58)
     *(Op.PUBLISH, Op.CLUSTER_VERSION, Op.LEASE_CHECKPOINT),  # internal to members
     *(Op.V2_WRITE, Op.V2_OVERWRITE, Op.V2_READ),  # v2 has users of its own
@@ -109,6 +112,18 @@ class Authorizer:
             self._users.check_root(caller)
         else:
             check(caller, body)
+
+    def verdict_on(self, check: watch_checks.Check) -> int:
+        """Whether an open watch is still permitted, as a `WatchVerdict`."""
+        try:
+            if check.needs_root:
+                self._users.check_root(check.user)
+            else:
+                _require(self._users.permissions_for(check.user).may_read(check.key, check.range_end))
+        except ApiError as error:
+            is_denial = error.status in (errors.PERMISSION_DENIED, errors.USER_NOT_FOUND)
+            return WatchVerdict.DENIED if is_denial else WatchVerdict.UNIDENTIFIED
+        return WatchVerdict.ALLOWED
 
     # keys
 

@@ -15,8 +15,9 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from kvorum import errors
-from kvorum.base.protocol.identities import pattern_error, template_error
-from kvorum.base.protocol.ranges import FROM_KEY
+from kvorum.base.protocol.access_losses import ANY_USER, EVERYTHING, Loss, LossLog
+from kvorum.base.protocol.identities import USER_VARIABLE, pattern_error, template_error
+from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.errors import ApiError, Status
 from kvorum.node.apply.machine.auth.permissions import Permissions, PermissionsCache
 from kvorum.node.apply.machine.auth.revocations import with_edits, with_revocations
@@ -87,6 +88,11 @@ class AuthStore:
         self._users: dict[str, StoredUser] = {}
         self._user_tokens_valid_since: dict[str, int] = {}  # the same for each user
         self._roles: dict[str, StoredRole] = {}
+        self.losses = LossLog()
+        """The changes since the start that may concern open watches. Like the next two, it is not replicated state."""
+        self.lost_roots: list[str] = []
+        """The users who have lost the root role, until the caller empties it."""
+        self._added_at: dict[str, int] = {}  # tells a user from a deleted one of that name, whose watch is still open
         self.identities = Identities()
         self.identities_digest = 0
         self._pattern_lengths: list[int] | None = None  # of their prefixes, the longest first; None if outdated
@@ -202,6 +208,8 @@ class AuthStore:
             raise ApiError(Status(revision, name))
         if method == AuthMethod.LOGIN and not self._is_token_valid(name, revision):
             raise ApiError(errors.INVALID_AUTH_TOKEN)
+        if method == AuthMethod.WATCHER and revision < self._added_at.get(name, 0):
+            raise ApiError(errors.PERMISSION_DENIED)
         return name
 
     def check_root(self, caller: bytes) -> None:
@@ -271,6 +279,15 @@ class AuthStore:
             self._permissions.invalidate()
         return self._track_sizes(rows)
 
+    def _record_losses(self, *losses: Loss) -> None:
+        if self.enabled:
+            self.losses.add(losses)
+
+    def _record_lost_roles(self, user: StoredUser, roles: Sequence[str]) -> None:
+        self._record_losses(Loss(user.name))
+        if self.enabled and ROOT in roles:
+            self.lost_roots.append(user.name.decode())
+
     def _track_sizes(self, rows: list[Change]) -> list[Change]:
         for row, value in rows:
             self.size_bytes -= self._sizes.pop(row, 0)
@@ -292,6 +309,7 @@ class AuthStore:
         rows: dict[bytes, bytes | None] = {USERS + user.name: None for user in self._users.values()}
         rows.update((ROLES + role.name, None) for role in self._roles.values())
         old_users, valid_since = self._users, self._user_tokens_valid_since
+        old_roots = [name for name in old_users if self.enabled and self.has_role(name, ROOT)]
         if self.enabled and not source.enabled:
             self._tokens_valid_since = source.revision
         self.revision, self.enabled = source.revision, source.enabled
@@ -310,6 +328,9 @@ class AuthStore:
             rows.update([self._store_identities(Identities.FromString(source.identities.SerializeToString()))])
         self._pattern_lengths = None
         self._permissions.invalidate()
+        self._added_at.clear()
+        self._record_losses(EVERYTHING)
+        self.lost_roots += [name for name in old_roots if not self.has_role(name, ROOT)]
         return self._track_sizes([*rows.items(), self._state_row()])
 
     def _enable(self, _: AuthEnableRequest) -> list[Change]:
@@ -321,6 +342,7 @@ class AuthStore:
         if ROOT not in root.roles:
             raise ApiError(errors.ROOT_ROLE_NOT_EXIST)
         self.enabled = True
+        self._record_losses(EVERYTHING)
         return [self._state_row()]
 
     def _disable(self, _: AuthDisableRequest) -> list[Change]:
@@ -339,13 +361,17 @@ class AuthStore:
         user.options.SetInParent()
         if not request.options.no_password:
             user.password = _decode_password_hash(request.hashedPassword)
-        self._user_tokens_valid_since[request.name] = self.revision + 1
+        self._user_tokens_valid_since[request.name] = self._added_at[request.name] = self.revision + 1
+        if self.pattern_for(request.name):  # a certificate of this name no longer has the pattern's roles
+            self._record_losses(Loss(user.name))
         return self._store_user(user)
 
     def _delete_user(self, request: AuthUserDeleteRequest) -> list[Change]:
         if self.enabled and request.name == ROOT:
             raise ApiError(errors.INVALID_AUTH_MGMT)
-        self._require_user(request.name)
+        user = self._require_user(request.name)
+        self._record_lost_roles(user, user.roles)
+        self._added_at.pop(request.name, None)
         del self._users[request.name], self._user_tokens_valid_since[request.name]
         return self._bump_revision((USERS + request.name.encode(), None))
 
@@ -375,6 +401,7 @@ class AuthStore:
         user = self._require_user(request.name)
         if request.role not in self._roles_field(user):
             raise ApiError(errors.ROLE_NOT_GRANTED)
+        self._record_lost_roles(user, [request.role])
         return self._store_user_roles(user, [role for role in self._roles_field(user) if role != request.role])
 
     def _add_role(self, request: AuthRoleAddRequest) -> list[Change]:
@@ -388,7 +415,8 @@ class AuthStore:
         """Also revokes the role from all users (A44)."""
         if self.enabled and request.role == ROOT:
             raise ApiError(errors.INVALID_AUTH_MGMT)
-        self._require_role(request.role)
+        role = self._require_role(request.role)
+        self._record_losses(*map(_loss_of, role.keyPermission), *map(_per_user_loss_of, role.per_user))
         del self._roles[request.role]
         rows: list[Change] = [(ROLES + request.role.encode(), None)]
         for name, user in self._users.items():
@@ -408,11 +436,13 @@ class AuthStore:
             raise ApiError(errors.INVALID_AUTH_MGMT)
         role = self._require_role(request.name)
         permissions = _with_permission(role.keyPermission, granted)
+        self._record_losses(*map(_loss_of, _no_longer_readable(role.keyPermission, permissions)))
         return self._store_role(StoredRole(name=role.name, keyPermission=permissions, per_user=self._per_user_of(role)))
 
     def _revoke_permission(self, request: AuthRoleRevokePermissionRequest) -> list[Change]:
         role = self._require_role(request.role)
         remaining = _without_permission(role.keyPermission, request.key, request.range_end)
+        self._record_losses(*map(_loss_of, _no_longer_readable(role.keyPermission, remaining)))
         return self._store_role(StoredRole(name=role.name, keyPermission=remaining, per_user=self._per_user_of(role)))
 
     def _add_pattern(self, request: AddPatternRequest) -> list[Change]:
@@ -420,6 +450,8 @@ class AuthStore:
         if request.name in self._users:
             raise ApiError(errors.USER_ALREADY_EXIST)
         self._user_tokens_valid_since[request.name] = self.revision + 1
+        if self.pattern_for(request.name[:-1]):  # its names no longer have the roles of that shorter pattern
+            self._record_losses(Loss(request.name.encode()))
         self._pattern_lengths = None
         pattern = StoredUser(name=request.name.encode(), options={"no_password": True}, is_pattern=True)
         return self._enable_identities() + self._store_user(pattern)
@@ -434,6 +466,7 @@ class AuthStore:
         return self._store_per_user(role, _without_permission(role.per_user, request.key, request.range_end))
 
     def _store_per_user(self, role: StoredRole, per_user: list[Permission]) -> list[Change]:
+        self._record_losses(*map(_per_user_loss_of, _no_longer_readable(role.per_user, per_user)))
         changed = StoredRole(name=role.name, keyPermission=role.keyPermission, per_user=per_user)
         return self._enable_identities() + self._store_role(changed)
 
@@ -445,6 +478,8 @@ class AuthStore:
         """It leaves the auth revision alone, because that of a replica must stay its source's."""
         if self.identities.enabled:
             return []
+        if any(user.is_pattern for user in self._users.values()):  # copied from a source, and ordinary users until now
+            self._record_losses(EVERYTHING)
         return [self._store_identities(Identities(enabled=True)), self._state_row()]
 
     # rows
@@ -509,6 +544,22 @@ def _without_permission(permissions: Sequence[Permission], key: bytes, range_end
     if len(remaining) == len(permissions):
         raise ApiError(errors.PERMISSION_NOT_GRANTED)
     return remaining
+
+
+def _no_longer_readable(before: Sequence[Permission], after: Sequence[Permission]) -> list[Permission]:
+    """The read permissions that a change of a role has removed, or replaced by a write permission."""
+    readable = {(held.key, held.range_end) for held in after if held.permType != Permission.WRITE}
+    return [held for held in before if held.permType != Permission.WRITE and (held.key, held.range_end) not in readable]
+
+
+def _loss_of(permission: Permission) -> Loss:
+    return Loss(ANY_USER, permission.key, permission.range_end)
+
+
+def _per_user_loss_of(template: Permission) -> Loss:
+    """The loss of all keys that begin with the text before the user's name."""
+    prefix = template.key.partition(USER_VARIABLE)[0]
+    return Loss(ANY_USER, prefix, end_of_prefix(prefix))
 
 
 def _decode_password_hash(text: str) -> bytes:

@@ -20,7 +20,7 @@ def test_A30_unchecked_watch_create_racing_with_auth_enable_is_rejected(world: W
     assert (
         rejected.cancel_reason == "rpc error: code = InvalidArgument desc = etcdserver: revision of auth store is old"
     )
-    assert (event.watch_id, revisions([event])) == (before.watch_id, [at]), "the existing watch continues"
+    assert (event.watch_id, revisions([event])) == (before.watch_id, [at]), "only the create is rejected"
     assert world.registry.watchers == world.fronts[0].deliveries.watches == 1
 
 
