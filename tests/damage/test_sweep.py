@@ -200,7 +200,7 @@ class IntactMember:
                 snapshot = save(server.address, directory / "snapshot")
                 server.stop()
                 server.wipe()
-                assert restore(Kind.KVORUM, snapshot, server).returncode == 0
+                assert restore(Kind.KVORUM, snapshot, server, "--bump-revision=0").returncode == 0
                 server.start()
                 write_test_data(server, random)
                 server.stop()

@@ -224,8 +224,13 @@ class JoinCluster(Cluster):
                 self.scheduler.call_after(random.uniform(2.0, 8.0), added.wipe)
 
     def end_run(self):
-        """One member forces a new cluster, and the others learn of that. Then they all restart, while it is down."""
+        """One member forces a new cluster, and the others learn of that. Then they all restart, while it is down.
+
+        The model lacks the revision bump, so the watches that start over behind it are not checked. The earlier ones
+        are: they must get nothing beyond it.
+        """
         survivor, *others = self.machines.values()
+        earlier_watches = len(self.history.watches)
         for machine in self.machines.values():
             machine.power_off()
         survivor.member.config = replace(survivor.member.config, force_new_cluster=True)
@@ -239,6 +244,7 @@ class JoinCluster(Cluster):
             machine.power_on()
         if self.scheduler.run_until(self.scheduler.now_s + 5.0, self.has_leader):
             raise InvariantViolation("the removed members have formed a second cluster")
+        del self.history.watches[earlier_watches:]
 
     def has_leader(self):
         return any(member.generation.driver.is_leader for member in self.live_members())
