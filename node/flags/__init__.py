@@ -80,6 +80,9 @@ def parse(
         else:
             from_environment, new_records = read_environment(environ, command_line.flags)
             flags = from_environment | command_line.flags
+            if "address" in from_environment and not flags.get("join"):  # scripts for etcd set it for their clients
+                del flags["address"]
+                new_records.append(warning("variable is ignored without --join", environment_variable="ETCD_ADDRESS"))
             empty = empty_settings(flags, environ)
         log_records += new_records + empty_warnings(empty)
         flags, new_records = rename_legacy_flags(flags)

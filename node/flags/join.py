@@ -34,6 +34,11 @@ def with_address(flags: Flags) -> tuple[dict[str, object], list[DeferredLog]]:
     if not flags.get("join"):
         if flags.get("cluster-secret"):  # ignoring it would leave the member unprotected
             raise CheckFailed("--cluster-secret requires --join")
+        if flags.get("address"):  # applying it would rename the member, and so change its default data directory
+            raise CheckFailed(
+                "--address requires --join, which may list only this member; without it, set --listen-client-urls, "
+                "--advertise-client-urls and the peer URLs"
+            )
         return dict(flags), []
     if flags.get("proxy", "off") != "off":
         raise CheckFailed("--join is for members: a v2 proxy finds them with --initial-cluster")

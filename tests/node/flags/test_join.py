@@ -48,8 +48,10 @@ def test_environment_and_file_give_the_same_settings_as_flags():
     assert all(url.startswith("https:") for url in (*urls(expected), *expected.join.peer_urls))
 
 
-def test_stray_address_is_ignored_without_join():
-    assert config(environ={"ETCD_ADDRESS": "http://10.0.0.1:2379"}) == config()
+def test_stray_address_variable_is_ignored_without_join_and_reported():
+    environ = {"ETCD_ADDRESS": "http://10.0.0.1:2379"}
+    assert config(environ=environ) == config()
+    assert "variable is ignored without --join" in [record.msg for record in run(environ=environ).log_records]
 
 
 def test_join_enables_the_periodic_corruption_check_unless_it_is_set():
@@ -61,6 +63,8 @@ def test_join_enables_the_periodic_corruption_check_unless_it_is_set():
     ("flags", "text"),
     [
         ("--cluster-secret=s", "--cluster-secret requires --join"),
+        ("--address=10.0.0.10", "--address requires --join"),
+        ("--address=a --initial-cluster=default=http://localhost:2380", "--address requires --join"),
         ("--join=a", "--join requires --address"),
         ("--join=a --address=0.0.0.0", "at which others reach this member"),
         ("--join=a --address=http://a:1", "is not HOST or HOST:CLIENT_PORT"),
