@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from kvorum.base.protocol import methods
 from kvorum.base.protocol.prefixes import ForeignKeyError
 from kvorum.base.upstream.replies import unmarshal_error_status
 from kvorum.base.wire.admission.wait_queue import Resume
@@ -13,6 +15,13 @@ from kvorum.base.wire.call import ServerCall
 from kvorum.errors import UNDELIVERED, ApiError, Code, Status
 from kvorum.proxy.namespaces.calls import REWRITES, StripReply
 from kvorum.proxy.namespaces.namespace import Namespace
+
+COPY_ALL_KEYS: Final = frozenset({methods.SNAPSHOT, methods.MEMBER_ADD, methods.MEMBER_UPDATE})
+"""A snapshot has the keys of all namespaces, and the leader sends one to any peer URL that a client registers."""
+
+OUTSIDE_NAMESPACE: Final = Status(
+    Code.PERMISSION_DENIED, "kvorum: this call would expose keys outside the proxy's --namespace; send it to a member"
+)
 
 
 class AdmissionPending(Exception):
@@ -69,6 +78,8 @@ def rewrite_request(namespace: Namespace, path: str, message: bytes) -> tuple[by
     """Returns the upstream request and an optional response filter. Raises ApiError."""
     rewrite = REWRITES.get(path)
     if rewrite is None:
+        if path in COPY_ALL_KEYS:
+            raise ApiError(OUTSIDE_NAMESPACE)
         return message, None
     request, strip = rewrite.apply(namespace, message)
     return request.SerializeToString(), None if strip is None else ResponseFilter(namespace, strip)

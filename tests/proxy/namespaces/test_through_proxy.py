@@ -2,6 +2,8 @@
 
 import os
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
 
 import pytest
 
@@ -14,15 +16,23 @@ from kvorum.pb.rpc_pb2 import (
     AuthRoleGetRequest,
     AuthRoleGrantPermissionRequest,
     AuthRoleRevokePermissionRequest,
+    CompactionRequest,
     DeleteRangeRequest,
     LeaseGrantRequest,
     LeaseTimeToLiveRequest,
+    MemberAddRequest,
+    MemberUpdateRequest,
     PutRequest,
     RangeRequest,
+    SnapshotRequest,
+    StatusRequest,
     TxnRequest,
 )
+from kvorum.proxy.namespaces.response_filter import OUTSIDE_NAMESPACE
 from loadtest.harness.launcher import Server
 from tests.calls import Api
+from tests.identities.site import Site
+from tests.keyspaces import wait_for_catalogs
 from tests.servers import start_in_process_proxy
 
 
@@ -126,3 +136,44 @@ def test_role_permissions_are_prefixed_and_filtered(namespaced_etcd: Api, etcd_s
     assert list(api(AuthRoleGetRequest(role="live-role")).perm) == [Permission(key=b"a", range_end=b"\0")]
     api(AuthRoleRevokePermissionRequest(role="live-role", key=b"a", range_end=b"\0"))
     assert not api(AuthRoleGetRequest(role="live-role")).perm
+
+
+@pytest.mark.parametrize("proxy", ["namespaced", "namespaced_etcd"])
+def test_PX22_snapshot_is_denied(proxy: str, request: pytest.FixtureRequest) -> None:
+    api = request.getfixturevalue(proxy)
+    with pytest.raises(errors.ApiError) as denied:
+        next(api.stream(SnapshotRequest()))
+    assert denied.value.status == OUTSIDE_NAMESPACE
+    with closing(HTTPConnection(api.address, timeout=30)) as connection:
+        connection.request("POST", "/v3/maintenance/snapshot", "{}")
+        body = connection.getresponse().read()
+    assert OUTSIDE_NAMESPACE.message.encode() in body and b"blob" not in body
+
+
+@pytest.mark.parametrize(
+    "call", [MemberAddRequest(peerURLs=["http://127.0.0.1:1"], isLearner=True), MemberUpdateRequest(ID=1)]
+)
+def test_PX22_client_cannot_register_a_peer_that_would_get_all_keys(namespaced: Api, call) -> None:
+    assert namespaced.status(call) == OUTSIDE_NAMESPACE
+
+
+def test_PX22_compaction_and_status_are_forwarded(namespaced: Api) -> None:
+    revision = namespaced(PutRequest(key=b"a")).header.revision
+    namespaced(CompactionRequest(revision=revision))
+    assert namespaced.status(RangeRequest(key=b"a", revision=revision - 1)) == errors.COMPACTED
+    assert namespaced(StatusRequest()).dbSize
+
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_PX22_named_keyspace_keeps_its_snapshot_beside_a_namespace(tmp_path) -> None:
+    with Site(tmp_path) as site:
+        site.start_cluster()
+        site.ctl("keyspace create shop")
+        tenant = site.issue("root", "--tenant shop", "shop-root")
+        proxy = site.start_proxy(flags={"namespace": "live/"})
+        wait_for_catalogs(proxy, 1)
+        site.ctl(f"snapshot save {tmp_path / 'shop.db'}", proxy, tenant)
+        status, _, stderr = site.run(f"snapshot save {tmp_path / 'all.db'}", proxy)
+    assert (tmp_path / "shop.db").exists() and not (tmp_path / "all.db").exists()
+    assert status and "outside the proxy's --namespace" in stderr
