@@ -291,6 +291,15 @@ class Config:
     """What --force-new-cluster adds to the revision if it removes other voters."""
 
     @property
+    def own_hosts(self) -> list[str]:
+        """The host names and URLs in its flags, by which a browser may name this member."""
+        client_urls = (*self.advertise_client_urls, *self.listen_client_urls, *self.listen_client_http_urls)
+        peer_urls = (*self.initial_advertise_peer_urls, *(url for _, urls in self.initial_cluster for url in urls))
+        join_hosts = () if self.join is None else (*self.join.certificate_hosts, *self.join.peer_urls)
+        names = () if self.name == "default" else (self.name,)
+        return [*names, *map(str, (*client_urls, *peer_urls)), *join_hosts, *self.cors]
+
+    @property
     def request_timeout_s(self) -> float:
         """The server-side request timeout: two election timeouts plus a few seconds of work."""
         return 5 + 2 * self.election_timeout_s

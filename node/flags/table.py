@@ -124,8 +124,8 @@ CLUSTERING: Final = (
         "address",
         S,
         "",
-        "With --join, this member's HOST or HOST:CLIENT_PORT; the peer port is one higher. It supplies the name and "
-        "the listen and advertise URLs that are not set (kvorum only).",
+        "This member's HOST or HOST:CLIENT_PORT; the peer port is one higher. It supplies the name and the listen and "
+        "advertise URLs that are not set. Requires --join (kvorum only).",
     ),
     Flag(
         "cluster-secret",
@@ -267,12 +267,13 @@ SECURITY: Final = (
     Flag("cipher-suites", LIST, "", "Allowed TLS 1.2 cipher suites, by IANA name. If empty, library defaults."),
     Flag("tls-min-version", S, "TLS1.2", "Lowest accepted TLS version: TLS1.2 or TLS1.3."),
     Flag("tls-max-version", S, "", "Highest accepted TLS version: TLS1.2 or TLS1.3. If empty, no limit."),
-    Flag("cors", LIST, "*", "Origins allowed to send cross-origin browser requests (CORS); * allows all."),
+    Flag("cors", LIST, "", "Other origins whose web pages may call the HTTP APIs (CORS); * allows all."),
     Flag(
         "host-whitelist",
         LIST,
-        "*",
-        "Host headers accepted on HTTP requests without TLS, to prevent DNS rebinding; * allows all.",
+        "",
+        "Host headers accepted on HTTP requests without TLS, to prevent DNS rebinding; * allows all. If empty, only "
+        "browsers are restricted: to IP addresses, localhost and the names in this member's flags.",
     ),
     Flag("peer-cert-file", S, "", "TLS certificate file for peer connections (PEM)."),
     Flag("peer-key-file", S, "", "Private key file for --peer-cert-file (PEM)."),

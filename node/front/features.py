@@ -21,7 +21,6 @@ from kvorum.node.front.console.service import ConsoleService
 from kvorum.node.front.core import Front
 from kvorum.node.front.grpc_latency import GrpcLatency
 from kvorum.node.front.handlers import ByPath, Handlers
-from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.front.http.health_checks import HealthChecks
 from kvorum.node.front.http.member_probes import LocalMemberView
 from kvorum.node.front.http.metrics import traffic_metrics
@@ -29,6 +28,7 @@ from kvorum.node.front.http.routes import ClientHttp, HttpRoutes, MetricsHttp
 from kvorum.node.front.keyspaces.operators import may_list_keyspaces
 from kvorum.node.processes.child import Listener, ListenerKind
 from kvorum.server.grpc_metrics import grpc_metrics
+from kvorum.server.http_access import HttpAccess, one_of
 from kvorum.server.json_api.gateway import JsonGateway
 
 if TYPE_CHECKING:
@@ -65,7 +65,10 @@ class Features:
             return MetricsHttp(self._routes)
         if listener.serves is ListenerKind.GRPC:
             return None
-        access = HttpAccess(cors=self._config.cors, hosts=self._config.host_whitelist, tls=listener.is_secure)
+        config = self._config
+        access = HttpAccess(
+            cors=config.cors, hosts=config.host_whitelist, tls=listener.is_secure, is_own_host=one_of(config.own_hosts)
+        )
         return ClientHttp(access, self._routes, self._gateway, self._console, self.v2, self._profiles)
 
     def _add_health_and_metrics(self) -> HttpRoutes:

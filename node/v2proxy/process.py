@@ -22,7 +22,6 @@ from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls
 from kvorum.node import datadir, tls
 from kvorum.node.config import Config, ProxyMode
-from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.processes import listeners
 from kvorum.node.processes.child import Listener, ListenerKind
 from kvorum.node.start.discovery import discover
@@ -34,6 +33,7 @@ from kvorum.node.v2proxy.metrics import Metrics
 from kvorum.node.v2proxy.refresh import Refresher
 from kvorum.node.v2proxy.routes import Routes
 from kvorum.node.v2proxy.upstream import Pool
+from kvorum.server.http_access import HttpAccess, one_of
 
 CONNECTIONS_MAX: Final = 50_000
 """Client connections; fewer if the descriptor limit does not allow a connection to a member for each."""
@@ -158,7 +158,9 @@ def _serve_socket(
     def handler(listener: Listener) -> Serve:
         if listener.serves is ListenerKind.METRICS:
             return routes.serve_monitor
-        access = HttpAccess(cors=config.cors, hosts=config.host_whitelist, tls=listener.is_secure)
+        access = HttpAccess(
+            cors=config.cors, hosts=config.host_whitelist, tls=listener.is_secure, is_own_host=one_of(config.own_hosts)
+        )
         return partial(routes.serve_client, access)
 
     loop = asyncio.get_running_loop()

@@ -5,10 +5,10 @@ from typing import Final
 import orjson
 
 from kvorum.base.wire.exchange import JSON, Exchange, Request
-from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.v2proxy.endpoints import Endpoints
 from kvorum.node.v2proxy.forward import Forwarder
 from kvorum.node.v2proxy.metrics import Metrics
+from kvorum.server.http_access import HttpAccess
 
 CONFIG_PATH: Final = "/v2/config/local/proxy"
 METRICS_TYPE: Final = (b"Content-Type", b"text/plain; version=0.0.4; charset=utf-8")

@@ -249,6 +249,9 @@ class Callers:
                 return tenant.keyspace
         return ""
 
+    def is_tenant_authority(self, authority: str) -> bool:
+        return self._tenants.has_authority(authority)
+
     def is_assigned(self, peer: Peer, head: Head) -> bool:
         return head.authority in (peer.session.assignments or ())
 

@@ -25,6 +25,7 @@ from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.server.console.files import NO_STORE, ROOT, SECURITY_HEADERS, ServerKind, redirect_browser, send_file
+from kvorum.server.http_access import HttpAccess
 from kvorum.server.json_api.call import head_of, respond_with_error
 from kvorum.server.json_api.gateway import BETA_PREFIX, PREFIX, JsonGateway
 
@@ -34,28 +35,28 @@ SUBTREES: Final = (PREFIX.rstrip("/"), ROOT)
 
 COUNT_ALL: Final = RangeRequest(key=b"\0", range_end=b"\0", count_only=True).SerializeToString()
 
-CROSS_ORIGIN: Final = "cross-origin request rejected: the Origin header does not match this proxy's address\n"
-
 
 class ConsoleHttp:
     """The HTTP router of the client port: console, JSON gateway, and `pages` for all other paths."""
 
-    def __init__(self, pages: HttpRoutes, gateway: JsonGateway, usage: UsageEndpoint, *, has_tenants: bool) -> None:
+    def __init__(
+        self, access: HttpAccess, pages: HttpRoutes, gateway: JsonGateway, usage: UsageEndpoint, *, has_tenants: bool
+    ) -> None:
+        self._access = access
         self._pages = pages
         self._gateway = gateway
         self._usage = usage
         self._server_kind = ServerKind.TENANT_PROXY if has_tenants else ServerKind.PROXY
 
     def handle(self, exchange: Exchange) -> None:
-        request = Request(exchange)
+        request = self._access.admit(exchange)
+        if request is None:
+            return
         redirection = redirect(exchange.method, exchange.target, SUBTREES)
         if redirection is not None:
             exchange.respond(*redirection)
         elif request.path.startswith((PREFIX, BETA_PREFIX)):
-            if request.is_cross_origin:
-                request.text(403, CROSS_ORIGIN)
-            else:
-                self._gateway.handle(request)
+            self._gateway.handle(request)
         elif not request.path.startswith(f"{ROOT}/"):
             if not redirect_browser(request):
                 self._pages.handle(exchange)

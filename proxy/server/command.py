@@ -137,6 +137,14 @@ FLAGS: Final = (
     switch("experimental-serializable-ordering", "Keep revisions of serializable reads monotonic across members."),
     text("experimental-leasing-prefix", "Metadata prefix for key leasing: the proxy serves reads of keys it owns."),
     switch("enable-console", "Serve the web console at /console and the JSON API that it uses.", True),
+    Flag("cors", STRINGS, (), "Other origins whose web pages may call the JSON API (CORS); * allows all."),
+    Flag(
+        "host-whitelist",
+        STRINGS,
+        (),
+        "Host headers accepted on HTTP requests without TLS, to prevent DNS rebinding; * allows all. If empty, only "
+        "browsers are restricted: to IP addresses, localhost, this proxy's addresses and its tenants' authorities.",
+    ),
     switch("experimental-enable-grpc-logging", "Log every client gRPC call when it completes."),
     text("audit-log-path", "File for the audit log: a JSON line for each write, denied call, login and admin call."),
     switch("audit-log-reads", "Also write reads and new watches to the audit log."),
@@ -247,6 +255,8 @@ def _config_of(flags: ParsedFlags) -> ProxyConfig:
         leasing_prefix=flags["experimental-leasing-prefix"],
         workers=flags["workers"],
         enable_console=flags["enable-console"],
+        cors=frozenset(strip_items(flags["cors"])),
+        host_whitelist=frozenset(strip_items(flags["host-whitelist"])),
         enable_pprof=flags["enable-pprof"] and bool(flags["metrics-addr"]),
         log_calls=flags["experimental-enable-grpc-logging"],
         debug=flags["debug"],

@@ -50,6 +50,7 @@ from kvorum.proxy.settings.dialing import dial_options
 from kvorum.proxy.settings.tls import reloading_listen_context
 from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
 from kvorum.server.grpc_metrics import grpc_metrics
+from kvorum.server.http_access import HttpAccess, one_of
 from kvorum.server.json_api.gateway import JsonGateway
 
 DRAIN_S: Final = 5.0
@@ -264,7 +265,19 @@ class Proxy:
             pool=services.pool,
         )
         usage = UsageEndpoint(services.callers, services.unary[RANGE], self._worker_metrics.metrics, self.spawn, now)
-        return ConsoleHttp(pages, self._gateway, usage, has_tenants=self._worker.namespaces is not None)
+        access = self._http_access()
+        return ConsoleHttp(access, pages, self._gateway, usage, has_tenants=self._worker.namespaces is not None)
+
+    def _http_access(self) -> HttpAccess:
+        config, callers = self._worker.config, self.services.callers
+        is_in_flags = one_of((config.listen_addr, config.advertise_client_url, *config.cors))
+        return HttpAccess(
+            cors=config.cors,
+            hosts=config.host_whitelist,
+            tls=self._listen_tls is not None,
+            is_own_host=lambda host: is_in_flags(host) or callers.is_tenant_authority(host),
+            default_headers=(),
+        )
 
     def _serve_socket(self, server: Server, bound: BoundSocket, contexts: Reloadable[ssl.SSLContext] | None) -> None:
         is_client_port = server is self.server

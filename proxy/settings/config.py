@@ -100,6 +100,8 @@ class ProxyConfig:
     leasing_prefix: str
     workers: int
     enable_console: bool
+    cors: frozenset[str] = frozenset()
+    host_whitelist: frozenset[str] = frozenset()
     enable_pprof: bool
     log_calls: bool
     debug: bool
@@ -168,6 +170,8 @@ def check_config(config: ProxyConfig) -> None:
     if config.leasing_prefix and config.namespaces_file:
         raise StartFailed("--experimental-leasing-prefix and --namespaces-file cannot be used together")
     _check_keyspace_flags(config)
+    if (config.cors or config.host_whitelist) and not config.enable_console:
+        raise StartFailed("--cors and --host-whitelist concern the JSON API, which --enable-console=false disables")
     if config.drain_period_s < 0:
         raise StartFailed("--drain-period must not be negative")
     if config.shed_after_s != 0 and config.shed_after_s < 2:

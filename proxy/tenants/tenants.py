@@ -236,6 +236,12 @@ class Tenants:
             tenant = tenant or self._find_in_catalog(AUTHORITY, lowered)
         return tenant or (self._default if is_loaded else None)
 
+    def has_authority(self, authority: str) -> bool:
+        """Whether the file or a catalog lists this authority, or its host."""
+        lowered = authority.lower()
+        is_in_file = lowered in self._by_authority or host_of(lowered) in self._by_authority
+        return is_in_file or bool(self.directory.owners(Identity(AUTHORITY, lowered)))
+
     def _find_in_catalog(self, kind: str, value: str) -> Tenant | None:
         identity = Identity(kind, value)
         if not self.serves_catalog or not (names := self.directory.owners(identity)):

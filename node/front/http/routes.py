@@ -19,7 +19,6 @@ from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.wire.exchange import JSON, TEXT, Exchange, Request
 from kvorum.node.flags.command_line import redact_argv
 from kvorum.node.front.console.routes import Console
-from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.front.http.health_checks import LIVEZ, READYZ, Check, HealthChecks, Outcome
 from kvorum.node.front.http.interfaces import MemberView, States
 from kvorum.node.front.http.scrapes import MayListKeyspaces, ScrapeQueue, allow_all
@@ -27,6 +26,7 @@ from kvorum.node.links.frames import Process
 from kvorum.node.links.stats import MetricValues
 from kvorum.server.console.files import ROOT as CONSOLE_ROOT
 from kvorum.server.console.files import redirect_browser
+from kvorum.server.http_access import HttpAccess
 from kvorum.server.json_api.gateway import BETA_PREFIX, PREFIX, JsonGateway
 
 GATEWAY_ROOT: Final = PREFIX.rstrip("/")

@@ -12,10 +12,10 @@ import pytest
 
 from kvorum.base.wire.grpc.server_connection import CancelReason
 from kvorum.base.wire.server import Server
-from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.front.http.health_checks import HealthChecks
 from kvorum.node.front.http.routes import ClientHttp, HttpRoutes
 from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, ResponseHeader, WatchRequest, WatchResponse
+from kvorum.server.http_access import HttpAccess
 from kvorum.server.json_api.gateway import JsonGateway
 from tests.http_fake import FakeStreams, FakeUnary, run_inline
 from tests.node.front.http.fakes import FakeMember

@@ -13,13 +13,13 @@ from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.base.wire.tls import client_context
 from kvorum.embed.ports import Port
-from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.v2proxy import forward
 from kvorum.node.v2proxy.clients import ClientConnections
 from kvorum.node.v2proxy.endpoints import Endpoints
 from kvorum.node.v2proxy.metrics import Metrics
 from kvorum.node.v2proxy.routes import Routes
 from kvorum.node.v2proxy.upstream import Pool
+from kvorum.server.http_access import HttpAccess
 from tests.node.flags.parsing import config
 from tests.virtual_time import run
 

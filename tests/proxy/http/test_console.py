@@ -18,6 +18,7 @@ from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
 from kvorum.proxy.settings.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
+from kvorum.server.http_access import HttpAccess
 from kvorum.server.json_api.gateway import JsonGateway
 from tests.fakes import Clock
 from tests.http_fake import FakeExchange, run_inline
@@ -71,7 +72,8 @@ class HttpHarness:
             message_bytes=1000,
         )
         usage_endpoint = UsageEndpoint(self.callers, unary[RANGE], self.metrics, asyncio.run, self.now)
-        self.http = ConsoleHttp(Pages(), gateway, usage_endpoint, has_tenants=bool(file))
+        access = HttpAccess(tls=True, default_headers=())
+        self.http = ConsoleHttp(access, Pages(), gateway, usage_endpoint, has_tenants=bool(file))
 
     def now(self):
         return self.clock.now

@@ -14,7 +14,7 @@ import grpc
 import orjson
 import pytest
 
-from kvorum.node.front.http.access import HttpAccess
+from kvorum.server.http_access import HttpAccess
 from kvorum.server.json_api.gateway import JsonGateway
 from kvorum.server.json_api.routes import METHODS, JsonRoute
 from loadtest.harness.launcher import Server

@@ -13,9 +13,9 @@ from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.wire.exchange import Fields
 from kvorum.base.wire.peer import Peer, Session
 from kvorum.errors import Code
-from kvorum.node.front.http.access import HttpAccess
 from kvorum.pb import rpc_pb2
 from kvorum.pb.rpc_pb2 import AuthenticateRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader
+from kvorum.server.http_access import HttpAccess
 from kvorum.server.json_api.call import THREAD_THRESHOLD_BYTES, metadata_of
 from kvorum.server.json_api.gateway import JsonGateway
 from kvorum.server.json_api.routes import METHODS, ROUTES

@@ -11,7 +11,6 @@ from wsproto.events import BytesMessage, CloseConnection, Event, Ping, Pong, Tex
 
 from kvorum.base.wire.grpc.server_connection import CancelReason
 from kvorum.errors import Code
-from kvorum.node.front.http.access import HttpAccess
 from kvorum.pb.rpc_pb2 import (
     LeaseKeepAliveRequest,
     LeaseKeepAliveResponse,
@@ -20,6 +19,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
+from kvorum.server.http_access import HttpAccess
 from kvorum.server.json_api.gateway import JsonGateway
 from kvorum.server.json_api.socket import CLOSE_WAIT_S, MAX_UNSENT_BYTES, JsonSocket
 from tests.fakes import Clock

@@ -7,11 +7,11 @@ import gzip
 import pytest
 
 from kvorum.node.flags.command_line import REDACTED
-from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.front.http.health_checks import HealthChecks
 from kvorum.node.front.http.routes import ClientHttp, HttpRoutes, MetricsHttp
 from kvorum.node.front.http.scrapes import accepts_gzip
 from kvorum.pb.rpc_pb2 import AlarmType
+from kvorum.server.http_access import HttpAccess
 from kvorum.server.json_api.gateway import JsonGateway
 from tests.fakes import Clock
 from tests.http_fake import FakeExchange, run_inline

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.node.front.http.access import HttpAccess, host_name
+from kvorum.server.http_access import HttpAccess, host_name, one_of
 from tests.http_fake import FakeExchange
 
 METHODS = "POST, GET, OPTIONS, PUT, DELETE"
@@ -17,10 +17,12 @@ def cors(origin: str) -> dict[str, str]:
     }
 
 
-@pytest.mark.parametrize("origins", [(), ("*",), ("http://a.b", "*")])
-@pytest.mark.parametrize("headers", [{}, {"Origin": "http://x.y"}])
-def test_j28_default_or_wildcard_cors_allows_any_origin(origins: tuple[str, ...], headers: dict[str, str]) -> None:
-    exchange = FakeExchange("GET", "/", headers)
+@pytest.mark.parametrize(
+    ("origins", "headers"),
+    [((), {}), (("*",), {}), (("*",), {"Origin": "http://x.y"}), (("http://a.b", "*"), {"Origin": "http://x.y"})],
+)
+def test_j28_wildcard_cors_or_a_client_that_is_no_browser_gets_any_origin(origins, headers) -> None:
+    exchange = FakeExchange("GET", "/", {"Host": "localhost", **headers})
     request = HttpAccess(cors=origins).admit(exchange)
     assert request is not None
     request.not_found()
@@ -32,7 +34,7 @@ def test_j28_default_or_wildcard_cors_allows_any_origin(origins: tuple[str, ...]
 
 
 def test_j28_listed_origin_is_echoed_in_cors_header() -> None:
-    exchange = FakeExchange("GET", "/", {"Origin": "http://a.b"})
+    exchange = FakeExchange("GET", "/", {"Host": "localhost", "Origin": "http://a.b"})
     request = HttpAccess(cors=["http://a.b", "http://c.d"]).admit(exchange)
     assert request is not None
     request.respond(200, (), b"")
@@ -41,7 +43,7 @@ def test_j28_listed_origin_is_echoed_in_cors_header() -> None:
 
 @pytest.mark.parametrize("headers", [{}, {"Origin": "http://x.y"}])
 def test_j29_get_from_unlisted_origin_is_served_without_cors_headers(headers: dict[str, str]) -> None:
-    exchange = FakeExchange("GET", "/", headers)
+    exchange = FakeExchange("GET", "/", {"Host": "localhost", **headers})
     request = HttpAccess(cors=["http://a.b"]).admit(exchange)
     assert request is not None
     request.respond(200, (), b"x")
@@ -118,7 +120,55 @@ def test_host_name_strips_port(host: str, name: str) -> None:
 def test_j29_unlisted_origin_cannot_call_the_api(
     method: str, kind: dict[str, str], source: dict[str, str], admitted: bool
 ) -> None:
-    exchange = FakeExchange(method, "/v3/kv/put", {"Host": "member:2379", **kind, **source})
-    assert HttpAccess().admit(exchange) is not None
-    assert (HttpAccess(cors=["http://a.b"]).admit(exchange) is not None) == admitted
-    assert (exchange.status == 403) != admitted
+    def status(cors):
+        exchange = FakeExchange(method, "/v3/kv/put", {"Host": "member:2379", **kind, **source})
+        request = HttpAccess(cors=cors, is_own_host=one_of(["member"])).admit(exchange)
+        assert (request is None) == (exchange.status is not None)
+        return exchange.status
+
+    is_listed = source.get("Origin") == "http://a.b"
+    assert status(["*"]) is None
+    assert status(["http://a.b"]) == (None if admitted else 403)
+    assert status([]) == (None if admitted and not is_listed else 403)
+
+
+BROWSERS = [{"Origin": "http://x.y"}, {"Sec-Fetch-Site": "same-origin"}, {"User-Agent": "Mozilla/5.0 (X11)"}]
+
+
+@pytest.mark.parametrize("browser", BROWSERS)
+@pytest.mark.parametrize(
+    ("host", "is_admitted"),
+    [
+        *((host, True) for host in ("localhost", "LocalHost.:2379", "10.0.0.1:2379", "[::1]", "[fd00::1]:2379")),
+        *((host, True) for host in ("db.example.com", "DB.example.com.:80", "peer:2379", "ui.example.com")),
+        *((host, False) for host in ("evil.com", "localhost.evil.com", "127.0.0.1.evil.com", "example.com", "")),
+    ],
+)
+def test_j30_browser_must_name_the_server(browser, host, is_admitted) -> None:
+    is_own_host = one_of(["db.example.com:2379", "http://peer:2380", "https://ui.example.com/", ""])
+    exchange = FakeExchange("GET", "/v2/keys", {"Host": host, **browser})
+    request = HttpAccess(is_own_host=is_own_host).admit(exchange)
+    assert (request is not None) == is_admitted
+    if request is None:
+        assert (exchange.status, b"--host-whitelist" in exchange.reply) == (421, True)
+    else:
+        assert not request.common_headers
+
+
+@pytest.mark.parametrize("access", [HttpAccess(tls=True), HttpAccess(hosts=["*"]), HttpAccess(hosts=["evil.com"])])
+def test_j30_tls_or_a_whitelist_admits_a_browser_by_another_name(access) -> None:
+    assert access.admit(FakeExchange("GET", "/v2/keys", {"Host": "evil.com", **BROWSERS[2]})) is not None
+
+
+@pytest.mark.parametrize(
+    ("method", "target", "is_open"),
+    [
+        *(("GET", path, True) for path in ("/health?serializable=true", "/metrics", "/readyz/data_corruption")),
+        *(("GET", path, True) for path in ("/livez", "/version", "/proxy/health", "/proxy/metrics")),
+        *(("GET", path, False) for path in ("/debug/vars", "/livez/../v2/keys", "/health/x", "/console/")),
+        ("POST", "/health", False),
+    ],
+)
+def test_j30_only_health_and_metrics_stay_open_to_every_page(method, target, is_open) -> None:
+    request = HttpAccess().admit(FakeExchange(method, target, {"Host": "evil.com", **BROWSERS[0]}))
+    assert (request is not None and bool(request.common_headers)) == is_open
