@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from kvorum.base.protocol.access_losses import LossLog
 from kvorum.base.wire.admission.accounts import UNCHARGED
 from kvorum.base.wire.peer import NO_PEER
 from kvorum.node.apply.event_feed import EventFeed
@@ -210,7 +211,8 @@ class World:
         self.clock.after_each = self.run
         self.store = Store()
         self.with_users = False
-        self.feed = EventFeed(self.store.history, lambda: self.with_users)
+        self.losses = LossLog()
+        self.feed = EventFeed(self.store.history, lambda: self.with_users, losses=self.losses)
         self.events_link = Link(window_bytes)
         self.feed_requests: deque[bytes] = deque()
         self.registry = Registry(self.feed_requests.append, ring_bytes)

@@ -6,19 +6,21 @@ from contextlib import closing
 import pytest
 
 from kvorum import errors
-from kvorum.base.protocol.methods import WATCH
-from kvorum.base.wire.client import Channel
+from kvorum.base.protocol.access_losses import MAX_CHECKS, with_identity
+from kvorum.base.protocol.methods import CHECK_WATCHES, WATCH
+from kvorum.base.wire.client import Channel, RpcError
 from kvorum.base.wire.limits import ClientLimits
 from kvorum.node.apply import event_feed
 from kvorum.node.apply.reads import queries
+from kvorum.node.front.services import relay
 from kvorum.pb import rpc_pb2 as rpc
-from kvorum.pb.relay_pb2 import WatchExtension
+from kvorum.pb.relay_pb2 import CheckWatchesRequest, CheckWatchesResponse, WatchExtension, WatchVerdict
 from kvorum.proxy.forward.pools import RelaySlots
 from kvorum.proxy.watch import oversized, session, upstream_stream
 from kvorum.proxy.watch.spec import Spec, create_message
 from loadtest.harness.launcher import Kind
 from tests.calls import Api
-from tests.differential.realm import Realm
+from tests.differential.realm import Realm, read
 from tests.node.watch.assembly import World, revisions
 from tests.proxy.watch.assembly import ProxyWorld, open_watch
 from tests.servers import start_in_process, start_in_process_proxy
@@ -95,6 +97,56 @@ def test_grant_authorizes_only_its_range_on_its_proxy_connection(realm):
         for channel, key in ((own, b"other"), (other, b"k"), (plain, b"k")):
             reason, issued = await created(channel, create(key, grant=grant))
             assert reason.endswith(errors.USER_EMPTY.message) and not issued
+            await channel.close()
+
+    asyncio.run(run())
+
+
+def test_W24_identity_outlasts_its_token_but_not_its_permission_or_connection(realm):
+    realm.add_user("alice", read(b"k"))
+    token = realm.token("alice", "secret")
+
+    async def check(channel, count=1, **fields):
+        request = CheckWatchesRequest(checks=[{"key": b"k", **fields}] * count)
+        response = await channel.unary(CHECK_WATCHES, request.SerializeToString())
+        return CheckWatchesResponse.FromString(response).results[0]
+
+    async def reason_for(channel, grant):
+        call = channel.stream(WATCH, {})
+        await call.send(create(grant=grant))
+        message = await call.read()
+        call.cancel()
+        return rpc.WatchResponse.FromString(message).cancel_reason
+
+    async def run():
+        own, other, plain = (Channel(realm.address, limits=ClientLimits(is_relay=is_relay)) for is_relay in (1, 1, 0))
+        call = own.stream(WATCH, dict(realm.root.metadata))
+        await call.send(create())
+        roots_grant = WatchExtension.FromString(await call.read()).grant
+        first = await check(own, token=token.encode())
+        assert (first.verdict, first.user) == (WatchVerdict.ALLOWED, b"alice")
+        identity, grant = first.identity, with_identity(roots_grant, first.identity)
+
+        realm(rpc.AuthUserChangePasswordRequest(name="alice", password="new"))
+        assert (await check(own, identity=identity)).verdict == WatchVerdict.ALLOWED
+        assert await reason_for(own, grant) == ""
+        assert (await check(own, identity=identity, key=b"other")).verdict == WatchVerdict.DENIED
+        for channel, fields in (
+            (own, {"token": token.encode()}),
+            (own, {"token": b"\0root"}),  # only a proxy's certificate may forward a name
+            (own, {"identity": identity.replace(b"alice", b"root")}),
+            (other, {"identity": identity}),
+        ):
+            assert (await check(channel, **fields)) == CheckWatchesResponse.Result(verdict=WatchVerdict.UNIDENTIFIED)
+        for channel, count, status in ((plain, 1, relay.NOT_A_RELAY), (own, MAX_CHECKS + 1, relay.TOO_MANY_CHECKS)):
+            with pytest.raises(RpcError, match=status.message):
+                await check(channel, count, identity=identity)
+
+        realm(rpc.AuthUserDeleteRequest(name="alice"))
+        realm.add_user("alice", roles=["alice"])
+        assert (await check(own, identity=identity)).verdict == WatchVerdict.DENIED
+        assert (await reason_for(own, grant)).endswith(errors.PERMISSION_DENIED.message)
+        for channel in (own, other, plain):
             await channel.close()
 
     asyncio.run(run())
