@@ -368,8 +368,7 @@ class Driver:
             return
         start.check_applied(log, config, index, term)
         if config.force_new_cluster:
-            dropped = start.force_new_cluster(log, self._id, state, index)
-            self._logger.warn("forced a new single-member cluster", dropped=[f"{member:x}" for member in dropped])
+            start.force_new_cluster(log, self._id, state, index, config.forced_revision_bump, self._logger)
         if self._joining is not None and (urls := self._joining.unconfirmed_urls(index, state)):
             self._lifecycle.suspend(urls)
             return

@@ -135,12 +135,12 @@ def latest_membership(log: WriteAheadLog, state: MembershipState, applied: int) 
 
 
 def force_new_cluster(
-    log: WriteAheadLog, member_id: int, state: MembershipState, applied: int, bump: int = DEFAULT_BUMP
-) -> list[int]:
+    log: WriteAheadLog, member_id: int, state: MembershipState, applied: int, bump: int, logger: Logger
+) -> None:
     """Removes all other members (--force-new-cluster) by appending changes that count as committed.
 
     `state` is as of entry `applied`. The whole log is retained, including possibly uncommitted entries: applying a
-    write with an unknown outcome is safer than losing one. Returns the removed members; a second call finds none.
+    write with an unknown outcome is safer than losing one. A second call finds no members to remove.
 
     The log may lack a cutover that the other members committed, so keyspaces with a catalog entry are retired. If
     there were other voters, it may also lack writes, so the revision rises by `bump`. Both precede the removals, which
@@ -161,7 +161,8 @@ def force_new_cluster(
     term = max(log.hard_state.term, log.last_term)
     entries: list[Entry] = []
     requests = [pack_record(Op.RETIRE_ALL, b"", INTERNAL_USER)] if has_catalog else []
-    if bump and any(member_id != voter.ID for voter in membership.voters()):
+    is_bumped = bump and any(member_id != voter.ID for voter in membership.voters())
+    if is_bumped:
         requests.append(pack_record(Op.BUMP_REVISION, bump.to_bytes(8), INTERNAL_USER))
     for request in requests:
         batch = pack_batch(Process.RAFT, member_id, NO_INCARNATION, 1 + len(entries), [request])
@@ -172,7 +173,14 @@ def force_new_cluster(
     last = log.last_index + len(entries)
     log.append(entries, HardState(term, log.hard_state.vote, last))
     log.sync()
-    return others
+    logger.warn("forced a new single-member cluster", dropped=[f"{member:x}" for member in others])
+    if is_bumped:
+        logger.warn(
+            "raising the revision of an active default keyspace and compacting its history, so watchers list again",
+            amount=bump,
+            note="once clients have used this cluster, a recovery from the same data again needs more, such as "
+            f"--force-new-cluster-bump-revision={bump + DEFAULT_BUMP}",
+        )
 
 
 def internal_change(member_id: int, sequence: int, op: int, change: MemberChange) -> ConfChange:

@@ -138,6 +138,19 @@ def test_mirror_keeps_the_writes_that_its_restored_source_has_lost(sources, tmp_
             assert (db.get("kept").value, db.get("lost")) == (b"1", None)
 
 
+@pytest.mark.parametrize("bump", [0, 50])
+def test_forced_new_cluster_raises_the_revision_by_its_flag(bump):
+    with start_kvorum_cluster() as cluster:
+        survivor = lose_two_writes(cluster)
+        force_new_cluster(survivor, {"force-new-cluster-bump-revision": str(bump)})
+        assert ("raising the revision" in survivor.log_path.read_text()) == bool(bump)
+        with survivor.client() as db:
+            if bump:
+                check_bumped(db, bump)
+            else:
+                check_unchanged(db)
+
+
 def test_forced_new_cluster_raises_the_revision_once():
     with start_kvorum_cluster() as cluster:
         survivor = lose_two_writes(cluster)
