@@ -80,7 +80,7 @@ LIMITS = {
     "keyspace: size of those writes, and of those reads, at weight 1": windows.WINDOW_BYTES,
     "keyspace: writes in flight, and reads in flight, per proxy worker": upstream_share.WINDOW_CALLS,
     "keyspace: size of those writes, and of those reads": upstream_share.WINDOW_BYTES,
-    "keyspace: keep-alives and TTL queries in flight, per front": lease_forwarding.MAX_REQUESTS // 2,
+    "keyspace: keep-alives in flight per front, and likewise TTL queries": lease_forwarding.MAX_REQUESTS // 2,
     "keyspace: connections, per proxy worker; at most half of its descriptors": process.MAX_TENANT_CONNECTIONS,
     "keyspace: waiting locks and campaigns, observers, snapshots and range streams, per proxy worker": (
         upstream_share.MAX_BLOCKING_STREAMS
