@@ -26,7 +26,7 @@ OPTIONAL = {
     "descriptors": "resource.setrlimit /proc/self/fd /proc/self/fd/*",
     "cgroups": "/proc/self/cgroup /sys/fs/cgroup",
     "own load": "/proc/self/statm /proc/self/schedstat",
-    "processes": "/proc/*/stat /proc/*/status /proc/*/limits /proc/*/cmdline /proc/net",
+    "processes": "/proc/*/stat /proc/*/status /proc/*/limits /proc/*/cmdline /proc/self/cmdline /proc/net",
     "threads": "/proc/*/task /proc/*/task/* /proc/*/task/*/children",
     "procfs": "/proc",
 }
@@ -37,7 +37,7 @@ OTHER_SYSTEMS = ["os.O_BINARY", "socket.TCP_KEEPALIVE"]
 BASELINE = {
     "os": "O_APPEND O_CLOEXEC O_CREAT O_DIRECTORY O_EXCL O_NOCTTY O_NONBLOCK O_RDONLY O_RDWR O_TRUNC O_WRONLY "
     "POSIX_FADV_DONTNEED P_ALL PathLike WEXITED WNOHANG WNOWAIT W_OK _exit access chown close closerange "
-    "cpu_count devnull dup dup2 environ execve fchown fdopen fork fsdecode fsencode fspath fstat "
+    "cpu_count devnull dup dup2 environ execv execve fchown fdopen fork fsdecode fsencode fspath fstat "
     "ftruncate getegid geteuid getgroups getpgid getpid getppid kill killpg listdir lseek name open path "
     "pathsep pipe pread pwrite read register_at_fork rename scandir sep set_blocking set_inheritable stat "
     "stat_result strerror sync sysconf uname unlink urandom waitpid walk write "

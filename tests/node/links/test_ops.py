@@ -94,7 +94,7 @@ def test_capabilities_of_operations_are_pinned():
     KEYSPACE_STAGE=keyspace-restore KEYSPACE_REPLACE=keyspace-restore
     KEYSPACE_PROVISION=tenants KEYSPACE_CONFIGURE=tenants USER_ADD_PATTERN=identities ROLE_GRANT_PER_USER=identities
     ROLE_REVOKE_PER_USER=identities REVOKE_CERTIFICATES=identities ENABLE_IDENTITIES=identities
-    EDIT_REVOCATIONS=revoked-names ENABLE_REVOKED_NAMES=revoked-names
+    EDIT_REVOCATIONS=revoked-names ENABLE_REVOKED_NAMES=revoked-names BUMP_REVISION=revision-bump
     """)
 
 

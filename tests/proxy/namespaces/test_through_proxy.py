@@ -138,7 +138,8 @@ def test_role_permissions_are_prefixed_and_filtered(namespaced_etcd: Api, etcd_s
     assert not api(AuthRoleGetRequest(role="live-role")).perm
 
 
-@pytest.mark.parametrize("proxy", ["namespaced", "namespaced_etcd"])
+@pytest.mark.live
+@pytest.mark.parametrize("proxy", ["namespaced", pytest.param("namespaced_etcd", marks=pytest.mark.slow)])
 def test_PX22_snapshot_is_denied(proxy: str, request: pytest.FixtureRequest) -> None:
     api = request.getfixturevalue(proxy)
     with pytest.raises(errors.ApiError) as denied:

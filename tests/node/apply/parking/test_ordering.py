@@ -186,7 +186,7 @@ def test_parked_grant_of_the_root_role_decides_whether_later_changes_are_effecti
     secured.submit(b"", rpc.AuthDisableRequest(), user=GUEST)
     check = secured.query(b"", Op.IS_ROOT, user=b"")
     secured.settle()
-    assert secured.responses[check] == b""
+    assert secured.responses[check] == (1).to_bytes(8), "the check passes, at the access version of AuthEnable"
 
 
 def update_quota(member, address, quota_bytes):

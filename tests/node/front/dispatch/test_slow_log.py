@@ -121,6 +121,7 @@ def test_every_unary_client_op_has_grpc_method_name() -> None:
     internal = {Op.PUBLISH, Op.CLUSTER_VERSION, Op.LEASE_CHECKPOINT, Op.RETIRE_ALL, Op.COMPACTION_HASHES}
     internal.add(Op.BUMP_REVISION)
     parts = {Op.AUTHENTICATE, Op.PASSWORD, Op.TOKEN, Op.MAY_READ, Op.IS_ROOT, Op.IS_USER, Op.ACCESS, Op.LEADER_BARRIER}
+    parts.add(Op.CHECK_WATCHES)
     parts.add(Op.SHARE_RATES)  # one call is a local check and a query of the leader
     not_grpc = {Op.V2_WRITE, Op.V2_OVERWRITE, Op.V2_READ}
     assert set(Op) - set(UNARY_RPCS) == streams | internal | parts | not_grpc
