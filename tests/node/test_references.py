@@ -307,3 +307,22 @@ def test_stalled_list_is_complete_or_fails_after_its_files_are_deleted(
         else:
             is_same = first + response.read() == expected
             assert is_same and bool(referenced(member)[1]) != has_open_files
+
+
+def test_begun_list_of_small_and_large_values_completes_after_compaction_and_defragmentation(member, api):
+    """The small values come first, and apply sends them at the client's pace. So the front knows no file yet."""
+    for first in range(0, 9000, 100):
+        puts = [{"request_put": {"key": b"k0%04d" % n, "value": bytes(800)}} for n in range(first, first + 100)]
+        api(rpc.TxnRequest(success=puts))
+    for number in range(60):
+        api(rpc.PutRequest(key=b"k1%03d" % number, value=Random(number).randbytes(60_000)))
+    flush_and_index(member, api)
+    expected = list_json(member.address)
+    with json_response(member.address, "/v3/kv/range", JSON_ALL) as response:
+        first = response.read(1000)
+        revision = api(rpc.DeleteRangeRequest(**ALL)).header.revision
+        compaction = rpc.CompactionRequest(revision=revision, physical=True)
+        api.start_call(compaction, timeout_s=2).outcome()  # it waits for the list
+        flush(member)
+        is_same = first + response.read() == expected
+    assert is_same

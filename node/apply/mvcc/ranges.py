@@ -21,7 +21,7 @@ from kvorum.node.apply.mvcc.sorting import Sorter
 from kvorum.node.apply.mvcc.spans import Pieces, RowSource, Span, held_bytes, repeated_field_bytes
 from kvorum.node.apply.mvcc.state import MvccState, Pin, key_interval
 from kvorum.node.check import has_filters
-from kvorum.node.links.references import held_bytes_of
+from kvorum.node.links.references import References, held_bytes_of
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest
 from kvorum.pb.varint import TABLE_SIZE, VARINT, varint
@@ -402,14 +402,13 @@ class RangeRead(SlicedRead):
             self._parts.append(b" " + varint(self._count))
         if self._span_bytes is not None and self._pin is not None:
             return [self._header, Span(self._span_bytes, self._pin, self._row_source()), b"".join(self._parts)]
-        if self._referred_bytes and self._pin is not None:
-            # Apply sends such a reply as its client reads, so the front cannot open all of its files in advance.
-            is_paced = held_bytes(self._joined) > LARGE_REPLY_BYTES
-            if is_paced and sum(map(len, self._joined)) > self._max_held_bytes:
-                self._joined.append(Span(0, self._pin, lambda: iter(())))
-        if self._joined:
-            return [self._header, *self._joined, b"".join(self._parts)]
-        return [b"".join((self._header, *self._parts))]
+        if not self._joined:
+            return [b"".join((self._header, *self._parts))]
+        pieces = [self._header, *self._joined, b"".join(self._parts)]
+        # Apply sends a large reply as its client reads, so the front cannot open all of its files in advance.
+        if self._pin is not None and References in map(type, pieces) and held_bytes(pieces) > LARGE_REPLY_BYTES:
+            pieces.insert(-1, Span(0, self._pin, lambda: iter(())))
+        return pieces
 
     def _row_source(self) -> RowSource:
         request = self._request

@@ -321,7 +321,8 @@ class SlicedReads:
             self.lists.encoding.discard(key)
             if reserved_bytes:
                 self._building -= Counter({keyspace: reserved_bytes})
-        if key is not None and Span not in map(type, pieces):
+        # A list by reference is only counted there, so the span that pins its revision does no harm.
+        if key is not None and (References in map(type, pieces) or Span not in map(type, pieces)):
             self.lists.add(keyspace, key[1], pieces, revision, self._now())
         return pieces
 
