@@ -92,6 +92,8 @@ class Core:
             self._loop = loop
             self._upstream = self._new_upstream()
             self._failure_detector = FailureDetector(self._upstream)
+            if self._settings.on_loop_start is not None:
+                self._settings.on_loop_start(self._upstream)
             if self._settings.auto_sync_s is not None:
                 from kvorum.client.auto_sync import sync_endpoints_forever
 

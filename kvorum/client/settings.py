@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     import logging
     import ssl
 
+    from kvorum.base.upstream.upstream import Upstream
     from kvorum.base.wire.grpc.calls import Observer
 
 
@@ -80,6 +81,8 @@ class Settings:
         self.must_start_sync = auto_sync_s is not None
         """Auto-sync is enabled, but no event loop runs it yet."""
         self.on_sync: Callable[[Sequence[Endpoint]], None] | None = None
+        self.on_loop_start: Callable[[Upstream], None] | None = None
+        """Called in the event loop with its new transport: at the first call there, and again after a fork."""
         self.endpoints = parse_endpoints(endpoints, tls)
         self.credentials = self._operator_credentials = Credentials(user, password, token)
         self.keyspace = keyspace

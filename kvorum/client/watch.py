@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
 from itertools import groupby
+from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
@@ -110,6 +111,8 @@ class AsyncWatchReplies:
         self._probes_without_response = 0
         """Such requests since the last message."""
         self._pending_progress_requests = 0
+        self._progress_at = -inf
+        """When a progress notification, or the read that replaces one, last arrived, by the monotonic clock."""
         self._call: OpenCall | None = None
         self._backoff_s = 0.0
         self._token_rejections = 0
@@ -157,9 +160,13 @@ class AsyncWatchReplies:
                 raise
             raise Unavailable(self._inactive_error or "timed out establishing the watch", Code.UNAVAILABLE) from None
 
+    @property
+    def _first_key(self) -> bytes:
+        return self._request.key or (b"\0" if self._request.range_end else b"")
+
     async def _read_revision(self) -> int:
-        key = self._request.key or (b"\0" if self._request.range_end else b"")
-        return (await self._core.call(api.RANGE, rpc.RangeRequest(key=key, limit=1, keys_only=True))).header.revision
+        request = rpc.RangeRequest(key=self._first_key, limit=1, keys_only=True)
+        return (await self._core.call(api.RANGE, request)).header.revision
 
     async def next(self) -> rpc.WatchResponse:
         """The next response, with complete revisions. Raises Closed after `close`. Cancelling it loses nothing."""
@@ -212,14 +219,38 @@ class AsyncWatchReplies:
                 await call.send(_PROGRESS_REQUEST)
                 # A server ignores progress requests while it is below the watch's start. Behind a proxy, which keeps
                 # the stream open while the members restart, that is the only sign of a rollback.
-                if self._probes_without_response > 1:
+                if self._probes_without_response > 1 and not await self._restart_without_revision(call):
                     await self._check_rollback()
+                    self._progress_at = time.monotonic()
         except RolledBack:
             raise
         except (RpcError, EtcdError, TimeoutError) as error:
             reraise_from_signal(error)
             # The next read reports a broken stream. An intact one stays valid, even after its token has expired.
             log().info("probing the quiet watch of %s failed: %r", format_range(self._request), error)
+
+    async def _restart_without_revision(self, call: OpenCall) -> bool:
+        """Replaces a stream that starts just above the cluster's revision with one that starts now. Returns whether it
+        has. In a cluster without writes, only the latter gets progress responses, which spare it the periodic reads."""
+        if not self._request.start_revision or self.seen != self.revision:
+            return False
+        request = rpc.WatchCreateRequest()
+        request.CopyFrom(self._request)
+        request.start_revision = 0
+        unused = new_call = await self._core.stream(WATCH)
+        try:
+            create = rpc.WatchRequest(create_request=self._core.rewrite_watch_request(request))
+            await new_call.send(create.SerializeToString())
+            reply = rpc.WatchResponse.FromString(await new_call.read() or b"")
+            self.seen = max(self.seen, reply.header.revision)
+            if reply.created and not reply.canceled and reply.header.revision == self.revision and self._call is call:
+                self._request, self._probes_without_response = request, 0
+                self._call, unused = new_call, call
+        except (RpcError, DecodeError) as error:
+            log().info("the quiet watch of %s keeps its stream: %r", format_range(self._request), error)
+        finally:
+            unused.cancel()
+        return unused is call
 
     @property
     def _highest_seen(self) -> int:
@@ -285,6 +316,21 @@ class AsyncWatchReplies:
         self.next_revision = revision or self._opened_at_revision
         self._progress_revision = self._confirmed_revision = 0
         self._cancel_stream()
+
+    @property
+    def _may_move(self) -> bool:
+        """Whether its stream has nothing left to deliver that a new stream might lack."""
+        return not (self.has_more or self._pending_progress_requests or self._final_error)
+
+    def _resume_check(self) -> rpc.RangeRequest:
+        """A read that fails if the watch could not resume, because of a compaction or the caller's credentials."""
+        return rpc.RangeRequest(key=self._first_key, revision=max(1, self.revision), count_only=True)
+
+    def _move_to(self, core: StreamingCore) -> None:
+        """Closes the stream. The next read resumes through another core."""
+        self._cancel_stream()
+        previous, self._core = self._core, core
+        previous.on_watch_closed()
 
     def forget(self) -> object:
         """Reset in a forked child. Returns the parent's objects, which must not be closed here."""
@@ -427,6 +473,7 @@ class AsyncWatchReplies:
         self._confirmed_revision = max(self._confirmed_revision, self._progress_revision)
         self._progress_revision = reply.header.revision
         self.seen = max(self.seen, self._progress_revision)
+        self._progress_at = time.monotonic()
         self._backoff_s = 0.0
         if reply.watch_id == _BROADCAST_WATCH_ID:
             if not self._pending_progress_requests:

@@ -49,12 +49,16 @@ class Retries:
 
     async def wait(self, error: EtcdError) -> None:
         """Raises the error unless another attempt may succeed."""
-        if not (isinstance(error, Busy) and names_rate_limit(error.message)):
+        if not _is_rate_limit(error):
             self._give_up_at = self._give_up_at or time.monotonic() + self._outage_s
             if not _is_transient(error) or time.monotonic() >= self._give_up_at:
                 raise error
         self._delay_s = BACKOFF.after(self._delay_s)
         await asyncio.sleep(self._delay_s)
+
+
+def _is_rate_limit(error: EtcdError) -> bool:
+    return isinstance(error, Busy) and names_rate_limit(error.message)
 
 
 def _is_transient(error: EtcdError) -> bool:
@@ -67,7 +71,7 @@ def _is_transient(error: EtcdError) -> bool:
 
 async def _wait_out_any_outage(error: EtcdError) -> None:
     """The retry policy of a command that runs until it is stopped, such as `make-mirror`."""
-    if not isinstance(error, Unavailable | Timeout):
+    if not (isinstance(error, Unavailable | Timeout) or _is_rate_limit(error)):
         raise error
     await asyncio.sleep(RETRY_DELAY_S)
 

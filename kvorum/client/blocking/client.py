@@ -21,6 +21,8 @@ from kvorum.client.interfaces import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, DEFAUL
 from kvorum.client.settings import TLS, Settings
 
 if TYPE_CHECKING:
+    from collections import deque
+
     from kvorum.base.wire.limits import ClientLimits
     from kvorum.client.aio import AsyncClient
     from kvorum.client.api import Method, StreamingMethod
@@ -38,10 +40,12 @@ if TYPE_CHECKING:
         Service,
     )
     from kvorum.client.blocking.watch import Watch, WatchReplies
-    from kvorum.client.blocking.watch_connection import BlockingStreams, WatchConnections
+    from kvorum.client.blocking.watch_connection import WatchConnections
+    from kvorum.client.blocking.watch_placement import WatchPlacement
     from kvorum.client.recipes.locks import LockInfo
     from kvorum.client.recipes.stm import Level
-    from kvorum.client.values import KeyValue, Text
+    from kvorum.client.values import Change, KeyValue, Text
+    from kvorum.client.watch import AsyncWatchReplies
     from kvorum.pb import rpc_pb2 as rpc
 
 Q = TypeVar("Q", bound=Message)
@@ -180,12 +184,8 @@ class Client(BlockingCalls):
 
         key_range = key_range_of(key, prefix, start, end)
         request = watch_request(key_range, after=after, previous=previous, puts=puts, deletes=deletes)
-        streams = self._reserve_watch_connection()
-        if streams is None:
-            return Watch(self._runner, AsyncWatch(self._inner._core, request))
-        inner = AsyncWatch(streams, request)
-        streams.attach(inner.replies, inner.ready)
-        return Watch(streams, inner)
+        inner = AsyncWatch(self._inner._core, request)
+        return Watch(self._place_watch(inner.replies, inner.ready), inner)
 
     def lease(self, ttl: int = DEFAULT_TTL_S, *, id: int = 0) -> Lease:
         """A lease that is kept alive in the background: `with db.lease(10) as lease`. `id` adopts an existing one."""
@@ -331,14 +331,8 @@ class Client(BlockingCalls):
         from kvorum.client.blocking.watch import WatchReplies
         from kvorum.client.watch import AsyncWatchReplies
 
-        streams = self._reserve_watch_connection()
-        if streams is None:
-            return WatchReplies(
-                self._runner, AsyncWatchReplies(self._inner._core, request, progress=progress, seen=seen)
-            )
-        inner = AsyncWatchReplies(streams, request, progress=progress, seen=seen)
-        streams.attach(inner)
-        return WatchReplies(streams, inner)
+        inner = AsyncWatchReplies(self._inner._core, request, progress=progress, seen=seen)
+        return WatchReplies(self._place_watch(inner), inner)
 
     # Internals.
 
@@ -354,10 +348,10 @@ class Client(BlockingCalls):
         core.pool.on_unresponsive = watch_connections.fail_over_from
         return watch_connections
 
-    def _reserve_watch_connection(self) -> BlockingStreams | None:
-        """A dedicated connection for one watch; None if it shares the event loop's."""
-        watch_connections = self._watch_connections
-        return watch_connections.reserve() if watch_connections is not None and not self._runner.closed else None
+    def _place_watch(self, replies: AsyncWatchReplies, ready: deque[Change] | None = None) -> WatchPlacement:
+        from kvorum.client.blocking.watch_placement import WatchPlacement
+
+        return WatchPlacement(self._runner, self._inner._core, self._watch_connections, replies, ready)
 
     def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         # While another thread uses the fast path, the whole call runs in the loop: shared code is several times faster

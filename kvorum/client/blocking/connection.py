@@ -19,6 +19,7 @@ from kvorum.base.wire.grpc.calls import NO_MESSAGE_TEXT, UnaryClientCall, ignore
 from kvorum.base.wire.grpc.client_connection import ClientConnection
 from kvorum.base.wire.limits import ClientLimits
 from kvorum.client import forks
+from kvorum.client.blocking.activity import Activity
 from kvorum.client.blocking.dialing import SocketAddress, dial
 from kvorum.client.interrupts import reraise_from_signal
 from kvorum.errors import Code
@@ -26,6 +27,7 @@ from kvorum.errors import Code
 if TYPE_CHECKING:
     import ssl
 
+    from kvorum.base.upstream.upstream import Upstream
     from kvorum.client.credentials import Fields
 
 RECEIVE_BYTES: Final = 64 * 1024
@@ -42,6 +44,9 @@ POLL_TIMEOUT_S: Final = 0.001
 
 RECONNECT_DELAY_S: Final = 1.0
 """After a failure, calls use the event loop for this long."""
+
+SWEEP_INTERVAL_S: Final = 2.0
+"""How often the event loop closes the sockets of a caller that is no longer busy."""
 
 
 class CallResult(NamedTuple):
@@ -271,7 +276,37 @@ class ConnectionPool:
         self._pools_by_endpoint: dict[Endpoint, ConnectionPool] = {}
         self.on_unresponsive: Callable[[str], object] = ignore
         """Called with the address of an unresponsive member."""
+        self._activity = Activity()
+        self._loop_upstream: Upstream | None = None
+        """The event loop's transport, once it has one."""
         forks.register(self)
+
+    def takes_call(self) -> bool:
+        """Counts a call, and returns whether it should use the pool. It shares the event loop's connection if there is
+        one, unless the caller is busy."""
+        now = time.monotonic()
+        self._activity.count_use(now)
+        return self._loop_upstream is None or self._activity.is_busy(now)
+
+    @property
+    def next_endpoint(self) -> Endpoint:
+        """Where the next call would go, through the pool or the event loop."""
+        if self._loop_upstream is None or self._activity.is_busy(time.monotonic()):
+            return self.current
+        return self._loop_upstream.endpoints.current
+
+    def on_loop_start(self, upstream: "Upstream") -> None:
+        """The loop takes over the calls, so it starts at the same member."""
+        if self.current in upstream.endpoints.all:
+            upstream.prefer(self.current)
+        self._loop_upstream = upstream
+        self._sweep(upstream)
+
+    def _sweep(self, upstream: "Upstream") -> None:
+        if not self._activity.is_busy(time.monotonic()):
+            for pool in (self, *self._pools_by_endpoint.values()):
+                pool._if_idle(pool._drop_connection)
+        upstream.loop.call_later(SWEEP_INTERVAL_S, self._sweep, upstream)
 
     def pool_for(self, endpoint: Endpoint) -> "ConnectionPool | None":
         if endpoint.secure and self._tls is None:
@@ -337,7 +372,7 @@ class ConnectionPool:
         self._if_idle(self._drop_connection)  # otherwise the call that fails drops it
 
     def _after_fork(self) -> None:
-        self._user = {}
+        self._user, self._loop_upstream = {}, None
         if self._connection is not None:  # gevent defers closing a socket on which a greenlet waits
             forks.disconnect(self._connection._socket.fileno())
         self._drop_connection()

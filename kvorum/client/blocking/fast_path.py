@@ -7,9 +7,9 @@ This module imports as little as possible, because imports dominate the time of 
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Callable, Generator
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from types import coroutine
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
+T = TypeVar("T")
 
 
 class Loop(Protocol):
@@ -37,6 +38,8 @@ class Loop(Protocol):
 
     @property
     def in_loop_thread(self) -> bool: ...
+
+    def run(self, coroutine: Coroutine[Any, Any, T], /) -> T: ...
 
 
 class FastPathCore:
@@ -48,6 +51,7 @@ class FastPathCore:
         self._get_loop_core = get_loop_core
         self.pool = ConnectionPool(settings.endpoints, settings.context, settings.server_name, settings.limits)
         settings.on_sync = self.pool.replace
+        settings.on_loop_start = self.pool.on_loop_start
         self._saw_inactive_cluster = False
         """An inactive cluster issues tokens that the active one rejects. Only the event loop searches for the active
         one, so it then does all logins."""
@@ -58,7 +62,7 @@ class FastPathCore:
 
     @property
     def current_endpoint(self) -> str:
-        return self.pool.current.address
+        return self.pool.next_endpoint.address
 
     def resolve_timeout(self, timeout: Timeout) -> float | None:
         return timeout if isinstance(timeout, int | float) or timeout is None else self._settings.timeout_s
@@ -68,6 +72,9 @@ class FastPathCore:
         if self._settings.must_start_sync and not self._loop.in_loop_thread:
             await switch_to_loop()
         if not self._loop.in_loop_thread:
+            if not self.pool.takes_call():
+                # The caller's thread continues afterwards: converting a large list in the loop would delay renewals.
+                return self._loop.run(self._get_loop_core().call(method, request, endpoint=endpoint, timeout=timeout))
             total_timeout_s = self.resolve_timeout(timeout)
             started_at = time.monotonic()
             remaining = total_timeout_s
@@ -87,7 +94,7 @@ class FastPathCore:
     async def log_in(self, timeout_s: float | None) -> None:
         deadline = Deadline(timeout_s)
         if not self._loop.in_loop_thread:
-            if self._try_fast_login(timeout_s):
+            if self.pool.takes_call() and self._try_fast_login(timeout_s):
                 return
             await switch_to_loop()
         await self._get_loop_core().log_in(deadline.remaining_s)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from types import TracebackType
-from typing import Any, Protocol, Self, TypeVar
+from typing import Self, TypeVar
 
-from kvorum.client.blocking.runner import run_across_forks
+from kvorum.client.blocking.watch_placement import WatchPlacement
 from kvorum.client.exceptions import Closed, EtcdError
 from kvorum.client.values import Change
 from kvorum.client.watch import AsyncWatch, AsyncWatchReplies
@@ -17,24 +17,14 @@ from kvorum.pb import rpc_pb2 as rpc
 T = TypeVar("T")
 
 
-class WatchRunner(Protocol):
-    """Runs a watch's coroutines, in the client's event loop or in the waiting thread."""
-
-    @property
-    def closed(self) -> bool:
-        """Whether the client is closed."""
-
-    def run(self, coroutine: Coroutine[Any, Any, T], /) -> T: ...
-
-
 class Watch:
     """A watch that yields one revision at a time: `for change in watch`. Only one thread may iterate.
 
     It is established on entering `with`, or else at the first iteration.
     """
 
-    def __init__(self, runner: WatchRunner, inner: AsyncWatch) -> None:
-        self._runner = runner
+    def __init__(self, placement: WatchPlacement, inner: AsyncWatch) -> None:
+        self._placement = placement
         self._inner = inner
 
     @property
@@ -43,7 +33,7 @@ class Watch:
         return self._inner.revision
 
     def __enter__(self) -> Self:
-        self._runner.run(self._inner.__aenter__())
+        self._placement.open()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
@@ -56,7 +46,7 @@ class Watch:
         """Raises Compacted if undelivered history was compacted: list again, then watch after the list's revision."""
         ready = self._inner.ready
         try:
-            if not ready and not run_across_forks(self._runner.run, self._inner.fill):
+            if not ready and not self._placement.wait(self._inner.fill, None):
                 raise StopIteration
         except Closed:
             raise StopIteration from None
@@ -65,23 +55,21 @@ class Watch:
     def next(self, timeout: float | None = None) -> Change:
         """The next change. Raises Timeout after `timeout` seconds, and Closed after `close`."""
         ready = self._inner.ready
-        if not ready and not run_across_forks(
-            self._runner.run, partial(self._inner.replies.within, self._inner.fill, timeout)
-        ):
+        if not ready and not self._placement.wait(self._inner.fill, timeout):
             raise Closed("the watch is closed", Code.CANCELLED)
         return ready.popleft()
 
     def close(self) -> None:
         """Cancel the watch, from any thread. A waiting iteration stops."""
-        if not self._runner.closed:
-            self._runner.run(self._inner.close())
+        if not self._placement.closed:
+            self._placement.control(self._inner.close())
 
 
 class WatchReplies:
     """A watch that yields raw responses, and resumes after a lost connection."""
 
-    def __init__(self, runner: WatchRunner, inner: AsyncWatchReplies) -> None:
-        self._runner = runner
+    def __init__(self, placement: WatchPlacement, inner: AsyncWatchReplies) -> None:
+        self._placement = placement
         self._inner = inner
 
     @property
@@ -91,7 +79,7 @@ class WatchReplies:
 
     def open(self) -> None:
         """Wait until the watch is established: no later change will be missed."""
-        self._runner.run(self._inner.open())
+        self._placement.open()
 
     def next(self, timeout: float | None = None) -> rpc.WatchResponse:
         """The next response. Raises Timeout after `timeout` seconds, Closed after `close`, and Compacted."""
@@ -102,17 +90,17 @@ class WatchReplies:
         inner = self._inner
         next_revision = inner.next_revision
         try:
-            return convert(run_across_forks(self._runner.run, partial(inner.within, inner.next, timeout)))
+            return convert(self._placement.wait(inner.next, timeout))
         except EtcdError:
             raise
         except BaseException:
-            if inner.next_revision != next_revision and not self._runner.closed:
-                self._runner.run(_call_as_coroutine(partial(inner.go_back, next_revision)))
+            if inner.next_revision != next_revision and not self._placement.closed:
+                self._placement.control(_call_as_coroutine(partial(inner.go_back, next_revision)))
             raise
 
     def request_progress(self) -> None:
         """Request a progress notification, from any thread. The server sends it only if the watch has caught up."""
-        self._runner.run(self._inner.request_progress())
+        self._placement.control(self._inner.request_progress())
 
     def __enter__(self) -> Self:
         self.open()
@@ -132,8 +120,8 @@ class WatchReplies:
 
     def close(self) -> None:
         """Cancel the watch, from any thread."""
-        if not self._runner.closed:
-            self._runner.run(_call_as_coroutine(self._inner.close))
+        if not self._placement.closed:
+            self._placement.control(_call_as_coroutine(self._inner.close))
 
 
 async def _call_as_coroutine(function: Callable[[], None]) -> None:

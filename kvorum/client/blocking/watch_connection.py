@@ -1,4 +1,4 @@
-"""Dedicated connections for the blocking client's watches, which the waiting thread reads itself.
+"""Dedicated connections for the blocking client's busy watches, which the waiting thread reads itself.
 
 An event takes a third of the time that it takes through the loop's thread. The logic is that of `client/watch.py`: its
 coroutines run in the caller's thread, and block in the kernel instead of yielding to a loop.

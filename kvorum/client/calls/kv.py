@@ -8,18 +8,23 @@ from typing import TYPE_CHECKING
 from kvorum import errors
 from kvorum.client import api, values
 from kvorum.client.calls.lease import grant, revoke
-from kvorum.client.exceptions import Conflict, LeaseNotFound
-from kvorum.client.interfaces import Timeout, UnaryCore
+from kvorum.client.exceptions import Busy, Conflict, LeaseNotFound
+from kvorum.client.interfaces import Deadline, Timeout, UnaryCore
 from kvorum.client.requests import LeaseId, Sort, key_range_of, lease_id, put_request, range_request
+from kvorum.client.retry import CALL_BACKOFF
 from kvorum.client.values import Deleted, KeyValue, LeaseInfo, Page, Text, Written
 from kvorum.pb import rpc_pb2 as rpc
 
 if TYPE_CHECKING:
+    from kvorum.client.core import Core
     from kvorum.client.operations import Condition, Operation
     from kvorum.client.values import Done
 
 SCAN_PAGE_KEYS = 1000
 """Keys per page, as in etcd's mirror."""
+
+MIN_ATTEMPT_S = 0.1
+"""With less time left, a rejected page is not requested again: a timeout would hide the cause."""
 
 
 class KeyCalls:
@@ -196,22 +201,40 @@ class KeyCalls:
 
 
 async def iter_pages(
-    core: UnaryCore,
+    core: Core,
     key_range: tuple[bytes, bytes],
     *,
     revision: int = 0,
     keys_only: bool = False,
     timeout: Timeout = ...,
 ) -> AsyncIterator[Page]:
-    """All pages are read at one revision, which each reports: `revision`, or else that of the first page."""
+    """All pages are read at one revision, which each reports: `revision`, or else that of the first page.
+
+    Each page waits for up to `timeout` while the server is busy. A caller that started over instead would never finish,
+    since its own earlier pages use up a tenant's read rate.
+    """
     range_start, range_end = key_range
     while True:
         request = rpc.RangeRequest(
             key=range_start, range_end=range_end, limit=SCAN_PAGE_KEYS, revision=revision, keys_only=keys_only
         )
-        page = values.page_from_proto(await core.call(api.RANGE, request, timeout=timeout))
+        page = values.page_from_proto(await _read_page(core, request, timeout))
         revision = revision or page.revision
         yield Page(page.items, page.count, page.more, revision)
         if not page.more:
             return
         range_start = page.items[-1].key + b"\0"
+
+
+async def _read_page(core: Core, request: rpc.RangeRequest, timeout: Timeout) -> rpc.RangeResponse:
+    """Retries while the server is busy. Raises Busy if that lasts for the timeout."""
+    deadline = Deadline(core.resolve_timeout(timeout))
+    backoff_s = 0.0
+    while True:
+        try:
+            return await core.call(api.RANGE, request, timeout=deadline.remaining_s)
+        except Busy:
+            backoff_s = CALL_BACKOFF.after(backoff_s)
+            if (remaining_s := deadline.remaining_s) is not None and remaining_s <= backoff_s + MIN_ATTEMPT_S:
+                raise
+        await core.sleep_with_jitter(backoff_s)

@@ -251,7 +251,7 @@ class AsyncLive(Mapping[Text, KeyValue]):
                         self._items[event.kv.key] = values.key_value_from_proto(event.kv)
                 if reply.events:
                     self._notify_waiters(reply.events[-1].kv.mod_revision)
-                self._freshness.on_reached(self.revision if reply.events else reply.header.revision)
+                self._freshness.on_response(self.revision if reply.events else reply.header.revision)
         finally:
             checking.cancel()
             watch.close()

@@ -21,3 +21,9 @@ def db(server):
     with Client(server.address, timeout=DEADLINE_S) as client:
         client.delete(prefix="")
         yield client
+
+
+@pytest.fixture
+def always_busy(monkeypatch):
+    """Each caller of a blocking client gets a dedicated connection at once."""
+    monkeypatch.setattr("kvorum.client.blocking.activity.BUSY_USES", 0)

@@ -52,6 +52,7 @@ def test_login_fails_over_from_learner_to_voter(endpoints, voter):
 
 
 @pytest.mark.parametrize("max_dedicated_connections", [16, 0])
+@pytest.mark.usefixtures("always_busy")
 def test_watch_fails_over_from_learner_to_voter(db, voter, monkeypatch, max_dedicated_connections):
     monkeypatch.setattr("kvorum.client.blocking.watch_connection.MAX_CONNECTIONS", max_dedicated_connections)
     revision = voter.put("k", "v").revision

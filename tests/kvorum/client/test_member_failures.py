@@ -196,6 +196,7 @@ def test_lease_is_reported_lost_when_a_hung_server_blocks_renewal():
         server.resume()
 
 
+@pytest.mark.usefixtures("always_busy")
 def test_close_fails_all_in_flight_calls_lock_waits_and_watches():
     """Covers a fast-path call, calls in the event loop, a lock wait and a watch."""
     with running(SUBJECT) as server:

@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.mark.parametrize("max_dedicated_connections", [16, 0])
+@pytest.mark.usefixtures("always_busy")
 def test_idle_watch_resumes_after_compaction_thanks_to_progress_requests(
     db, server, monkeypatch, max_dedicated_connections
 ):

@@ -70,6 +70,7 @@ def test_recipes_reload_and_watches_raise_after_server_revision_rollback(kind):
         asyncio.run(main(server))
 
 
+@pytest.mark.usefixtures("always_busy")
 def test_watch_detects_revision_rollback_behind_proxy_that_keeps_stream_open(monkeypatch):
     monkeypatch.setattr("kvorum.client.watch.IDLE_PROBE_S", 0.2)
     monkeypatch.setattr("kvorum.client.blocking.watch_connection.TICK_S", 0.05)
@@ -87,6 +88,7 @@ def test_watch_detects_revision_rollback_behind_proxy_that_keeps_stream_open(mon
                 assert db.put("k", "new").revision == again.next(30).revision
 
 
+@pytest.mark.usefixtures("always_busy")
 def test_watch_from_future_revision_is_not_mistaken_for_a_rollback(db, monkeypatch):
     monkeypatch.setattr("kvorum.client.watch.IDLE_PROBE_S", 0.05)
     monkeypatch.setattr("kvorum.client.blocking.watch_connection.TICK_S", 0.01)

@@ -153,9 +153,13 @@ class ClientConnection(Connection):
                 return True
         self.out.append(frames.headers(stream_id, block, end_stream=False, max_frame_size=self.peer_max_frame))
         call.send_initial_messages(self)
+        if call.is_urgent and not self.limits.is_relay:  # a proxy's windows have a limit of their own
+            self.send_control(self.windows.pace(now))
         return True
 
     def receive(self, data: bytes, now: float) -> None:
+        if (throughput := self.windows.throughput) is not None:
+            throughput.on_received(len(data), now)
         if self.ready and not self._unparsed:
             self.now = now
             self.dirty = True

@@ -5,6 +5,9 @@ interleaves its streams can start any number of large messages before it complet
 shrinks the window of every stream while a request waits for memory (`kvorum/base/wire/admission/waiters.py`), or
 above `throttle_bytes` of buffered input. The data still in flight is bounded by the connection's window. A large
 message that does not wait gets a window for the rest of its announced size.
+
+On a slow link, the response to a renewal waits behind all that the other streams' windows have let into the sockets. A
+client that renews leases therefore *paces* its connection: the windows follow the measured throughput instead.
 """
 
 from collections.abc import Callable, Mapping
@@ -23,6 +26,26 @@ _MIN_RELAY_WINDOW: Final = 32 << 10
 _MAX_RELAY_STREAMS: Final = 256
 """A keyspace has at most this many watch streams at a member. Further streams are mostly those of small calls."""
 
+_PACE_PERIOD_S: Final = 0.1
+_PACED_S: Final = 0.5
+"""A paced window holds the data of this time, so it keeps growing on a link with a shorter round trip."""
+
+
+class Throughput:
+    """The rate at which a connection has received data in the last period."""
+
+    __slots__ = ("_received_bytes", "_since", "bytes_per_s")
+
+    def __init__(self, now: float) -> None:
+        self._since, self._received_bytes = now, 0
+        self.bytes_per_s = 0.0
+
+    def on_received(self, size_bytes: int, now: float) -> None:
+        self._received_bytes += size_bytes
+        if (elapsed_s := now - self._since) >= _PACE_PERIOD_S:
+            self.bytes_per_s = self._received_bytes / elapsed_s
+            self._since, self._received_bytes = now, 0
+
 
 class ReceiveWindows:
     """The windows of one connection and its open `streams`. Methods return the frames to send, which may be none."""
@@ -38,6 +61,7 @@ class ReceiveWindows:
         "is_throttling",
         "max_connection_window",
         "stream_window",
+        "throughput",
         "unfinished_bytes",
         "waiting",
     )
@@ -65,6 +89,17 @@ class ReceiveWindows:
         """The streams whose request waits for memory, and gets no window."""
         self.admits: Callable[[Any], bool] | None = None
         """Decides whether a client's stream gets more window now (`kvorum/base/wire/grpc/assembly.py`)."""
+        self.throughput: Throughput | None = None
+        """Set once the connection is paced. Its owner reports the input."""
+
+    def pace(self, now: float) -> bytes:
+        """From now on, streams start with the first window, and get larger ones only while data arrives quickly."""
+        self.throughput = self.throughput or Throughput(now)
+        return self.regulate() if self.is_throttling else self._advertise(self._unthrottled_window)
+
+    @property
+    def _unthrottled_window(self) -> int:
+        return self._full_window if self.throughput is None else self._limits.stream_window_bytes
 
     def grow(self, size_bytes: int = frames.MAX_WINDOW) -> bytes:
         """Raises the window of all streams to this size, within the limit."""
@@ -72,7 +107,7 @@ class ReceiveWindows:
         if size_bytes <= self._full_window:
             return b""
         self._full_window = size_bytes
-        return b"" if self.is_throttling else self._advertise(size_bytes)
+        return b"" if self.is_throttling else self._advertise(self._unthrottled_window)
 
     def on_settings_ack(self, now: float) -> bytes:
         """A client's first acknowledgement took one round trip."""
@@ -104,6 +139,9 @@ class ReceiveWindows:
 
     def grant(self, stream: Stream, missing_bytes: int) -> bytes:
         """Restores the window, or opens it for the rest of a larger message."""
+        if self.throughput is not None:
+            useful_bytes = missing_bytes if self.is_throttling else max(missing_bytes, self._full_window)
+            missing_bytes = min(useful_bytes, int(self.throughput.bytes_per_s * _PACED_S))
         window = max(self.stream_window, min(missing_bytes, self._limits.message_window_bytes, _LARGEST_GRANT))
         increment = window - stream.recv_window
         if increment <= 0:
@@ -140,10 +178,10 @@ class ReceiveWindows:
         """Starts, adjusts or stops throttling."""
         was_throttling, self.is_throttling = self.is_throttling, self.should_throttle
         if self.is_throttling:
-            window = min(self.throttled_window, self._full_window)
+            window = min(self.throttled_window, self._unthrottled_window)
             # A number of streams that varies around a threshold must not cause a SETTINGS frame each time.
             return b"" if window == 2 * self.stream_window else self._advertise(window)
-        return self._advertise(self._full_window) if was_throttling else b""
+        return self._advertise(self._unthrottled_window) if was_throttling else b""
 
     def _advertise(self, window: int) -> bytes:
         """Changes INITIAL_WINDOW_SIZE, which also moves the windows of open streams (RFC 9113, section 6.9.2)."""

@@ -6,13 +6,19 @@ starts at its range end. Each child shown costs two small reads.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final, NamedTuple
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.base.quoting import quoted
-from kvorum.ctl.session import Session, argument_bytes
+from kvorum.client import api
+from kvorum.client.exceptions import Busy
+from kvorum.client.interfaces import Deadline
+from kvorum.client.retry import CALL_BACKOFF
+from kvorum.ctl.session import Session, argument_bytes, as_command_errors
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 
 RangeCall = Callable[[RangeRequest], RangeResponse]
@@ -81,6 +87,20 @@ def display_name(name: bytes) -> str:
     return text if text.isprintable() and text else quoted(name)
 
 
+def _call_when_admitted(session: Session, request: RangeRequest) -> RangeResponse:
+    """Waits out a rate limit for up to the command's timeout, because the reads of a tree can exceed it themselves."""
+    client, deadline, pause_s = session.client, Deadline(session.timeout_s), 0.0
+    with as_command_errors():
+        while True:
+            try:
+                return client.call(api.RANGE, request)
+            except Busy:
+                if deadline.is_expired:
+                    raise
+            pause_s = CALL_BACKOFF.after(pause_s)
+            time.sleep(pause_s)
+
+
 def tree(invocation: Invocation) -> None:
     flags = invocation.flags
     if len(flags.arguments) > 1:
@@ -91,13 +111,15 @@ def tree(invocation: Invocation) -> None:
             "--separator must not be empty, and --depth and --width must be at least 1", EXIT_BAD_ARGUMENTS
         )
     session = Session(invocation)
+    session.check_format()
+    call_range = partial(_call_when_admitted, session)
     folder = argument_bytes(flags.arguments[0]) if flags.arguments else b""
     end = end_of_prefix(folder) if folder else FROM_KEY
-    first: RangeResponse = session.call(RangeRequest(key=folder or b"\0", range_end=end, count_only=True))
+    first: RangeResponse = call_range(RangeRequest(key=folder or b"\0", range_end=end, count_only=True))
     session.write(
         f"{display_name(folder) if folder else '(all)'}  ({first.count} key{'' if first.count == 1 else 's'})\n"
     )
     revision = first.header.revision
-    for line in tree_lines(session.call, folder, separator, revision, flags["depth"], flags["width"]):
+    for line in tree_lines(call_range, folder, separator, revision, flags["depth"], flags["width"]):
         session.write(line + "\n")
         session.flush()

@@ -2,16 +2,20 @@
 
 import asyncio
 import signal
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Final
+from functools import partial
+from typing import Final, TypeVar
 
 from kvorum import AsyncClient
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.runtime.platforms import signal_handler
+from kvorum.ctl.long_jobs import Retries, with_retries
 from kvorum.ctl.session import Session, argument_bytes, as_command_errors, create_client
+
+T = TypeVar("T")
 
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 BATCH_KEYS: Final = 1000
@@ -54,10 +58,16 @@ async def delete_in_batches(client: AsyncClient, prefix: str, value_bytes: int) 
     """Deletes a prefix and returns the last revision. One large delete would stall the cluster's other clients."""
     start, end = argument_bytes(prefix), end_of_prefix(argument_bytes(prefix))
     limit = max(1, min(BATCH_KEYS, BATCH_BYTES // max(1, value_bytes)))
+
+    async def when_admitted(request: Callable[[], Awaitable[T]]) -> T:
+        return await with_retries(request, Retries(outage_s=0).wait)
+
     with ProgressBar("deleting", 0) as progress:
-        while (page := await client.range(start=start, end=end, limit=limit, keys_only=True)).more:
+        while (
+            page := await when_admitted(partial(client.range, start=start, end=end, limit=limit, keys_only=True))
+        ).more:
             progress.total = progress.total or page.count
             next_key = page.items[-1].key + b"\0"
-            progress.advance((await client.delete(start=start, end=next_key)).count)
+            progress.advance((await when_admitted(partial(client.delete, start=start, end=next_key))).count)
             start = next_key
-    return (await client.delete(start=start, end=end)).revision
+    return (await when_admitted(partial(client.delete, start=start, end=end))).revision

@@ -5,10 +5,11 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum.base.protocol import keyspaces, methods
-from kvorum.base.wire.grpc.calls import ClientStream
+from kvorum.base.wire.grpc.calls import ClientStream, ignore
+from kvorum.base.wire.grpc.client_connection import ClientConnection
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.flow import Sender, Stream
-from kvorum.base.wire.limits import KIB, MIB, ConnectionLimits
+from kvorum.base.wire.limits import KIB, MIB, ClientLimits, ConnectionLimits
 from tests.kvorum.base.wire.peer import split
 
 LARGE_STREAMS = 100
@@ -68,3 +69,27 @@ def test_reset_stream_sends_nothing(sender):
     sender._send(stream, bytes(50))
     sender._remove_stream(stream)
     assert LAST not in next_iteration(sender)
+
+
+def distant_client(path):
+    """Its first round trip has taken 50 ms. It has one open stream."""
+    connection = ClientConnection(
+        ClientLimits(), ignore, 0.0, authority="a", scheme="http", user_agent="t", on_ready=ignore, on_unprocessed=bool
+    )
+    connection.receive(frames.settings({}) + frames.frame(frames.SETTINGS, 1, 0, b""), 0.05)
+    assert connection.windows.stream_window == 16 * MIB
+    assert connection.start(ClientStream(path, (), None, SimpleNamespace(on_writable=ignore)), 1.0)
+    return connection
+
+
+@pytest.mark.parametrize(("bytes_per_s", "window"), [(100 * KIB, 256 * KIB), (4 * MIB, 2 * MIB), (100 * MIB, 16 * MIB)])
+def test_windows_of_a_client_that_renews_leases_follow_its_throughput(bytes_per_s, window):
+    windows, response = distant_client(methods.KEEP_ALIVE).windows, Stream(3, 0, 0)
+    assert windows.stream_window == 256 * KIB
+    windows.throughput.on_received(bytes_per_s, 2.0)
+    windows.grant(response, 10 * MIB)
+    assert response.recv_window == window
+
+
+def test_client_without_leases_keeps_the_windows_of_its_round_trip():
+    assert distant_client(methods.WATCH).windows.stream_window == 16 * MIB

@@ -12,7 +12,7 @@ from kvorum.client.blocking import watch_connection
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
 from tests.waiting import DEADLINE_S
 
-pytestmark = [pytest.mark.live, pytest.mark.slow]
+pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.usefixtures("always_busy")]
 
 
 class Interrupted(Exception):
@@ -57,7 +57,7 @@ def test_watches_beyond_dedicated_connection_limit_still_get_events(db, monkeypa
         assert next(watch).revision == revision
         watch.close()
     with db.watch("a", after=revision - 1) as again:
-        assert type(again._runner) is watch_connection.BlockingStreams
+        assert type(again._inner.replies._core) is watch_connection.BlockingStreams
         assert next(again).revision == revision
 
 

@@ -214,6 +214,7 @@ def interrupting(point, exception):
 @strides(31)
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore::ResourceWarning")
 @pytest.mark.parametrize("kind", BLOCKING)
+@pytest.mark.usefixtures("always_busy")
 def test_blocking_recipe_interrupted_at_each_line_leaves_nothing_and_works_again(
     kind, address, admin, stride, monkeypatch
 ):

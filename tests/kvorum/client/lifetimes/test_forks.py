@@ -178,6 +178,8 @@ def drop():
     del db, cache, live, lease, lock, registration, watch, old_lock
     gc.collect()
 
+import kvorum.client.blocking.activity
+kvorum.client.blocking.activity.BUSY_USES = 0  # calls and watches have sockets of their own
 key = "first%d" % os.getpid()
 prepare()
 sockets = db._pool._connection._socket, watch._inner.replies._call._connection._socket

@@ -100,6 +100,7 @@ def test_mapping_whose_watch_has_failed_permanently_raises_on_reads(db, monkeypa
 
 
 @pytest.mark.parametrize("accepts", [True, False], ids=["hung process", "dropped packets"])
+@pytest.mark.usefixtures("always_busy")
 def test_blocking_connections_reach_the_second_address_of_a_name(address, monkeypatch, accepts):
     with (
         socket.create_server(("127.0.0.1", 0), backlog=16 if accepts else 0) as unresponsive,
