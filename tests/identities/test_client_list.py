@@ -61,14 +61,16 @@ def test_list_finds_the_watchers_of_a_key_and_their_lag_at_members_and_proxies(s
         assert shown["watch_details"][0]["lag_revisions"] >= clients[0]["lag_revisions"]
 
 
-def test_list_shows_an_unanswered_ping_only_for_watchers_that_do_not_read_also_behind_a_gateway(site):
+def test_list_shows_an_unanswered_ping_only_for_watchers_that_do_not_read_also_behind_a_gateway(site, monkeypatch):
+    monkeypatch.setattr("kvorum.client.blocking.activity.BUSY_USES", 0)  # each watch has a connection of its own
+
     def pings():
         clients = site.json("client list --sort=ping --watching=/config/small")["clients"]
         return [(one["user"], one["unanswered_ping_seconds"] and True) for one in clients]
 
     root, stopped = site.client(site.members[0], site.tls("root")), site.issue("agent-stopped")
     with start_gateway([site.proxy.address]) as gateway, contextlib.ExitStack() as stack:
-        for server in (site.members[1], site.proxy, gateway):  # a blocking watch reads only while it is iterated
+        for server in (site.members[1], site.proxy, gateway):  # such a watch reads only while it is iterated
             stack.enter_context(site.client(server, stopped).watch("/config/small"))
         stack.enter_context(watching(gateway, site.issue("agent-healthy"), b"/config/"))
         root.put("/config/small", "v")
