@@ -5,7 +5,7 @@ there is no capacity is dropped, waits here without holding data, and is execute
 slots. A read whose dropped reply was medium may reserve that size instead, so that many run at once.
 """
 
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Container, Hashable
 from functools import partial
 from math import inf
@@ -14,6 +14,7 @@ from typing import Any, Final
 from kvorum.base.timers import CallLater
 from kvorum.base.wire.admission.accounts import REJECT, SMALL_BYTES, WAIT, Account
 from kvorum.base.wire.admission.output import Output
+from kvorum.base.wire.admission.retry_order import RetryQueue
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.server_calls import ServerStream, UnaryCall
 from kvorum.base.wire.grpc.server_connection import ServerConnection
@@ -68,7 +69,7 @@ def reply_shared(call: ServerCall, prefix: bytes, body: bytes) -> None:
         call.reply(prefix + body)
 
 
-class _Waiters(dict[Hashable, dict[ServerConnection | None, deque[tuple[Account, Start]]]]):
+class _Waiters(dict[Hashable, dict[ServerConnection | None, RetryQueue[tuple[Reader, Start]]]]):
     """The waiting reads by client and connection. Both are served round-robin."""
 
     def count(self, client: Hashable) -> int:
@@ -78,7 +79,7 @@ class _Waiters(dict[Hashable, dict[ServerConnection | None, deque[tuple[Account,
         return connection in self.get(client, ())
 
     def add(self, client: Hashable, call: Reader, start: Start) -> None:
-        self.setdefault(client, {}).setdefault(call.connection, deque()).append((call.account, start))
+        self.setdefault(client, {}).setdefault(call.connection, RetryQueue()).append((call, start))
 
     def take(
         self, fits: Callable[[Hashable, ServerConnection | None, Account], bool], busy: Container[Hashable]
@@ -87,8 +88,9 @@ class _Waiters(dict[Hashable, dict[ServerConnection | None, deque[tuple[Account,
             if client in busy:
                 continue
             for connection, starts in waiting.items():
-                if fits(client, connection, starts[0][0]):
-                    _, start = starts.popleft()
+                oldest = starts[0][0]
+                if fits(client, connection, oldest.account):
+                    _, start = starts.drop_oldest() if _is_abandoned_call(oldest) else starts.take()
                     _move_to_end(waiting, connection)
                     _move_to_end(self, client)
                     return client, start
@@ -367,6 +369,10 @@ class ReplyBudget:
                 is_shared and is_waiting and not self._fits(client, connection, account)
             ):
                 self.output.drop_stalled(calls)
+
+
+def _is_abandoned_call(call: Reader) -> bool:
+    return isinstance(call, ServerCall) and call.is_closed
 
 
 def _takes_views(call: ServerCall) -> bool:

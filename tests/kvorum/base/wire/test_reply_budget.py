@@ -9,6 +9,7 @@ import pytest
 from kvorum.base.protocol.methods import WATCH
 from kvorum.base.runtime.memory import shares
 from kvorum.base.wire.admission.output import FULL_STALL_S, IDLE_SWEEP_S, SHARED_STALL_S, SHORT_SWEEP_S, STALL_S
+from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.reply_budget import (
     CLIENT_BYTES,
@@ -470,3 +471,12 @@ def test_clients_stall_later_if_the_kernel_hides_their_progress(harness: BudgetH
     assert all(peer.core.queued_bytes for peer in peers)
     harness.clock.advance(SHARED_STALL_S)
     assert not all(peer.core.queued_bytes for peer in peers)
+
+
+def test_newest_read_of_a_connection_starts_first_after_an_older_one_was_abandoned() -> None:
+    harness, started = BudgetHarness(), []
+    for number in range(4):
+        call = Mock(ServerCall, connection=None, account=on().account, is_closed=number == 1)
+        harness.budget.add_waiter("a", call, lambda n=number, call=call: started.append(n) or not call.is_closed)
+    harness.budget.release("a")
+    assert started == [0, 1, 3]
