@@ -144,8 +144,8 @@ class Op(IntEnum):
     ENABLE_IDENTITIES = _identity_change(56, methods.OPERATOR_ENABLE_IDENTITIES, ANY_STATE)
     EDIT_REVOCATIONS = _identity_change(57, methods.OPERATOR_EDIT_REVOCATIONS, needs="revoked-names")
     ENABLE_REVOKED_NAMES = _identity_change(58, methods.OPERATOR_ENABLE_REVOKED_NAMES, ANY_STATE, needs="revoked-names")
-    # Logged by --force-new-cluster; body: the amount (8 bytes). Members that join later may lack the capability, so they
-    # get a snapshot instead of this entry: see `Retention.tick`.
+    # Logged by --force-new-cluster; body: the amount (8 bytes). Members that join later may lack the capability, so
+    # they get a snapshot instead of this entry: see `Retention.tick`.
     BUMP_REVISION = OpSpec(59, ANY_STATE | SHARED, capability="revision-bump", waits_for=EVERY_QUEUE)
 
     # served by apply, never logged

@@ -23,8 +23,9 @@ from kvorum.base.upstream.replies import parsing_callback
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
 from kvorum.pb.relay_pb2 import CheckWatchesRequest, CheckWatchesResponse, WatchExtension, WatchVerdict
 from kvorum.proxy.forward.pools import Pools
-from kvorum.proxy.watch.cohort import Cohort, CohortMember, fields_of
+from kvorum.proxy.watch.cohort import Cohort, CohortMember, CohortPhase, fields_of
 from kvorum.proxy.watch.session import RETRY_BACKOFF, is_permanent_error
+from kvorum.proxy.watch.states import Authorization
 from kvorum.proxy.watch.stream import WatchStream
 
 if TYPE_CHECKING:
@@ -51,6 +52,18 @@ class AccessCheck:
         """The current cohorts of those of its watches that still exist, by ID field."""
         found = {id_field: self.stream.watches.get(id_field) for id_field in self.id_fields}
         return {id_field: cohort for id_field, cohort in found.items() if cohort and cohort.group is self.group}
+
+    def park_watches(self) -> None:
+        for cohort in dict.fromkeys(self.cohorts().values()):
+            if cohort.phase is not CohortPhase.PARKED:
+                self.group.suspend(cohort, self.stream)
+
+    def require_token(self) -> None:
+        """Parks watches that the member cannot identify. Their stream's token is checked when it resumes them."""
+        self.park_watches()
+        for cohort in self.cohorts().values():
+            if cohort.authorization is Authorization.VALID:
+                self.group.set_authorization(cohort, Authorization.STALE)
 
 
 class AccessReview:
@@ -105,11 +118,23 @@ class AccessReview:
             self._enqueue(AccessCheck(stream, group))
 
     def on_revoked(self, watch: UpstreamWatch) -> None:
-        """The member has denied an upstream watch. The subscribers with its credentials relied on that check."""
-        for cohort in watch.group.authorized_cohorts():
-            for stream, ids in cohort.members.items():
-                if stream.credentials == watch.key.credentials:
-                    self._suspect(stream, watch.group, fields_of(ids))
+        """The member has denied a group's upstream watch, on which the subscribers with its credentials relied.
+
+        A subscriber that is no suspect continues the watch. Without one, the first favourable verdict does.
+        """
+        group = watch.group
+        others: list[CohortMember] = []
+        for cohort in group.authorized_cohorts():
+            for stream, ids in list(cohort.members.items()):
+                if not isinstance(stream, WatchStream):
+                    if cohort.phase is not CohortPhase.PARKED:  # that ends an observer, which has no identity
+                        group.suspend(cohort, stream)
+                elif stream.credentials == watch.key.credentials:
+                    self._suspect(stream, group, fields_of(ids))
+                elif stream not in group.suspects:
+                    others.append(stream)
+        if others:  # the token of one that is not identified may have expired
+            group.ensure_upstream(next((stream for stream in others if stream.user_name is not None), others[0]))
 
     def _suspect_others(self, watch: UpstreamWatch, cohorts: list[Cohort], suspicion: Suspicion) -> None:
         key, range_end = watch.group.spec[:2]
@@ -208,6 +233,6 @@ def _apply(check: AccessCheck, result: CheckWatchesResponse.Result) -> None:
     if group.suspects.get(stream) is check:
         del group.suspects[stream]
         if result.verdict == WatchVerdict.UNIDENTIFIED:
-            group.require_token(check)
+            check.require_token()
         elif group.upstream is None and check.cohorts():
-            group.on_confirmed(stream)
+            group.ensure_upstream(stream)

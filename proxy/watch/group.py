@@ -142,7 +142,7 @@ class Group:
             self.hub.retain(self)
         self._count_watch(revision)
         if stream in self.suspects:
-            self._ensure_upstream(stream)
+            self.ensure_upstream(stream)
             self._park(stream, id_field, start or revision + 1)
         elif may_be_compacted:
             self._catch_up(stream, id_field, start, is_resumed=False)  # the member decides
@@ -161,7 +161,7 @@ class Group:
     def _join(self, stream: CohortMember, ids: Ids, next_revision: int, max_bytes: float = inf) -> None:
         """Adds watches that have received all events before `next_revision`. They are parked again after `max_bytes`
         of buffered events."""
-        self._ensure_upstream(stream)
+        self.ensure_upstream(stream)
         if next_revision > self.position:
             self._assign_cohort(stream, ids, next_revision)
         elif next_revision > self.buffer.floor:
@@ -171,7 +171,7 @@ class Group:
 
     def _catch_up(self, stream: CohortMember, ids: Ids, next_revision: int, *, is_resumed: bool = True) -> None:
         """Adds watches that get their first events from the member."""
-        self._ensure_upstream(stream)
+        self.ensure_upstream(stream)
         cohort = self.behind.get((next_revision, is_resumed))
         if cohort is None:
             cohort = self.behind[next_revision, is_resumed] = Cohort(self, CohortPhase.BEHIND, next_revision)
@@ -206,7 +206,8 @@ class Group:
         for stream in waiting:
             stream.resume()
 
-    def _ensure_upstream(self, stream: CohortMember) -> None:
+    def ensure_upstream(self, stream: CohortMember) -> None:
+        """Opens the shared watch with this subscriber's credentials, unless it is open."""
         if self.upstream is None:
             key = self.hub.session_key(stream.credentials, self.spec, Purpose.SHARED)
             self.upstream = self.hub.open_upstream(UpstreamWatch(self, None, key, self.grant_for(stream), exact=False))
@@ -386,20 +387,12 @@ class Group:
 
     def _park_suspects(self) -> None:
         for check in self.suspects.values():
-            self._park_watches(check)
+            check.park_watches()
 
-    def _park_watches(self, check: AccessCheck) -> None:
-        for cohort in dict.fromkeys(check.cohorts().values()):
-            if cohort.phase is not CohortPhase.PARKED:
-                self.park(cohort, check.stream, self.position + 1 if cohort is self.live else cohort.next_revision)
-                self._drop_if_empty(cohort)
-
-    def require_token(self, check: AccessCheck) -> None:
-        """Parks watches that the member cannot identify. Their stream's token is checked when it resumes them."""
-        self._park_watches(check)
-        for cohort in check.cohorts().values():
-            if cohort.authorization is Authorization.VALID:
-                self.set_authorization(cohort, Authorization.STALE)
+    def suspend(self, cohort: Cohort, stream: CohortMember) -> None:
+        """Parks a stream's watches in a cohort at their position."""
+        self.park(cohort, stream, self.position + 1 if cohort is self.live else cohort.next_revision)
+        self._drop_if_empty(cohort)
 
     # Event buffer.
 
@@ -598,22 +591,10 @@ class Group:
             self._last_grant = upstream.grant
             self._close_live()
             self.hub.access.on_revoked(upstream)
-            self._hand_over()
         else:
             for cohort in self._give_up(upstream):
                 self._cancel_cohort(cohort, reply)
         self.release()
-
-    def _hand_over(self) -> None:
-        """Continues the shared watch for a subscriber that is no suspect. Without one, a verdict continues it."""
-        streams = [stream for cohort in self.authorized_cohorts() for stream in cohort.members]
-        candidates = [stream for stream in streams if stream not in self.suspects]
-        if candidates:  # the token of one that is not identified may have expired
-            self._ensure_upstream(next((item for item in candidates if item.user_name is not None), candidates[0]))
-
-    def on_confirmed(self, stream: CohortMember) -> None:
-        """A suspect still has the permission, and a watch in this group."""
-        self._ensure_upstream(stream)
 
     def _give_up(self, upstream: UpstreamWatch) -> list[Cohort]:
         """Closes an upstream watch. Returns its cohorts, in which only subscribers with its credentials remain."""

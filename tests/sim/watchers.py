@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from kvorum.node.front.watch.service import AUTH_CHANGED_REASON
+from kvorum.node.front.watch.stream import AUTH_CHANGED_REASON
 from kvorum.pb.rpc_pb2 import (
     WatchCancelRequest,
     WatchCreateRequest,

@@ -17,7 +17,8 @@ from kvorum.node.apply.reads.linearizable import RANGE
 from kvorum.node.apply.reads.records import TXN_READ
 from kvorum.node.links.requests import READ, Op, overtakes_queue
 
-_VALUES: Final = int(Op.VALUES)
+_BULK_OPS: Final = frozenset({Op.VALUES, Op.CHECK_WATCHES})
+"""These wait for no parked request either, but each can take milliseconds."""
 
 QueuedFrame = tuple[bytes, int, bool, float]
 """A frame, the offset served so far, whether the store has all writes acknowledged before it, and its arrival time."""
@@ -63,7 +64,7 @@ class ReadQueues:
             offset += len(record)
             if op == TXN_READ or (op == RANGE and has_range_end(body)):
                 self.lists.append(QueuedList(requester, sequence, (record, 0, is_current, arrived_at)))
-            elif op != _VALUES and overtakes_queue(op, flags, body):
+            elif op not in _BULK_OPS and overtakes_queue(op, flags, body):
                 urgent.append(record)
             else:
                 others.append(record)

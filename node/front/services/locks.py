@@ -38,7 +38,8 @@ from kvorum.node.front.member import (
 )
 from kvorum.node.front.services import kv, lease
 from kvorum.node.front.services.streams import StreamedCall
-from kvorum.node.front.watch.service import WatchService, WatchStream
+from kvorum.node.front.watch.service import WatchService
+from kvorum.node.front.watch.stream import WatchStream
 from kvorum.node.links.requests import INTERNAL_USER
 from kvorum.pb.election_pb2 import CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest
 from kvorum.pb.lock_pb2 import LockRequest, UnlockRequest

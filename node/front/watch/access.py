@@ -24,7 +24,7 @@ from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.node.links.watch_checks import Check, encode_checks, name_of
 
 if TYPE_CHECKING:
-    from kvorum.node.front.watch.service import WatchStream
+    from kvorum.node.front.watch.stream import WatchStream
 
 SWEEP_SLICE: Final = 1000
 """The streams and watches that a sweep reviews per event loop iteration, in about a millisecond."""

@@ -41,7 +41,7 @@ from kvorum.node.links.watches import (
 from kvorum.server.watch.options import FRAGMENT, RESUMED
 
 if TYPE_CHECKING:
-    from kvorum.node.front.watch.service import WatchStream
+    from kvorum.node.front.watch.stream import WatchStream
 
 FRAGMENT_SLACK_BYTES: Final = 512 << 10
 """etcd's allowance for gRPC overhead on top of the request limit (WE14)."""

@@ -17,7 +17,7 @@ from kvorum.server.watch.ids import WatchIds
 from kvorum.server.watch.options import FRAGMENT
 
 if TYPE_CHECKING:
-    from kvorum.node.front.watch.service import WatchStream
+    from kvorum.node.front.watch.stream import WatchStream
 
 WatchSpec = tuple[bytes, bytes, int]
 """A registration's key, range_end and flags (`kvorum/server/watch/options.py`)."""

@@ -14,7 +14,8 @@ from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.watch.deliveries import Deliveries
-from kvorum.node.front.watch.service import WatchService, WatchStream
+from kvorum.node.front.watch.service import WatchService
+from kvorum.node.front.watch.stream import WatchStream
 from kvorum.node.links.events import RevisionChanges
 from kvorum.node.links.frames import Process
 from kvorum.node.links.link import Inlet, Outlet

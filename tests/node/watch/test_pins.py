@@ -10,7 +10,7 @@ from kvorum.base.runtime.memory import shares
 from kvorum.node.apply import event_feed
 from kvorum.node.apply.reads.pieces import MAX_STALL_S
 from kvorum.node.apply.watch_pins import BURST_PIN_S, WatchPins
-from kvorum.node.front.watch.service import WatchStream
+from kvorum.node.front.watch.stream import WatchStream
 from kvorum.node.links.events import POSITIONS, Item, Positions
 from tests.node.watch.assembly import World, create_watch, revisions
 from tests.servers import start_in_process

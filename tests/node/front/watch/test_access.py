@@ -6,7 +6,7 @@ from kvorum import errors
 from kvorum.base.protocol import access_losses
 from kvorum.base.protocol.access_losses import EVERYTHING, MAX_CHECKS, Loss, LossLog, Suspicion
 from kvorum.node.front.watch import access
-from kvorum.node.front.watch.service import REVOKED_REASON
+from kvorum.node.front.watch.stream import REVOKED_REASON
 from kvorum.node.links.requests import AuthMethod, Op, pack_user
 from kvorum.node.links.watch_checks import decode_checks, name_of
 from kvorum.pb.relay_pb2 import WatchVerdict
