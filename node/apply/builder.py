@@ -170,7 +170,7 @@ class ApplyComponents:
             SnapshotResults(self.checkpoints, self.backups, links),
             Periodic(store.mvcc.deltas.evict_idle),
             Periodic(self.reads.lists.evict_idle),
-            Periodic(self.reads.sender.expire),
+            Periodic(self.reads.expire_pins),
             self.stored_state,
             AutoCompaction(machine.default, retention, leadership, proposals, logger),
             Periodic(lambda _now: self.reads.leases.retry_waiting(), before_serving=False),

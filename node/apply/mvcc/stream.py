@@ -9,10 +9,10 @@ from typing import Any, Final
 from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.message import HeaderEncoder, encode_repeated, key_of, strip_value
-from kvorum.node.apply.mvcc.past import PastRange
+from kvorum.node.apply.mvcc.past import PastRange, Pinned
 from kvorum.node.apply.mvcc.ranges import ALL_ROWS, check_revision, key_values
 from kvorum.node.apply.mvcc.sorting import SORT_KEYS
-from kvorum.node.apply.mvcc.state import MvccState, key_interval
+from kvorum.node.apply.mvcc.state import MvccState, Pin, key_interval
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest
 from kvorum.pb.varint import varint
@@ -30,6 +30,7 @@ class RangeStream:
 
     All messages show the requested revision or, for 0, the revision at creation (RS5). The stream may hold a database
     view between steps. `release` drops it when the client stalls, at the cost of scanning past versions on resume.
+    Until `unpin`, compaction does not delete its revision.
 
     A sort target other than the key, without an order, sorts ascending as Range does (R14), after buffering the rows.
     """
@@ -45,6 +46,7 @@ class RangeStream:
         "_max_request_bytes",
         "_mvcc",
         "_past",
+        "_pin",
         "_read_revision",
         "_remaining",
         "_request",
@@ -66,6 +68,7 @@ class RangeStream:
         self._max_request_bytes = max_request_bytes
         self._header_revision = mvcc.revision
         self._read_revision = request.revision if request.revision > 0 else self._header_revision
+        self._pin: Pin | None = mvcc.pin(self._read_revision)
         self._start, self._end = key_interval(request.key, request.range_end)
         self._count = -1
         self._remaining = 0
@@ -156,6 +159,15 @@ class RangeStream:
         if self._chunk:
             self._start = key_of(self._chunk[-1]) + b"\0"
 
+    @property
+    def delays_compaction(self) -> bool:
+        return self._pin is not None and self._read_revision < self._mvcc.compacted_revision
+
+    def unpin(self) -> None:
+        """Lets compaction proceed. The stream then fails if it still needs the deleted history."""
+        self._pin = None
+        self.release()
+
     def _open_source(self, rows: int) -> bool:
         mvcc = self._mvcc
         if self._read_revision == mvcc.revision:
@@ -164,9 +176,10 @@ class RangeStream:
             self._source = key_values(mvcc, self._request, mvcc.current.scan(first, last))
             return True
         if self._past is None:
-            if self._read_revision < mvcc.compacted_revision:
+            pinned = None if self._pin is None else Pinned(self._read_revision)
+            if pinned is None and self._read_revision < mvcc.compacted_revision:
                 raise ApiError(errors.COMPACTED)
-            self._past = PastRange(mvcc, self._start, self._end, self._read_revision, ALL_ROWS, rows)
+            self._past = PastRange(mvcc, self._start, self._end, self._read_revision, ALL_ROWS, rows, pinned)
         if not self._past.advance(rows):
             return False
         self._set_count(self._past.count())
@@ -196,7 +209,7 @@ class RangeStream:
                 self._chunk_rows = max(1, self._chunk_rows // 2)
         if self._remaining == 0:
             self.done = True
-            self.release()
+            self.unpin()
             more = 0 < self._request.limit < self._count and not self._request.count_only
             body = b"".join(
                 (

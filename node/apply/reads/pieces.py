@@ -47,6 +47,14 @@ class _Response:
     delays_since: float | None = None
 
 
+def must_yield_to_compaction(paused_at: float | None, delays_since: float | None, now: float) -> bool:
+    """Whether a response loses its pin. `paused_at`: since when it has had no credit, if it has none. `delays_since`:
+    since when a compaction has waited for it, if one does."""
+    if delays_since is None:
+        return False
+    return now - delays_since >= MAX_STALL_S or (paused_at is not None and now - paused_at >= COMPACTION_STALL_S)
+
+
 class PieceSender:
     def __init__(self, outbox: Outbox, backlog: DeferredWork, now: Callable[[], float]) -> None:
         self._outbox = outbox
@@ -93,10 +101,7 @@ class PieceSender:
             pinned = response.pinned_revision
             if pinned is not None and response.delays_since is None:
                 response.delays_since = now if response.keyspace.store.compacted_revision > pinned else None
-            if stalled_s >= MAX_STALL_S or (
-                response.delays_since is not None
-                and (stalled_s >= COMPACTION_STALL_S or now - response.delays_since >= MAX_STALL_S)
-            ):
+            if stalled_s >= MAX_STALL_S or must_yield_to_compaction(response.paused_at, response.delays_since, now):
                 self._fail(front, sequence, errors.RESPONSE_NOT_READ)
 
     def close(self) -> None:

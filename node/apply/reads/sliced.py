@@ -30,7 +30,7 @@ from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.mvcc.stream import RangeStream
 from kvorum.node.apply.mvcc.txn import UnfinishedResponse
 from kvorum.node.apply.outbox import Outbox, Requester
-from kvorum.node.apply.reads.pieces import PieceSender
+from kvorum.node.apply.reads.pieces import PieceSender, must_yield_to_compaction
 from kvorum.node.apply.reads.shared_lists import (
     MAX_FRONT_COPY_BYTES,
     EventsKey,
@@ -90,6 +90,7 @@ class _StreamState:
     stream: RangeStream | None = None
     credit: int = CREDIT_WINDOW
     paused_at: float | None = None
+    delays_since: float | None = None
     is_cancelled: bool = False
 
 
@@ -138,6 +139,16 @@ class SlicedReads:
         self.sender.close()
         self._cancellable.clear()
         self._streams.clear()
+
+    def expire_pins(self, now: float) -> None:
+        """Lets compactions pass the responses and streams that have stalled. Call it periodically."""
+        self.sender.expire(now)
+        for state in self._streams.values():
+            if state.stream is None or not state.stream.delays_compaction:
+                continue
+            state.delays_since = state.delays_since or now
+            if must_yield_to_compaction(state.paused_at, state.delays_since, now):
+                state.stream.unpin()
 
     def send_long_reply(self, keyspace: KeyspaceMachine, front: int, sequence: int, pieces: list[bytes]) -> None:
         """Sends a response that is large, or that still has to read a transaction's ranges."""

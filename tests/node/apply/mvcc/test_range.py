@@ -14,7 +14,7 @@ from kvorum.node.apply.mvcc import past
 from kvorum.node.apply.mvcc.ranges import RangeRead
 from kvorum.node.apply.mvcc.store import SMALL_ROWS
 from kvorum.pb.mvcc_pb2 import KeyValue
-from kvorum.pb.rpc_pb2 import RangeRequest, RangeStreamResponse
+from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, RangeStreamResponse
 from tests.node.apply.mvcc.store import MAX_REQUEST_BYTES, StoreUnderTest, finish, keys
 
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
@@ -395,13 +395,35 @@ def test_stream_ignores_writes_between_chunks(large: StoreUnderTest, release: bo
     assert (response.header.revision, response.count) == (revision, 1500)
 
 
-def test_stream_fails_if_compacted_midway(large: StoreUnderTest) -> None:
+@pytest.mark.parametrize("deleted_keys", [b"", b"\0"], ids=["few changes", "many changes"])
+def test_begun_stream_completes_before_its_revision_is_compacted(large: StoreUnderTest, deleted_keys: bytes) -> None:
+    request = RangeRequest(key=b"\0", range_end=b"\0")
+    expected = large.store.begin_range_stream(request.SerializeToString(), MAX_REQUEST_BYTES)
+    expected_messages = []
+    while not expected.done:
+        expected_messages.append(expected.step(1000))
+    stream = large.store.begin_range_stream(request.SerializeToString(), MAX_REQUEST_BYTES)
+    messages = [stream.step(1000)]
+    large.store.delete_range(DeleteRangeRequest(key=b"\0", range_end=deleted_keys).SerializeToString())
+    large.put(b"k")
+    large.compact(large.revision)
+    large.commit()
+    while not stream.done:
+        assert not large.store.compaction.step(1_000_000)
+        if (message := stream.step(1000)) is not None:
+            messages.append(message)
+            stream.release()
+    assert messages == list(filter(None, expected_messages))
+    large.delete_compacted()
+
+
+def test_stream_without_its_pin_fails_if_compacted_midway(large: StoreUnderTest) -> None:
     """RS11: the error comes after partial data."""
     stream = large.store.begin_range_stream(
         RangeRequest(key=b"\0", range_end=b"\0").SerializeToString(), MAX_REQUEST_BYTES
     )
     assert stream.step(1000) is not None
-    stream.release()
+    stream.unpin()
     large.put(b"k")
     large.compact(large.revision)
     with pytest.raises(ApiError) as raised:

@@ -547,6 +547,26 @@ def test_stream_without_credit_holds_no_task_until_resumed_or_cancelled(under_te
     assert under_test.long_reads == 0
 
 
+@pytest.mark.parametrize(
+    ("stalled_s", "code"), [(COMPACTION_STALL_S - 1, MORE), (COMPACTION_STALL_S, Code.OUT_OF_RANGE)]
+)
+def test_compaction_waits_for_a_stream_until_its_client_has_stalled(
+    under_test: ReadsUnderTest, stalled_s: float, code: int
+) -> None:
+    under_test.fill(1000)
+    sequence = FIRST_READ_SEQUENCE + 9
+    read = pack_read(Op.RANGE_STREAM, sequence, get(b"k", b"l")[1], DEFERRABLE)
+    under_test.reads.on_frame(unpack_frame(pack_frame(FRONT, Kind.READS, 0, read)))
+    under_test.run_once()
+    under_test.clock.now_s += 2 * STREAM_VIEW_S
+    under_test.request()
+    under_test.fill(1)
+    under_test.machine.store.compact_to(under_test.machine.store.revision)
+    under_test.clock.now_s += stalled_s
+    under_test.reads.expire_pins(under_test.clock.now_s)
+    assert under_test.request((Op.STREAM_CREDIT, STREAM_CREDIT.pack(sequence, 1)))[-1][:2] == (9, code)
+
+
 @pytest.fixture
 def large_values(under_test: ReadsUnderTest) -> ReadsUnderTest:
     """A small value at "j", and 20 of 512 KiB after it."""
