@@ -1,6 +1,7 @@
 """Two members get the same requests, one of them with a fast path turned off. Their bytes must be the same."""
 
 import random
+from math import inf
 from unittest.mock import Mock
 
 import pytest
@@ -11,6 +12,7 @@ from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.mvcc import store
 from kvorum.node.apply.mvcc.pointers import HISTORY_ROW
+from kvorum.node.apply.reads import dispatch
 from kvorum.node.apply.reads.dispatch import ReadDispatcher
 from kvorum.node.links.frames import Kind, pack_frame, unpack_frame
 from kvorum.node.links.requests import (
@@ -57,7 +59,9 @@ READS = (
 
 
 @pytest.fixture
-def members(tmp_path):
+def members(tmp_path, monkeypatch):
+    """Neither time nor the size of the replies ends an iteration, so one iteration serves a whole frame."""
+    monkeypatch.setattr(dispatch, "REPLY_BUDGET_BYTES", inf)
     pair = [ParkingMember(tmp_path / name) for name in ("fast", "general")]
     for member in pair:
         member.tick_s = 0.0
