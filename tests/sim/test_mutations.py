@@ -411,12 +411,12 @@ PLANTED = [
     (rewrites_without_dropping_failed_pages, Theme.DISKS, 3),
     (caches_revoked_permissions, Theme.ANYTHING, 2),
     (accepts_tokens_after_password_change, Theme.ANYTHING, 47),
-    (delivers_events_before_the_verdict, Theme.ANYTHING, 1),
+    (delivers_events_before_the_verdict, Theme.ANYTHING, 13),
     (snapshots_only_flushed_data, Theme.ANYTHING, 3),
     (v2_reads_ignore_quorum, Theme.ANYTHING, 60),
     (v2_keys_expire_early, Theme.ANYTHING, 4),
     (v2_loses_event_history_on_restart, Theme.ANYTHING, 31),
-    (v2_watch_misses_parent_deletion, Theme.ANYTHING, 34),
+    (v2_watch_misses_parent_deletion, Theme.ANYTHING, 55),
     (parked_request_sees_later_alarm, Theme.TENANTS, 2),
     (reads_overtake_parked_requests, Theme.TENANTS, 7),
     (repeats_half_written_request_after_crash, Theme.TENANTS, 18),
@@ -537,7 +537,7 @@ PLANTED_FOR_PROXIES = [
     (ignores_revocations_of_joined_cluster, "although the client is cut off", 13),
     (sends_calls_before_reading_revocations, "although the client is cut off", 1),
     (moves_open_connection_to_default_keyspace, GUEST, 1),
-    (ignores_lost_permissions, "after it had lost the permission", 1),
+    (ignores_lost_permissions, "after it had lost the permission", 8),
 ]
 
 
