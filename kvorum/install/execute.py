@@ -15,8 +15,9 @@ from kvorum.base.net.http import Connection
 from kvorum.base.runtime.durable_files import durable_file, sync_entry
 from kvorum.install import steps
 from kvorum.install.cluster import HEALTH_WAIT_S, RestartLock
+from kvorum.install.file_list import copy_listed
 from kvorum.install.host import account, run, unit_properties
-from kvorum.install.layout import ETC, FILE_LIST, PREVIOUS, RELEASES, UNITS, is_within
+from kvorum.install.layout import ETC, PREVIOUS, RELEASES, UNITS, is_within
 
 POLL_S: Final = 0.2
 SHORT_WAIT_S: Final = 15.0
@@ -109,34 +110,18 @@ def _make_parents(path: Path) -> Path:
 
 
 def _copy_release(source: Path, path: Path) -> None:
-    """Copies the archive's own files, and none that the operator has put beside them, such as a secret.
-
-    The copy has neither the modes nor the SELinux labels of the directory in which the archive was unpacked.
-    """
-    names = (source / FILE_LIST).read_text(encoding="utf-8").splitlines()
+    """A release gets its name only once it is complete."""
     part = _make_parents(Path(f"{path}.part"))
     if part.exists():
         shutil.rmtree(part)
     part.mkdir()
     try:
-        for name in names:
-            _copy_entry(source / name, part / name)
-    except OSError:  # On a full disk, the member needs the space back.
+        copy_listed(source, part)
+    except (OSError, CommandFailed):  # On a full disk, the member needs the space back.
         shutil.rmtree(part)
         raise
     run("sync", "--file-system", str(part))
     sync_entry(part.rename(path))
-
-
-def _copy_entry(entry: Path, copy: Path) -> None:
-    """Copies a file, a link, or a directory without its contents. Skips one that the operator has deleted."""
-    if entry.is_symlink():
-        copy.symlink_to(entry.readlink())
-    elif entry.is_dir():
-        copy.mkdir()
-    elif entry.exists():
-        shutil.copyfile(entry, copy)
-        copy.chmod(0o755 if entry.stat().st_mode & 0o100 else 0o644)
 
 
 def _restart(unit: str) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum import __version__
-from kvorum.install.layout import FILE_LIST
+from kvorum.install.file_list import write_file_list
 from ops.archive.components import add_standard_texts, conda_components, python_components, write_components
 from ops.archive.portability import GLIBC_MINOR, problems
 
@@ -150,15 +150,6 @@ def assemble(root: Path, tools: Path) -> Path:
         options = ("-qf", f"--invalidation-mode={mode}", "-s", str(root), "-p", NO_PREFIX)
         run(prefix / "bin/python", "-I", "-B", "-m", "compileall", *options, directory)
     return wheel
-
-
-def write_file_list(root: Path) -> None:
-    """Lists the archive's entries for the installer, each directory before its contents.
-
-    The list names itself first, so that even an interrupted copy shows that it has no other files.
-    """
-    names = sorted(path.relative_to(root) for path in root.rglob("*"))
-    (root / FILE_LIST).write_text("".join(f"{name}\n" for name in (FILE_LIST, *names)), encoding="utf-8")
 
 
 def check(root: Path, readelf: str | Path) -> None:

@@ -60,7 +60,8 @@ def test_missing_extra_is_reported_with_the_archives_wheel(root, host):
 
 
 def test_archive_lists_exactly_its_own_files(root):
-    assert sorted(root / name for name in (root / FILE_LIST).read_text().splitlines()) == sorted(root.rglob("*"))
+    names = [line.partition("\t")[0] for line in (root / FILE_LIST).read_text().splitlines()]
+    assert sorted(root / name for name in names) == sorted(root.rglob("*"))
 
 
 def test_archive_has_a_checksum_units_and_dashboards(root):

@@ -2,6 +2,7 @@
 
 import copy
 import json
+import stat
 from pathlib import Path, PurePath
 from typing import NamedTuple
 
@@ -82,7 +83,8 @@ class FakeMachine:
 
     def info(self, path):
         file = self.files.get(path)
-        return file and FileInfo(0o600 if file.owner else 0o644, file.modified_s)
+        kind = stat.S_IFDIR if file and file.content is None else stat.S_IFREG
+        return file and FileInfo(kind | (0o600 if file.owner else 0o644), file.modified_s)
 
     def entries(self, directory):
         return sorted(path.rpartition("/")[2] for path in self.files if path.rpartition("/")[0] == directory)

@@ -1,17 +1,26 @@
 """The operator's files in an unpacked archive never become public, and earlier copies of them become private."""
 
+import hashlib
 import os
+from base64 import urlsafe_b64encode
 from pathlib import Path
 
 import pytest
 
+from kvorum.base.cli.commands import CommandFailed
 from kvorum.install import plan, steps
 from kvorum.install.execute import apply
+from kvorum.install.file_list import write_file_list
 from kvorum.install.layout import FILE_LIST, GATEWAY, MEMBER, PROXY, RELEASES
-from ops.archive.build import write_file_list
 from tests.kvorum.install.machine import NEW, OLD, installed, release
 
+PACKAGES = "python/lib/python3.14/site-packages"
+TEMPLATES = ("monitoring/prometheus.yml", f"{PACKAGES}/kvorum/monitoring/prometheus.yml")
 OWN = (
+    *TEMPLATES,
+    f"{PACKAGES}/kvorum/__init__.py",
+    "python/lib/libssl.so.3",
+    "python/lib/python3.14/LICENSE.txt",
     "COMPONENTS.txt",
     "kvorum-0.31.0-py3-none-any.whl",
     "bin/kvorumctl",
@@ -31,6 +40,11 @@ FOREIGN = {
     "monitoring/tls/prometheus.key": "monitoring/tls",
     "python/backup.keys": "python/backup.keys",
     "python/lib/python3.14/root.key": "python/lib/python3.14/root.key",
+    "licenses/root.p12": "licenses/root.p12",
+    "licenses/openssl/password": "licenses/openssl/password",
+    "python/lib/pw.txt": "python/lib/pw.txt",
+    "python/lib/python3.14/pw.txt": "python/lib/python3.14/pw.txt",
+    f"{PACKAGES}/kvorum/monitoring/token": f"{PACKAGES}/kvorum/monitoring/token",
 }
 """Each of the operator's files, and the entry that is reported for it."""
 
@@ -48,8 +62,24 @@ def tree(root):
 def with_old_copy(*names, role=MEMBER):
     machine = installed(role)
     for name in (*OWN, *names):
-        machine.put(f"{OLD.path}/{name}", name)
+        machine.put(f"{OLD.path}/{name}", "as shipped")
+    digest = urlsafe_b64encode(hashlib.sha256(b"as shipped").digest()).decode().rstrip("=")
+    record = f"kvorum/monitoring/prometheus.yml,sha256={digest},10\nkvorum-0.31.0.dist-info/RECORD,,\n"
+    machine.put(f"{OLD.path}/{PACKAGES}/kvorum-0.31.0.dist-info/RECORD", record)
     return machine
+
+
+def copy_after_edit(tmp_path, name, mode):
+    """Returns the copy of an archive that was unpacked with umask 077, and in which one file was edited."""
+    source, copy = tmp_path / "unpacked", tmp_path / "copy"
+    create(source, OWN)
+    write_file_list(source)
+    for path in source.rglob("*"):
+        path.chmod(0o700 if path.is_dir() else 0o600)
+    (source / name).write_text("password: secret")
+    (source / name).chmod(mode)
+    apply(steps.CopyRelease(str(source), str(copy)))
+    return copy
 
 
 def warnings(changes):
@@ -70,6 +100,37 @@ def test_copy_of_a_release_has_only_the_archives_files(tmp_path):
     assert tree(copy) == archive - {Path("monitoring/alerts.yml")}
     assert (copy / "bin/kvorumctl").stat().st_mode & 0o777 == 0o755
     assert (copy / "python/bin/python").readlink() == Path("python3.14")
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("mode", [0o600, 0o644], ids=["private", "protected by its directory"])
+@pytest.mark.parametrize("name", [*TEMPLATES, "COMPONENTS.txt"])
+def test_only_the_edited_file_is_private_in_the_copy(tmp_path, name, mode):
+    copy = copy_after_edit(tmp_path, name, mode)
+    assert {own: (copy / own).stat().st_mode & 0o777 for own in OWN} == dict.fromkeys(OWN, 0o644) | {name: 0o600}
+    assert (copy / name).read_text() == "password: secret"
+
+
+@pytest.mark.live
+def test_patched_program_stays_readable_for_the_servers(tmp_path):
+    name = f"{PACKAGES}/kvorum/__init__.py"
+    assert (copy_after_edit(tmp_path, name, 0o644) / name).stat().st_mode & 0o777 == 0o644
+
+
+@pytest.mark.live
+def test_edited_private_program_is_rejected(tmp_path):
+    with pytest.raises(CommandFailed, match="bin/kvorumctl is edited and private"):
+        copy_after_edit(tmp_path, "bin/kvorumctl", 0o700)
+    assert [path.name for path in tmp_path.iterdir()] == ["unpacked"]
+
+
+@pytest.mark.parametrize("name", TEMPLATES)
+def test_earlier_copy_of_an_edited_template_is_made_private_and_reported(name):
+    machine, path = with_old_copy(), f"{OLD.path}/{name}"
+    machine.put(path, "password: secret")
+    (warning,) = warnings(machine.run(plan.upgrade, NEW))
+    assert warning.splitlines()[1:-1] == [f"  {path}"]
+    assert not machine.can_access("nobody", path)
 
 
 @pytest.mark.parametrize("name", FOREIGN)
