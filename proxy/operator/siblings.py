@@ -21,7 +21,7 @@ from kvorum.pb.rpc_pb2 import Member, MemberListResponse
 from kvorum.proxy.operator.own_calls import OWN_CALL_FIELDS, Spawn
 from kvorum.proxy.settings.config import ProxyConfig
 from kvorum.proxy.settings.namespaces_file import NamespacesFile
-from kvorum.proxy.settings.own_names import is_alias
+from kvorum.proxy.settings.own_names import expand_wildcards, is_alias
 from kvorum.server.clients.merge import FORGET_S, QUERY_TIMEOUT_S
 
 CURRENT_S: Final = 1.0
@@ -139,7 +139,10 @@ class Siblings:
     async def _find_aliases(self) -> None:
         """A client that has dialed another name of this proxy has no gateway either."""
         host, port = split_host_port(self._status().client_url.removeprefix("https://")) or ("", "")
-        names = [name.lower() for name in self._hosts() if "*" not in name]
+        hosts = [name.lower() for name in self._hosts()]
+        names = [name for name in hosts if "*" not in name]
+        if wildcards := [name for name in hosts if name.startswith("*.")]:
+            names += await asyncio.to_thread(expand_wildcards, wildcards, host, await _resolve(host))
         own, *others = await asyncio.gather(*map(_resolve, (host, *names)))
         same = [name for name, addresses in zip(names, others, strict=True) if is_alias(name, addresses, host, own)]
         self.aliases = {f"[{name}]:{port}" if ":" in name else f"{name}:{port}" for name in same}

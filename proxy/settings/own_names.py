@@ -4,13 +4,15 @@ A machine often resolves its own name to a loopback address, whereas its clients
 """
 
 import socket
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
 
 from kvorum.base.net.urls import ip_text
 
 _LOCALHOST: Final = frozenset(("127.0.0.1", "::1"))
+_DEBIAN_OWN_ADDRESS: Final = "127.0.1.1"
 
 
 def is_machine_name(name: str, addresses: Collection[str]) -> bool:
@@ -43,6 +45,21 @@ def is_alias(name: str, addresses: Collection[str], own_host: str, own_addresses
     if is_machine_name(own_host, own_addresses):  # So the proxy's real address is unknown.
         return any(map(_is_interface_address, addresses))
     return not set(addresses).isdisjoint(own_addresses)
+
+
+def expand_wildcards(wildcards: Iterable[str], own_host: str, own_addresses: Collection[str]) -> list[str]:
+    """Returns the names under these wildcards that begin like a name of this machine. It blocks for reverse lookups.
+
+    Each is only a candidate for `is_alias`. A client's authority is not one, so that clients cause no lookups of names
+    that they choose, and the other proxies learn the aliases before any client has dialed them.
+    """
+    names = [own_host, socket.gethostname()]
+    for address in (_DEBIAN_OWN_ADDRESS, *own_addresses):
+        with suppress(OSError, UnicodeError):  # Many addresses have no name.
+            name, further_names, _ = socket.gethostbyaddr(address)
+            names += [name, *further_names]
+    labels = {name.partition(".")[0].lower() for name in names if not ip_text(name)}
+    return [label + wildcard.removeprefix("*") for wildcard in wildcards for label in sorted(labels)]
 
 
 def _is_interface_address(address: str) -> bool:

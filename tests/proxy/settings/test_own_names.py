@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvorum.base.net.urls import ip_text
 from kvorum.proxy.operator.siblings import Siblings
 from kvorum.proxy.settings import own_names
 from tests.proxy.command_line import config_of, started_configs
@@ -21,6 +22,15 @@ HOSTS = {
     "in-dns": "10.0.0.20",
     "balancer": "10.0.0.99",
 }
+UNDER_WILDCARD = {
+    "debian.ex.test": "127.0.1.1",
+    "cloud.ex.test": "10.0.0.20",
+    "in-dns.ex.test": "10.0.0.20",
+    "gateway.ex.test": "127.0.0.1",
+    "balancer.ex.test": "10.0.0.99",
+    "debian.balanced.test": "10.0.0.99",
+}
+REVERSE = {"127.0.1.1": ("debian.lan", ["debian"]), "10.0.0.20": ("in-dns.ex.test", ["balancer.ex.test"])}
 CERTIFICATE = (*HOSTS, "127.0.0.1", "10.0.0.20", "unknown", "*.example.org")
 DIRECT = {"debian", "debian.example.org", "cloud.example.org", "in-dns", "10.0.0.20"}
 
@@ -30,24 +40,41 @@ def machine(monkeypatch):
     """It has the address 10.0.0.20, and the host name `cloud`."""
 
     def getaddrinfo(host, *_arguments, **_options):
-        if host == "unknown":
+        address = ip_text(host) or (HOSTS | UNDER_WILDCARD).get(host)
+        if not address:
             raise socket.gaierror
-        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (HOSTS.get(host, host), 0))]
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (address, 0))]
 
+    def gethostbyaddr(address):
+        if address not in REVERSE:
+            raise socket.herror
+        return *REVERSE[address], [address]
+
+    monkeypatch.setattr(socket, "gethostbyaddr", gethostbyaddr)
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
     monkeypatch.setattr(socket, "gethostname", lambda: "cloud")
     monkeypatch.setattr(own_names, "_is_interface_address", lambda address: address == "10.0.0.20")
 
 
-@pytest.mark.parametrize("own_host", ["10.0.0.20", "in-dns", "debian", "cloud.example.org"])
-def test_aliases_are_the_machines_names_but_not_those_of_a_gateway_or_balancer(own_host):
+def aliases_of(own_host, certificate):
     async def find():
         own = SimpleNamespace(client_url=f"https://{own_host}:1")
-        siblings = Siblings(None, lambda: own, lambda: CERTIFICATE, asyncio.create_task)
+        siblings = Siblings(None, lambda: own, lambda: certificate, asyncio.create_task)
         await siblings.look_up_aliases()
         return siblings.aliases
 
-    assert asyncio.run(find()) == {f"{name}:1" for name in DIRECT}
+    return asyncio.run(find())
+
+
+@pytest.mark.parametrize("own_host", ["10.0.0.20", "in-dns", "debian", "cloud.example.org"])
+def test_aliases_are_the_machines_names_but_not_those_of_a_gateway_or_balancer(own_host):
+    assert aliases_of(own_host, CERTIFICATE) == {f"{name}:1" for name in DIRECT}
+
+
+@pytest.mark.parametrize("own_host", ["10.0.0.20", "in-dns"])
+def test_wildcard_covers_the_machines_names_but_not_those_of_a_gateway_or_balancer(own_host):
+    aliases = aliases_of(own_host, ("*.EX.test", "*.balanced.test"))
+    assert aliases == {"debian.ex.test:1", "cloud.ex.test:1", "in-dns.ex.test:1"}
 
 
 @pytest.mark.parametrize("name", CERTIFICATE[:-1])
