@@ -1,4 +1,4 @@
-"""Protects a client port from the web pages in its users' browsers: CORS and the Host header (J28-J30).
+"""Protects a port from the web pages in its users' browsers: CORS and the Host header (J28-J30).
 
 A page of another site can send requests to any address that its browser reaches. With DNS rebinding, its own host name
 leads there, so that the browser takes the server for the page's origin. Only the Host header reveals that.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvorum.base.net.urls import is_ip
 from kvorum.base.wire.exchange import NO_SNIFF, TEXT, Exchange, Fields, Request, field_value
@@ -66,9 +66,8 @@ class HttpAccess:
 
     def admit(self, exchange: Exchange) -> Request | None:
         """Returns the request with its CORS response headers, or None if a response was already sent."""
-        is_from_page = _is_browser(exchange.headers) and not _is_monitoring(exchange)
-        if rejection := self._host_rejection(exchange, is_from_page):
-            exchange.respond(421, (TEXT, NO_SNIFF), rejection.encode())
+        is_from_page = _is_from_page(exchange)
+        if not self.admit_host(exchange, is_from_page):
             return None
         cors_headers = self._cors_headers(exchange, is_from_page)
         if exchange.method == "OPTIONS":
@@ -81,6 +80,13 @@ class HttpAccess:
             request.text(403, CROSS_ORIGIN_TEXT)
             return None
         return request
+
+    def admit_host(self, exchange: Exchange, is_from_page: bool) -> bool:
+        """Returns whether the Host header is allowed, and otherwise responds."""
+        rejection = self._host_rejection(exchange, is_from_page)
+        if rejection:
+            exchange.respond(421, (TEXT, NO_SNIFF), rejection.encode())
+        return not rejection
 
     def _host_rejection(self, exchange: Exchange, is_from_page: bool) -> str:
         """The text that rejects the request's Host header, or an empty one."""
@@ -103,6 +109,17 @@ class HttpAccess:
         return (*_ALLOWED, (_ALLOW_ORIGIN, origin.encode())) if origin is not None and origin in self._origins else ()
 
 
+class RebindingGuard(NamedTuple):
+    """The router of a read-only port. It checks only browsers, because --host-whitelist must not lock out peers."""
+
+    access: HttpAccess
+    serve: Callable[[Exchange], None]
+
+    def handle(self, exchange: Exchange) -> None:
+        if not _is_from_page(exchange) or self.access.admit_host(exchange, is_from_page=True):
+            self.serve(exchange)
+
+
 def one_of(addresses: Iterable[str]) -> Callable[[str], bool]:
     """Returns a function that tells whether a Host header names one of these hosts, addresses or URLs."""
     names = {_normalize(address.rpartition("://")[2].partition("/")[0]) for address in addresses} - {""}
@@ -111,6 +128,10 @@ def one_of(addresses: Iterable[str]) -> Callable[[str], bool]:
 
 def _normalize(host: str) -> str:
     return host_name(host).strip("[]").removesuffix(".").lower()
+
+
+def _is_from_page(exchange: Exchange) -> bool:
+    return _is_browser(exchange.headers) and not _is_monitoring(exchange)
 
 
 def _is_browser(headers: Fields) -> bool:

@@ -40,6 +40,7 @@ from kvorum.node.raft.start import Stopped, open_log
 from kvorum.node.raft.wal.activity import DiskActivity
 from kvorum.node.raft.wal.errors import LogDamaged, LogUnreadable
 from kvorum.node.raft.wal.log import WriteAheadLog
+from kvorum.server.http_access import HttpAccess, one_of
 
 LATE_TICKS: Final = 2
 """A heartbeat this many intervals late is logged: the machine is overloaded or the timeouts are too short."""
@@ -179,6 +180,7 @@ class RaftProcess:
             v2_stats=v2_stats,
             membership_index=lambda: self.driver.membership_index,
             advertised_urls=tuple(map(str, child.config.initial_advertise_peer_urls)),
+            http_access=HttpAccess(hosts=child.config.host_whitelist, is_own_host=one_of(child.config.own_hosts)),
         )
         snapshots = SnapshotFiles(self._receiver, child.config.snap_path)
         cpu = CpuPressure(time.monotonic)

@@ -50,7 +50,7 @@ from kvorum.proxy.settings.dialing import dial_options
 from kvorum.proxy.settings.tls import reloading_listen_context
 from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
 from kvorum.server.grpc_metrics import grpc_metrics
-from kvorum.server.http_access import HttpAccess, one_of
+from kvorum.server.http_access import HttpAccess, RebindingGuard, one_of
 from kvorum.server.json_api.gateway import JsonGateway
 
 DRAIN_S: Final = 5.0
@@ -95,7 +95,8 @@ class Proxy:
         keyspaces = self._keyspaces = self.services.keyspaces
         self._prober = keyspaces.probers[0]
         pages = HttpRoutes(config, self.upstream, keyspaces, self._worker_metrics, self._profiles, self.spawn, logger)
-        self._pages, operator_pages = pages, OperatorRoutes(pages)
+        self._pages = pages
+        operator_pages = RebindingGuard(_operator_access(config), OperatorRoutes(pages).handle)
         limits = server_limits(config)
         self._side_thread = SideThread(self._loop)
         self._gateway: JsonGateway | None = None
@@ -389,3 +390,10 @@ async def _run(worker: WorkerContext, logger: Logger, control: Control) -> None:
         proxy.abort()
         raise failures[0]
     await proxy.stop()
+
+
+def _operator_access(config: ProxyConfig) -> HttpAccess:
+    """The rules for browsers at --metrics-addr."""
+    url = config.metrics_addr
+    is_own_host = one_of((config.listen_addr, config.advertise_client_url, url.host if url else ""))
+    return HttpAccess(hosts=config.host_whitelist, tls=url is not None and url.is_secure, is_own_host=is_own_host)

@@ -2,10 +2,12 @@
 
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
+from types import SimpleNamespace
 
 import pytest
 
-from tests.servers import start_in_process, start_in_process_proxy
+from kvorum.embed.ports import Port
+from tests.servers import start_in_process, start_in_process_proxy, start_kvorum, start_proxy
 
 BROWSER = {"User-Agent": "Mozilla/5.0"}
 OTHER_SITE = BROWSER | {"Origin": "http://evil.example", "Content-Type": "text/plain"}
@@ -96,3 +98,25 @@ def test_J30_proxy_admits_a_browser_at_a_tenant_authority(tmp_path):
         proxy = start(stack, "proxy", {"namespaces-file": str(tmp_path / "tenants.yaml")})
         for host, status in (("A.example:23790", 200), ("b.example:23790", 421)):
             assert request(proxy, "POST", "/v3/kv/range", BROWSER | {"Host": host})[0] == status
+
+
+@pytest.mark.live
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [{}, {"host-whitelist": "127.0.0.1"}], ids=["default", "whitelist"])
+@pytest.mark.parametrize("role", ["member", "proxy"])
+def test_J30_peer_port_and_metrics_address_reject_only_a_rebound_page(role, flags):
+    with ExitStack() as stack:
+        if role == "member":
+            address = stack.enter_context(start_kvorum(flags)).peer_address
+            paths = "/members", "/members/hashkv"
+        else:
+            address = f"127.0.0.1:{stack.enter_context(Port()).number}"
+            paths = "/debug/pprof/", "/debug/pprof/profile"
+            profiling = {"metrics-addr": f"http://{address}", "enable-pprof": "true"}
+            stack.enter_context(start_proxy([start(stack, "member").address], profiling | flags))
+        port = SimpleNamespace(address=address)
+        for path in paths:
+            assert request(port, "GET", path, REBOUND)[0] == 421
+        assert request(port, "GET", paths[0], BROWSER)[0] == 200
+        assert request(port, "GET", paths[0], {"Host": "any.example"})[0] == 200
+        assert request(port, "GET", "/version", REBOUND)[0] == 200

@@ -37,6 +37,7 @@ from kvorum.node.raft.peers.tls import address_mismatch, addresses_of, certifica
 from kvorum.node.raft.transport import TransportHandlers
 from kvorum.node.tls import reloading_client_context, reloading_server_context
 from kvorum.pb.rpc_pb2 import Member
+from kvorum.server.http_access import HttpAccess, RebindingGuard
 
 if TYPE_CHECKING:
     from kvorum.node.raft.peers.v2_stats import V2Stats
@@ -76,10 +77,12 @@ class PeerTransport:
         v2_stats: V2Stats | None = None,
         membership_index: Callable[[], int] = lambda: 0,
         advertised_urls: Sequence[str] = (),
+        http_access: HttpAccess | None = None,
     ) -> None:
         """Takes ownership of the bound `listeners`. `members`, `cluster_version`, `store_format` and `request_hash`
         back the peer HTTP endpoints. `routes` and `unary_routes` add gRPC methods, `send_snapshot` implements
-        `Transport.send_snapshot`, and `extra_metrics` adds metrics. https and unixs URLs require `tls`."""
+        `Transport.send_snapshot`, and `extra_metrics` adds metrics. https and unixs URLs require `tls`. On the others,
+        `http_access` has the host names that a browser may use."""
         self.identity = identity
         self.loop = asyncio.get_running_loop()
         self.removed: Collection[int] = frozenset()
@@ -100,6 +103,7 @@ class PeerTransport:
         self._url_indexes: dict[int, int] = {}  # for peers that have sent their own URLs, the log index of those
         self._incoming = IncomingStreams(self)
         self._http_routes = PeerRoutes(identity.cluster_id, members, cluster_version, request_hash, store_format)
+        self._plain_http_routes = RebindingGuard(http_access or HttpAccess(), self._http_routes.handle)
         self._routes = dict(routes) if routes is not None else {}
         self._unary_routes = dict(unary_routes or {})
         self._servers: list[tuple[Acceptor, Server]] = []
@@ -341,7 +345,7 @@ class PeerTransport:
             unary={**self._incoming.unary, **self._unary_routes},
             streams={**self._incoming.streams, **self._routes},
             limits=PEER_SERVER_LIMITS,
-            http1=self._http_routes,
+            http1=self._http_routes if tls is not None else self._plain_http_routes,
             http2=self._http_routes if tls is not None else None,
             on_violation=self._violation_log.report,
         )
