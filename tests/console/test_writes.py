@@ -1,14 +1,17 @@
 """The console writes only to the keyspace that it shows, and overwrites only changes that it has shown."""
 
 import json
+import subprocess
 
 import pytest
 
 from tests.auth import enable_auth
+from tests.commands import kvorumctl_command
 from tests.console.chromium import TIMEOUT_MS, needs_chromium
 from tests.console.command import running_console
 from tests.keyspaces import create_keyspace
 from tests.servers import start_kvorum
+from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.live, pytest.mark.full, needs_chromium]
 
@@ -116,6 +119,37 @@ def test_url_opens_its_keyspace_in_another_tab_and_never_falls_back_to_the_defau
     with running_console(member, "--keyspace=shop") as console:
         page.goto(console.url.replace("#", "?keyspace=other#"))
         page.get_by_text("cannot switch to the keyspace other").wait_for()
+
+
+@pytest.mark.parametrize("served_by", ["member", "kvorumctl", "kvorumctl --keyspace"])
+def test_edit_never_reaches_a_recreated_keyspace_and_asks_for_a_reload(page, served_by):
+    def create_tenant(value):
+        create_keyspace(member, "shop")
+        with member.client(keyspace="shop") as db:
+            db.put("mode", value)
+
+    with start_kvorum() as member:
+        create_tenant("old tenant")
+        with running_console(member, "--keyspace=shop" if "--keyspace" in served_by else "") as console:
+            urls = {
+                "member": f"http://{member.address}/console/?keyspace=shop",
+                "kvorumctl": console.url.replace("#", "?keyspace=shop#"),
+            }
+            page.goto(urls.get(served_by, console.url))
+            page.get_by_role("link", name="mode").click()
+            click(page, "Edit")
+            page.get_by_label("New value").fill("mine")
+            subprocess.run(kvorumctl_command(member, "keyspace delete shop --yes"), check=True, timeout=DEADLINE_S)
+            create_tenant("new tenant")
+            click(page, "Save")
+            page.locator("#messages").get_by_text("reload the page").wait_for()
+            assert page.get_by_label("New value").input_value() == "mine"
+            page.get_by_role("link", name="Leases").click()
+            page.locator("main").get_by_text("reload the page").first.wait_for()
+            page.reload()
+            page.get_by_role("link", name="Keys", exact=True).click()
+            page.get_by_role("link", name="mode").click()
+            assert page.locator(".details pre").inner_text() == "new tenant"
 
 
 def test_operator_with_an_invalid_token_logs_in_again_and_stays_in_the_keyspace(page):

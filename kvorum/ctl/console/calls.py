@@ -13,6 +13,7 @@ from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.client import api
 from kvorum.client.core import Core
 from kvorum.client.watch import AsyncWatchReplies
+from kvorum.ctl.console.pinned import PinnedCore
 from kvorum.ctl.session import REQUEST_BYTES, Session, create_client
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
@@ -29,7 +30,7 @@ class Calls:
         self._kwargs = session.client_kwargs
         self.client = create_client(AsyncClient, self._kwargs)
         self.core = self.client._core
-        self._keyspaces: dict[str, Core] = {}
+        self._keyspaces: dict[tuple[str, str], PinnedCore] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._thread = SideThread(loop)
         self.gateway = JsonGateway(
@@ -51,19 +52,31 @@ class Calls:
         self._thread.close()
         await asyncio.gather(*[core.close() for core in (self.core, *self._keyspaces.values())])
 
+    async def look_up_prefix(self, name: str) -> str:
+        """Returns the path prefix of the keyspace that has this name now, which a page then sends with each call."""
+        core = self._new_core(self._kwargs["keyspace"] or name, "")
+        try:
+            return await core.look_up_prefix()
+        finally:
+            await core.close()
+
     def _core_for(self, head: Any) -> Core:
         """With --keyspace, no call leaves that keyspace."""
-        name = head.metadata.get("keyspace", ("",))[0]
-        if not name or self._kwargs["keyspace"]:
+        name = self._kwargs["keyspace"] or head.metadata.get("keyspace", ("",))[0]
+        if not name:
             return self.core
-        try:
-            core = self._keyspaces.pop(name, None) or AsyncClient(**{**self._kwargs, "keyspace": name})._core
-        except (ValueError, OSError) as error:  # A certificate's file may have been removed since the start.
-            raise EtcdError(str(error), Code.FAILED_PRECONDITION) from None
-        self._keyspaces[name] = core
+        prefix = head.metadata.get("kvorum-keyspace", ("",))[0]
+        core = self._keyspaces.pop((name, prefix), None) or self._new_core(name, prefix)
+        self._keyspaces[name, prefix] = core
         if len(self._keyspaces) > MAX_KEYSPACES:
             self.spawn(self._keyspaces.pop(next(iter(self._keyspaces))).close())
         return core
+
+    def _new_core(self, name: str, prefix: str) -> PinnedCore:
+        try:
+            return PinnedCore(AsyncClient(**{**self._kwargs, "keyspace": name})._core._settings, prefix)
+        except (ValueError, OSError) as error:  # A certificate's file may have been removed since the start.
+            raise EtcdError(str(error), Code.FAILED_PRECONDITION) from None
 
     def _on_call(self, call: ServerCall, head: Any, message: bytes) -> None:
         self.spawn(self._forward(call, head, message))

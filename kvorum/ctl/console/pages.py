@@ -50,6 +50,7 @@ class Pages:
         self._is_proxy = False
         self._view = ClusterView(0, self._list_members, self._local_report, self, loop.time, loop.call_later)
         self._pages: dict[str, Callable[[Request], Awaitable[Any]]] = {"session": self._session}
+        self._pages["keyspace-prefix"] = self._keyspace_prefix
         if not self._keyspace:
             self._pages.update(cluster=self._cluster, clients=self._clients, keyspaces=self._keyspaces, use=self._usage)
 
@@ -85,6 +86,9 @@ class Pages:
             except EtcdError as error:
                 served, notice = "tenants", error.message
         return {"served": served, "user": self._user, "keyspace": self._keyspace, "notice": notice}
+
+    async def _keyspace_prefix(self, request: Request) -> str:
+        return await self._calls.look_up_prefix(request.query.get("name", [""])[0])
 
     async def _usage(self, request: Request) -> Any:
         """No RPC has the usage, but a proxy identifies a tenant over HTTP too."""

@@ -8,6 +8,8 @@ const MOST_TRIES = 6;
 const NEEDS_LOGIN = /user name is empty|invalid auth token|revision (of auth store|in header) is old|operator's valid token|no namespace is served/;
 // All of a tenant's limits have one gRPC code, so only the text from kvorum/base/tenancy/limit_errors.py names this one.
 const OVER_REQUEST_RATE = /over its limit: requests_per_second/;
+// From a member, and from kvorum/ctl/console/pinned.py.
+const REPLACED_KEYSPACE = /no keyspace has this ID and epoch|the keyspace has another ID or epoch/;
 
 export class ApiError extends Error {
   constructor(code, text) {
@@ -25,7 +27,7 @@ export const on = { login: () => {} };
  */
 export const keyspace = new URLSearchParams(location.search).get("keyspace") ?? "";
 
-/** The address of `keyspace` at a member; "" until a logged-in operator has looked it up. */
+/** The keyspace's ID and epoch, so that no call reaches a later one of that name; "" until an operator has looked it up. */
 let keyspacePrefix = "";
 
 /** A keyspace has a login of its own, after the operator's. */
@@ -43,6 +45,7 @@ export function takeSecret() {
   const secret = local && /^#secret=([\w-]+)/.exec(location.hash)?.[1];
   if (!secret) return false;
   sessionStorage.clear();
+  keyspacePrefix = "";
   sessionStorage.setItem(SECRET, secret);
   history.replaceState(null, "", location.pathname + location.search);
   return true;
@@ -60,9 +63,14 @@ export function leaveKeyspace(fragment) {
 
 /** Prepares calls to the URL's keyspace. Throws if this console cannot reach it. */
 export async function findKeyspace(signal) {
-  if (!keyspace || keyspacePrefix || keyspace === local?.keyspace) return;
-  if (local?.keyspace || document.documentElement.dataset.served !== "member") throw new Error(`This console cannot switch to the keyspace ${keyspace}.`);
-  if (local) return; // kvorumctl looks up the name
+  const name = keyspace || local?.keyspace;
+  if (!name || keyspacePrefix) return;
+  const isReachable = local?.keyspace ? name === local.keyspace : document.documentElement.dataset.served === "member";
+  if (!isReachable) throw new Error(`This console cannot switch to the keyspace ${name}.`);
+  if (local) {
+    keyspacePrefix = await get(`keyspace-prefix?${new URLSearchParams({ name })}`, signal);
+    return;
+  }
   for (let page = { more: true, keyspaces: [{ id: "0" }] }; page.more; ) {
     page = await get(`keyspaces?after=${page.keyspaces.at(-1).id}`, signal);
     const found = page.keyspaces.find((one) => one.name === keyspace && one.state === "active");
@@ -98,6 +106,10 @@ async function refused(reply, token) {
 
 /** Returns the error, and shows the login form if it means that `token` is missing or no longer valid. */
 function checkLogin(error, token) {
+  if (keyspacePrefix && REPLACED_KEYSPACE.test(error.message)) {
+    error.message = `The keyspace ${keyspace || local.keyspace} was deleted, restored or moved after this page was loaded. Copy any unsaved text, and reload the page.`;
+    return error;
+  }
   if (local) {
     const name = keyspace || local.keyspace;
     if (NEEDS_LOGIN.test(error.message)) error.message += `. Restart kvorumctl console with ${name ? `--keyspace=${name} and --keyspace-user` : "--user or a user's certificate"}.`;
@@ -123,6 +135,7 @@ async function ask(path, options, isInKeyspace = !!keyspace) {
   if (local) {
     headers[SECRET] = sessionStorage.getItem(SECRET) ?? "";
     if (isInKeyspace) headers["Grpc-Metadata-Keyspace"] = keyspace;
+    if (keyspacePrefix) headers["Grpc-Metadata-Kvorum-Keyspace"] = keyspacePrefix;
   } else if (isInKeyspace) {
     if (!keyspacePrefix) throw new ApiError(16, "The operator must log in again.");
     const operatorToken = sessionStorage.getItem(OPERATOR_TOKEN);
