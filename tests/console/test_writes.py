@@ -232,6 +232,49 @@ def test_conflict_and_history_show_the_changed_region_of_a_long_line(page, membe
     assert newest.locator(".removed").text_content() == f"- {LONG}\n"
 
 
+def show_conflict(page, member, default, before, after):
+    default.put("compared", before)
+    begin_edit(page, member, "compared")
+    default.put("compared", after)
+    click(page, "Save")
+    page.get_by_role("button", name="Overwrite").wait_for()
+
+
+def changed_lines(page):
+    return [line.rstrip("\n") for line in page.locator(".difference :is(.removed, .added)").all_text_contents()]
+
+
+LINES = [f"line {number}" for number in range(2100)]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "shown"),
+    [
+        ("\n".join(LINES), "\n".join(["A", *LINES[1:-1], "B"]), ["- line 0", "+ A", "- line 2099", "+ B"]),
+        ("a\nb\nc\nd", "b\nx\nc\ne\nf", ["- a", "+ x", "- d", "+ e", "+ f"]),
+        ("a\nb\n", "a\r\nb\r\n", ["- a", "- b", "+ a⟨CR⟩", "+ b⟨CR⟩"]),
+        ("abc", "\ufeffabc", ["- abc", "+ ⟨BOM⟩abc"]),
+        ("a b", "a\u00a0b ", ["- a b", "+ a⟨U+00A0⟩b⟨space⟩"]),
+        ("a" * 401, "a" * 401 + "\r", ["- [… 321 unchanged characters …]" + "a" * 80, "⟨CR⟩"]),
+        ("a", b"\xff", ["a", "."]),
+    ],
+    ids=["far apart", "interleaved", "CRLF", "BOM", "spaces", "long line", "binary"],
+)
+def test_conflict_shows_every_change(page, member, default, before, after, shown):
+    show_conflict(page, member, default, before, after)
+    lines = changed_lines(page)
+    assert [line[-len(end) :] for line, end in zip(lines, shown, strict=True)] == shown
+    assert page.locator(".difference span").count() < 20
+
+
+def test_conflict_shows_a_rewritten_value_in_batches(page, member, default):
+    show_conflict(page, member, default, "\n".join(LINES), "\n".join(LINES).upper())
+    assert len(changed_lines(page)) < 500
+    while (cuts := page.locator(".difference .cut")).count():
+        cuts.first.dispatch_event("click")
+    assert changed_lines(page) == [f"- {line}" for line in LINES] + [f"+ {line.upper()}" for line in LINES]
+
+
 @pytest.mark.parametrize("before", ["no lease", "a lease", "a lease that ends"])
 @pytest.mark.parametrize("has_lease_after", [True, False])
 def test_overwrite_keeps_the_current_lease(page, member, default, before, has_lease_after):

@@ -4,7 +4,7 @@ import * as api from "/console/api.js";
 import { after, count, decode, encode, read as unescape, show, size } from "/console/bytes.js";
 import { differences } from "/console/diff.js";
 import { ask, button, doing, fill, h, say } from "/console/dom.js";
-import { textIn, formatsOf } from "/console/values.js";
+import { textIn, formatsOf, hex } from "/console/values.js";
 
 const PAGE = 100;
 const AT_ONCE = 200;
@@ -295,7 +295,7 @@ function conflict(edited, now) {
   const text = decode(now.value);
   return [
     h("p", { className: "alarm" }, `Nothing was saved: another client changed this key at revision ${now.modified}. Its changes are shown below.`, now.lease !== edited.lease && ` ${lease}`),
-    text === null ? h("p", { className: "empty" }, "Binary value.") : differences(decode(edited.value), text),
+    text === null ? differences(hex(edited.value), hex(now.value)) : differences(decode(edited.value), text),
   ];
 }
 

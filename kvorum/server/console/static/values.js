@@ -1,4 +1,4 @@
-// Renders values as text, JSON, YAML, hex or Kubernetes objects, and computes diffs.
+// Renders values as text, JSON, YAML, hex or Kubernetes objects.
 
 import { decode, toArray } from "/console/bytes.js";
 
@@ -106,7 +106,7 @@ function tree(text) {
   return value();
 }
 
-function hex(value) {
+export function hex(value) {
   const lines = [];
   for (let at = 0; at < value.length; at += 16) {
     const row = value.slice(at, at + 16);
@@ -237,31 +237,4 @@ function message(bytes) {
     fields.get(number).push(value);
   }
   return fields;
-}
-
-/** The lines that differ: [sign, line], sign "-", "+" or " "; null if the texts are too long to compare. */
-export function difference(before, now) {
-  const [old, fresh] = [before.split("\n"), now.split("\n")];
-  let start = 0;
-  while (start < old.length && start < fresh.length && old[start] === fresh[start]) start++;
-  let end = 0;
-  while (end < old.length - start && end < fresh.length - start && old.at(-1 - end) === fresh.at(-1 - end)) end++;
-  const [a, b] = [old.slice(start, old.length - end), fresh.slice(start, fresh.length - end)];
-  if (a.length * b.length > 4_000_000) return null;
-  const width = b.length + 1;
-  const longest = new Uint32Array((a.length + 1) * width);
-  for (let i = a.length - 1; i >= 0; i--) {
-    for (let j = b.length - 1; j >= 0; j--) {
-      longest[i * width + j] =
-        a[i] === b[j] ? longest[(i + 1) * width + j + 1] + 1 : Math.max(longest[(i + 1) * width + j], longest[i * width + j + 1]);
-    }
-  }
-  const lines = old.slice(Math.max(0, start - 3), start).map((line) => [" ", line]);
-  let [i, j] = [0, 0];
-  while (i < a.length || j < b.length) {
-    if (i < a.length && j < b.length && a[i] === b[j]) lines.push([" ", a[i++]]), j++;
-    else if (j >= b.length || (i < a.length && longest[(i + 1) * width + j] >= longest[i * width + j + 1])) lines.push(["-", a[i++]]);
-    else lines.push(["+", b[j++]]);
-  }
-  return lines.concat(old.slice(old.length - end, old.length - end + 3).map((line) => [" ", line]));
 }
