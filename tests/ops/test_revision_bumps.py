@@ -108,6 +108,24 @@ def test_members_restored_from_one_file_have_identical_stores(sources, tmp_path)
         assert hashed[1:] == (SAVED + BUMP, SAVED + BUMP)
 
 
+@pytest.mark.parametrize("source", ["snapshot", "data directory"])
+def test_larger_restore_bump_also_raises_a_promoted_keyspace(tmp_path, source):
+    with start_kvorum() as old, closing(Server(Kind.KVORUM, tmp_path, COMMON_FLAGS)) as member:
+        create_keyspace(old, "shop")
+        for keyspace in (None, "shop"):
+            with old.client(keyspace=keyspace) as db:
+                db.put("kept", "1")
+        file = save(old.address, tmp_path / "saved.db")
+        old.stop()
+        path = file if source == "snapshot" else old.data_dir
+        assert restore(Kind.KVORUM, path, member, f"--bump-revision={3 * BUMP}").returncode == 0
+        member.start()
+        output(kvorumctl_command(member, "replica promote --restored --force --yes"))
+        for keyspace in (None, "shop"):
+            with member.client(keyspace=keyspace) as db:
+                check_bumped(db, 3 * BUMP)
+
+
 def test_imported_keyspace_has_a_raised_revision_unless_the_bump_is_zero(sources):
     with start_kvorum() as member:
         for name, flags, check in (("bumped", "", check_bumped), ("exact", "--bump-revision=0", check_unchanged)):

@@ -22,6 +22,8 @@ from kvorum.base.etcd_files.contents import (
 )
 from kvorum.base.etcd_files.layout import FINISHED, SCHEDULED
 from kvorum.base.etcd_files.page import CorruptFile
+from kvorum.base.protocol.bumps import DEFAULT_BUMP
+from kvorum.base.protocol.restored import awaiting_promotion
 from kvorum.node.apply.machine import catalog, origin
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth import rows as auth_rows
@@ -90,7 +92,7 @@ class EtcdImport:
         database = self._database
         database.require_format(POINTERS_FORMAT)
         if CATALOG_CREATED in self._catalog and not self._replica_cluster:
-            self._import_named()
+            self._import_named(bump_revision)
         if not self._replica_cluster:
             restore_tree(self._file.rows(V2_BUCKET), database, bump_revision)
         self._import(bump_revision, [*extra_rows, *self._origin_rows()], cursor)
@@ -104,15 +106,18 @@ class EtcdImport:
             raise CorruptFile(f"the origin cannot be read: {error}") from None
         return [(origin.ROW, row)] if row else []
 
-    def _import_named(self) -> None:
+    def _import_named(self, bump_revision: int) -> None:
+        """A keyspace's promotion adds the default bump, so one that awaits it gets only the rest of a larger one."""
         database = self._database
         database.require_format(KEYSPACES_FORMAT)
         database.pending[CREATED] = self._catalog[CATALOG_CREATED]
         for keyspace_id in listed_ids(self._catalog):
             part = EtcdImport(KeyspaceBuckets(self._file, keyspace_id), PrefixedDatabase(database, keyspace_id))
-            if part._catalog_entry().id != keyspace_id:
+            entry = part._catalog_entry()
+            if entry.id != keyspace_id:
                 raise CorruptFile(f"keyspace {keyspace_id:x} has no catalog entry")
-            part._import(0, (), Cursor())
+            excess = max(0, bump_revision - DEFAULT_BUMP) if awaiting_promotion([entry]) else 0
+            part._import(excess, (), Cursor())
             database.require_format(part._database.format)
             database.pending[keyspace_row(keyspace_id)] = LIVE
 
