@@ -1,6 +1,7 @@
 """By default, no recovery uses a lost write's revision again, so a watch that resumes learns of the loss."""
 
 import json
+import subprocess
 from contextlib import closing
 from urllib.request import Request, urlopen
 
@@ -14,7 +15,7 @@ from tests.keyspaces import create_keyspace
 from tests.kvorum.utl.commands import hash_kv, restore, save, tool
 from tests.quorum_loss import force_new_cluster, lose_two_writes
 from tests.servers import COMMON_FLAGS, start_kvorum, start_kvorum_cluster
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
@@ -154,6 +155,58 @@ def test_mirror_keeps_the_writes_that_its_restored_source_has_lost(sources, tmp_
             assert (db.get("kept").value, db.get("lost").value) == (b"later", b"later")
             make_mirror("--once --prune")
             assert (db.get("kept").value, db.get("lost")) == (b"1", None)
+
+
+@pytest.mark.parametrize(
+    ("history", "bump", "continues"),
+    [
+        ("up to date", BUMP, True),
+        ("behind", BUMP, True),
+        ("has a lost write", BUMP, False),
+        ("has a lost write", 50, False),
+        ("wrote past its checkpoint", BUMP, False),
+    ],
+)
+def test_mirror_continues_after_a_forced_recovery_unless_it_may_have_a_lost_write(history, bump, continues):
+    with start_kvorum_cluster() as cluster, start_kvorum() as mirror, mirror.client() as copy:
+
+        def make_mirror(source, status=0):
+            return output(kvorumctl_command(source, f"make-mirror --resume --once {mirror.address}"), status)
+
+        leader = cluster.wait_for_leader()
+        survivor = next(member for member in cluster.members if member is not leader)
+        survivor.client().put("kept", "1")
+        make_mirror(leader)
+        if history == "behind":
+            survivor.client().put("kept", "2")
+        survivor.stop()
+        leader.client().put("lost", "1")
+        if history == "has a lost write":
+            make_mirror(leader)
+        if history == "wrote past its checkpoint":
+            copy.put("lost", "1")
+        cluster.stop()
+        force_new_cluster(survivor, {"force-new-cluster-bump-revision": str(bump)})
+        survivor.client().put("new", "1")
+        assert ("may have lost writes" in make_mirror(survivor, 0 if continues else 1)) != continues
+        assert (bool(copy.get("new")), bool(copy.get("lost"))) == (continues, not continues)
+
+
+def test_running_mirror_continues_after_a_lossless_forced_recovery_and_prunes_nothing():
+    with start_kvorum_cluster() as cluster, start_kvorum() as mirror, mirror.client() as copy:
+        survivor = cluster.members[0]
+        survivor.client().put("kept", "1")
+        copy.put("own", "1")
+        with subprocess.Popen(kvorumctl_command(survivor, f"make-mirror {mirror.address}")) as process:
+            try:
+                wait_for(lambda: copy.get("kept"))
+                cluster.stop()
+                force_new_cluster(survivor)
+                survivor.client().put("new", "1")
+                wait_for(lambda: copy.get("new"))
+            finally:
+                process.kill()
+        assert copy.get("own")
 
 
 @pytest.mark.parametrize("bump", [0, 50])

@@ -18,7 +18,6 @@ from kvorum import AsyncClient, Compacted, EtcdError, LeaseNotFound, Timeout, Un
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.terminal import supports_escapes
-from kvorum.base.protocol.bumps import DEFAULT_BUMP
 from kvorum.base.quoting import quoted
 from kvorum.client import api
 from kvorum.client.exceptions import RolledBack
@@ -27,6 +26,7 @@ from kvorum.ctl.long_jobs import RETRY_DELAY_S, map_concurrently, with_retries
 from kvorum.ctl.session import Session, argument_bytes, as_command_errors, client_kwargs, create_client
 from kvorum.ctl.settings import EXIT_NO_LOGIN, Tls, parse_user
 from kvorum.ctl.subcommands.copying.mirror_leases import MirrorLeases
+from kvorum.ctl.subcommands.copying.mirror_recovery import may_have_lost_writes, read_bumps
 from kvorum.ctl.subcommands.load.scratch import on_first_signal
 from kvorum.ctl.tls_hints import tls_hint
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest
@@ -39,9 +39,6 @@ QUEUED_CHANGES: Final = 1000
 
 REPORT_INTERVAL_S: Final = 30.0
 """The interval at which the number of changes is printed, as in etcdctl."""
-
-BUMP_THRESHOLD: Final = DEFAULT_BUMP // 2
-"""A source that is this far ahead had its revision raised by a recovery, less the revisions that it has lost."""
 
 REDRAW_S: Final = 1.0
 
@@ -190,16 +187,41 @@ class Mirror:
                     raise self._source_behind_error() from None
                 self._warn("The source was rolled back: copying again")
             except Compacted:
-                await self._report_compaction()
+                if await self._recover_from_compaction():
+                    continue
             await self._copy(delete_extra=True)
 
-    async def _report_compaction(self) -> None:
-        """Raises CommandFailed if the cause is a recovery, as for a source that is behind."""
+    async def _recover_from_compaction(self) -> bool:
+        """Returns True after skipping a revision bump before which nothing was missed, and False if a copy is needed.
+
+        Raises CommandFailed if a recovery may have lost mirrored writes, as for a source that is behind.
+        """
         revision = (await self._source_header()).revision
-        if revision - self.revision >= BUMP_THRESHOLD and not self._options.prune:
+        bumps = await read_bumps(self._source)
+        is_lossy = may_have_lost_writes(self.revision, revision, bumps)
+        if bumps and await self._has_writes_after_checkpoint():  # `self.revision` then does not bound the mirror
+            is_lossy = is_lossy or any(self.revision < bump.to_revision for bump in bumps)
+            bumps = ()
+        if is_lossy and not self._options.prune:
             text = f"the source has jumped from revision {self.revision} to {revision}, so it may have lost writes"
             raise CommandFailed(f"{text}: if the source was restored, --prune rolls the mirror back too")
+        for bump in bumps:
+            if bump.from_revision == self.revision and not is_lossy:
+                self._warn(f"A recovery has raised the source's revision to {bump.to_revision}: continuing there")
+                await self._flush(bump.to_revision)
+                return True
         self._warn("The source has compacted the changes that the mirror has missed: copying again")
+        return False
+
+    async def _has_writes_after_checkpoint(self) -> bool:
+        """Returns whether an interrupted run may have written past the revision that it stored."""
+        checkpoint = await self._mirror.get(self._checkpoint_key) if self._options.resume else None
+        if checkpoint is None:
+            return False
+        async for item in self._mirror.scan(prefix=self._options.mapping.dest_prefix, keys_only=True):
+            if item.mod_revision > checkpoint.mod_revision and not item.key.startswith(CHECKPOINT_PREFIX):
+                return True
+        return False
 
     def _source_behind_error(self) -> CommandFailed:
         """The mirror may hold the only copy of the newer data, so it is not overwritten without --prune."""
@@ -241,8 +263,10 @@ class Mirror:
             async for key, item in differences(current_keys, previous_keys, KeyMapping(b"", b""), self._options.leases):
                 await self._add(mapping(key), item)
         except Compacted:
-            await self._report_compaction()
-            await self._copy(delete_extra=False)
+            if await self._recover_from_compaction():
+                await self._catch_up()
+            else:
+                await self._copy(delete_extra=False)
             return
         if self._options.revision:
             await self._flush(revision)
