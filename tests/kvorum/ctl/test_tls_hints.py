@@ -50,6 +50,14 @@ def test_connection_error_names_the_missing_tls_flag(names, line, flag):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("flag", ["--dest-keyspace=a", "--dest-user=a:b"])
+def test_mirror_blames_its_unreachable_destination(names, flag):
+    command = [tool_path("kvorumctl"), f"--endpoints={names['plain']}", "make-mirror", flag, names["tls"]]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
+    assert "Error: destination: " in result.stderr and "--endpoints" not in result.stderr
+
+
+@pytest.mark.full
 @pytest.mark.parametrize(
     "line",
     [

@@ -517,7 +517,7 @@ async def _make(session: Session, destination: str, options: MirrorOptions) -> i
                 if options.once:
                     raise CommandFailed(text, EXIT_NO_LOGIN, tls_hint(problem, prefix))
                 print(f"Waiting for the {text}. {tls_hint(problem, prefix)}".rstrip(), file=sys.stderr, flush=True)
-            await session.log_in(client)
+            await (_log_in_to_destination(session, client) if prefix else session.log_in(client))
         print(_OMITTED + ("" if options.leases else _NO_LEASES), file=sys.stderr, flush=True)
         if (options.once or options.prune) and not await source.count(prefix=options.mapping.prefix):
             effect = "--prune deletes all keys under the destination's prefix" if options.prune else "nothing is copied"
@@ -546,6 +546,16 @@ async def _make(session: Session, destination: str, options: MirrorOptions) -> i
             raise CommandFailed("\n".join(lines))
         session.write(f"The mirror is the same as the source at revision {mirror.revision}\n")
         return 0
+
+
+async def _log_in_to_destination(session: Session, client: AsyncClient) -> None:
+    """The usual error for an unreachable cluster names --endpoints, which is the source."""
+    with as_command_errors(EXIT_NO_LOGIN):
+        try:
+            await client.log_in(timeout=session.login_timeout_s)
+        except (Unavailable, Timeout) as error:
+            hint = f"Is the destination running, and is its address right? {tls_hint(error.message, 'dest-')}"
+            raise CommandFailed(f"destination: {error.message}", EXIT_NO_LOGIN, hint.rstrip()) from None
 
 
 async def _connection_problem(client: AsyncClient, timeout_s: float | None) -> str:
