@@ -220,7 +220,8 @@ class SourceVerifier:
         if origin.id in (0, timeline.origin.id):
             return False
         if position.compact_revision > timeline.head.revision + 1:
-            raise Gap(compacted(position.compact_revision))
+            is_restored = timeline.cluster_ids[-1] == cluster.id and _has_new_origin(origin, timeline)
+            raise Gap(RESTORED if is_restored else compacted(position.compact_revision))
         ancestors = dict.fromkeys(one for one in (*_ids(timeline.origin), *origin.ancestors) if one != origin.id)
         timeline.origin.CopyFrom(Origin(id=origin.id, ancestors=ancestors, began_empty=origin.began_empty))
         return True

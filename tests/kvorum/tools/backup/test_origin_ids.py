@@ -113,6 +113,22 @@ async def test_reverted_disk_is_a_gap_and_suspends_pruning(new_cluster, clusters
 
 @pytest.mark.slow
 @is_running
+@simulated
+async def test_gap_after_a_restore_with_a_bump_names_the_restore(new_cluster, clusters, tmp_path, is_running):
+    world = BackupWorld([started(new_cluster(1)), *clusters[1:]])
+    fill(world, 5)
+    follow = await following(world)
+    await wipe(world, follow, restored_from(world.source, new_cluster(1)), is_running)
+    world.compact_at("", fill(world, 20))
+    follow = follow if is_running else Follow(world)
+    await asyncio.sleep(10)
+    await follow.stop()
+    (gap,) = [line for line in follow.log if "Gap in" in line]
+    assert gap.endswith("the source was restored")
+
+
+@pytest.mark.slow
+@is_running
 @pytest.mark.parametrize("lost", ["nothing", "a new key", "an update", "a key and its deletion"])
 @simulated
 async def test_forced_revision_bump_suspends_pruning_only_if_writes_were_lost(
