@@ -10,12 +10,11 @@ A token may have expired by then. So the proxy obtains a signed *identity* for i
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from kvorum.base.protocol.access_losses import EVERYTHING, MAX_CHECKS, SIGNATURE_BYTES, Suspicion
+from kvorum.base.protocol.access_losses import EVERYTHING, MAX_CHECKS, Suspicion
 from kvorum.base.protocol.methods import CHECK_WATCHES
 from kvorum.base.timers import CallLater, CallSoon
 from kvorum.base.upstream.interfaces import Transport
@@ -80,16 +79,15 @@ class AccessReview:
 
     # Finding the suspects.
 
-    def on_losses(self, watches: Iterable[UpstreamWatch], version: int, suspicion: Suspicion) -> None:
-        """A member has reported losses on the stream of these upstream watches."""
-        for watch in watches:
-            group = watch.group
-            if watch.cohort is not None:
-                self._suspect_others(watch, [watch.cohort], suspicion)
-            elif watch.is_created:
-                group.access_version = version
-                group.access_round += 1
-                self._suspect_others(watch, group.authorized_cohorts(), suspicion)
+    def on_losses(self, watch: UpstreamWatch, suspicion: Suspicion) -> None:
+        """A member has reported losses on the stream of an upstream watch, up to that watch's access version."""
+        group = watch.group
+        if watch.cohort is not None:
+            self._suspect_others(watch, [watch.cohort], suspicion)
+        else:
+            group.access_version = watch.access_version
+            group.access_round += 1
+            self._suspect_others(watch, group.authorized_cohorts(), suspicion)
 
     def on_created(self, watch: UpstreamWatch, extension: WatchExtension) -> None:
         """A group's upstream watch was created with a grant. Losses before that may not have been reported."""
@@ -98,7 +96,7 @@ class AccessReview:
         for cohort in cohorts:
             for stream in cohort.members:
                 if isinstance(stream, WatchStream) and stream.credentials == watch.key.credentials:
-                    stream.identity = extension.grant[SIGNATURE_BYTES:]
+                    stream.identity = extension.identity
                     stream.user_name = extension.user or None
         version = extension.access_version if extension.HasField("access_version") else None
         if version is not None and version != group.access_version:

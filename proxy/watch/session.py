@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from kvorum import errors
 from kvorum.base.backoff import Backoff
-from kvorum.base.protocol.access_losses import Suspicion, decode_losses
+from kvorum.base.protocol.access_losses import decode_losses
 from kvorum.base.protocol.methods import WATCH
 from kvorum.base.timers import Timer
 from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields, ignore
 from kvorum.errors import Code, Status
 from kvorum.proxy.callers.checks import REQUIRE_LEADER
+from kvorum.proxy.watch.loss_sweep import LossSweep
 from kvorum.proxy.watch.oversized import RENEW_PIN_S
 from kvorum.proxy.watch.states import UpstreamState
 from kvorum.proxy.watch.upstream_stream import Purpose, SessionKey, UpstreamWatch, UpstreamWatchStream
@@ -151,8 +152,10 @@ class WatchSession:
         self._forget_received()
 
     def on_upstream_losses(self, encoded: bytes) -> None:
-        version, losses = decode_losses(encoded)
-        self._hub.access.on_losses(self.stream.watches, version, Suspicion(losses))
+        stream = self.stream
+        if stream.losses is None:
+            stream.losses = LossSweep(stream.watches, self._hub.access.on_losses, self._hub.call_soon)
+        stream.losses.add(*decode_losses(encoded))
 
     def _return_quiet_watches(self, covered: int) -> None:
         """Moves them back to the shared stream, which frees this one for the next busy watch. It follows a progress

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.base.protocol.access_losses import NOTICE_WATCH_ID
+from kvorum.base.protocol.access_losses import NOTICE_WATCH_ID, with_identity
 from kvorum.base.protocol.watch_replies import NO_WATCH
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientCall, ClientStream, Fields, PieceConsumer, PieceReceiver
@@ -23,6 +23,7 @@ from kvorum.errors import Code, Status
 from kvorum.pb.relay_pb2 import EncodedEvents, WatchExtension
 from kvorum.pb.rpc_pb2 import WatchCancelRequest, WatchProgressRequest, WatchRequest, WatchResponse
 from kvorum.proxy.watch.batch import MAX_PARSED_BYTES, EventsResponse, header_field
+from kvorum.proxy.watch.loss_sweep import LossSweep
 from kvorum.proxy.watch.oversized import Skimmer, is_oversized
 from kvorum.proxy.watch.spec import create_message
 from kvorum.proxy.watch.states import UPSTREAM_TRANSITIONS, UpstreamState
@@ -71,7 +72,18 @@ class SessionKey(NamedTuple):
 class UpstreamWatch:
     """A watch on a member, serving a group or a lagging cohort."""
 
-    __slots__ = ("busy_until", "cohort", "created_after", "exact", "grant", "group", "key", "state", "watch_id")
+    __slots__ = (
+        "access_version",
+        "busy_until",
+        "cohort",
+        "created_after",
+        "exact",
+        "grant",
+        "group",
+        "key",
+        "state",
+        "watch_id",
+    )
 
     def __init__(self, group: Group, cohort: Cohort | None, key: SessionKey, grant: bytes, *, exact: bool) -> None:
         self.key = key
@@ -79,6 +91,8 @@ class UpstreamWatch:
         self.cohort = cohort
         self.grant = grant
         """The member's proof that it has authorized the range. A watch that continues the group's presents it."""
+        self.access_version = 0
+        """Once it is created: the last one for which its subscribers were reviewed."""
         self.exact = exact
         """Whether it must start exactly at the next needed revision."""
         self.state = UpstreamState.QUEUED
@@ -111,7 +125,8 @@ class UpstreamWatch:
 
     def on_created(self, extension: WatchExtension) -> None:
         hub = self.group.hub
-        self.grant = extension.grant
+        self.grant = with_identity(extension.grant, extension.identity)
+        self.access_version = extension.access_version
         self.busy_until = hub.now() + MIN_BUSY_S if extension.may_evict else None
         if extension.grant or extension.may_evict:
             hub.version.on_extension()
@@ -143,6 +158,8 @@ class UpstreamWatchStream(PieceReceiver):
         self.progress_requests = 0
         self._first_open_request = 0
         """The oldest pending progress request; 0 if there is none."""
+        self.losses: LossSweep | None = None
+        """Once the member has reported any."""
 
     @property
     def is_open(self) -> bool:
@@ -160,6 +177,9 @@ class UpstreamWatchStream(PieceReceiver):
         self._pending_creates.clear()
         self.by_id.clear()
         self._held = None
+        if self.losses is not None:
+            self.losses.stop()
+            self.losses = None
         self.progress_requests = self._first_open_request = 0
         for watch in self.watches:
             watch.exact = watch.exact and not watch.is_created
@@ -269,6 +289,8 @@ class UpstreamWatchStream(PieceReceiver):
 
     def _on_oversized(self, size_bytes: int, watch_id: int, first: int, last: int) -> None:
         if self._stream is not None and (watch := self.by_id.get(watch_id)) is not None:
+            if self.losses is not None:
+                self.losses.review(watch)
             self._owner.on_upstream_events(watch_id, size_bytes)
             watch.group.on_oversized(watch.cohort, first, last)
 
@@ -285,6 +307,8 @@ class UpstreamWatchStream(PieceReceiver):
             return
         self._owner.on_upstream_message()
         watch = self.by_id.get(reply.watch_id)
+        if self.losses is not None and watch is not None:
+            self.losses.review(watch)
         if isinstance(reply, EncodedEvents) or reply.events:
             if watch is not None and watch.cohort is None:
                 self._owner.on_upstream_events(watch.watch_id, len(message))

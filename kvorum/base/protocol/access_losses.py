@@ -29,7 +29,7 @@ NOTICE_WATCH_ID: Final = -2
 """The watch ID of the response in which a member reports losses to a proxy."""
 
 SIGNATURE_BYTES: Final = 32
-"""A grant begins with the signature of its range. The rest is the identity of a token's user, or empty."""
+"""A grant is the signature of its range. A proxy that presents it appends the identity of a token's user."""
 
 Range = tuple[bytes, bytes]
 
@@ -50,17 +50,19 @@ EVERYTHING: Final = Loss(ANY_USER)
 class LossLog:
     """The recent losses of one keyspace."""
 
-    __slots__ = ("_recent", "version")
+    __slots__ = ("_recent", "_suspicions", "version")
 
     def __init__(self) -> None:
         self.version = 0
         self._recent: deque[Loss] | None = None
+        self._suspicions: dict[int, Suspicion] | None = None
 
     def add(self, losses: Sequence[Loss]) -> None:
         if self._recent is None:  # most keyspaces never have a loss
             self._recent = deque(maxlen=MAX_LOSSES)
         self._recent.extend(losses)
         self.version += len(losses)
+        self._suspicions = None
 
     def advance(self, version: int, losses: Sequence[Loss] = ()) -> None:
         """Follows another process's log, whose last `losses` lead to `version`. Any before them are unknown."""
@@ -76,6 +78,14 @@ class LossLog:
         if not 0 <= count <= len(recent):
             return [EVERYTHING]
         return list(islice(recent, len(recent) - count, None))
+
+    def suspicion_since(self, version: int) -> Suspicion:
+        """That of the losses after a version. It is cached, because most watches were reviewed at the same one."""
+        if self._suspicions is None:
+            self._suspicions = {}
+        if version not in self._suspicions:
+            self._suspicions[version] = Suspicion(self.since(version))
+        return self._suspicions[version]
 
 
 class Suspicion:

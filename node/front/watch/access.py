@@ -8,13 +8,13 @@ event before its verdict, and its stream then goes first. Other watches never wa
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from kvorum.base.protocol.access_losses import MAX_CHECKS, Loss, LossLog, Range, Suspicion
+from kvorum.base.protocol.access_losses import MAX_CHECKS, Loss, LossLog, Range
 from kvorum.base.timers import CallLater
 from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import Status
@@ -26,8 +26,8 @@ from kvorum.node.links.watch_checks import Check, encode_checks, name_of
 if TYPE_CHECKING:
     from kvorum.node.front.watch.stream import WatchStream
 
-SWEEP_SLICE: Final = 1000
-"""The streams and watches that a sweep reviews per event loop iteration, in about a millisecond."""
+SWEEP_SLICE: Final = 500
+"""The streams and watches that a sweep reviews per event loop iteration, in about two milliseconds."""
 
 SWEEP_PAUSE_S: Final = 0.25
 """The time between two sweeps, so that a script that deletes many users does not cause one for each."""
@@ -47,8 +47,8 @@ class Suspects:
     def __contains__(self, key_range: Range) -> bool:
         return key_range in self.queued or key_range in self.checking
 
-    def add(self, key_range: Range, watches: list[ClientWatch]) -> None:
-        self.queued.setdefault(key_range, {}).update(dict.fromkeys(watches))
+    def add(self, key_range: Range, watch: ClientWatch) -> None:
+        self.queued.setdefault(key_range, {})[watch] = None
 
     def take(self, max_watches: int) -> tuple[Range, list[ClientWatch]]:
         """Moves some watches of the first queued range to `checking`."""
@@ -87,8 +87,6 @@ class AccessReview:
         """Whether any stream may be unreviewed or have suspects. Until then, events need no `withhold`."""
         self._swept_version = 0
         self._is_sweeping = False
-        self._suspicion: tuple[int, Suspicion] | None = None
-        """That of the losses since a version, which most streams have in common."""
         self._suspects: OrderedDict[WatchStream, Suspects] = OrderedDict()
         """In the order of their checks."""
         self._is_checking = False
@@ -96,7 +94,6 @@ class AccessReview:
     def on_losses(self, version: int, losses: Sequence[Loss] = ()) -> None:
         """Records the keyspace's access version, with the last losses before it if they are known."""
         self.losses.advance(version, losses)
-        self._suspicion = None
         if self._calls.is_operator:  # its callers are users of the default keyspace: see `keyspaces/operators.py`
             return
         self.is_active = True
@@ -108,27 +105,20 @@ class AccessReview:
         """Parks those registrations that must get no event yet."""
         for registration in list(registrations):
             stream = registration.stream
-            if stream.gets_losses:  # it needs the losses before the event
-                self._review(stream)
-            if self._is_in_doubt(stream, registration.spec[:2]):
+            stream.report_losses(self.losses)  # a proxy needs them before the event
+            if stream.access_version != self.losses.version:
+                for watch in registration.watches.values():
+                    self._review(stream, watch)
+            if registration.spec[:2] in self._suspects.get(stream, ()):
                 self._check_first(stream)
                 stream.withhold(registration)
-
-    def _is_in_doubt(self, stream: WatchStream, key_range: Range) -> bool:
-        if key_range in self._suspects.get(stream, ()):
-            return True
-        if stream.access_version == self.losses.version:
-            return False
-        concerns = self._suspicion_since(stream.access_version).for_range(*key_range)
-        return concerns is not None and any(map(concerns, stream.user_names()))
 
     def on_created(self, stream: WatchStream, watch: ClientWatch, key_range: Range, checked_version: int) -> None:
         """Reviews a new watch that apply authorized at an earlier access version."""
         if self._calls.is_operator:
             return
-        concerns = self._suspicion_since(checked_version).for_range(*key_range)
-        if concerns is not None and concerns(name_of(stream.user_of(watch))):
-            self._suspects_of(stream).add(key_range, [watch])
+        if self._is_suspect(stream, watch, key_range, checked_version):
+            self._suspects_of(stream).add(key_range, watch)
             self._check_first(stream)
             stream.wait_for_permission()
 
@@ -143,35 +133,45 @@ class AccessReview:
             self._is_sweeping = False
             self._update_activity()
         else:
-            self._sweep(list(self._streams), self.losses.version)
+            self._continue_sweep(self._sweep())
 
-    def _sweep(self, streams: list[WatchStream], version: int) -> None:
-        work = 0
-        while streams and work < SWEEP_SLICE:
-            stream = streams.pop()
-            work += 1 + len(stream.watches)
-            self._review(stream)
-        if streams:
-            self._call_soon(partial(self._sweep, streams, version))
+    def _continue_sweep(self, steps: Iterator[None]) -> None:
+        if len(list(islice(steps, SWEEP_SLICE))) == SWEEP_SLICE:
+            self._call_soon(partial(self._continue_sweep, steps))
         else:
-            self._swept_version = version
             self._update_activity()
             self._call_later(SWEEP_PAUSE_S, self._begin_sweep)
 
-    def _review(self, stream: WatchStream) -> None:
-        reviewed = stream.access_version
-        if reviewed == self.losses.version or stream.is_closed:
-            return
-        stream.access_version = self.losses.version
-        for key_range, watches in stream.find_suspects(self._suspicion_since(reviewed)):
-            self._suspects_of(stream).add(key_range, watches)
-        if stream.gets_losses:
-            stream.report_losses(self.losses.since(reviewed))
+    def _sweep(self) -> Iterator[None]:
+        """Reviews all watches, and yields after each, because one stream of a proxy can have most of them."""
+        version = self.losses.version
+        for stream in list(self._streams):
+            if stream.is_closed:
+                continue
+            stream_version = self.losses.version
+            stream.report_losses(self.losses)
+            suspicion = self.losses.suspicion_since(stream.access_version)
+            if any(map(suspicion.ranges_of, stream.user_names())):
+                for watch in list(stream.watches.values()):
+                    self._review(stream, watch)
+                    yield
+            stream.access_version = stream_version
+            yield
+        self._swept_version = version
 
-    def _suspicion_since(self, version: int) -> Suspicion:
-        if self._suspicion is None or self._suspicion[0] != version:
-            self._suspicion = (version, Suspicion(self.losses.since(version)))
-        return self._suspicion[1]
+    def _review(self, stream: WatchStream, watch: ClientWatch) -> None:
+        """Makes a created watch a suspect if the losses since its last review may concern it."""
+        reviewed = max(stream.access_version, watch.access_version)
+        if reviewed == self.losses.version or watch.user is None or watch.registration is None or stream.is_closed:
+            return
+        watch.access_version = self.losses.version
+        key_range = watch.registration.spec[:2]
+        if self._is_suspect(stream, watch, key_range, reviewed):
+            self._suspects_of(stream).add(key_range, watch)
+
+    def _is_suspect(self, stream: WatchStream, watch: ClientWatch, key_range: Range, reviewed: int) -> bool:
+        concerns = self.losses.suspicion_since(reviewed).for_range(*key_range)
+        return concerns is not None and concerns(name_of(stream.user_of(watch)))
 
     def _suspects_of(self, stream: WatchStream) -> Suspects:
         """Queues the stream for a check, unless it is queued."""
@@ -203,7 +203,6 @@ class AccessReview:
             if not capacity:
                 break
             batch.streams.append(stream)
-            self._review(stream)  # the sweep may not have reached it
             while suspects.queued and capacity:
                 key_range, watches = suspects.take(capacity)
                 capacity -= len(watches)
@@ -225,6 +224,7 @@ class AccessReview:
 
     def _on_verdicts(self, batch: _Batch, verdicts: bytes) -> None:
         for ((stream, _), watches), verdict in zip(batch.watches.items(), verdicts, strict=True):
+            stream.report_losses(self.losses)  # a proxy needs them before it continues a cancelled watch
             stream.on_verdict(watches, verdict)
         self._finish(batch)
 

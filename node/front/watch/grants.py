@@ -1,7 +1,7 @@
 """Signs and verifies what a member has established on a proxy's connection, so that a watch outlasts its token (W24).
 
-An *identity* proves that a user has presented a valid token. A *grant* proves that a range was authorized for a watch,
-and ends with an identity. It only takes the place of the token: the user's current permissions are always checked.
+An *identity* proves that a user has presented a valid token. A *grant* proves that a range was authorized for a watch.
+Together they only take the place of the token: the user's current permissions are always checked.
 Other connections get neither, because a load balancer's may outlast its client.
 """
 
@@ -35,17 +35,14 @@ class Grants:
         user = identity[SIGNATURE_BYTES:]
         return user if user and hmac.compare_digest(identity, self.identity_of(user)) else None
 
-    def grant_for(self, user: bytes, key: bytes, range_end: bytes) -> bytes:
-        return self._sign_range(key, range_end) + self.identity_of(user)
+    def grant_for(self, key: bytes, range_end: bytes) -> bytes:
+        return self._sign(b"range %d %b%b" % (len(key), key, range_end))
 
     def user_of_grant(self, grant: bytes, key: bytes, range_end: bytes) -> bytes | None:
-        """The packed user of a grant that is valid for this range."""
-        if not hmac.compare_digest(grant[:SIGNATURE_BYTES], self._sign_range(key, range_end)):
+        """The packed user of the identity that follows a valid grant for this range."""
+        if not hmac.compare_digest(grant[:SIGNATURE_BYTES], self.grant_for(key, range_end)):
             return None
         return self.user_of(grant[SIGNATURE_BYTES:])
-
-    def _sign_range(self, key: bytes, range_end: bytes) -> bytes:
-        return self._sign(b"range %d %b%b" % (len(key), key, range_end))
 
     def _sign(self, subject: bytes) -> bytes:
         return hmac.digest(self._secret, self._scope + subject, "sha256")

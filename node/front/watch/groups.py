@@ -45,6 +45,8 @@ class ClientWatch:
     registration: Registration | None = None
     user: bytes | None = None
     """Once it is created: the packed user for which it was authorized, or empty if authentication was disabled."""
+    access_version: int = 0
+    """The last one for which it was reviewed by itself. Its stream's may be later."""
     event_at_last_tick: int = 0
     """The last event as of the previous progress tick; if it is unchanged, the watch is idle (WP3)."""
 

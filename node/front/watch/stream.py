@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
 from kvorum import errors
-from kvorum.base.protocol.access_losses import NOTICE_WATCH_ID, Loss, Range, Suspicion, encode_losses
-from kvorum.base.protocol.ranges import overlap
+from kvorum.base.protocol.access_losses import NOTICE_WATCH_ID, LossLog, Range, encode_losses
 from kvorum.base.protocol.watch_replies import (
     CANCELED,
     CREATED,
@@ -88,7 +87,9 @@ class WatchStream(StreamRegistrations):
     gets_losses = False
     """Whether a proxy shares its watches, and must therefore learn of losses."""
     access_version = 0
-    """The last one for which its watches were reviewed."""
+    """The last one for which all its watches were reviewed."""
+    reported_version = 0
+    """The access version up to which its proxy knows the losses."""
 
     def __init__(self, deliveries: Deliveries, wire: ReplyStream, caller: Caller) -> None:
         super().__init__(deliveries, wire)
@@ -226,7 +227,9 @@ class WatchStream(StreamRegistrations):
         on_created: MarkerCallback = self._on_created
         if registration.is_resumed and 0 < watch.start < sys.maxsize:
             extension = _extension_of(request)
-            self.gets_losses = self.is_of_proxy
+            if self.is_of_proxy and not self.gets_losses:
+                self.gets_losses = True
+                self.reported_version = self.access_version
             self.may_evict |= extension.may_evict and self.is_of_proxy
             registration.next_revision += extension.skips_start
             if extension.evicted_at and self.is_of_proxy:
@@ -355,8 +358,12 @@ class WatchStream(StreamRegistrations):
         grants = self._grants()
         if grants is None:
             return b""
-        version = self._deliveries.access.losses.version
-        extension = WatchExtension(grant=grants.grant_for(user, *key_range), access_version=version, user=name_of(user))
+        extension = WatchExtension(
+            grant=grants.grant_for(*key_range),
+            identity=grants.identity_of(user),
+            user=name_of(user),
+            access_version=self._deliveries.access.losses.version,
+        )
         return extension.SerializeToString()
 
     def _on_rejected(self, subject: tuple[str, int], revision: int) -> None:
@@ -412,20 +419,13 @@ class WatchStream(StreamRegistrations):
         """The names of its watches' users; None for an anonymous one."""
         return [name_of(user or self._certificate_user()) for user in self._users]
 
-    def find_suspects(self, suspicion: Suspicion) -> Iterator[tuple[Range, list[ClientWatch]]]:
-        """Yields the created watches that may have lost their permission, with their ranges."""
-        for user, name in zip(self._users, self.user_names(), strict=True):
-            for lost_key, lost_end in suspicion.ranges_of(name):
-                for registration in (*self.registrations, *self.parked):
-                    key, range_end, _ = registration.spec
-                    if overlap(key, range_end, lost_key, lost_end) and (
-                        watches := [watch for watch in registration.watches.values() if watch.user is user]
-                    ):
-                        yield (key, range_end), watches
-
-    def report_losses(self, losses: Sequence[Loss]) -> None:
+    def report_losses(self, log: LossLog) -> None:
         """Lets a proxy review the other clients that share its watches."""
-        extension = WatchExtension(losses=encode_losses(self.access_version, losses)).SerializeToString()
+        if not self.gets_losses or self.reported_version == log.version or self.is_closed:
+            return
+        losses = log.since(self.reported_version)
+        self.reported_version = log.version
+        extension = WatchExtension(losses=encode_losses(log.version, losses)).SerializeToString()
         header = self._deliveries.header(self._deliveries.delivered_revision)
         self.wire.send(header + watch_id_field(NOTICE_WATCH_ID) + extension)
 

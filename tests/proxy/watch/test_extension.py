@@ -87,7 +87,8 @@ def test_grant_authorizes_only_its_range_on_its_proxy_connection(realm):
         await call.send(request)
         message = await call.read()
         call.cancel()
-        return rpc.WatchResponse.FromString(message).cancel_reason, WatchExtension.FromString(message).grant
+        issued = WatchExtension.FromString(message)
+        return rpc.WatchResponse.FromString(message).cancel_reason, with_identity(issued.grant, issued.identity)
 
     async def run():
         own, other, plain = (Channel(realm.address, limits=ClientLimits(is_relay=is_relay)) for is_relay in (1, 1, 0))
@@ -98,6 +99,22 @@ def test_grant_authorizes_only_its_range_on_its_proxy_connection(realm):
             reason, issued = await created(channel, create(key, grant=grant))
             assert reason.endswith(errors.USER_EMPTY.message) and not issued
             await channel.close()
+
+    asyncio.run(run())
+
+
+def test_W24_grant_alone_does_not_make_a_watch_depend_on_the_user_who_got_it(realm):
+    """A proxy of 0.31 presents one subscriber's grant for the others, and knows no identities."""
+    realm.add_user("alice", read(b"k"))
+    realm.add_user("bob", read(b"k"))
+
+    async def run():
+        channel = Channel(realm.address, limits=ClientLimits(is_relay=True))
+        alice, bob = (channel.stream(WATCH, {"token": realm.token(name, "secret")}) for name in ("alice", "bob"))
+        await alice.send(create())
+        await bob.send(create(grant=WatchExtension.FromString(await alice.read()).grant))
+        assert WatchExtension.FromString(await bob.read()).user == b"bob"
+        await channel.close()
 
     asyncio.run(run())
 

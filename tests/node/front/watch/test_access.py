@@ -149,6 +149,29 @@ def test_W24_watch_with_an_event_is_checked_before_a_crowd_of_quiet_ones(world):
     assert outcome(active)[0] and not world.fronts[0].deliveries.access.is_active
 
 
+def test_W24_one_large_stream_is_reviewed_in_slices_and_leaks_no_event_meanwhile(world, monkeypatch):
+    client, review = world.open("alice"), world.fronts[0].deliveries.access
+    for number in range(3 * access.SWEEP_SLICE):
+        client.create(b"quiet%d" % number)
+    client.create()
+    world.run()
+    client.take()
+    slices = []
+    monkeypatch.setattr(review, "_call_soon", slices.append)
+    world.lose(Loss(b"alice"), denied=[b"alice"])
+    world.run()
+    slices.pop()()
+    (suspects,) = review._suspects.values()
+    assert len(suspects.queued) == access.SWEEP_SLICE
+    world.put()
+    world.run()
+    assert outcome(client) == ([], [])
+    while slices:
+        slices.pop()()
+        world.respond()
+    assert outcome(client) == ([], [REVOKED_REASON] * (3 * access.SWEEP_SLICE + 1))
+
+
 def test_log_reports_everything_for_losses_that_it_does_not_have(monkeypatch):
     monkeypatch.setattr(access_losses, "MAX_LOSSES", 2)
     log, (a, b, c) = LossLog(), (Loss(name) for name in (b"a", b"b", b"c"))
