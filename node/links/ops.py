@@ -41,6 +41,7 @@ LOGIN: Final = 1 << 6  # the tokens that one log entry issues
 LEASE: Final = 1 << 7  # the leases that the request names
 ENTRY: Final = 1 << 8  # the state and version of the catalog entry
 REPLICATION: Final = 1 << 9  # replicated changes, which check the entry's version and quota
+ALARMS: Final = 1 << 10  # the active alarms
 
 
 class OpSpec(NamedTuple):
@@ -97,7 +98,12 @@ class Op(IntEnum):
     LEASE_GRANT = OpSpec(5, GROWS | MODIFIES | IMPORTED | LOGS_BODY, methods.LEASE_GRANT, "LeaseGrant", holds=LEASE)
     LEASE_REVOKE = OpSpec(6, MODIFIES | IMPORTED | LOGS_BODY, methods.LEASE_REVOKE, "LeaseRevoke", holds=LEASE)
     ALARM = OpSpec(
-        7, ANY_STATE | CHANGES_CHECKS | IMPORTED | LOGS_BODY | SHARED, methods.ALARM, "Alarm", waits_for=EVERY_QUEUE
+        7,
+        ANY_STATE | CHANGES_CHECKS | IMPORTED | LOGS_BODY | SHARED,
+        methods.ALARM,
+        "Alarm",
+        holds=ALARMS,
+        waits_for=EVERY_QUEUE,
     )
     PUBLISH = _member_change(8, etcd_name="ClusterMemberAttrSet")  # a member's name and client URLs
     CLUSTER_VERSION = _member_change(9, etcd_name="ClusterVersionSet")
@@ -187,6 +193,7 @@ class Op(IntEnum):
     VALUES = OpSpec(103, ANY_STATE | MONITORING, waits_for=0)  # those that a front could not read: `references.py`
     RENEW_PIN = OpSpec(104, ANY_STATE | MONITORING, waits_for=0)  # body: a large revision that a proxy still needs
     CHECK_WATCHES = OpSpec(105, ANY_STATE | MONITORING, waits_for=0)  # see `watch_checks.py`
+    ALARM_LIST = OpSpec(106, ANY_STATE, methods.ALARM, waits_for=CALLER | ALARMS)
     REPORT_BACKUP = OpSpec(110, ANY_STATE | CLUSTER_ONLY, methods.OPERATOR_REPORT_BACKUP, waits_for=CALLER)
 
 

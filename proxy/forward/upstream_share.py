@@ -13,9 +13,9 @@ from collections.abc import Callable
 from typing import Final
 
 from kvorum.base.protocol.keyspaces import ROUTES, route_of
-from kvorum.base.protocol.methods import AUTHENTICATE, HEALTH_CHECK, IDEMPOTENT, RANGE
+from kvorum.base.protocol.methods import AUTHENTICATE, HEALTH_CHECK, IDEMPOTENT
 from kvorum.base.protocol.ranges import HEALTH_GETS
-from kvorum.base.protocol.releases import is_read_only_txn, is_release
+from kvorum.base.protocol.releases import is_probe, is_read_only_txn, is_release
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.base.upstream.interfaces import CLIENT_DENIED, is_denied
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S, PendingCall, Upstream
@@ -50,6 +50,12 @@ SWEEP_INTERVAL_S: Final = 0.5
 
 _READS: Final = tuple(sorted(IDEMPOTENT))
 _URGENT: Final = (AUTHENTICATE, HEALTH_CHECK)
+_PROBE_REQUESTS: Final = (*HEALTH_GETS, b"")
+"""Ruling these out is cheaper than finding a path's method."""
+
+
+def _method_of(path: str) -> str:
+    return route_of(path).removeprefix(ROUTES)
 
 
 class UpstreamShare:
@@ -88,8 +94,7 @@ class UpstreamShare:
                 call.finish(*(error or reject(Reason.QUEUE_TIMEOUT)), b"")
 
         # A release, login or health check waits for as long as its client does.
-        method = route_of(path).removeprefix(ROUTES)
-        keeps_session = window is self._urgent or is_release(method, message)
+        keeps_session = window is self._urgent or is_release(_method_of(path), message)
         max_wait_s = (timeout_s or MAX_SESSION_WAIT_S) if keeps_session else RETRY_TIMEOUT_S
         window.queue.add(resume, queued_at + max_wait_s, call)
         if not self._is_sweeping:
@@ -98,7 +103,7 @@ class UpstreamShare:
         return call
 
     def _window_for(self, path: str, message: bytes) -> CallWindow:
-        if path.endswith(_URGENT) or (message in HEALTH_GETS and path.endswith(RANGE)):
+        if path.endswith(_URGENT) or (message in _PROBE_REQUESTS and is_probe(_method_of(path), message)):
             return self._urgent
         if path.endswith(_READS):
             return self._reads

@@ -155,7 +155,7 @@ def check_isolation(cluster: Cluster) -> None:
     cluster.note(slow.id, "begins a long write")
     long_write = _LongWrite(slow.generation, [0, noisy.keyspace_id])
     tenant.send(LeaseRevokeRequest(ID=REVOKED))
-    tenant.send(AlarmRequest(action="GET"))
+    tenant.send(AlarmRequest(action="ACTIVATE", alarm="NONE"))
     _ClientOf(cluster, fast).send(AuthRoleAddRequest(name="parked"))
     scheduler.run_until(scheduler.now_s + 0.3)
     is_numbered = random.random() < 0.5

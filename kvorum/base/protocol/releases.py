@@ -1,4 +1,4 @@
-"""Recognizes the kinds of request that a server admits differently: reads, and releases.
+"""Recognizes the kinds of request that a server admits differently: reads, releases and health probes.
 
 A release ends a session or frees a lock. A server never sheds it, because the lock would stay held.
 """
@@ -7,13 +7,21 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from kvorum.base.protocol.methods import DELETE_RANGE, LEASE_REVOKE, RESIGN, TXN, UNLOCK
+from kvorum.base.protocol.methods import ALARM, DELETE_RANGE, LEASE_REVOKE, RANGE, RESIGN, STATUS, TXN, UNLOCK
+from kvorum.base.protocol.ranges import HEALTH_GETS
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, TxnRequest
 
 MAY_RELEASE: Final = frozenset((LEASE_REVOKE, UNLOCK, RESIGN, DELETE_RANGE, TXN))
 """The Go client's mutex and election use the last two."""
 
 MAX_RELEASE_BYTES: Final = 16 << 10
+
+
+def is_probe(method: str, request: bytes) -> bool:
+    """Whether a call is part of a health check, such as `endpoint health`. An empty AlarmRequest lists all alarms."""
+    if method == RANGE:
+        return request in HEALTH_GETS
+    return method in (STATUS, ALARM) and not request
 
 
 def is_release(method: str, request: bytes) -> bool:

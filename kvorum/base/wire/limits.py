@@ -68,7 +68,7 @@ class ConnectionLimits(Limits):
     queued_bytes: int = 64 * MIB
     """The maximum outbound data queued per connection for flow control or the socket, excluding a server's largest
     response. If exceeded: new streams get REFUSED_STREAM, which clients retry, and reading pauses while the socket is
-    full."""
+    full. Keep-alives, logins and health probes are not refused."""
 
     stream_queue_bytes: int = 32 * MIB
     """The maximum outbound data queued for a stream whose sender ignores `writable`; a single message may be larger. If

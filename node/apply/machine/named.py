@@ -28,6 +28,7 @@ from kvorum.node.apply.mvcc.database import KEYSPACES_FORMAT, Cursor, Database
 from kvorum.node.apply.mvcc.steps import Reply
 from kvorum.node.apply.mvcc.store import EMPTY_BYTES, NamedStore
 from kvorum.node.links import ops
+from kvorum.node.links.ops import ALARMS
 from kvorum.node.links.requests import (
     ACCESS,
     ADDRESS,
@@ -159,13 +160,14 @@ class NamedKeyspace(KeyspaceMachine):
             if self.queue is None:
                 self.add_rows(self.alarms.execute(disarm)[1])
             else:
-                self._park_own_request(Op.ALARM, disarm.SerializeToString())
+                self._park_own_alarm_request(disarm.SerializeToString())
 
-    def _park_own_request(self, op: Op, body: bytes) -> None:
+    def _park_own_alarm_request(self, body: bytes) -> None:
         """Appends a part of the current request to the queue, as a request without a client."""
         assert self.queue is not None
         caller = ADDRESS.pack(self.id, keyspaces.ANY_EPOCH) + INTERNAL_USER
-        request = LoggedRequest(self._context.request_index, 0, op, AUTHENTICATED | IN_KEYSPACE, caller, body)
+        request = LoggedRequest(self._context.request_index, 0, Op.ALARM, AUTHENTICATED | IN_KEYSPACE, caller, body)
+        request.holds = ((ALARMS, None),)
         request.parked_at = self.queue.requests[-1].parked_at
         self._context.parking.add(self, request)
 

@@ -43,9 +43,9 @@ from kvorum.pb.rpc_pb2 import (
 _HOLDS: Final[dict[int, int]] = {op: op.spec.holds for op in Op}
 _SHARED: Final = ops.having(ops.SHARED)
 _NEEDS_ROOT: Final = frozenset({*ROOT_ONLY, Op.ALARM})
-"""A request that only lists alarms needs no root role, but it is not shared and holds nothing."""
+"""A request that only lists alarms needs no root role, but it is not shared and changes nothing."""
 
-_WHOLE_PARTS: Final = (AUTH_MODE, ops.AUTH_REVISION, ENTRY, REPLICATION)
+_WHOLE_PARTS: Final = (AUTH_MODE, ops.AUTH_REVISION, ENTRY, REPLICATION, ops.ALARMS)
 _PARTS_BY_SUBJECT: Final = (ACCOUNT, LEASE, LOGIN)
 """These are held for one user, lease or log entry at a time. An operation declares at most one of them."""
 

@@ -152,6 +152,7 @@ class ReadDispatcher(SlicedReads):
             Op.LEASE_KEEP_ALIVE: self.leases.keep_alive,
             Op.LEASE_TIME_TO_LIVE: self.leases.time_to_live,
             Op.LEASE_LEASES: self._list_leases,
+            Op.ALARM_LIST: queries.list_alarms,
             Op.AUTH_STATUS: queries.auth_status,
             Op.USER_GET: queries.get_user,
             Op.USER_LIST: lambda read: queries.with_header(read, read.keyspace.users.user_names()),

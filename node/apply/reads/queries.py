@@ -14,6 +14,8 @@ from kvorum.node.links.requests import ACCESS
 from kvorum.node.links.watch_checks import decode_checks
 from kvorum.pb.relay_pb2 import WatchVerdict
 from kvorum.pb.rpc_pb2 import (
+    AlarmRequest,
+    AlarmResponse,
     AuthRoleGetRequest,
     AuthStatusResponse,
     AuthUserGetRequest,
@@ -55,6 +57,11 @@ def check_watches(read: ReadRequest) -> bytes:
     if not read.keyspace.users.enabled:
         return bytes(WatchVerdict.ALLOWED for _ in checks)
     return bytes(map(read.keyspace.authorizer.verdict_on, checks))
+
+
+def list_alarms(read: ReadRequest) -> bytes:
+    alarms = read.keyspace.alarms.active(AlarmRequest.FromString(read.body).alarm)
+    return with_header(read, AlarmResponse(alarms=alarms))
 
 
 def auth_status(read: ReadRequest) -> bytes:

@@ -49,7 +49,9 @@ def unary_handlers(member: Member, states: StateQueries) -> dict[str, UnaryHandl
     def alarm(call: ServerCall, caller: Caller, message: bytes, request: AlarmRequest) -> None:
         if request.action not in AlarmRequest.AlarmAction.values():
             call.fail(*UNKNOWN_ALARM_ACTION)
-        elif calls.keyspace_id and request.action != AlarmRequest.GET and request.alarm == AlarmType.CORRUPT:
+        elif request.action == AlarmRequest.GET:  # part of health checks, so it must not wait behind writes
+            calls.read(call, Op.ALARM_LIST, message, LINEARIZABLE, caller.user)
+        elif calls.keyspace_id and request.alarm == AlarmType.CORRUPT:
             call.fail(*errors.NOT_IN_KEYSPACE)
         elif calls.keyspace_id and request.action == AlarmRequest.DEACTIVATE:
             on_done = partial(disarm_below_quota, call, caller, message)

@@ -82,6 +82,8 @@ WRITING = TxnRequest(failure=[{"request_put": {"key": b"k"}}]).SerializeToString
         (methods.HEALTH_CHECK, b"h", None),
         (methods.RANGE, LINEARIZABLE_PROBE, None),
         (methods.RANGE, RangeRequest(key=b"health").SerializeToString(), None),
+        (methods.STATUS, b"", None),
+        (methods.ALARM, b"", None),
         (methods.TXN, READ_ONLY, None),
         (methods.TXN, WRITING, methods.PUT),
         (methods.TXN, b"\xff", methods.PUT),

@@ -74,7 +74,7 @@ def test_tenant_renews_leases_and_is_limited_and_deleted_during_its_long_write(d
         pending = [start(channel, methods.TXN, ENDLESS)]
         wait_for_parked(1)
         pending.append(start(channel, methods.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=2)))
-        pending.append(start(channel, methods.ALARM, rpc.AlarmRequest(action="GET")))
+        pending.append(start(channel, methods.ALARM, rpc.AlarmRequest(action="ACTIVATE", alarm="NONE")))
         wait_for_parked(3)
 
         for lease_id in (3, 2):  # the first does not exist, and the second has to wait for its revocation

@@ -5,6 +5,7 @@ from functools import lru_cache
 from struct import Struct
 from typing import Any, Final
 
+from kvorum.base.protocol.releases import is_probe
 from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.base.wire.admission.accounts import (
     CALLS,
@@ -493,7 +494,7 @@ class ServerConnection(Connection):
         route = None if session.denial else head.route
         if route is None or len(self.streams) >= self.shared.max_streams or self.keepalive.final_stream_id is not None:
             self._on_unrouted_request(stream_id, head, end_stream)
-        elif self.queued_bytes and self._has_too_much_unread():
+        elif self.queued_bytes and self._has_too_much_unread() and not self._is_urgent(stream_id, head, data, end):
             self._reject_stream(stream_id)
         elif isinstance(route, UnaryRoute):
             route.started += 1
@@ -540,6 +541,15 @@ class ServerConnection(Connection):
         if self.is_relay or self.gate.account.fits(WAIT):
             return self.has_unread_replies(self.limits.queued_bytes + self.queued_bytes - self.backlog_bytes)
         return self.backlog_bytes > self.limits.turn_bytes
+
+    def _is_urgent(self, stream_id: int, head: Head, data: bytes, end: int) -> bool:
+        """Whether a call keeps a session or is a health probe. Its response is short, and passes the unread ones."""
+        route = head.route
+        assert isinstance(route, Route)
+        if route.keeps_session:
+            return True
+        request_end = self._single_frame_end(stream_id, head, data, end)
+        return request_end > 0 and is_probe(route.rpc, data[end + _MESSAGE_OFFSET : request_end])
 
     def _account_of(self, head: Head) -> Account:
         """A proxy's calls count for their keyspace. Others could choose a path in order to evade their own account."""

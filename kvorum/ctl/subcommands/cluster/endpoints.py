@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from kvorum.base.cli.commands import CommandFailed, Invocation
 from kvorum.base.cli.tables import format_size
 from kvorum.base.durations import format_duration
+from kvorum.base.protocol.ranges import LINEARIZABLE_PROBE
 from kvorum.base.quoting import quoted
 from kvorum.ctl.session import LoginRejected, Session
 from kvorum.ctl.text.printers import fields_header, format_bool
@@ -129,7 +130,7 @@ def _check_health(session: Session, endpoint: str) -> Health:
 
 def linearizable_read(session: Session, endpoint: str) -> None:
     try:
-        session.call(RangeRequest(key=b"health", limit=1, keys_only=True), endpoint=endpoint)
+        session.call(RangeRequest.FromString(LINEARIZABLE_PROBE), endpoint=endpoint)
     except CommandFailed as error:
         if error.text != PERMISSION_DENIED.message:  # a denial also proves that there is a quorum
             raise

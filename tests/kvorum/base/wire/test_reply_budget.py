@@ -6,7 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvorum.base.protocol import methods
 from kvorum.base.protocol.methods import WATCH
+from kvorum.base.protocol.ranges import LINEARIZABLE_PROBE
 from kvorum.base.runtime.memory import shares
 from kvorum.base.wire.admission.output import FULL_STALL_S, IDLE_SWEEP_S, SHARED_STALL_S, SHORT_SWEEP_S, STALL_S
 from kvorum.base.wire.call import ServerCall
@@ -186,6 +188,30 @@ def test_one_response_above_the_queue_limit_does_not_block_other_calls() -> None
     peer.calls[3].reply(bytes(2 * MIB))
     peer.drain()
     assert reset(peer.feed(peer.request(5)), 5) == frames.ErrorCode.REFUSED_STREAM
+
+
+@pytest.mark.parametrize(
+    ("path", "request_", "is_served"),
+    [
+        (methods.KEEP_ALIVE, b"", True),
+        (methods.AUTHENTICATE, b"user", True),
+        (methods.RANGE, LINEARIZABLE_PROBE, True),
+        (methods.RANGE, b"\n\x06health", True),
+        (methods.STATUS, b"", True),
+        (methods.ALARM, b"", True),
+        (methods.ALARM, b"\x08\x01", False),
+        (methods.RANGE, b"\n\x05other", False),
+    ],
+)
+def test_unread_responses_refuse_no_renewal_login_or_probe(path: str, request_: bytes, is_served: bool) -> None:
+    unary = dict.fromkeys(("/t.S/Echo", path), lambda *_: None)
+    peer = ServerPeer(unary=unary, limits=ServerLimits(queued_bytes=MIB)).started()
+    peer.feed(peer.request(1), peer.request(3))
+    for stream_id in (1, 3):
+        peer.calls[stream_id].reply(bytes(2 * MIB))
+    peer.drain()
+    peer.feed(peer.request(5, request_, path))
+    assert (5 in peer.calls) == is_served
 
 
 def test_streams_get_a_bounded_share_of_a_socket_filled_by_a_large_response() -> None:

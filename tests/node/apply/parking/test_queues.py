@@ -167,6 +167,16 @@ def test_permission_check_and_keyspace_creation_wait_only_for_parked_user_change
     assert rpc.AuthenticateResponse.FromString(member.responses[login]).token == f"p.{login_index}"
 
 
+def test_list_of_alarms_waits_only_for_a_parked_change_of_alarms(member, noisy):
+    member.submit(noisy, DELETE_ALL)
+    before = member.query(noisy, Op.ALARM_LIST)
+    assert member.machine.parking.queues and not rpc.AlarmResponse.FromString(member.responses[before]).alarms
+    member.submit(noisy, rpc.AlarmRequest(action="ACTIVATE", alarm="NOSPACE", memberID=7))
+    after = member.query(noisy, Op.ALARM_LIST)
+    member.settle()
+    assert [alarm.memberID for alarm in rpc.AlarmResponse.FromString(member.responses[after]).alarms] == [7]
+
+
 @pytest.mark.parametrize(("alarm", "error"), [("NOSPACE", errors.NO_SPACE), ("CORRUPT", errors.CORRUPT)])
 def test_cluster_alarm_rejects_only_requests_logged_after_it(member, noisy, alarm, error):
     before = member.submit(noisy, DELETE_ALL, PUT) + 1

@@ -41,7 +41,16 @@ def replied_in(reads, iterations):
 
 
 @pytest.mark.parametrize("bulk", [LIST, TXN, get(b"k000001", keys_only=True), TIME_TO_LIVE])
-@pytest.mark.parametrize("urgent", [RENEWAL, (Op.RANGE, LINEARIZABLE_PROBE), (Op.TOKEN, b"a.1"), (Op.AUTH_STATUS, b"")])
+@pytest.mark.parametrize(
+    "urgent",
+    [
+        RENEWAL,
+        (Op.RANGE, LINEARIZABLE_PROBE),
+        (Op.TOKEN, b"a.1"),
+        (Op.AUTH_STATUS, b""),
+        (Op.ALARM_LIST, b""),
+    ],
+)
 def test_urgent_read_passes_the_backlog_of_its_own_frame(reads, bulk, urgent):
     reads.reads.on_frame(reads_frame(*[bulk] * BACKLOG, urgent))
     replied = replied_in(reads, 2)
