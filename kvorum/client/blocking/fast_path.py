@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from types import coroutine
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
@@ -31,6 +31,9 @@ if TYPE_CHECKING:
 Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
 T = TypeVar("T")
+
+MAX_SHARED_REQUEST_BYTES: Final = 64 << 10
+"""A larger request gets a dedicated connection, because on a slow link the renewals would wait behind it."""
 
 
 class Loop(Protocol):
@@ -72,7 +75,7 @@ class FastPathCore:
         if self._settings.must_start_sync and not self._loop.in_loop_thread:
             await switch_to_loop()
         if not self._loop.in_loop_thread:
-            if not self.pool.takes_call():
+            if not self.pool.takes_call() and request.ByteSize() <= MAX_SHARED_REQUEST_BYTES:
                 # The caller's thread continues afterwards: converting a large list in the loop would delay renewals.
                 return self._loop.run(self._get_loop_core().call(method, request, endpoint=endpoint, timeout=timeout))
             total_timeout_s = self.resolve_timeout(timeout)

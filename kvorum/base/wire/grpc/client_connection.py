@@ -154,12 +154,12 @@ class ClientConnection(Connection):
         self.out.append(frames.headers(stream_id, block, end_stream=False, max_frame_size=self.peer_max_frame))
         call.send_initial_messages(self)
         if call.is_urgent and not self.limits.is_relay:  # a proxy's windows have a limit of their own
-            self.send_control(self.windows.pace(now))
+            self.send_control(self.windows.pace())
         return True
 
     def receive(self, data: bytes, now: float) -> None:
-        if (throughput := self.windows.throughput) is not None:
-            throughput.on_received(len(data), now)
+        if (pacer := self.windows.pacer) is not None:
+            pacer.on_received(len(data), self.windows.round_trip_s, now)
         if self.ready and not self._unparsed:
             self.now = now
             self.dirty = True

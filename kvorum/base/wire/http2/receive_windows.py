@@ -6,8 +6,7 @@ shrinks the window of every stream while a request waits for memory (`kvorum/bas
 above `throttle_bytes` of buffered input. The data still in flight is bounded by the connection's window. A large
 message that does not wait gets a window for the rest of its announced size.
 
-On a slow link, the response to a renewal waits behind all that the other streams' windows have let into the sockets. A
-client that renews leases therefore *paces* its connection: the windows follow the measured throughput instead.
+A client that renews leases *paces* its connection: the windows follow the measured throughput instead (`pacing.py`).
 """
 
 from collections.abc import Callable, Mapping
@@ -15,6 +14,7 @@ from typing import Any, Final
 
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.flow import Stream
+from kvorum.base.wire.http2.pacing import FIRST_WINDOW_BYTES, Pacer
 from kvorum.base.wire.limits import ConnectionLimits
 
 _LARGEST_GRANT: Final = frames.MAX_WINDOW >> 1  # a message's window and a later growth must not overflow together
@@ -25,26 +25,6 @@ _BYTES_PER_S: Final = 512 << 20
 _MIN_RELAY_WINDOW: Final = 32 << 10
 _MAX_RELAY_STREAMS: Final = 256
 """A keyspace has at most this many watch streams at a member. Further streams are mostly those of small calls."""
-
-_PACE_PERIOD_S: Final = 0.1
-_PACED_S: Final = 0.5
-"""A paced window holds the data of this time, so it keeps growing on a link with a shorter round trip."""
-
-
-class Throughput:
-    """The rate at which a connection has received data in the last period."""
-
-    __slots__ = ("_received_bytes", "_since", "bytes_per_s")
-
-    def __init__(self, now: float) -> None:
-        self._since, self._received_bytes = now, 0
-        self.bytes_per_s = 0.0
-
-    def on_received(self, size_bytes: int, now: float) -> None:
-        self._received_bytes += size_bytes
-        if (elapsed_s := now - self._since) >= _PACE_PERIOD_S:
-            self.bytes_per_s = self._received_bytes / elapsed_s
-            self._since, self._received_bytes = now, 0
 
 
 class ReceiveWindows:
@@ -60,8 +40,9 @@ class ReceiveWindows:
         "connection_window",
         "is_throttling",
         "max_connection_window",
+        "pacer",
+        "round_trip_s",
         "stream_window",
-        "throughput",
         "unfinished_bytes",
         "waiting",
     )
@@ -89,17 +70,19 @@ class ReceiveWindows:
         """The streams whose request waits for memory, and gets no window."""
         self.admits: Callable[[Any], bool] | None = None
         """Decides whether a client's stream gets more window now (`kvorum/base/wire/grpc/assembly.py`)."""
-        self.throughput: Throughput | None = None
+        self.round_trip_s = 0.0
+        """A client's first one."""
+        self.pacer: Pacer | None = None
         """Set once the connection is paced. Its owner reports the input."""
 
-    def pace(self, now: float) -> bytes:
+    def pace(self) -> bytes:
         """From now on, streams start with the first window, and get larger ones only while data arrives quickly."""
-        self.throughput = self.throughput or Throughput(now)
+        self.pacer = self.pacer or Pacer(self._streams)
         return self.regulate() if self.is_throttling else self._advertise(self._unthrottled_window)
 
     @property
     def _unthrottled_window(self) -> int:
-        return self._full_window if self.throughput is None else self._limits.stream_window_bytes
+        return self._full_window if self.pacer is None else min(FIRST_WINDOW_BYTES, self._limits.stream_window_bytes)
 
     def grow(self, size_bytes: int = frames.MAX_WINDOW) -> bytes:
         """Raises the window of all streams to this size, within the limit."""
@@ -112,7 +95,10 @@ class ReceiveWindows:
     def on_settings_ack(self, now: float) -> bytes:
         """A client's first acknowledgement took one round trip."""
         opened_at, self._opened_at = self._opened_at, None
-        return b"" if opened_at is None else self.grow(int((now - opened_at) * _BYTES_PER_S))
+        if opened_at is None:
+            return b""
+        self.round_trip_s = now - opened_at
+        return self.grow(int(self.round_trip_s * _BYTES_PER_S))
 
     def on_delivered(self, size_bytes: int) -> bytes:
         self.unfinished_bytes -= size_bytes
@@ -139,9 +125,9 @@ class ReceiveWindows:
 
     def grant(self, stream: Stream, missing_bytes: int) -> bytes:
         """Restores the window, or opens it for the rest of a larger message."""
-        if self.throughput is not None:
+        if self.pacer is not None:
             useful_bytes = missing_bytes if self.is_throttling else max(missing_bytes, self._full_window)
-            missing_bytes = min(useful_bytes, int(self.throughput.bytes_per_s * _PACED_S))
+            missing_bytes = min(useful_bytes, self.pacer.window_for(stream.id, self.round_trip_s))
         window = max(self.stream_window, min(missing_bytes, self._limits.message_window_bytes, _LARGEST_GRANT))
         increment = window - stream.recv_window
         if increment <= 0:

@@ -9,6 +9,7 @@ from kvorum.base.wire.grpc.calls import ClientStream, ignore
 from kvorum.base.wire.grpc.client_connection import ClientConnection
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.flow import Sender, Stream
+from kvorum.base.wire.http2.pacing import FIRST_WINDOW_BYTES, RETAIN_S
 from kvorum.base.wire.limits import KIB, MIB, ClientLimits, ConnectionLimits
 from tests.kvorum.base.wire.peer import split
 
@@ -71,24 +72,49 @@ def test_reset_stream_sends_nothing(sender):
     assert LAST not in next_iteration(sender)
 
 
-def distant_client(path):
-    """Its first round trip has taken 50 ms. It has one open stream."""
+def distant_client(path, round_trip_s=0.05):
+    """It has one open stream."""
     connection = ClientConnection(
         ClientLimits(), ignore, 0.0, authority="a", scheme="http", user_agent="t", on_ready=ignore, on_unprocessed=bool
     )
-    connection.receive(frames.settings({}) + frames.frame(frames.SETTINGS, 1, 0, b""), 0.05)
+    connection.receive(frames.settings({}) + frames.frame(frames.SETTINGS, 1, 0, b""), round_trip_s)
     assert connection.windows.stream_window == 16 * MIB
     assert connection.start(ClientStream(path, (), None, SimpleNamespace(on_writable=ignore)), 1.0)
     return connection
 
 
-@pytest.mark.parametrize(("bytes_per_s", "window"), [(100 * KIB, 256 * KIB), (4 * MIB, 2 * MIB), (100 * MIB, 16 * MIB)])
-def test_windows_of_a_client_that_renews_leases_follow_its_throughput(bytes_per_s, window):
-    windows, response = distant_client(methods.KEEP_ALIVE).windows, Stream(3, 0, 0)
-    assert windows.stream_window == 256 * KIB
-    windows.throughput.on_received(bytes_per_s, 2.0)
-    windows.grant(response, 10 * MIB)
-    assert response.recv_window == window
+def window_after(windows, size_bytes, now, stream_id=3):
+    windows.pacer.on_received(size_bytes, windows.round_trip_s, now)
+    response = windows._streams[stream_id] = Stream(stream_id, 0, 0)
+    windows.grant(response, 100 * MIB)
+    return response.recv_window
+
+
+@pytest.mark.parametrize("lists", [1, 8])
+@pytest.mark.parametrize("bytes_per_s", [32 * KIB, 500 * KIB, 4 * MIB])
+def test_windows_of_a_client_that_renews_leases_hold_about_a_second_of_its_link(bytes_per_s, lists):
+    windows = distant_client(methods.KEEP_ALIVE).windows
+    assert windows.stream_window == FIRST_WINDOW_BYTES
+    granted = [window_after(windows, bytes_per_s // 64, 2 + step / 64, 3 + step % lists) for step in range(200)]
+    assert sum(granted[-lists:]) == pytest.approx(max(1.05 * bytes_per_s, lists * FIRST_WINDOW_BYTES), rel=0.01)
+
+
+def test_list_shares_the_link_with_others_until_they_end():
+    windows = distant_client(methods.KEEP_ALIVE).windows
+    alone = window_after(windows, MIB, 2, stream_id=3)
+    assert window_after(windows, 0, 4, stream_id=5) == alone // 2
+    del windows._streams[3]
+    assert window_after(windows, 0, 5, stream_id=5) == alone
+
+
+@pytest.mark.parametrize("round_trip_s", [0.05, 0.3, 0.6, 1.0])
+def test_windows_on_a_long_fast_link_grow_with_each_round_trip_and_outlast_a_pause(round_trip_s):
+    windows, window = distant_client(methods.KEEP_ALIVE, round_trip_s).windows, FIRST_WINDOW_BYTES
+    for trip in range(8):
+        window = window_after(windows, window, 2 + trip * round_trip_s * 1.01)
+    assert window >= 16 * MIB
+    assert window_after(windows, 100, 20) >= 16 * MIB
+    assert window_after(windows, 100, 20 + RETAIN_S) == FIRST_WINDOW_BYTES
 
 
 def test_client_without_leases_keeps_the_windows_of_its_round_trip():

@@ -9,6 +9,7 @@ from kvorum import Client, Timeout
 from kvorum.client import values
 from kvorum.client.blocking import activity, connection
 from kvorum.client.blocking.activity import BUSY_USES, IDLE_S, Activity
+from kvorum.client.blocking.fast_path import MAX_SHARED_REQUEST_BYTES
 from kvorum.client.blocking.watch_connection import BlockingStreams
 from kvorum.client.core import Core
 from kvorum.client.exceptions import PermissionDenied
@@ -74,6 +75,16 @@ def test_calls_have_a_dedicated_connection_only_while_they_are_busy(agent, membe
         set_busy(False)
         wait_for(lambda: connections(member) == 1)
         assert agent.get("k") and connections(member) == 1
+
+
+def test_large_request_does_not_share_the_connection_of_the_renewals(agent, member, monkeypatch):
+    with agent.lease(60):
+        wait_for(lambda: connections(member) == 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(Core, "call", None)
+            agent.put("k", bytes(MAX_SHARED_REQUEST_BYTES))
+        assert len(agent.get("k").value) == MAX_SHARED_REQUEST_BYTES
+        wait_for(lambda: connections(member) == 1)
 
 
 def test_watch_that_moves_both_ways_delivers_each_change_once(agent, set_busy):
