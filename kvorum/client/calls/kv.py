@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING
 
 from kvorum import errors
+from kvorum.base.tenancy.limit_errors import named_read_rate
 from kvorum.client import api, values
 from kvorum.client.calls.lease import grant, revoke
 from kvorum.client.exceptions import Busy, Conflict, LeaseNotFound
@@ -21,7 +22,13 @@ if TYPE_CHECKING:
     from kvorum.client.values import Done
 
 SCAN_PAGE_KEYS = 1000
-"""Keys per page, as in etcd's mirror."""
+"""The most keys per page, as in etcd's mirror."""
+
+FIRST_PAGE_KEYS = 500
+"""The first page is smaller, since neither the size of the values nor the read rate is known yet."""
+
+SHARED_PAGE_S = 0.05
+"""At a tenant's read rate, a page takes this much of it, so that other readers get many turns within their timeout."""
 
 MIN_ATTEMPT_S = 0.1
 """With less time left, a rejected page is not requested again: a timeout would hide the cause."""
@@ -210,15 +217,14 @@ async def iter_pages(
 ) -> AsyncIterator[Page]:
     """All pages are read at one revision, which each reports: `revision`, or else that of the first page.
 
-    Each page waits for up to `timeout` while the server is busy. A caller that started over instead would never finish,
-    since its own earlier pages use up a tenant's read rate.
+    Each page waits while the server is busy. A caller that started over instead would never finish, since its own
+    earlier pages use up a tenant's read rate.
     """
     range_start, range_end = key_range
+    reader = _PageReader(core, timeout)
     while True:
-        request = rpc.RangeRequest(
-            key=range_start, range_end=range_end, limit=SCAN_PAGE_KEYS, revision=revision, keys_only=keys_only
-        )
-        page = values.page_from_proto(await _read_page(core, request, timeout))
+        request = rpc.RangeRequest(key=range_start, range_end=range_end, revision=revision, keys_only=keys_only)
+        page = values.page_from_proto(await reader.read(request))
         revision = revision or page.revision
         yield Page(page.items, page.count, page.more, revision)
         if not page.more:
@@ -226,15 +232,51 @@ async def iter_pages(
         range_start = page.items[-1].key + b"\0"
 
 
-async def _read_page(core: Core, request: rpc.RangeRequest, timeout: Timeout) -> rpc.RangeResponse:
-    """Retries while the server is busy. Raises Busy if that lasts for the timeout."""
-    deadline = Deadline(core.resolve_timeout(timeout))
-    backoff_s = 0.0
-    while True:
-        try:
-            return await core.call(api.RANGE, request, timeout=deadline.remaining_s)
-        except Busy:
-            backoff_s = CALL_BACKOFF.after(backoff_s)
-            if (remaining_s := deadline.remaining_s) is not None and remaining_s <= backoff_s + MIN_ATTEMPT_S:
-                raise
-        await core.sleep_with_jitter(backoff_s)
+class _PageReader:
+    """Sizes and retries the pages of one range. They double in size, and start small again at a tenant's read rate."""
+
+    def __init__(self, core: Core, timeout: Timeout) -> None:
+        self._core = core
+        self._timeout = timeout
+        self._limit = FIRST_PAGE_KEYS
+        self._previous_keys = 0
+        self._previous_bytes = 0
+        self._backoff_s = 0.0
+        """Kept between pages. Otherwise the reader that has just had a turn would be the likeliest to get the next."""
+
+    async def read(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
+        """Sets the request's limit. Raises Busy if the server stays busy for the timeout."""
+        reply = await self._wait_for_turn(request)
+        self._limit = 2 * request.limit
+        if reply.more:
+            self._previous_keys, self._previous_bytes = len(reply.kvs), reply.ByteSize()
+        return reply
+
+    async def _wait_for_turn(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
+        timeout_s = attempt_s = self._core.resolve_timeout(self._timeout)
+        deadline = Deadline(timeout_s)
+        read_rate = None
+        while True:
+            request.limit = min(self._limit, SCAN_PAGE_KEYS)
+            try:
+                return await self._core.call(api.RANGE, request, timeout=attempt_s)
+            except Busy as error:
+                if read_rate is None and (read_rate := named_read_rate(error.message)):
+                    deadline = self._adapt_to(read_rate, deadline)
+                self._backoff_s = CALL_BACKOFF.after(self._backoff_s)
+                if (remaining_s := deadline.remaining_s) is not None and remaining_s <= self._backoff_s + MIN_ATTEMPT_S:
+                    raise
+            await self._core.sleep_with_jitter(self._backoff_s)
+            if timeout_s is not None:
+                attempt_s = min(timeout_s, deadline.remaining_s or 0.0)
+
+    def _adapt_to(self, read_rate: int, deadline: Deadline) -> Deadline:
+        """Shrinks the page, and returns its deadline. The tenant pays for the previous page afterwards, however large
+        that was, so this time is added to the client's timeout. A timeout given for this read stays as it is."""
+        if not self._previous_keys:
+            return deadline
+        previous_s = self._previous_bytes / read_rate
+        self._limit = max(1, int(self._previous_keys * SHARED_PAGE_S / previous_s))
+        if self._timeout is not ... or (remaining_s := deadline.remaining_s) is None:
+            return deadline
+        return Deadline(remaining_s + previous_s)

@@ -59,7 +59,16 @@ def test_page_that_gets_no_turn_within_its_timeout_raises_busy(tmp_path, monkeyp
         Client(proxy.address, timeout=DEADLINE_S) as db,
         pytest.raises(Busy, match="read_bytes_per_second"),
     ):
-        list(db.scan(prefix="k/"))
+        list(db.scan(prefix="k/", timeout=DEADLINE_S))
+
+
+@pytest.mark.parametrize("reader", READERS)
+def test_paged_read_outlasts_the_debt_of_its_own_page(tmp_path, monkeypatch, reader):
+    """The client's timeout leaves no time for a retry."""
+    monkeypatch.setattr(kv, "SCAN_PAGE_KEYS", KEYS - 1)
+    monkeypatch.setattr(kv, "MIN_ATTEMPT_S", DEADLINE_S)
+    with tenant_proxy(tmp_path, read_bytes_per_second="24KB") as proxy, Client(proxy.address, timeout=DEADLINE_S) as db:
+        assert len(READERS[reader](db)) == KEYS
 
 
 def test_tree_beyond_the_request_rate_completes(tmp_path):
