@@ -229,7 +229,7 @@ class AsyncWatchReplies:
             # The next read reports a broken stream. An intact one stays valid, even after its token has expired.
             log().info("probing the quiet watch of %s failed: %r", format_range(self._request), error)
 
-    async def _restart_without_revision(self, call: OpenCall) -> bool:
+    async def _restart_without_revision(self, call: OpenCall, *, may_log_in: bool = True) -> bool:
         """Replaces a stream that starts just above the cluster's revision with one that starts now. Returns whether it
         has. In a cluster without writes, only the latter gets progress responses, which spare it the periodic reads."""
         if not self._request.start_revision or self.seen != self.revision:
@@ -238,18 +238,23 @@ class AsyncWatchReplies:
         request.CopyFrom(self._request)
         request.start_revision = 0
         unused = new_call = await self._core.stream(WATCH)
+        token, rejection = self._core.token, ""
         try:
             create = rpc.WatchRequest(create_request=self._core.rewrite_watch_request(request))
             await new_call.send(create.SerializeToString())
             reply = rpc.WatchResponse.FromString(await new_call.read() or b"")
             self.seen = max(self.seen, reply.header.revision)
+            _, rejection = parse_cancel_reason(reply.cancel_reason)
             if reply.created and not reply.canceled and reply.header.revision == self.revision and self._call is call:
                 self._request, self._probes_without_response = request, 0
                 self._call, unused = new_call, call
         except (RpcError, DecodeError) as error:
+            rejection = error.text if isinstance(error, RpcError) else ""
             log().info("the quiet watch of %s keeps its stream: %r", format_range(self._request), error)
         finally:
             unused.cancel()
+        if rejection in TOKEN_REJECTED and may_log_in and self._core.invalidate_token(token):
+            return await self._restart_without_revision(call, may_log_in=False)
         return unused is call
 
     @property

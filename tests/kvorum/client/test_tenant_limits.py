@@ -99,3 +99,26 @@ def test_live_sends_no_read_before_the_first_use_of_age_which_is_still_small(tmp
         assert time.monotonic() - live.age > idle_since
         wait_for(lambda: reads)
         assert live.changed(db.put("k/new", "").revision - 1) and "k/new" in live
+
+
+@pytest.mark.parametrize("is_proxied", [False, True], ids=["member", "proxy"])
+def test_idle_live_whose_token_has_expired_sends_no_read(monkeypatch, is_proxied):
+    monkeypatch.setattr("kvorum.client.watch.IDLE_PROBE_S", 0.3)
+    reads = []
+
+    async def counting_check(_read, key, _seen):
+        reads.append(key)
+        return False
+
+    monkeypatch.setattr("kvorum.client.watch.is_rolled_back", counting_check)
+    with start_in_process({"bcrypt-cost": "4"}) as member, start_in_process_proxy([member.address], {}) as proxy:
+        for command in ("user add root:secret", "user grant-role root root", "auth enable"):
+            assert ctl(member, command).status == 0
+        address = proxy.address if is_proxied else member.address
+        with Client(address, user="root", password="secret", timeout=DEADLINE_S) as db, db.live("k/") as live:
+            credentials = db._inner._core._credentials
+            time.sleep(0.1)  # the watch opens in the background
+            credentials.set_token("expired.1")
+            wait_for(lambda: reads or credentials.token not in (None, "expired.1"))
+            assert live.changed(db.put("k/new", "").revision - 1) and "k/new" in live
+    assert not reads
