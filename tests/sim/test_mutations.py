@@ -416,7 +416,7 @@ PLANTED = [
     (v2_reads_ignore_quorum, Theme.ANYTHING, 60),
     (v2_keys_expire_early, Theme.ANYTHING, 4),
     (v2_loses_event_history_on_restart, Theme.ANYTHING, 31),
-    (v2_watch_misses_parent_deletion, Theme.ANYTHING, 55),
+    (v2_watch_misses_parent_deletion, Theme.ANYTHING, 72),
     (parked_request_sees_later_alarm, Theme.TENANTS, 2),
     (reads_overtake_parked_requests, Theme.TENANTS, 7),
     (repeats_half_written_request_after_crash, Theme.TENANTS, 18),

@@ -29,7 +29,10 @@ class Activity:
             self._uses, self._period_ends_at = 0, now + PERIOD_S
         self._uses += 1
         if self._uses >= BUSY_USES:
-            self._busy_until = now + IDLE_S
+            self.set_busy(now)
+
+    def set_busy(self, now: float) -> None:
+        self._busy_until = now + IDLE_S
 
     def is_busy(self, now: float) -> bool:
         return now < self._busy_until

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
         Service,
     )
     from kvorum.client.blocking.watch import Watch, WatchReplies
-    from kvorum.client.blocking.watch_connection import WatchConnections
+    from kvorum.client.blocking.watch_connection import BlockingStreams, WatchConnections
     from kvorum.client.blocking.watch_placement import WatchPlacement
     from kvorum.client.recipes.locks import LockInfo
     from kvorum.client.recipes.stm import Level
@@ -331,7 +331,10 @@ class Client(BlockingCalls):
         from kvorum.client.blocking.watch import WatchReplies
         from kvorum.client.watch import AsyncWatchReplies
 
-        inner = AsyncWatchReplies(self._inner._core, request, progress=progress, seen=seen)
+        streams = self._reserve_instead_of_loop()
+        inner = AsyncWatchReplies(streams or self._inner._core, request, progress=progress, seen=seen)
+        if streams is not None:
+            streams.attach(inner)
         return WatchReplies(self._place_watch(inner), inner)
 
     # Internals.
@@ -348,10 +351,16 @@ class Client(BlockingCalls):
         core.pool.on_unresponsive = watch_connections.fail_over_from
         return watch_connections
 
+    def _reserve_instead_of_loop(self) -> BlockingStreams | None:
+        """A dedicated connection, unless the event loop is in use. Importing asyncio would delay `kvorumctl watch`."""
+        if "_inner" in vars(self) or self._runner.closed or self._watch_connections is None:
+            return None
+        return self._watch_connections.reserve()
+
     def _place_watch(self, replies: AsyncWatchReplies, ready: deque[Change] | None = None) -> WatchPlacement:
         from kvorum.client.blocking.watch_placement import WatchPlacement
 
-        return WatchPlacement(self._runner, self._inner._core, self._watch_connections, replies, ready)
+        return WatchPlacement(self._runner, lambda: self._inner._core, self._watch_connections, replies, ready)
 
     def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         # While another thread uses the fast path, the whole call runs in the loop: shared code is several times faster

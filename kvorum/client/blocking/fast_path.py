@@ -75,7 +75,7 @@ class FastPathCore:
         if self._settings.must_start_sync and not self._loop.in_loop_thread:
             await switch_to_loop()
         if not self._loop.in_loop_thread:
-            if not self.pool.takes_call() and request.ByteSize() <= MAX_SHARED_REQUEST_BYTES:
+            if not self.pool.takes_call() and len(request.SerializeToString()) <= MAX_SHARED_REQUEST_BYTES:
                 # The caller's thread continues afterwards: converting a large list in the loop would delay renewals.
                 return self._loop.run(self._get_loop_core().call(method, request, endpoint=endpoint, timeout=timeout))
             total_timeout_s = self.resolve_timeout(timeout)

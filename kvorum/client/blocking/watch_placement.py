@@ -10,18 +10,20 @@ import time
 from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvorum.client import api, forks
 from kvorum.client.blocking import activity
 from kvorum.client.blocking.runner import Runner, run_across_forks
 from kvorum.client.blocking.watch_connection import BlockingStreams, WatchConnections
-from kvorum.client.core import Core
 from kvorum.client.exceptions import EtcdError, Timeout
 from kvorum.client.interfaces import Deadline, StreamingCore
 from kvorum.client.settings import log
 from kvorum.client.values import Change
 from kvorum.client.watch import AsyncWatchReplies
+
+if TYPE_CHECKING:
+    from kvorum.client.core import Core
 
 T = TypeVar("T")
 
@@ -32,13 +34,14 @@ CHECK_TIMEOUT_S: Final = 0.5
 class WatchPlacement:
     """Runs one watch's coroutines: in the event loop, or on a dedicated connection in the caller's thread.
 
-    The watch starts in the loop, and stays there without `connections`. `ready` has its undelivered changes.
+    Without `connections`, the watch stays in the loop. `ready` has its undelivered changes. One that starts on a
+    dedicated connection counts as busy at first.
     """
 
     def __init__(
         self,
         runner: Runner,
-        loop_core: Core,
+        get_loop_core: Callable[[], Core],
         connections: WatchConnections | None,
         replies: AsyncWatchReplies,
         ready: deque[Change] | None = None,
@@ -47,8 +50,10 @@ class WatchPlacement:
         self._connections = connections
         self._replies = replies
         self._ready = ready
-        self._loop_core = loop_core
+        self._get_loop_core = get_loop_core
         self._activity = activity.Activity()
+        if isinstance(replies._core, BlockingStreams):
+            self._activity.set_busy(time.monotonic())
         self._next_move_at = 0.0
         self._lock = threading.RLock()
         """Keeps the watch out of the loop while another thread uses its dedicated connection."""
@@ -119,7 +124,7 @@ class WatchPlacement:
         if self.closed or not self._can_resume():
             return False
         with self._lock:
-            self._replies._move_to(self._loop_core)
+            self._replies._move_to(self._get_loop_core())
         return True
 
     def _can_resume(self) -> bool:
@@ -127,7 +132,8 @@ class WatchPlacement:
         if self._replies._call is None:
             return True
         try:
-            self._runner.run(self._loop_core.call(api.RANGE, self._replies._resume_check(), timeout=CHECK_TIMEOUT_S))
+            check = self._get_loop_core().call(api.RANGE, self._replies._resume_check(), timeout=CHECK_TIMEOUT_S)
+            self._runner.run(check)
         except EtcdError as error:
             log().info("a watch stays on its connection: %s", error)
             return False

@@ -1,4 +1,4 @@
-"""`endpoint health` when the Status call fails."""
+"""`endpoint health` sends a probe that members recognize, and handles a failed Status call."""
 
 from unittest.mock import Mock
 
@@ -6,6 +6,8 @@ import pytest
 
 from kvorum import errors
 from kvorum.base.cli.commands import CommandFailed
+from kvorum.base.protocol.methods import RANGE
+from kvorum.base.protocol.ranges import LINEARIZABLE_PROBE
 from kvorum.ctl.subcommands.cluster import endpoints
 from kvorum.pb.rpc_pb2 import AlarmResponse
 
@@ -15,3 +17,10 @@ def test_endpoint_health_ignores_only_permission_denied_from_status(monkeypatch,
     monkeypatch.setattr(endpoints, "linearizable_read", Mock())
     session = Mock(call=Mock(side_effect=[AlarmResponse(), CommandFailed(status.message)]))
     assert endpoints._check_health(session, "127.0.0.1:2379").healthy == healthy
+
+
+def test_read_is_the_probe_that_passes_a_backlog():
+    session = Mock()
+    endpoints.linearizable_read(session, "127.0.0.1:2379")
+    (request,), options = session.call.call_args
+    assert (options["method"].path, request.SerializeToString()) == (RANGE, LINEARIZABLE_PROBE)

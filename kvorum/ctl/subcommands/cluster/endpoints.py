@@ -13,6 +13,7 @@ from kvorum.base.cli.tables import format_size
 from kvorum.base.durations import format_duration
 from kvorum.base.protocol.ranges import LINEARIZABLE_PROBE
 from kvorum.base.quoting import quoted
+from kvorum.ctl.methods import method_of
 from kvorum.ctl.session import LoginRejected, Session
 from kvorum.ctl.text.printers import fields_header, format_bool
 from kvorum.errors import PERMISSION_DENIED
@@ -128,9 +129,16 @@ def _check_health(session: Session, endpoint: str) -> Health:
     return Health(endpoint, not error, format_duration(time.perf_counter_ns() - started_at), error, hint)
 
 
+class _Probe(RangeRequest):
+    """A plain message would drop the field by which a member recognizes a probe, and lets it pass a backlog."""
+
+    def SerializeToString(self, **_options: Any) -> bytes:
+        return LINEARIZABLE_PROBE
+
+
 def linearizable_read(session: Session, endpoint: str) -> None:
     try:
-        session.call(RangeRequest.FromString(LINEARIZABLE_PROBE), endpoint=endpoint)
+        session.call(_Probe(), endpoint=endpoint, method=method_of(RangeRequest()))
     except CommandFailed as error:
         if error.text != PERMISSION_DENIED.message:  # a denial also proves that there is a quorum
             raise
