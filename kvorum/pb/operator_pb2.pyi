@@ -206,7 +206,7 @@ class ReportBackupResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class ListRequest(_message.Message):
-    __slots__ = ("names", "after_id", "known_digest", "usage", "changes_only", "changed_since", "known_identities")
+    __slots__ = ("names", "after_id", "known_digest", "usage", "changes_only", "changed_since", "known_identities", "tombstones")
     NAMES_FIELD_NUMBER: _ClassVar[int]
     AFTER_ID_FIELD_NUMBER: _ClassVar[int]
     KNOWN_DIGEST_FIELD_NUMBER: _ClassVar[int]
@@ -214,6 +214,7 @@ class ListRequest(_message.Message):
     CHANGES_ONLY_FIELD_NUMBER: _ClassVar[int]
     CHANGED_SINCE_FIELD_NUMBER: _ClassVar[int]
     KNOWN_IDENTITIES_FIELD_NUMBER: _ClassVar[int]
+    TOMBSTONES_FIELD_NUMBER: _ClassVar[int]
     names: _containers.RepeatedScalarFieldContainer[str]
     after_id: int
     known_digest: int
@@ -221,7 +222,8 @@ class ListRequest(_message.Message):
     changes_only: bool
     changed_since: int
     known_identities: int
-    def __init__(self, names: _Optional[_Iterable[str]] = ..., after_id: _Optional[int] = ..., known_digest: _Optional[int] = ..., usage: _Optional[bool] = ..., changes_only: _Optional[bool] = ..., changed_since: _Optional[int] = ..., known_identities: _Optional[int] = ...) -> None: ...
+    tombstones: bool
+    def __init__(self, names: _Optional[_Iterable[str]] = ..., after_id: _Optional[int] = ..., known_digest: _Optional[int] = ..., usage: _Optional[bool] = ..., changes_only: _Optional[bool] = ..., changed_since: _Optional[int] = ..., known_identities: _Optional[int] = ..., tombstones: _Optional[bool] = ...) -> None: ...
 
 class Catalog(_message.Message):
     __slots__ = ("header", "digest", "keyspaces", "more", "free_bytes", "changed_names", "index", "partial", "total", "identities", "identities_digest")
