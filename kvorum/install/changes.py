@@ -1,5 +1,6 @@
 """Collects the steps and notes of a plan, and leaves out every change that the machine already has."""
 
+import copy
 import hashlib
 from typing import Final
 
@@ -18,15 +19,23 @@ class Changes:
         """As the cluster of this machine's member reports them."""
         self.steps: list[Step] = []
         self.notes: list[str] = []
+        self._earlier_steps: list[Step] = []
+
+    def draft(self) -> "Changes":
+        """Returns a view that sees the steps so far and shares the notes, but collects its own steps."""
+        draft = copy.copy(self)
+        draft._earlier_steps = self._earlier_steps + self.steps
+        draft.steps = []
+        return draft
 
     def add(self, step: Step) -> None:
         """Adds a step that several roles may need."""
-        if step not in self.steps:
+        if step not in self._earlier_steps + self.steps:
             self.steps.append(step)
 
     def read(self, path: str) -> bytes | None:
         """The file's content after the steps so far."""
-        for step in reversed(self.steps):
+        for step in reversed(self._earlier_steps + self.steps):
             if isinstance(step, Write | Remove) and step.path == path:
                 return step.content if isinstance(step, Write) else None
         return self.machine.read(path)

@@ -2,8 +2,9 @@
 
 import asyncio
 import os
+import ssl
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from http.client import HTTPException
@@ -25,7 +26,7 @@ from kvorum.install import credentials
 from kvorum.install.interfaces import Peers
 from kvorum.install.safety import Obstacle, stop_obstacle
 from kvorum.node import tls
-from kvorum.node.config import Config
+from kvorum.node.config import Config, PeerTls
 from kvorum.node.identity import read_identity
 from kvorum.node.join.calls import TIMEOUT_S, send_all
 from kvorum.node.join.waiting import JOIN_STATUS, Call
@@ -64,34 +65,55 @@ def _temporary_credentials(config: Config) -> Iterator[str]:
         yield directory
 
 
+def _peer_tls(config: Config, directory: str) -> PeerTls:
+    """Returns the member's files for the peer port, with the temporary credentials in `directory` if there are any."""
+    if not directory:
+        return config.peer_tls
+    pair = f"{directory}/peer.pem"
+    ca = f"{directory}/peer-ca.pem"
+    return replace(config.peer_tls, client_cert_file=pair, client_key_file=pair, trusted_ca_file=ca)
+
+
+def _listed_peers(config: Config) -> Sequence[str]:
+    return config.join.peer_urls if config.join else [str(url) for _, urls in config.initial_cluster for url in urls]
+
+
+def _features_in_use(url: str, context: ssl.SSLContext, files: PeerTls) -> list[str]:
+    """Queries a member that has data. Raises OSError, ValueError and HTTPException."""
+    connection = connection_to(parse_url(url), context, TIMEOUT_S, files.local_host)
+    with connection.deadline(TIMEOUT_S):
+        headers, _ = connection.get("/members")
+    return headers.get(REQUIRES_HEADER, "").split()
+
+
 def query_peers(config: Config) -> Peers:
+    """Queries the peer ports of this member and of those that its settings list."""
     own = [*map(str, config.initial_advertise_peer_urls)]
-    listed = config.join.peer_urls if config.join else [str(url) for _, urls in config.initial_cluster for url in urls]
-    urls = list(dict.fromkeys([*own, *listed]))
+    urls = list(dict.fromkeys([*own, *_listed_peers(config)]))
     try:
         with _temporary_credentials(config) as directory:
-            files = config.peer_tls
-            if directory:
-                pair, ca = f"{directory}/peer.pem", f"{directory}/peer-ca.pem"
-                files = replace(files, client_cert_file=pair, client_key_file=pair, trusted_ca_file=ca)
-            grpc, http = tls.client_context(files), tls.client_context(files)
+            files = _peer_tls(config, directory)
+            grpc = tls.client_context(files)
+            http = tls.client_context(files)
     except (OSError, CommandFailed) as error:  # With --peer-auto-tls, the files exist only after the first start.
         return Peers(errors=[str(error)])
     responses = asyncio.run(send_all([Call(url, JOIN_STATUS, JoinStatusRequest()) for url in urls], files, grpc))
-    statuses = [response for response in responses if isinstance(response, JoinStatus)]
     http.set_alpn_protocols(["http/1.1"])
-    in_use, errors = None, []
+    in_use = None
+    errors = []
     for url, response in zip(urls, responses, strict=True):
         if isinstance(response, JoinStatus) and not response.members:
             continue
-        connection = connection_to(parse_url(url), http, TIMEOUT_S, files.local_host)
         try:
-            with connection.deadline(TIMEOUT_S):
-                required = connection.get("/members")[0].get(REQUIRES_HEADER, "")
-            in_use = frozenset(required.split()).union(in_use or ())
+            in_use = frozenset(_features_in_use(url, http, files)).union(in_use or ())
         except (OSError, ValueError, HTTPException) as error:
             if url not in own and not isinstance(error, ConnectionRefusedError):
                 errors.append(f"{url}: {response if isinstance(response, str) else error}")
+    return _summarize(responses, errors, in_use)
+
+
+def _summarize(responses: Sequence[object], errors: Sequence[str], in_use: frozenset[str] | None) -> Peers:
+    statuses = [response for response in responses if isinstance(response, JoinStatus)]
     has_data = in_use is not None or any(status.cluster_id for status in statuses)
     return Peers(has_data, any(status.leader for status in statuses), errors, in_use)
 

@@ -102,21 +102,32 @@ def read_flags(role: Role, words: Sequence[str]) -> dict[str, str]:
     words = [word for word in words if word not in removals]
     given = _read_member_flags(words) if role == MEMBER else server_file.parse_words(role, words).texts
     given |= dict.fromkeys(removals.values(), "")
-    for name, value in given.items():
-        is_path = name in (*role.inputs, "data-dir", "wal-dir") or (name == "audit-log-path" and value not in "-")
-        if not value.isprintable():
-            raise BadFlag(f"--{name} has a character that is not printable UTF-8 text")
-        if not value and (is_path or name in ("address", "join", "endpoints", "to") or is_security_setting(name)):
-            if name != "audit-log-path":  # An unset shell variable must not remove a protection.
-                raise BadFlag(f"--{name} is empty; to remove this setting, edit {role.settings_file}")
-        elif is_path:
-            given[name] = os.path.normpath(Path(value).absolute())
-        elif name == "to":
-            try:
-                given[name] = os.path.normpath(path) if (path := directory_of(value)) else value
-            except BackupError as error:
-                raise BadFlag(f"--to: {error}") from None
-    return given
+    return {name: _stored_value(role, name, value) for name, value in given.items()}
+
+
+def _stored_value(role: Role, name: str, value: str) -> str:
+    """Returns a flag's value as the unit needs it, which runs in another directory. Raises BadFlag."""
+    if not value.isprintable():
+        raise BadFlag(f"--{name} has a character that is not printable UTF-8 text")
+    is_path = name in (*role.inputs, "data-dir", "wal-dir")
+    if not value:
+        is_protected = is_path or name in ("address", "join", "endpoints", "to") or is_security_setting(name)
+        if is_protected and name != "audit-log-path":  # An unset shell variable must not remove a protection.
+            raise BadFlag(f"--{name} is empty; to remove this setting, edit {role.settings_file}")
+        return value
+    if is_path or (name == "audit-log-path" and value != "-"):
+        return os.path.normpath(Path(value).absolute())
+    if name == "to":
+        return _stored_store(value)
+    return value
+
+
+def _stored_store(url: str) -> str:
+    try:
+        directory = directory_of(url)
+    except BackupError as error:
+        raise BadFlag(f"--to: {error}") from None
+    return os.path.normpath(directory) if directory else url
 
 
 def _read_member_flags(words: Sequence[str]) -> dict[str, str]:

@@ -1,6 +1,6 @@
 """The settings for production that a role gets at its first installation, unless the operator gives others."""
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.cli.flags import BOOL, parse_int64, parse_value
@@ -12,39 +12,64 @@ from kvorum.install.interfaces import Values
 from kvorum.install.layout import BACKUP, GATEWAY, MEMBER, PROXY, Role
 from kvorum.install.units import Unit
 
-NEW_CLUSTER: Final = {"enable-auth": "true", "auto-compaction-retention": "8h"}
-"""These act on the whole cluster, even if only one member has them."""
+
+class MetricsPort(NamedTuple):
+    flag: str
+    default_client_port: int
+    distance: int
+    """From the client port."""
+    scheme: str = "http://"
+
 
 METRICS: Final = {
-    MEMBER: ("listen-metrics-urls", 2379, 2),
-    PROXY: ("metrics-addr", 23790, 1),
-    GATEWAY: ("metrics-addr", 23790, 2),
-    BACKUP: ("listen-metrics", 2379, 4),
+    MEMBER: MetricsPort("listen-metrics-urls", 2379, 2),
+    PROXY: MetricsPort("metrics-addr", 23790, 1),
+    GATEWAY: MetricsPort("metrics-addr", 23790, 2),
+    BACKUP: MetricsPort("listen-metrics", 2379, 4, scheme=""),
 }
-"""The flag, the default client port, and the distance of the metrics port from the client port."""
 
 
 def for_role(role: Role, unit: Unit, given: Values, memory_bytes: int) -> dict[str, str]:
-    flag, default_port, distance = METRICS[role]
-    try:
-        host, port = parse_host_port(given.get("listen-addr") or given.get("address", "127.0.0.1"), default_port)
-    except ValueError:  # It is a Unix socket, or the server's parser reports it.
-        host, port = "127.0.0.1", default_port
-    host = f"[{host}]" if ":" in host else host if ip_text(host) or host == "localhost" else "0.0.0.0"
-    defaults = {flag: f"{'' if role == BACKUP else 'http://'}{host}:{port + distance}"}
+    """Returns the defaults that go with the given flags."""
+    defaults = metrics(role, given)
     if role not in (MEMBER, PROXY):
         return defaults
     if role == MEMBER:
         defaults["data-dir"] = role.state_dir
     defaults["audit-log-path"] = f"{role.log_dir}/audit.log"
-    outputs = {given.get("audit-log-path"), *given.get("log-outputs", "").split(",")}
-    if outputs - {"", JOURNAL, *STREAM_NAMES} and parse_value(BOOL, given.get("enable-log-rotation") or "1"):
-        defaults |= {"enable-log-rotation": "true", "log-rotation-config-json": '{"maxsize":100,"maxbackups":10}'}
+    defaults |= _log_rotation(given)
     if not unit.values("Memory(?:Max|High|Limit)"):  # The server detects that limit, unless it has the flag.
-        processes = max(1, parse_int64(given.get("front-workers") or given.get("workers") or "1"))
-        plan = (member_plan if role == MEMBER else proxy_plan)(processes, has_audit=True)
-        defaults["memory-limit"] = f"{max(memory_bytes // 2, plan.min_bytes) >> 20}MiB"
+        defaults["memory-limit"] = _memory_limit(role, given, memory_bytes)
     return defaults
+
+
+def metrics(role: Role, given: Values) -> dict[str, str]:
+    """Returns the flag that serves the metrics beside the client port."""
+    flag, default_port, distance, scheme = METRICS[role]
+    try:
+        host, port = parse_host_port(given.get("listen-addr") or given.get("address", "127.0.0.1"), default_port)
+    except ValueError:  # It is a Unix socket, or the server's parser reports it.
+        host, port = "127.0.0.1", default_port
+    if ":" in host:
+        host = f"[{host}]"
+    elif not ip_text(host) and host != "localhost":
+        host = "0.0.0.0"
+    return {flag: f"{scheme}{host}:{port + distance}"}
+
+
+def _log_rotation(given: Values) -> dict[str, str]:
+    outputs = {given.get("audit-log-path"), *given.get("log-outputs", "").split(",")}
+    has_log_file = bool(outputs - {"", JOURNAL, *STREAM_NAMES})
+    if has_log_file and parse_value(BOOL, given.get("enable-log-rotation") or "1"):
+        return {"enable-log-rotation": "true", "log-rotation-config-json": '{"maxsize":100,"maxbackups":10}'}
+    return {}
+
+
+def _memory_limit(role: Role, given: Values, memory_bytes: int) -> str:
+    """Returns half of the memory, or the server's minimum if that is more."""
+    processes = max(1, parse_int64(given.get("front-workers") or given.get("workers") or "1"))
+    plan = (member_plan if role == MEMBER else proxy_plan)(processes, has_audit=True)
+    return f"{max(memory_bytes // 2, plan.min_bytes) >> 20}MiB"
 
 
 def check_first_flags(role: Role, values: Values, *, force: bool) -> None:

@@ -30,27 +30,47 @@ def report(text: str) -> None:
 
 
 def execute(plan: Iterable[steps.Step], *, dry_run: bool) -> None:
+    """Prints each step, and runs it unless this is a dry run."""
+    if dry_run:
+        _rehearse(plan)
+    else:
+        _run(plan)
+
+
+def _rehearse(plan: Iterable[steps.Step]) -> None:
+    for step in plan:
+        _announce(step)
+        if isinstance(step, steps.Lock):
+            with ExitStack() as stack:
+                RestartLock(step.config, stack, report).check()
+
+
+def _run(plan: Iterable[steps.Step]) -> None:
     with ExitStack() as stack:
         lock = None
         for step in plan:
-            if isinstance(step, steps.Unlock) and lock and step.awaits_health and not dry_run:
+            if lock and step == steps.Unlock(awaits_health=True):
                 lock.await_health()
-            if str(step):
-                report(str(step))
-            if isinstance(step, steps.Lock):
-                lock = RestartLock(step.config, stack, report)
-                lock.check() if dry_run else lock.acquire()
-            elif isinstance(step, steps.Unlock):
-                stack.close()
-                lock = None
-            elif dry_run:
-                continue
-            elif isinstance(step, steps.AwaitReady):
-                _await_ready(step, HEALTH_WAIT_S if lock else SERVE_WAIT_S if step.must_serve else SHORT_WAIT_S)
-            else:
-                if lock and isinstance(step, steps.Restart | steps.Systemctl):
+            _announce(step)
+            match step:
+                case steps.Lock(config):
+                    lock = RestartLock(config, stack, report)
+                    lock.acquire()
+                case steps.Unlock():
+                    stack.close()
+                    lock = None
+                case steps.AwaitReady():
+                    _await_ready(step, HEALTH_WAIT_S if lock else SERVE_WAIT_S if step.must_serve else SHORT_WAIT_S)
+                case steps.Restart() | steps.Systemctl() if lock:
                     lock.check_held()
-                apply(step)
+                    apply(step)
+                case _:
+                    apply(step)
+
+
+def _announce(step: steps.Step) -> None:
+    if str(step):
+        report(str(step))
 
 
 def apply(step: steps.Step) -> None:
@@ -69,22 +89,12 @@ def apply(step: steps.Step) -> None:
             os.chown(path, *account(owner))
             sync_entry(Path(path))
         case steps.Own(path, owner):
-            if any(part.is_symlink() and part.lstat().st_uid for part in (Path(path), *Path(path).parents)):
-                raise CommandFailed(f"{path} leads through a link that is not root's: change its owner yourself")
-            top = Path(path).resolve()
-            top.chmod(top.stat().st_mode & 0o700)
-            run("chown", "--recursive", "{}:{}".format(*account(owner)), str(top))
+            _own(Path(path), owner)
         case steps.MakePrivate(path, owner):
             run("chmod", "--recursive", "go=", path)
             run("chown", "--recursive", "--no-dereference", "{}:{}".format(*account(owner)), path)
         case steps.Write(path, content, owner):
-            file, mode = _make_parents(Path(path)), 0o600 if owner else 0o644
-            # Only root makes links there, whereas a server could redirect a write in its own directories.
-            follow = str(file.parent) == ETC or is_within(path, UNITS)
-            with durable_file(file, mode, follow_links=follow, keep_permissions=not owner) as output:
-                if owner:
-                    os.fchown(output.fileno(), *account(owner))
-                output.write(content)
+            _write(path, content, owner)
         case steps.Link(path, target):
             link = _make_parents(Path(f"{path}.part"))
             link.unlink(missing_ok=True)
@@ -99,6 +109,25 @@ def apply(step: steps.Step) -> None:
             _restart(unit)
         case _:
             raise AssertionError(step)
+
+
+def _own(path: Path, owner: str) -> None:
+    if any(part.is_symlink() and part.lstat().st_uid for part in (path, *path.parents)):
+        raise CommandFailed(f"{path} leads through a link that is not root's: change its owner yourself")
+    top = path.resolve()
+    top.chmod(top.stat().st_mode & 0o700)
+    run("chown", "--recursive", "{}:{}".format(*account(owner)), str(top))
+
+
+def _write(path: str, content: bytes, owner: str) -> None:
+    file = _make_parents(Path(path))
+    mode = 0o600 if owner else 0o644
+    # Only root makes links there, whereas a server could redirect a write in its own directories.
+    follow = str(file.parent) == ETC or is_within(path, UNITS)
+    with durable_file(file, mode, follow_links=follow, keep_permissions=not owner) as output:
+        if owner:
+            os.fchown(output.fileno(), *account(owner))
+        output.write(content)
 
 
 def _make_parents(path: Path) -> Path:

@@ -2,9 +2,10 @@
 
 import re
 import shlex
+import stat
 from collections.abc import Collection, Iterator
 from pathlib import PurePath
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.net.cluster_secret import BadSecret, ClusterSecret
@@ -24,45 +25,92 @@ _SECRETS: Final = {"cluster-secret": SECRET, "encryption-key-file": BACKUP_KEYS,
 _OUTDATED: Final = "predates its rotation"
 
 
+class _Input(NamedTuple):
+    """A file or directory that a flag names."""
+
+    flag: str
+    path: str
+    copy: str
+    """The path of its copy, if it needs one."""
+    is_new: bool
+    """Whether this run sets the flag."""
+
+
 def place_inputs(
     changes: Changes, role: Role, unit: Unit, values: Values, old: Values, given: Values
 ) -> dict[str, str]:
     """Returns the paths at which the server finds its files. A file stays in place if possible, so that the tool that
     renews it still reaches the server."""
-    machine, user, placed = changes.machine, unit.user, {}
-    keeps_user = unit._replace(text=changes.text(role.unit_file) or unit.text).user == user
+    placed = {}
+    user_so_far = unit._replace(text=changes.text(role.unit_file) or unit.text).user
     for name in filter(values.get, role.inputs):
-        path, is_given = str(PurePath(role.state_dir, values[name])), name in given or name not in old
-        if unit.has_own_access and keeps_user and values[name] == old.get(name):
+        is_unchanged = user_so_far == unit.user and values[name] == old.get(name)
+        if unit.has_own_access and is_unchanged:
             continue
-        if (info := machine.info(path)) is None:
+        path = str(PurePath(role.state_dir, values[name]))
+        if changes.machine.info(path) is None:
             raise CommandFailed(f"--{name}: {path} does not exist")
-        contents = [path, *(f"{path}/{entry}" for entry in machine.entries(path))]
-        is_readable = all(machine.can_access(user, each) for each in contents)
-        copy = _SECRETS.get(name) or f"{role.files_dir}/{name}"
-        installed = [each for each in (old.get(name, copy), copy) if each != path and is_given and name in _SECRETS]
-        if newer := [each for each in installed if not _may_replace(changes, name, each, path)]:
-            placed[name] = newer[0]
-        elif is_given and name in _SECRETS and not is_within(path, ETC):
-            placed[name] = _copy(changes, name, path, copy, user)
-        elif path == copy or _may_own(changes, role, user, path):
-            if not is_readable or (_SECRETS.get(name) and info.mode & 0o004):
-                changes.add(Own(path, user))
-        elif not is_readable and is_given:
-            placed[name] = _copy(changes, name, path, copy, user)
-            changes.notes.append(f"The unit cannot read {path}, so it uses the copy {copy}. Make later changes there.")
-        elif not (is_readable or unit.has_own_access):
-            again = shlex.join(["kvorum", "install", role.name, f"--{name}={path}"])
-            hint = f"Give it access, as with `{_chown_command(changes, user, path)}`, or copy the file with `{again}`."
-            raise CommandFailed(f"{role.unit} runs as {user}, who cannot read {path}", hint=hint)
-    for path in re.findall(r",(?:pub|priv)-key=([^,]+)", values.get("auth-token", "")):
-        if not (unit.has_own_access or machine.can_access(user, str(PurePath(role.state_dir, path)))):
-            if not (machine.info(path) and _may_own(changes, role, user, path)):
-                raise CommandFailed(f"--auth-token: the unit cannot read {path}; move it to {ETC}")
-            changes.add(Own(path, user))
-    if placed and machine.info(ETC) and not machine.can_access(user, ETC, "x"):
-        raise CommandFailed(f"the user {user} cannot enter {ETC}: run `chmod o+x {ETC}`")
+        file = _Input(name, path, _SECRETS.get(name) or f"{role.files_dir}/{name}", name in given or name not in old)
+        other_path = _place_secret(changes, unit, file, old) or _give_access(changes, role, unit, file)
+        if other_path:
+            placed[name] = other_path
+    _give_access_to_token_keys(changes, role, unit, values.get("auth-token", ""))
+    if placed and changes.machine.info(ETC) and not changes.machine.can_access(unit.user, ETC, "x"):
+        raise CommandFailed(f"the user {unit.user} cannot enter {ETC}: run `chmod o+x {ETC}`")
     return placed
+
+
+def _place_secret(changes: Changes, unit: Unit, file: _Input, old: Values) -> str:
+    """Returns the installed copy of a newly given secret, or "" if the file is no such secret or stays in place."""
+    if not (file.is_new and file.flag in _SECRETS):
+        return ""
+    installed = [path for path in (old.get(file.flag, file.copy), file.copy) if path != file.path]
+    newer = [path for path in installed if not _may_replace(changes, file.flag, path, file.path)]
+    if newer:
+        return newer[0]
+    if is_within(file.path, ETC):
+        return ""
+    return _copy(changes, file.flag, file.path, file.copy, unit.user)
+
+
+def _give_access(changes: Changes, role: Role, unit: Unit, file: _Input) -> str:
+    """Lets the unit read a file. Returns the path of a copy if that takes one, and otherwise ""."""
+    machine = changes.machine
+    user = unit.user
+    path = file.path
+    contents = [f"{path}/{entry}" for entry in machine.entries(path)]
+    is_readable = all(machine.can_access(user, each) for each in (path, *contents))
+    if path == file.copy or _may_own(changes, role, user, path):
+        if not is_readable or _is_public_secret(changes, file):
+            changes.add(Own(path, user))
+        return ""
+    if is_readable:
+        return ""
+    if file.is_new:
+        copy = _copy(changes, file.flag, path, file.copy, user)
+        changes.notes.append(f"The unit cannot read {path}, so it uses the copy {copy}. Make later changes there.")
+        return copy
+    if unit.has_own_access:
+        return ""
+    # A copy would silently cut off the tool that renews the file.
+    again = shlex.join(["kvorum", "install", role.name, f"--{file.flag}={path}"])
+    hint = f"Give it access, as with `{_chown_command(changes, user, path)}`, or copy the file with `{again}`."
+    raise CommandFailed(f"{role.unit} runs as {user}, who cannot read {path}", hint=hint)
+
+
+def _is_public_secret(changes: Changes, file: _Input) -> bool:
+    info = changes.machine.info(file.path)
+    return bool(_SECRETS.get(file.flag) and info and info.mode & stat.S_IROTH)
+
+
+def _give_access_to_token_keys(changes: Changes, role: Role, unit: Unit, auth_token: str) -> None:
+    machine = changes.machine
+    for path in re.findall(r",(?:pub|priv)-key=([^,]+)", auth_token):
+        if unit.has_own_access or machine.can_access(unit.user, str(PurePath(role.state_dir, path))):
+            continue
+        if not (machine.info(path) and _may_own(changes, role, unit.user, path)):
+            raise CommandFailed(f"--auth-token: the unit cannot read {path}; move it to {ETC}")
+        changes.add(Own(path, unit.user))
 
 
 def _may_own(changes: Changes, role: Role, user: str, path: str) -> bool:
@@ -138,32 +186,49 @@ def _replacement_problem(name: str, old: bytes, new: bytes) -> str:
 
 def place_outputs(changes: Changes, role: Role, unit: Unit, values: Values, given: Collection[str]) -> list[str]:
     """Returns the directories that the unit's sandbox must make writable."""
-    machine, user, directories = changes.machine, unit.user, []
+    directories = set()
     for name, path in _output_directories(role, values):
-        # A restore leaves root's files, and systemd corrects them only if their directory is root's too.
-        is_restored = name == "data-dir" and machine.info(f"{path}/member") and machine.can_access(user, path, "w")
-        if is_restored and not machine.can_access(user, f"{path}/member", "w"):
-            changes.add(Own(f"{path}/member", user))
-        if is_within(path, role.state_dir, role.log_dir) or (unit.has_own_access and name not in given):
+        if name == "data-dir":
+            _own_restored_data(changes, unit.user, path)
+        if is_within(path, role.state_dir, role.log_dir):
             continue  # systemd creates the unit's own directories, and corrects their owner.
-        if is_within(path, *HIDDEN) or re.search(r'["\\]', path):
-            rule = f"be outside {', '.join(HIDDEN)}, and have no double quote or backslash"
-            raise CommandFailed(f"--{name}: the unit cannot use {path}", hint=f"Like {role.state_dir}, it must {rule}.")
-        ancestor = next((str(parent) for parent in PurePath(path).parents if machine.info(str(parent))), "/")
-        if not machine.can_access(user, ancestor, "x"):
-            raise CommandFailed(f"--{name}: the unit's user {user} cannot enter {ancestor}")
-        if machine.info(path) is None:
-            if name not in given:
-                raise CommandFailed(f"{path} does not exist: mount it, or pass --{name} again to create it")
-            changes.add(MakeDirectory(path, user))
-        elif not machine.can_access(user, path, "w"):
-            # Only a new volume or a restored member is certain to hold nothing of another program.
-            if not set(machine.entries(path)) <= {LOST_AND_FOUND, "member", "fixtures"}:
-                hint = f"If no other program uses that directory, run `{_chown_command(changes, user, path)}`."
-                raise CommandFailed(f"--{name}: the unit's user {user} cannot write to {path}", hint=hint)
-            changes.add(Own(path, user))
-        directories.append(path)
-    return sorted(set(directories))
+        if unit.has_own_access and name not in given:
+            continue
+        _check_reachable(changes, role, unit.user, name, path)
+        _make_writable(changes, unit.user, name, path, may_create=name in given)
+        directories.add(path)
+    return sorted(directories)
+
+
+def _own_restored_data(changes: Changes, user: str, data_dir: str) -> None:
+    """A restore leaves root's files, and systemd corrects them only if their directory is root's too."""
+    machine = changes.machine
+    data = f"{data_dir}/member"
+    if machine.info(data) and machine.can_access(user, data_dir, "w") and not machine.can_access(user, data, "w"):
+        changes.add(Own(data, user))
+
+
+def _check_reachable(changes: Changes, role: Role, user: str, name: str, path: str) -> None:
+    if is_within(path, *HIDDEN) or re.search(r'["\\]', path):
+        rule = f"be outside {', '.join(HIDDEN)}, and have no double quote or backslash"
+        raise CommandFailed(f"--{name}: the unit cannot use {path}", hint=f"Like {role.state_dir}, it must {rule}.")
+    ancestor = next((str(parent) for parent in PurePath(path).parents if changes.machine.info(str(parent))), "/")
+    if not changes.machine.can_access(user, ancestor, "x"):
+        raise CommandFailed(f"--{name}: the unit's user {user} cannot enter {ancestor}")
+
+
+def _make_writable(changes: Changes, user: str, name: str, path: str, *, may_create: bool) -> None:
+    machine = changes.machine
+    if machine.info(path) is None:
+        if not may_create:
+            raise CommandFailed(f"{path} does not exist: mount it, or pass --{name} again to create it")
+        changes.add(MakeDirectory(path, user))
+    elif not machine.can_access(user, path, "w"):
+        # Only a new volume or a restored member is certain to hold nothing of another program.
+        if not set(machine.entries(path)) <= {LOST_AND_FOUND, "member", "fixtures"}:
+            hint = f"If no other program uses that directory, run `{_chown_command(changes, user, path)}`."
+            raise CommandFailed(f"--{name}: the unit's user {user} cannot write to {path}", hint=hint)
+        changes.add(Own(path, user))
 
 
 def _output_directories(role: Role, values: Values) -> Iterator[tuple[str, str]]:

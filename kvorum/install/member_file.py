@@ -12,9 +12,10 @@ import yaml
 
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.runtime.exit import StartFailed
-from kvorum.install.interfaces import Values
+from kvorum.install.interfaces import Machine, Values
 from kvorum.install.layout import MEMBER
 from kvorum.node import flags
+from kvorum.node.config import Config
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.config_file import read_config_file, setting_texts
 from kvorum.node.flags.file_keys import IN_SECTIONS, KEYS, Keys
@@ -45,6 +46,10 @@ def parse(data: bytes) -> flags.Start:
         raise CommandFailed(parsed.stderr.strip() or str(parsed.log_records[-1].fields["error"]))
     data_dir = str(PurePath(MEMBER.state_dir, parsed.config.data_dir))
     return parsed._replace(config=replace(parsed.config, data_dir=data_dir))
+
+
+def has_data(machine: Machine, config: Config) -> bool:
+    return machine.info(f"{config.data_dir}/member/identity") is not None
 
 
 def edit(data: bytes, values: Values) -> bytes:

@@ -1,34 +1,14 @@
-"""Decides whether a cluster is new, whether a member may stop, and whether a release may replace another."""
+"""Decides whether a member may stop, and whether a release may replace another."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from kvorum.base.cli.commands import CommandFailed
-from kvorum.install.interfaces import Peers, Release
-from kvorum.node.config import ClusterState, Config
+from kvorum.install.interfaces import Release
 from kvorum.server.status.facts import Facts
 from kvorum.server.status.summary import Cluster
 
 MIN_VOTERS: Final = 3
-
-
-def is_new_cluster(config: Config, peers: Peers) -> bool:
-    """For a member without data. Raises CommandFailed if that is uncertain."""
-    if peers.has_data or (config.join is None and config.initial_cluster_state is ClusterState.EXISTING):
-        return False
-    if config.join is None:
-        reason = "the member has no --join"
-    elif peers.errors:
-        reason = "; ".join(peers.errors)
-    elif set(config.join.peer_urls).isdisjoint(map(str, config.initial_advertise_peer_urls)):
-        reason = "--join does not list this member, and no listed member has data"
-    else:
-        return True
-    raise CommandFailed(
-        f"cannot tell whether the cluster is new: {reason}",
-        hint="For a new cluster, add --enable-auth --auto-compaction-retention=8h. To leave an existing one as it is, "
-        "add --enable-auth=false --auto-compaction-retention=0.",
-    )
 
 
 class Obstacle(NamedTuple):

@@ -1,7 +1,7 @@
 """The steps of a plan. Each is atomic or idempotent, and `str` describes it to the operator without any secret."""
 
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from kvorum.node.config import Config
 
@@ -88,6 +88,9 @@ class Link(Step):
 class Systemctl(Step):
     TEXT = "systemctl {arguments}"
     arguments: str
+
+
+RELOAD: Final = Systemctl("daemon-reload")
 
 
 @dataclass

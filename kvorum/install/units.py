@@ -8,7 +8,7 @@ from kvorum.base.cli.commands import CommandFailed
 from kvorum.install import env_file
 from kvorum.install.changes import Changes, is_unedited, stamped
 from kvorum.install.interfaces import Release
-from kvorum.install.layout import GATEWAY, MANUAL_PREFIX, MEMBER, SERVERS, Role
+from kvorum.install.layout import GATEWAY, MANUAL_PREFIX, MEMBER, Role
 
 _NAME: Final = r"/bin/(kvorum(?:ctl|-snapshot)?)"
 _PROGRAM: Final = re.compile(rf'^(ExecStart=.*?)(?:"/[^"\n]*{_NAME}"|/\S*{_NAME}(?!\S))', re.MULTILINE)
@@ -68,9 +68,9 @@ def _adapt(text: str, role: Role) -> str:
 
 
 def _check_command(unit: Unit, role: Role) -> None:
-    """Otherwise a new release or flag would be accepted and have no effect."""
+    """Raises CommandFailed if ExecStart= bypasses the installed release or settings."""
     needed = [f"{role.link}/bin/"]
-    if role in SERVERS:
+    if role.is_server:
         needed.append(role.settings_file if role == MEMBER else "$FLAGS")
     if not all(text in " ".join(unit.values("ExecStart")) for text in needed):
         path = max((path for path, text in unit.drop_ins.items() if "ExecStart=" in text), default=role.unit_file)

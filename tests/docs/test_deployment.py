@@ -17,7 +17,7 @@ from urllib.request import Request, urlopen
 import pytest
 import yaml
 
-from kvorum.install import defaults
+from kvorum.install import defaults, new_cluster
 from kvorum.install.command import read_flags
 from kvorum.install.layout import SERVERS
 from kvorum.install.server_file import to_words
@@ -73,7 +73,7 @@ def by_hand(script, network):
         flags = f"{match[2]} --listen-addr={network}1:23790" if role.name == "gateway" else match[2]
         given, metrics = {"address": f"{network}10"} | read_flags(role, flags.split()), defaults.METRICS[role][0]
         added = {metrics: defaults.for_role(role, Unit("", {}), given, 0)[metrics]}
-        added |= defaults.NEW_CLUSTER if role.name == "member" else {}
+        added |= new_cluster.DEFAULTS if role.name == "member" else {}
         return f"{PROGRAMS[role.name]} {flags} {' '.join(to_words(added))} 2>> {role.name}.log &"
 
     script = re.sub(r"(?m)^scp .*\n|^ssh \S+ |kvorum-\*/bin/|/var/lib/", "", script)

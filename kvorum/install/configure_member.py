@@ -1,0 +1,120 @@
+"""Validates a member's new settings, and plans member.yaml and the other files that they need."""
+
+from collections.abc import Sequence
+from pathlib import PurePath
+from typing import Final
+
+from kvorum.base.cli.commands import CommandFailed
+from kvorum.base.telemetry.log import Level
+from kvorum.install import credentials, defaults, files, member_file, new_cluster
+from kvorum.install.changes import Changes
+from kvorum.install.configure import Configured, Settings, merge, with_defaults
+from kvorum.install.interfaces import Machine, Peers, Release, Values
+from kvorum.install.layout import MEMBER
+from kvorum.install.member_file import has_data
+from kvorum.install.units import Unit, write_unit
+from kvorum.node.config import Config
+from kvorum.node.flags.startup_log import DeferredLog
+from kvorum.node.flags.table import SECRETS
+
+END_RECOVERY: Final = "kvorum install member --force-new-cluster=false --force"
+
+
+def configure(changes: Changes, release: Release, unit: Unit, given: Values, *, is_known: bool) -> Configured:
+    """Plans the member's files. Unless it `is_known`, the installer has never started it."""
+    machine = changes.machine
+    data = _settings_file(changes, release)
+    old = member_file.read(data)
+    before = _config_before(data, given)
+    was_installed = bool(old) and (is_known or machine.unit(MEMBER.unit).is_in_use)
+    is_first = not (was_installed or has_data(machine, before))
+    values = with_defaults(MEMBER, unit, old, given, machine.memory_bytes, is_first=is_first)
+    if is_first:
+        defaults.check_first_flags(MEMBER, values, force=changes.force)
+
+    config, log_records = member_file.parse(member_file.edit(data, values))
+    running = config if is_first else before
+    machine.check_member(config)
+    peers = machine.peers(running if has_data(machine, running) else config)
+    _check_recovery(running, config, given, peers)
+    _check_data_is_kept(machine, running, config, given)
+
+    values |= files.place_inputs(changes, MEMBER, unit, values, old, given)
+    directories = files.place_outputs(changes, MEMBER, unit, values, values if is_first else given)
+    settings = Settings(old, given, values, is_first)
+    values, keeps_marker = new_cluster.apply_defaults(changes, settings, running, config, peers, unit.user)
+    _write_settings(changes, unit, data, values)
+    if not keeps_marker:
+        changes.remove(new_cluster.marker_path(config))
+    write_unit(changes, MEMBER, unit, directories)
+
+    warnings = [record for record in log_records if record.level >= Level.WARN]
+    changes.notes += map(_warning_text, warnings)
+    is_in_cluster = has_data(machine, running) or machine.unit(MEMBER.unit).is_ready
+    return Configured(
+        startup_inputs=sorted(values.items()),
+        member=running if is_in_cluster else None,
+        peers=peers,
+        unknown_keys=_unknown_keys(warnings),
+        awaits_init=config.join is not None and not (is_in_cluster or peers.has_data),
+        files=(new_cluster.marker_path(config),),
+    )
+
+
+def _settings_file(changes: Changes, release: Release) -> bytes:
+    """Returns member.yaml, unless it is the unused example that a manual installation puts on every machine."""
+    machine = changes.machine
+    data = changes.read(MEMBER.settings_file) or b""
+    is_example = data == release.templates["member.yaml"].encode()
+    is_used = machine.unit(MEMBER.unit).is_in_use or machine.info(f"{MEMBER.state_dir}/member/identity")
+    return b"" if is_example and not is_used else data
+
+
+def _config_before(data: bytes, given: Values) -> Config:
+    try:
+        return member_file.parse(data).config
+    except CommandFailed:  # The given flags may complete or correct the file.
+        return member_file.parse(member_file.edit(data, merge(member_file.read(data), given))).config
+
+
+def _check_recovery(running: Config, config: Config, given: Values, peers: Peers) -> None:
+    """Raises CommandFailed unless --force-new-cluster is both intended and harmless."""
+    if not config.force_new_cluster:
+        return
+    if "force-new-cluster" not in given:
+        text = "the member has force-new-cluster, so a restart would remove all other members"
+        raise CommandFailed(text, hint=f"Run `{END_RECOVERY}` first.")
+    if peers.has_leader:
+        hint = f"To finish a recovery, run `{END_RECOVERY}`." if running.force_new_cluster else ""
+        raise CommandFailed("the cluster has a leader, so --force-new-cluster would split it", hint=hint)
+
+
+def _check_data_is_kept(machine: Machine, running: Config, config: Config, given: Values) -> None:
+    """Raises CommandFailed if the member would start without its data, or create a cluster by accident."""
+    has_wal = config.wal_path == running.wal_path or machine.entries(str(PurePath(MEMBER.state_dir, config.wal_path)))
+    if has_data(machine, running) and not (has_data(machine, config) and has_wal):
+        raise CommandFailed(
+            f"the member has data in {running.data_dir}, and would start without it or its WAL",
+            hint="Stop it and move the files first.",
+        )
+    is_bootstrap = config.join is None and not has_data(machine, config)
+    if is_bootstrap and "initial-cluster-state" not in given:
+        raise CommandFailed(
+            "a member without data and without --join would create a cluster when it starts",
+            hint="Use `kvorum install member` with --address and --join, or with --initial-cluster-state.",
+        )
+
+
+def _write_settings(changes: Changes, unit: Unit, old_data: bytes, values: Values) -> None:
+    data = member_file.edit(old_data, values)
+    credentials.provide(changes, member_file.parse(data).config, unit.user)
+    has_password = bool(SECRETS & values.keys())
+    changes.write(MEMBER.settings_file, data, unit.user if has_password else "")
+
+
+def _warning_text(record: DeferredLog) -> str:
+    return " ".join(["Warning:", record.msg, *map(repr, record.fields.values())])
+
+
+def _unknown_keys(warnings: Sequence[DeferredLog]) -> tuple[str, ...]:
+    return tuple(str(record.fields["key"]) for record in warnings if record.msg.startswith("unknown key"))
