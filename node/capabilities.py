@@ -59,11 +59,12 @@ ORIGIN: Final = _capability("origin")
 IDENTITIES: Final = _capability("identities", HAS_FORWARDED_USER, store_format=8)
 REVOKED_NAMES: Final = _capability("revoked-names", store_format=9)
 REVISION_BUMP: Final = _capability("revision-bump")
+CLUSTER_SETTINGS: Final = _capability("cluster-settings", store_format=10)
 
 CAPABILITIES: Final = (
     *(AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS, REPLICATION, KEYSPACES),
     *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE, TENANTS, PARKING, JOIN, ORIGIN, IDENTITIES, REVOKED_NAMES),
-    REVISION_BUMP,
+    *(REVISION_BUMP, CLUSTER_SETTINGS),
 )
 
 

@@ -237,7 +237,8 @@ class Config:
     unsafe_no_fsync: bool
 
     quota_backend_bytes: int | None
-    """None: no quota. 0 on the command line is 2 GiB here."""
+    """None: no quota. Unless `has_quota_flag`, this is the default, which the cluster's setting overrides."""
+    has_quota_flag: bool
     max_txn_ops: int
     max_request_bytes: int
     max_concurrent_streams: int
@@ -264,6 +265,9 @@ class Config:
     bcrypt_cost: int
 
     auto_compaction: AutoCompaction
+    has_retention_flag: bool
+    initial_retention_s: int
+    """The retention that the member stores in a cluster that it creates; 0 for none."""
     compaction_batch_limit: int
     compaction_sleep_interval_s: float
     watch_progress_notify_interval_s: float

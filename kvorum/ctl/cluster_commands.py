@@ -4,10 +4,11 @@ from typing import Final
 
 from kvorum.base.cli.commands import Command
 from kvorum.base.cli.flags import duration, text
+from kvorum.ctl.keyspace_commands import SETTINGS
 
 CLUSTER: Final = Command(
     "cluster",
-    "Create a cluster, and check its state.",
+    "Create a cluster, change its settings, and check its state.",
     commands=(
         Command(
             "init",
@@ -17,6 +18,17 @@ CLUSTER: Final = Command(
             long_help=(
                 "It succeeds only if every member in the --join list runs and has no data. If the cluster exists\n"
                 "already, it changes nothing. With mTLS, it requires the certificate of root."
+            ),
+            formats=("simple", "json"),
+        ),
+        Command(
+            "update",
+            "Change the default keyspace's quota or auto-compaction on all members, without a restart.",
+            "kvorum.ctl.subcommands.cluster.update:update",
+            flags=SETTINGS,
+            long_help=(
+                "New members, snapshots, backups and standbys get these settings. A higher quota disarms NOSPACE,\n"
+                "unless a disk is full. A member's own flag wins on that member, which the command then names."
             ),
             formats=("simple", "json"),
         ),

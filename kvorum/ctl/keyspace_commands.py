@@ -22,7 +22,7 @@ def cluster_flags(flag: str, role: str, endpoints: str = "gRPC endpoints") -> tu
 TARGET_FLAGS: Final = cluster_flags("to", "target")
 
 SETTINGS: Final = (
-    text("quota", "Storage quota of the keyspace, such as 500MB; 0 means none. A new keyspace gets 2GiB."),
+    text("quota", "Storage quota of the keyspace, such as 500MB; 0 means none. The default is 2GiB."),
     text("auto-compaction-retention", "History that the keyspace retains: hours, 30m, 7d or revisions; 0 is all."),
     text(
         "auto-compaction-mode",

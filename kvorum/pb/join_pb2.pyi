@@ -57,7 +57,7 @@ class CommitRequest(_message.Message):
     def __init__(self, cluster_id: _Optional[int] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
-    __slots__ = ("cluster_id", "id", "name", "peer_urls", "capabilities", "has_data", "damage", "has_served", "instance")
+    __slots__ = ("cluster_id", "id", "name", "peer_urls", "capabilities", "has_data", "damage", "has_served", "instance", "quota_flag")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -67,6 +67,7 @@ class JoinRequest(_message.Message):
     DAMAGE_FIELD_NUMBER: _ClassVar[int]
     HAS_SERVED_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    QUOTA_FLAG_FIELD_NUMBER: _ClassVar[int]
     cluster_id: int
     id: int
     name: str
@@ -76,7 +77,8 @@ class JoinRequest(_message.Message):
     damage: str
     has_served: bool
     instance: int
-    def __init__(self, cluster_id: _Optional[int] = ..., id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., capabilities: _Optional[_Iterable[str]] = ..., has_data: _Optional[bool] = ..., damage: _Optional[str] = ..., has_served: _Optional[bool] = ..., instance: _Optional[int] = ...) -> None: ...
+    quota_flag: int
+    def __init__(self, cluster_id: _Optional[int] = ..., id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., capabilities: _Optional[_Iterable[str]] = ..., has_data: _Optional[bool] = ..., damage: _Optional[str] = ..., has_served: _Optional[bool] = ..., instance: _Optional[int] = ..., quota_flag: _Optional[int] = ...) -> None: ...
 
 class JoinResponse(_message.Message):
     __slots__ = ("result", "reason", "members")

@@ -10,6 +10,28 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class ClusterSettings(_message.Message):
+    __slots__ = ("quota_bytes", "retention_seconds", "retention_revisions", "version")
+    QUOTA_BYTES_FIELD_NUMBER: _ClassVar[int]
+    RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    RETENTION_REVISIONS_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    quota_bytes: int
+    retention_seconds: int
+    retention_revisions: int
+    version: int
+    def __init__(self, quota_bytes: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., retention_revisions: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
+
+class UpdateClusterRequest(_message.Message):
+    __slots__ = ("settings", "keep_alarms", "is_initial")
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    KEEP_ALARMS_FIELD_NUMBER: _ClassVar[int]
+    IS_INITIAL_FIELD_NUMBER: _ClassVar[int]
+    settings: ClusterSettings
+    keep_alarms: bool
+    is_initial: bool
+    def __init__(self, settings: _Optional[_Union[ClusterSettings, _Mapping[str, object]]] = ..., keep_alarms: _Optional[bool] = ..., is_initial: _Optional[bool] = ...) -> None: ...
+
 class CatalogEntry(_message.Message):
     __slots__ = ("id", "lineage", "state", "epoch", "version", "attempt", "replicator", "progress", "name", "settings", "imported_row", "restored")
     class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
@@ -346,7 +368,7 @@ class DescribeRequest(_message.Message):
     def __init__(self, leases: _Optional[bool] = ..., users: _Optional[bool] = ..., v2: _Optional[bool] = ..., immediate: _Optional[bool] = ..., lease_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Description(_message.Message):
-    __slots__ = ("header", "entry", "compact_revision", "users", "leases", "used_bytes", "quota_bytes", "max_request_bytes", "keys", "lease_count", "leased_keys", "alarms", "writes", "reads", "v2", "busy_seconds", "parked_requests", "queued_writes", "origin")
+    __slots__ = ("header", "entry", "compact_revision", "users", "leases", "used_bytes", "quota_bytes", "max_request_bytes", "keys", "lease_count", "leased_keys", "alarms", "writes", "reads", "v2", "busy_seconds", "parked_requests", "queued_writes", "origin", "cluster_settings")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     ENTRY_FIELD_NUMBER: _ClassVar[int]
     COMPACT_REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -366,6 +388,7 @@ class Description(_message.Message):
     PARKED_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     QUEUED_WRITES_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_SETTINGS_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     entry: CatalogEntry
     compact_revision: int
@@ -385,7 +408,8 @@ class Description(_message.Message):
     parked_requests: int
     queued_writes: int
     origin: Origin
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., entry: _Optional[_Union[CatalogEntry, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., used_bytes: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., lease_count: _Optional[int] = ..., leased_keys: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping[str, object]]]] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., v2: _Optional[_Union[V2Summary, _Mapping[str, object]]] = ..., busy_seconds: _Optional[float] = ..., parked_requests: _Optional[int] = ..., queued_writes: _Optional[int] = ..., origin: _Optional[_Union[Origin, _Mapping[str, object]]] = ...) -> None: ...
+    cluster_settings: ClusterSettings
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., entry: _Optional[_Union[CatalogEntry, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., used_bytes: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., lease_count: _Optional[int] = ..., leased_keys: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping[str, object]]]] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., v2: _Optional[_Union[V2Summary, _Mapping[str, object]]] = ..., busy_seconds: _Optional[float] = ..., parked_requests: _Optional[int] = ..., queued_writes: _Optional[int] = ..., origin: _Optional[_Union[Origin, _Mapping[str, object]]] = ..., cluster_settings: _Optional[_Union[ClusterSettings, _Mapping[str, object]]] = ...) -> None: ...
 
 class Origin(_message.Message):
     __slots__ = ("id", "ancestors", "began_empty", "bumps")

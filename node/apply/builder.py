@@ -13,7 +13,7 @@ from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.machine.auth.tokens import SimpleTokens
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.machine.state_machine import StateMachine
-from kvorum.node.apply.maintenance.auto_compaction import AutoCompaction, compactor_from_settings
+from kvorum.node.apply.maintenance.auto_compaction import AutoCompaction
 from kvorum.node.apply.maintenance.blob_indexer import BlobIndexer
 from kvorum.node.apply.maintenance.compactor import Compactions, Compactor
 from kvorum.node.apply.maintenance.internal_proposals import InternalProposals
@@ -36,6 +36,8 @@ from kvorum.node.apply.snapshots.backups import Backups
 from kvorum.node.apply.snapshots.checkpoint import Checkpoints
 from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.apply.writes.flusher import Flusher
+from kvorum.node.cluster_settings import effective_quota, effective_retention
+from kvorum.node.config import AutoCompaction as Retention
 from kvorum.node.flags.gates import COMPACT_HASH_CHECK, LEASE_CHECKPOINT, STOP_ON_DEFRAGMENT
 from kvorum.node.links.frames import (
     DEFRAGMENTING,
@@ -85,6 +87,9 @@ class ApplyComponents:
         )
         self.leadership = Leadership(child.member_id, leases, child.config.election_timeout_s)
 
+    def _retention(self) -> Retention:
+        return effective_retention(self.child.config, self.machine.cluster.settings)
+
     def _new_compactor(self, compaction: Compaction) -> Compactor:
         limit, sleep_s = self.child.config.compaction_batch_limit, self.child.config.compaction_sleep_interval_s
         return Compactor(compaction, self.outbox, self.metrics, self.host.now, self.logger, limit, sleep_s)
@@ -103,7 +108,7 @@ class ApplyComponents:
             timer=self.timer,
             tokens=self._tokens,
             free_bytes=host.free_bytes,
-            quota_bytes=config.quota_backend_bytes or 0,
+            quota_bytes=lambda: max(0, effective_quota(config, machine.cluster.settings)),
             on_defragment=self._report_defragmenting,
         )
         self.feeds = KeyspaceFeeds(machine.keyspaces, self.links, host.now)
@@ -157,7 +162,6 @@ class ApplyComponents:
         quotas = KeyspaceQuotas(leadership, proposals)
         self.stored_state = StoredStateMonitor(keyspaces, logger)
         scrubber = Scrubber(store.database)
-        retention = compactor_from_settings(config.auto_compaction, host.now())
         jobs: list[BackgroundJob] = [
             self.lease_expiry,
             self.feeds,
@@ -172,7 +176,7 @@ class ApplyComponents:
             Periodic(self.reads.lists.evict_idle),
             Periodic(self.reads.expire_pins),
             self.stored_state,
-            AutoCompaction(machine.default, retention, leadership, proposals, logger),
+            AutoCompaction(machine.default, self._retention, leadership, proposals, logger),
             Periodic(lambda _now: self.reads.leases.retry_waiting(), before_serving=False),
             self.space,
             quotas,

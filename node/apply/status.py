@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from kvorum.base.protocol.cluster_settings import format_settings
 from kvorum.node.apply.builder import ApplyComponents
 from kvorum.node.apply.machine import alarms
+from kvorum.node.cluster_settings import effective_quota, member_settings
 from kvorum.node.links.stats import MetricValues
 from kvorum.node.membership import Membership
 from kvorum.pb.internal_pb2 import Cause
@@ -17,9 +19,8 @@ def build_state_report(components: ApplyComponents, now: float) -> dict[str, Any
     child, machine, reads, health = components.child, components.machine, components.reads, components.health
     store, membership = machine.default.store, machine.cluster.membership
     size, in_use = store.sizes()
-    quota_bytes = child.config.quota_backend_bytes
-    if quota_bytes is None:  # report the flag's value (MA15)
-        quota_bytes = -1
+    settings = machine.cluster.settings
+    quota_bytes = effective_quota(child.config, settings)  # -1 without one (MA15)
     active = machine.default.alarms.active()
     keyspace = keyspace_report(machine.default.replica.entry, store.revision)
     listed = child.config.join.peer_urls if child.config.join else ()
@@ -53,6 +54,9 @@ def build_state_report(components: ApplyComponents, now: float) -> dict[str, Any
             **components.keyspace_metrics.snapshot(now, machine.keyspaces.digest),
             "kvorum_revoked_names": len(machine.default.users.identities.revoked_names)
             + components.keyspace_metrics.revoked_names,
+            "kvorum_member_setting": [[labels, 1] for labels in member_settings(child.config, settings)],
+            "kvorum_cluster_setting": [[labels, 1] for labels in format_settings(settings).items()],
+            "kvorum_disk_full": int(components.space.is_disk_full),
             "kvorum_force_new_cluster": int(child.config.started_with_force),
             "kvorum_join_missing_members": [[[url], 1] for url in missing_members(listed, membership)],
             **(components.audit_log.metrics() if components.audit_log else {}),

@@ -7,6 +7,7 @@ from typing import Final, cast
 from kvorum.base.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, parse_duration_ns, seconds_or_infinity
 from kvorum.base.net.ciphers import openssl_ciphers
 from kvorum.base.net.urls import Url, ip_text, parse_urls, quote
+from kvorum.base.protocol.cluster_settings import DEFAULT_QUOTA_BYTES
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.telemetry.log import LEVELS, LogFormat, LogSettings
 from kvorum.base.times import parse_period_ns
@@ -38,7 +39,6 @@ from kvorum.node.flags.values import READERS, parse_int
 from kvorum.node.initial_cluster import parse_initial_cluster
 from kvorum.server.audit.settings import AuditSettings
 
-DEFAULT_QUOTA_BYTES: Final = 2 * 1024**3
 SUGGESTED_QUOTA_MAX_BYTES: Final = 8 * 1024**3
 FRONT_WORKERS_MAX: Final = 64
 PROGRESS_INTERVAL_MIN_S: Final = 0.1
@@ -240,6 +240,7 @@ def build_config(
         max_wals=values.number("max-wals"),
         unsafe_no_fsync=values.switch("unsafe-no-fsync"),
         quota_backend_bytes=None if quota < 0 else quota or DEFAULT_QUOTA_BYTES,
+        has_quota_flag=quota != 0,
         max_txn_ops=values.number("max-txn-ops"),
         max_request_bytes=values.number("max-request-bytes"),
         max_concurrent_streams=values.number("max-concurrent-streams") or UNLIMITED_STREAMS,
@@ -261,6 +262,8 @@ def build_config(
         auth_tokens=read_auth_token(values.text("auth-token"), values.number("auth-token-ttl"), log_records),
         bcrypt_cost=read_bcrypt_cost(values.number("bcrypt-cost"), log_records),
         auto_compaction=retention,
+        has_retention_flag=bool(flags.get("auto-compaction-retention")),
+        initial_retention_s=_initial_retention_s(values.text("initial-retention")),
         compaction_batch_limit=values.positive("compaction-batch-limit"),
         compaction_sleep_interval_s=values.positive_s("compaction-sleep-interval"),
         watch_progress_notify_interval_s=max(
@@ -419,6 +422,13 @@ def _parse_auto_compaction(mode: CompactionMode, text: str) -> AutoCompaction:
     if mode is CompactionMode.PERIODIC:
         return AutoCompaction(mode, count / _NS_PER_S, 0)
     return AutoCompaction(mode, 0.0, count)
+
+
+def _initial_retention_s(text: str) -> int:
+    try:
+        return -(-parse_period_ns(text) // 10**9) if text else 0
+    except ValueError:
+        raise CheckFailed(f"--initial-retention must be a period such as 8h or 7d (set to {quote(text)})") from None
 
 
 def _config_warnings(values: FlagValues, config: Config, tls_file: str) -> list[DeferredLog]:

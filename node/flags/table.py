@@ -82,7 +82,8 @@ MEMBER: Final = (
         INT,
         "0",
         "Storage quota in bytes. When it is reached, the NOSPACE alarm rejects puts and lease grants; deletes still "
-        "work. 0 means 2 GiB; a negative value disables the quota.",
+        "work. It overrides `kvorumctl cluster update` on this member. 0 means the cluster's quota, or else 2 GiB; a "
+        "negative value disables the quota.",
     ),
     Flag("backend-bbolt-freelist-type", S, "", "Freelist type of etcd's bbolt backend.", NO_EFFECT),
     Flag("backend-batch-interval", D, "100ms", "Commit interval of etcd's bbolt backend.", NO_EFFECT),
@@ -344,7 +345,15 @@ SERVICE: Final = (
         S,
         "0",
         "History that auto-compaction retains: hours or a duration such as 30m or 7d in periodic mode, a number of"
-        " revisions in revision mode; 0 disables auto-compaction.",
+        " revisions in revision mode; 0 disables auto-compaction. It overrides `kvorumctl cluster update` on this"
+        " member.",
+    ),
+    Flag(
+        "initial-retention",
+        S,
+        "",
+        "Auto-compaction period, such as 8h, that the member stores in a new, empty cluster that it creates. It has no "
+        "effect on an existing cluster, whose retention `kvorumctl cluster update` sets (kvorum only).",
     ),
     Flag("compaction-batch-limit", INT, "1000", "Revisions deleted per compaction batch."),
     Flag("compaction-sleep-interval", D, "10ms", "Pause between compaction batches."),

@@ -25,6 +25,7 @@ from kvorum.node.front.dispatch.slow_log import SlowCallLog
 from kvorum.node.front.grpc_latency import with_slow_log
 from kvorum.node.front.handlers import Handlers
 from kvorum.node.front.http.metrics import labelled
+from kvorum.node.front.initial_retention import InitialRetention
 from kvorum.node.front.keyspaces import router
 from kvorum.node.front.keyspaces.audit import OperatorLog
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
@@ -88,7 +89,7 @@ class Front:
         self._outages = Outages(runtime.now)
         self._health = health.Health()
         self._is_defragmenting = False
-        self._auth_enabler: AuthEnabler | None = None
+        self._start_step: InitialRetention | AuthEnabler | None = None
         self.pool = MemoryPool(runtime.call_later, runtime.now)
         self.calls = self._new_calls()
         self.member = self._new_member()
@@ -243,8 +244,8 @@ class Front:
             self.member.time_share = TimeShare(self.shared.time_slices)
             self._transport.share_input(self.shared.time_slices)
         self._publisher.advance()
-        if self._auth_enabler is not None:
-            self._auth_enabler.advance()
+        if self._start_step is not None:
+            self._start_step.advance()
         self._transport.flush()
 
     def close_streams(self) -> None:
@@ -262,9 +263,18 @@ class Front:
         if self.child.index == 0:  # Start scripts written for etcd 3.4 and earlier wait for this line.
             version = self.member.cluster_version.rpartition(".")[0]
             self.runtime.logger.info("enabled capabilities for version", cluster_version=version)
+        retention_s = self.child.config.initial_retention_s
+        if retention_s and self.child.bootstrap_entry:
+            self._start_step = InitialRetention(self.member.calls, retention_s, self.runtime.logger, self._open)
+            self._start_step.advance()
+        else:
+            self._open()
+
+    def _open(self) -> None:
+        """Accepts clients, with --enable-auth only once authentication is enabled."""
         if self.child.config.enable_auth:
-            self._auth_enabler = AuthEnabler(self.member.calls, self.runtime.logger, self._transport.start_serving)
-            self._auth_enabler.advance()
+            self._start_step = AuthEnabler(self.member.calls, self.runtime.logger, self._transport.start_serving)
+            self._start_step.advance()
         else:
             self._transport.start_serving()
 

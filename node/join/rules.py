@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from kvorum.base.durations import format_duration
 from kvorum.node.capabilities import JOIN, required_by
+from kvorum.node.cluster_settings import QuotaUse
 from kvorum.node.links.requests import Op
 from kvorum.node.membership import Membership
 from kvorum.pb.internal_pb2 import Cause, MemberChange
@@ -56,6 +57,7 @@ class LeaderView(NamedTuple):
     """The reason why this leader must not admit members, or empty."""
     is_suspect: bool = False
     """A CORRUPT alarm leaves it open whether the leader's data is intact, so no new member may copy it."""
+    quota_use: QuotaUse = QuotaUse()
 
 
 def wait(reason: str) -> JoinResponse:
@@ -86,7 +88,18 @@ def admit(request: JoinRequest, reached_urls: Collection[str], view: LeaderView)
         return wait(f"its peer URLs belong to several members: {', '.join(map(_describe, predecessors))}")
     if reason := upgrade_obstacle(membership, ignored=[member.ID for member in predecessors]):
         return wait(reason)
+    if reason := _quota_obstacle(request, view):
+        return wait(reason)
     return _replace(predecessors[0], reached_urls, view) if predecessors else _add(request, view)
+
+
+def _quota_obstacle(request: JoinRequest, view: LeaderView) -> str:
+    """Checks the newcomer's quota. A member that has discarded damaged data returns with the quota that it had."""
+    urls = set(request.peer_urls)
+    departures = [departure for departure in view.membership.join.departures if urls.intersection(departure.peer_urls)]
+    if not request.HasField("quota_flag") or any(departure.cause == Cause.DAMAGED for departure in departures):
+        return ""
+    return view.quota_use.join_obstacle(request.quota_flag)
 
 
 def _replace(predecessor: Member, reached_urls: Collection[str], view: LeaderView) -> Decision:

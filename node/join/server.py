@@ -16,6 +16,7 @@ from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.server import Server
 from kvorum.errors import ApiError, Code, Status
 from kvorum.node import datadir, tls
+from kvorum.node.cluster_settings import quota_flag
 from kvorum.node.config import Config
 from kvorum.node.disk_state import DirectoryChanged, describe_missing_identity, evaluate
 from kvorum.node.eligibility import NO_FINDING, VOTING, Action
@@ -79,7 +80,12 @@ def wait_for_identity(
     assert config.join is not None
     own_urls = tuple(map(str, config.initial_advertise_peer_urls))
     settings = Settings(
-        config.name, own_urls, config.join.peer_urls, files.load_peers(), files.has_new_cluster_defaults()
+        config.name,
+        own_urls,
+        config.join.peer_urls,
+        files.load_peers(),
+        files.has_new_cluster_defaults(),
+        quota_flag(config),
     )
     steps = StepLog.open(config, log)
     try:

@@ -24,6 +24,7 @@ from google.protobuf.message import Message
 from kvorum.base.net.urls import parse_url
 from kvorum.errors import ApiError, Code, Status
 from kvorum.node.capabilities import THIS_RELEASE
+from kvorum.node.cluster_settings import NO_FLAG
 from kvorum.node.eligibility import REASONS, Action, Fence, FenceCause, Verdict
 from kvorum.node.identity import InitialMember, MemberIdentity
 from kvorum.node.join.rules import update_hint
@@ -80,8 +81,9 @@ class Settings(NamedTuple):
     listed_urls: tuple[str, ...]
     known: KnownPeers = KnownPeers()
     has_new_cluster_defaults: bool = False
-    """To the installer, a cluster whose members are all down looks like a new one, which gets authentication and
-    compaction. A member that joined with those settings would impose them on that cluster."""
+    """To the installer, a cluster whose members are all down looks like a new one, which gets authentication. A
+    member that joined with that setting would impose it on that cluster."""
+    quota_flag: int = NO_FLAG
 
 
 class Candidate(NamedTuple):
@@ -209,7 +211,7 @@ class WaitingMember:
 
     def poll(self) -> Steps[None]:
         """Queries the other members, and takes the next step if one is possible."""
-        state, (_, own_urls, listed_urls, known, _) = self._state, self._settings
+        state, (_, own_urls, listed_urls, known, *_) = self._state, self._settings
         statuses, failures = yield from _query(sorted({*listed_urls, *known.urls}.difference(own_urls)))
         # An address that is not listed may have a new owner.
         statuses = {
@@ -350,6 +352,7 @@ class WaitingMember:
             name=self._settings.name,
             peer_urls=self._settings.peer_urls,
             capabilities=sorted(THIS_RELEASE.capabilities),
+            quota_flag=self._settings.quota_flag,
         )
 
     def _report(self, method: str, text: str, cluster_id: int, member_id: int) -> None:

@@ -65,6 +65,7 @@ class Kind(IntEnum):
     BACKUP = 49  # apply -> front: the backup file's path
     STORE_CONDITION = 51  # apply -> raft, with --join: a StoreCondition message
     OUTVOTED = 52  # front -> raft, with --join: a member's hash differs from that of a majority of the voters
+    QUOTA_USE = 53  # apply -> raft: the store's size and the quotas, for the check of joining members
     DISK_PRESSURE = 58  # apply -> raft: the store needs the WAL's disk space, or no longer does
     FLUSH_REQUEST = 59  # raft -> apply: flush the store, so that WAL segments can be deleted
     DEFRAGMENTING = 60  # apply -> front: defragmentation started or finished (feature-gated)
@@ -100,6 +101,7 @@ APPLIED: Final = struct.Struct("<QQ")  # raft index and term of the store's curs
 LEADERSHIP: Final = struct.Struct("<QQQ?")  # term, leader's member id, last index to catch up with, local reads granted
 FLUSHED: Final = struct.Struct("<Q")  # raft index
 OUTVOTED: Final = struct.Struct("<Q")  # member ID
+QUOTA_USE: Final = struct.Struct("<qqq")  # a QuotaUse
 DISK_PRESSURE: Final = struct.Struct("<?")
 FLUSH_REQUEST: Final = struct.Struct("<Q")  # the raft index that the flush must cover
 SERVING: Final = struct.Struct("<Q?B")  # store revision, whether authentication is enabled, catalog state

@@ -153,6 +153,13 @@ class Op(IntEnum):
     # Logged by --force-new-cluster; body: the amount (8 bytes). Members that join later may lack the capability, so
     # they get a snapshot instead of this entry: see `Retention.tick`.
     BUMP_REVISION = OpSpec(59, ANY_STATE | SHARED, capability="revision-bump", waits_for=EVERY_QUEUE)
+    UPDATE_CLUSTER = OpSpec(  # it may disarm the default keyspace's alarms
+        60,
+        ANY_STATE | CHANGES_CHECKS | SHARED,
+        methods.OPERATOR_UPDATE_CLUSTER,
+        capability="cluster-settings",
+        waits_for=CALLER | QUEUE,
+    )
 
     # served by apply, never logged
     RANGE = OpSpec(64, NO_TIMEOUT, methods.RANGE, "Range")

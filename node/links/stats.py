@@ -130,7 +130,14 @@ _RAFT: Final = (
 _APPLY: Final = (
     gauge("etcd_server_proposals_applied_total", "Index of the last applied Raft entry."),
     counter("etcd_server_slow_apply_total", "Requests that took longer to apply than --warning-apply-duration."),
-    gauge("etcd_server_quota_backend_bytes", "Storage quota in bytes (--quota-backend-bytes); -1 if unlimited."),
+    gauge("etcd_server_quota_backend_bytes", "The member's storage quota in bytes; -1 if unlimited."),
+    gauge("kvorum_disk_full", "1 while the data directory's disk has so little space that the member raises NOSPACE."),
+    gauge("kvorum_cluster_setting", "1 for each setting of `kvorumctl cluster update` that is set.", "name", "value"),
+    gauge(
+        "kvorum_member_setting",
+        "1 for each effective setting on which members should agree. Its source is flag, cluster or default.",
+        *("name", "value", "source"),
+    ),
     gauge("etcd_server_snapshot_apply_in_progress_total", "1 while a snapshot from the leader is being installed."),
     gauge("etcd_mvcc_db_total_size_in_bytes", "Database size on disk."),
     gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Logical database size: each uncompacted key version, once."),

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+from kvorum.node.cluster_settings import QuotaUse
 from kvorum.node.config import Config
 from kvorum.node.eligibility import FenceCause
 from kvorum.node.links.frames import (
@@ -18,6 +19,7 @@ from kvorum.node.links.frames import (
     FLUSHED,
     HEADER_BYTES,
     PROGRESS,
+    QUOTA_USE,
     READ_INDEX_REQUEST,
     SYNCED,
     Frame,
@@ -111,10 +113,12 @@ class Driver:
         )
         self._proposer = Proposer(writer, delivery, transport, now, logger, forwarder.reject_local, self._batching)
         self._retention = Retention(config, links, storage, writer, transport, reconfiguration, now, logger)
+        self.quota_use = QuotaUse()
+        """As apply has reported it last."""
         self._joining: Joining | None = None
         if join_host is not None:
             joining = self._joining = Joining(
-                member_id, config, reconfiguration, transport, storage, runtime, join_host
+                member_id, config, reconfiguration, transport, storage, runtime, join_host, lambda: self.quota_use
             )
             self._retention.is_store_damaged = lambda: bool(joining.damage)
         self._is_processing = False
@@ -165,6 +169,8 @@ class Driver:
                 self._retention.on_flushed(*FLUSHED.unpack_from(frame.data, HEADER_BYTES))
             elif kind == Kind.DISK_PRESSURE:
                 self._retention.on_disk_pressure(*DISK_PRESSURE.unpack_from(frame.data, HEADER_BYTES))
+            elif kind == Kind.QUOTA_USE:
+                self.quota_use = QuotaUse(*QUOTA_USE.unpack_from(frame.data, HEADER_BYTES))
             elif kind == Kind.MEMBERS:
                 self.membership.copy_published(MembershipState.FromString(frame.data[HEADER_BYTES:]))
                 self._update_gate()

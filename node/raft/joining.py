@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum.base.net.urls import Url, parse_url
 from kvorum.node.capabilities import JOIN
+from kvorum.node.cluster_settings import QuotaUse
 from kvorum.node.config import Config
 from kvorum.node.join import rules
 from kvorum.node.join.rules import Change, Decision, LeaderView
@@ -90,6 +91,7 @@ class Joining:
         storage: HostStorage,
         runtime: HostRuntime,
         host: JoinHost,
+        quota_use: Callable[[], QuotaUse],
     ) -> None:
         assert config.join is not None
         self._id = member_id
@@ -101,6 +103,7 @@ class Joining:
         self._now: Callable[[], float] = runtime.now
         self._logger = runtime.logger
         self._host = host
+        self._quota_use = quota_use
         self.damage = ""
         """The damage that this member has found in its data, or empty."""
         self._store: StoreCondition | None = None  # unknown until apply has caught up
@@ -269,6 +272,7 @@ class Joining:
             repair_interval_s=self._settings.repair_interval_s,
             obstacle=self._obstacle(),
             is_suspect=self._is_suspect(),
+            quota_use=self._quota_use(),
         )
 
     def _obstacle(self) -> str:

@@ -172,6 +172,7 @@ class RaftProcess:
             cluster_version=lambda: self.driver.membership.cluster_version,
             logger=logger,
             store_format=lambda: self.driver.membership.store_format,
+            quota_use=lambda: self.driver.quota_use,
             request_hash=self._hash_requests.request_hash if witness_start is None else None,
             routes=self._receiver.routes,
             unary_routes=join.unary if join else None,

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from kvorum.base.net.resolver import Resolve
 from kvorum.base.runtime.exit import PermanentFailure, StartFailed
 from kvorum.base.telemetry.log import Level, Logger
+from kvorum.node.cluster_settings import quota_flag
 from kvorum.node.config import ClusterState, Config
 from kvorum.node.disk_state import claim_identity, describe_loss, evaluate, read_state
 from kvorum.node.identity import MemberIdentity
@@ -86,6 +87,8 @@ def _create_identity(config: Config, lookups: RemoteLookups, log: Logger) -> Mem
     local_member = remote.member(identity.member_id)
     if local_member is not None and local_member.client_urls:
         raise PermanentFailure(describe_loss(config, identity.member_id, "it has run before, but has lost its data"))
+    if obstacle := remote.quota_use.join_obstacle(quota_flag(config)):
+        raise StartFailed(f"this member cannot join the cluster: {obstacle}")
     return identity
 
 

@@ -7,12 +7,15 @@ import orjson
 from kvorum import API_VERSION
 from kvorum.base.net.urls import parse_urls
 from kvorum.node.capabilities import THIS_RELEASE
+from kvorum.node.cluster_settings import QuotaUse
 
 CLUSTER_ID_HEADER: Final = "X-Etcd-Cluster-ID"
 KVORUM_VERSION_HEADER: Final = "X-Kvorum-Version"
 """Marks a /members response as kvorum's. kvorum and etcd members cannot form one cluster."""
 REQUIRES_HEADER: Final = "X-Kvorum-Requires"
 """On the response to /members: the capabilities that the cluster's store requires, separated by spaces."""
+QUOTA_HEADER: Final = "X-Kvorum-Quota"
+"""On the same response: the fields of the member's QuotaUse, separated by spaces."""
 
 
 class RemoteMember(NamedTuple):
@@ -39,6 +42,7 @@ class RemoteCluster(NamedTuple):
     cluster_id: int
     members: tuple[RemoteMember, ...]
     incompatibility_reason: str = ""
+    quota_use: QuotaUse = QuotaUse()
 
     def member(self, member_id: int) -> RemoteMember | None:
         return next((member for member in self.members if member.id == member_id), None)
@@ -51,6 +55,11 @@ class RemoteCluster(NamedTuple):
 def read_cluster_id(header: str) -> int:
     """Parses CLUSTER_ID_HEADER. Raises ValueError."""
     return _id(int(header, 16))
+
+
+def read_quota_use(header: str) -> QuotaUse:
+    """Parses QUOTA_HEADER, which releases before 0.33.0 leave out. Raises ValueError."""
+    return QuotaUse(*map(int, header.split()[: len(QuotaUse._fields)]))
 
 
 def read_members(body: bytes) -> tuple[RemoteMember, ...]:

@@ -15,11 +15,13 @@ from kvorum.node.corruption import KEYSPACE_HASH_PATH, PeerHash, pack_hash_reque
 from kvorum.node.start.remote_cluster import (
     CLUSTER_ID_HEADER,
     KVORUM_VERSION_HEADER,
+    QUOTA_HEADER,
     REQUIRES_HEADER,
     RemoteCluster,
     incompatibility,
     read_cluster_id,
     read_members,
+    read_quota_use,
 )
 from kvorum.node.tls import client_context
 
@@ -69,7 +71,7 @@ def _fetch_from_peer(connection: Connection, timeout_s: float) -> RemoteCluster:
         members = read_members(members_body)
         _, versions = connection.get("/version")
         reason = incompatibility(headers.get(KVORUM_VERSION_HEADER), versions, headers.get(REQUIRES_HEADER, ""))
-        return RemoteCluster(cluster_id, members, reason)
+        return RemoteCluster(cluster_id, members, reason, read_quota_use(headers.get(QUOTA_HEADER, "")))
 
 
 def connection_to(url: Url, context: ssl.SSLContext | None, timeout_s: float, local_host: str = "") -> Connection:

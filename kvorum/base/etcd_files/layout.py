@@ -21,6 +21,7 @@ from kvorum.base.etcd_files.contents import (
     CATALOG_ENTRY,
     CATALOG_IDS,
     CATALOG_ORIGIN,
+    CATALOG_SETTINGS,
     ETCD_BUCKETS,
     V2_BUCKET,
     Bucket,
@@ -57,6 +58,7 @@ class CatalogRows(NamedTuple):
     named_entries: Mapping[int, bytes]
     """The serialized entries by keyspace ID, in rising order."""
     origin: bytes = b""
+    settings: bytes = b""
 
 
 def keyspace_file(rows: KeyspaceRows, entry: CatalogEntry | None) -> Iterator[Bucket]:
@@ -102,7 +104,8 @@ def _kvorum_buckets(
 ) -> Iterator[Bucket]:
     ids = b"".join(keyspace_id.to_bytes(8) for keyspace_id in catalog.named_entries)
     listed = (CATALOG_CREATED, catalog.created), (CATALOG_ENTRY, catalog.default_entry), (CATALOG_IDS, ids)
-    if rows := [(key, value) for key, value in (*listed, (CATALOG_ORIGIN, catalog.origin)) if value]:
+    own = (CATALOG_ORIGIN, catalog.origin), (CATALOG_SETTINGS, catalog.settings)
+    if rows := [(key, value) for key, value in (*listed, *own) if value]:
         yield CATALOG_BUCKET, rows
     for keyspace_id, entry in catalog.named_entries.items():
         yield from nest_keyspace(keyspace_id, entry, _etcd_buckets(read_named(keyspace_id)))

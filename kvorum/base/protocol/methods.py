@@ -117,6 +117,7 @@ OPERATOR_REVOKE: Final = _rpc("/kvorum.Operator/Revoke", forwarded=False)
 OPERATOR_ENABLE_IDENTITIES: Final = _rpc("/kvorum.Operator/EnableIdentities", forwarded=False)
 OPERATOR_EDIT_REVOCATIONS: Final = _rpc("/kvorum.Operator/EditRevocations", forwarded=False)
 OPERATOR_ENABLE_REVOKED_NAMES: Final = _rpc("/kvorum.Operator/EnableRevokedNames", forwarded=False)
+OPERATOR_UPDATE_CLUSTER: Final = _rpc("/kvorum.Operator/UpdateCluster", forwarded=False)
 
 JOIN_INIT: Final = _rpc("/kvorum.Join/Init", forwarded=False)
 """Only a member that waits with --join serves it."""

@@ -21,6 +21,7 @@ REPORTED_SERIES: Final = (
     *("kvorum_repair_needed", "kvorum_repairs_in_progress", "kvorum_join_missing_members"),
     *("kvorum_force_new_cluster", "kvorum_cluster_secret_usable", "etcd_network_known_peers"),
     *("kvorum_keyspaces", "kvorum_keyspaces_in_condition", "kvorum_keyspaces_caught_up_timestamp_seconds"),
+    *("kvorum_member_setting", "kvorum_cluster_setting"),
 )
 """The metrics that a member adds to its report for the console, whose other fields supply the remaining facts."""
 
@@ -35,6 +36,7 @@ _NUMBERS: Final = {
     "etcd_server_quota_backend_bytes": ("quota_bytes", int),
     f"{FSYNC}_sum": ("fsync_total_s", float),
     f"{FSYNC}_count": ("fsyncs", int),
+    "kvorum_disk_full": ("is_disk_full", bool),
     "kvorum_store_failing": ("is_store_failing", bool),
     "kvorum_repair_needed": ("needs_repair", bool),
     "kvorum_replica_caught_up_timestamp_seconds": ("caught_up_at", float),
@@ -52,6 +54,11 @@ _ALARM: Final = re.compile(r"(?:memberID:(\d+) +)?alarm:(\w+)")
 class Alarm(NamedTuple):
     member_id: str
     type: str
+
+
+class Setting(NamedTuple):
+    value: str
+    source: str
 
 
 @dataclass
@@ -85,6 +92,11 @@ class Facts:
     used_bytes: int = 0
     file_bytes: int = 0
     quota_bytes: int = 0
+    is_disk_full: bool = False
+    settings: dict[str, Setting] = field(default_factory=dict)
+    """Its effective settings, by the name of the flag."""
+    cluster_settings: dict[str, str] = field(default_factory=dict)
+    """Those that the cluster stores, as far as this member has applied the log."""
     alarms: set[Alarm] = field(default_factory=set)
     exhausted_shares: set[str] = field(default_factory=set)
     """The shares of its memory limit that are under sustained pressure."""
@@ -157,6 +169,10 @@ class Facts:
             self.repairs[labels["peer_url"]] = labels["step"]
         elif name == "kvorum_memory_pressure":
             self.exhausted_shares.add(labels["purpose"])
+        elif name == "kvorum_member_setting":
+            self.settings[labels["name"]] = Setting(labels["value"], labels["source"])
+        elif name == "kvorum_cluster_setting":
+            self.cluster_settings[labels["name"]] = labels["value"]
         elif name == "kvorum_keyspace_state":
             self.state = labels["state"]
         elif name == "kvorum_join_missing_members":

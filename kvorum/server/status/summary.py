@@ -9,9 +9,11 @@ from typing import Any, Final
 
 from kvorum.base.cli.tables import format_size
 from kvorum.base.escapes import escape
+from kvorum.base.protocol.cluster_settings import QUOTA
 from kvorum.base.protocol.identities import enforces_revoked_names
 from kvorum.errors import MEMBER_WAITING
 from kvorum.server.clients.merge import HEALTHY, MAX_NAMED_CLIENTS, UNREACHABLE, reporting_workers, summarize_proxies
+from kvorum.server.status.drift import find_drift
 from kvorum.server.status.facts import Facts
 
 MAX_LAG_ENTRIES: Final = 1000
@@ -30,7 +32,10 @@ _RENEWED_FILE: Final = re.compile(r".*/fixtures/secret/(client|peer)\.pem")
 """A member issues these from the cluster secret for 7 days, and renews them when 4.7 days are left."""
 
 _ALARM_STEPS: Final = {
-    "NOSPACE": "Delete keys and compact, or raise --quota-backend-bytes. Then run `kvorumctl alarm disarm`.",
+    "NOSPACE": (
+        "Raise the quota with `kvorumctl cluster update --quota=SIZE`. Or delete keys and compact, or free a full "
+        "disk, and then run `kvorumctl alarm disarm`."
+    ),
     "CORRUPT": (
         "Compare `kvorumctl endpoint hashkv --cluster`. Replace the member that differs. "
         "Then run `kvorumctl alarm disarm`."
@@ -60,9 +65,9 @@ _CONDITIONS: Final = {
         "`kvorumctl replica status --all-keyspaces` shows them. Restart their replicator with --reseed.",
     ),
     "no_space": (
-        "at the quota (NOSPACE), and rejecting writes",
+        "rejecting writes after reaching the quota (NOSPACE)",
         "Find them with `kvorumctl keyspace list`, and run `kvorumctl keyspace update NAME --quota=SIZE`. "
-        "Or the tenant deletes keys, compacts and disarms the alarm.",
+        "Or the tenant deletes keys and compacts: below three quarters of the quota, the alarm is disarmed.",
     ),
     "no_retention": (
         "not compacted automatically, whatever the members' flags",
@@ -140,6 +145,7 @@ class Cluster:
             "repairs": [{"peer_url": url, "step": step} for url, step in sorted(self._newest.repairs.items())],
             "alarms": [alarm._asdict() for alarm in sorted(self._newest.alarms)],
             "certificates_expire_in_s": round(min(expiries) - self._now_unix_s) if expiries else None,
+            "settings": self._newest.cluster_settings,
             "backup": self._backup,
             "keyspaces": self._newest.keyspaces,
             "problems": problems,
@@ -261,6 +267,8 @@ class Cluster:
             yield from self._member_warnings(member)
         if self._has_leader and not self._membership_error and not self._newest.repairs:
             yield from self._membership_problems()
+        for drift in find_drift(self._responding, self._newest.cluster_settings):
+            yield Problem("settings", *drift)
         yield from self._replication_problems()
         yield from self._keyspace_problems()
         yield from self._proxy_problems()
@@ -316,7 +324,9 @@ class Cluster:
                 yield Problem("disconnected", f"{member.label} is not connected to {peer.label}", step, member.id)
         if 0 < member.quota_bytes * MAX_QUOTA_USE < _counted_bytes(member):
             text = f"{member.label} uses {format_size(_counted_bytes(member))} of {format_size(member.quota_bytes)}"
-            step = "Delete keys and compact (with etcd, also defragment), or raise --quota-backend-bytes."
+            step = "Delete keys and compact, or run `kvorumctl cluster update --quota=SIZE`."
+            if not member.settings or member.settings[QUOTA].source == "flag":
+                step = "Delete keys and compact (with etcd, also defragment), or raise --quota-backend-bytes."
             yield Problem("quota", text, step, member.id)
         if member.exhausted_shares:
             text = f"{member.label} is short of memory for {', '.join(sorted(member.exhausted_shares))}"

@@ -183,6 +183,7 @@ def _cluster_buckets(default: Moment, named: Sequence[Moment], on_progress: Call
         default.state.entry.SerializeToString(),
         {keyspace_id: moment.state.entry.SerializeToString() for keyspace_id, moment in by_id.items()},
         default.timeline.origin.SerializeToString(),
+        default.state.cluster_settings.SerializeToString(),
     )
     return cluster_file(
         _keyspace_rows(default, on_progress),

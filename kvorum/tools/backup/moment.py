@@ -24,7 +24,7 @@ from typing import Final
 from kvorum.base.etcd_files.hashing import MARK_BYTES, hash_rows
 from kvorum.pb.backup_pb2 import Hash, Observation, Section, Timeline
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
-from kvorum.pb.operator_pb2 import CatalogEntry, Changes, Users
+from kvorum.pb.operator_pb2 import CatalogEntry, Changes, ClusterSettings, Users
 from kvorum.tools.backup.interfaces import BackupError
 from kvorum.tools.source.operator_client import auth_version
 
@@ -94,6 +94,7 @@ class State:
         self.compact_revision = -1
         self.raft_term = self.keyspaces_created = 0
         self.entry = CatalogEntry()
+        self.cluster_settings = ClusterSettings()
         self.users = Users()
         self.leases: dict[int, int] = {}
         self.ttls: dict[int, int] = {}
@@ -109,6 +110,9 @@ class State:
         if observation.HasField("entry") and (entry.id != self.entry.id or entry.version >= self.entry.version):
             is_changed |= entry.settings != self.entry.settings
             self.entry.CopyFrom(entry)
+        if observation.cluster_settings.version >= self.cluster_settings.version:
+            is_changed |= observation.cluster_settings != self.cluster_settings
+            self.cluster_settings.CopyFrom(observation.cluster_settings)
         if observation.HasField("users") and auth_version(observation.users) >= auth_version(self.users):
             is_changed |= auth_version(observation.users) != auth_version(self.users)
             self.users.CopyFrom(observation.users)

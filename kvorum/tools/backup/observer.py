@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NoReturn
 
 from kvorum.pb.backup_pb2 import Observation, Timeline
-from kvorum.pb.operator_pb2 import Description, Users
+from kvorum.pb.operator_pb2 import ClusterSettings, Description, Users
 from kvorum.tools.backup.writer import Writer
 from kvorum.tools.source.etcd import ETCD_USERS_POLL_S, Source
 from kvorum.tools.source.interfaces import Host, run_with_background
@@ -41,6 +41,7 @@ class Observer:
         self._latest = Description()
         self._recorded: tuple[int, int, int] | None = None
         self._entry_version: tuple[int, int] | None = None
+        self._cluster_settings = ClusterSettings()
         self._users_changed = asyncio.Event()
         self.needs_base = False
         """Whether etcd's users have changed since the last base. Only a snapshot has their password hashes."""
@@ -64,7 +65,7 @@ class Observer:
             self._timeline.head.auth_revision, self._timeline.head.auth_enabled = auth_version(users)
 
     def on_poll(self, description: Description, ms: int) -> None:
-        """Records a new compact revision, term or catalog entry, and notes a change of users."""
+        """Records a new compact revision, term, catalog entry or settings, and notes a change of users."""
         if description is self._latest:
             return
         self._latest, entry, header = description, description.entry, description.header
@@ -74,6 +75,9 @@ class Observer:
         if (version := (entry.id, entry.version)) != self._entry_version:
             self._entry_version = version
             self._add(header.revision, ms).entry.CopyFrom(entry)
+        if description.cluster_settings != self._cluster_settings:
+            self._cluster_settings = description.cluster_settings
+            self._add(header.revision, ms).cluster_settings.CopyFrom(description.cluster_settings)
         if description.HasField("users") and self._has_other_users(description.users):
             self._users_changed.set()
 

@@ -15,9 +15,11 @@ from __future__ import annotations
 import asyncio
 import zlib
 from contextlib import aclosing
+from math import inf
 from typing import Final, NamedTuple
 
 from kvorum import errors
+from kvorum.base.protocol.cluster_settings import DEFAULT_QUOTA_BYTES
 from kvorum.pb.operator_pb2 import CatalogEntry, Description, Progress
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.tools.source.batches import HISTORY_TIMEOUT_S, SourceCompacted
@@ -68,13 +70,27 @@ def require_source(entry: CatalogEntry) -> None:
 
 def require_capacity(source: Description, replica: Description) -> None:
     needed = max(source.used_bytes, replica.used_bytes)
-    if 0 < replica.quota_bytes < needed:
+    if 0 < _future_quota(source, replica) < needed:
+        flag = "" if replica.entry.name else " or --quota-backend-bytes"
         raise ReplicationError(
             f"the replica's quota of {replica.quota_bytes} bytes is too small for {needed} bytes of data: "
-            f"raise {'it with `keyspace update`' if replica.entry.name else 'its --quota-backend-bytes'}"
+            f"raise it with `{'keyspace' if replica.entry.name else 'cluster'} update`{flag}"
         )
     if replica.alarms:
         raise ReplicationError(f"the replica has a {AlarmType.Name(replica.alarms[0].alarm)} alarm")
+
+
+def _future_quota(source: Description, replica: Description) -> int:
+    """Returns the replica's quota, or that of the source's cluster if replication is about to raise it to that.
+
+    A quota that is neither the cluster's nor the default comes from a member's flag, and stays.
+    """
+    stored, given = replica.cluster_settings, source.cluster_settings
+    unflagged_bytes = stored.quota_bytes if stored.HasField("quota_bytes") else DEFAULT_QUOTA_BYTES
+    is_raised = given.HasField("quota_bytes") and (given.quota_bytes or inf) > (replica.quota_bytes or inf)
+    if is_raised and not replica.entry.name and replica.quota_bytes == unflagged_bytes:
+        return given.quota_bytes
+    return replica.quota_bytes
 
 
 async def check_pair(source: Source, target: OperatorClient, host: Host, *, thorough: bool = False) -> CheckedPair:

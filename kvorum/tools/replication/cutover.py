@@ -308,6 +308,7 @@ class Cutover:
             source_state = await source.describe()
             started_at = self._now()
             await session.copy_users(source_state)
+            await session.copy_cluster_settings(source_state)
             if not session.is_intact(await session.catch_up()) and verifications < MAX_ATTEMPTS:
                 verifications += 1
                 await session.verify()
@@ -330,6 +331,7 @@ class Cutover:
         for start in range(0, len(leases), LEASES_PER_WRITE):
             await claim.send(Changes(leases=leases[start : start + LEASES_PER_WRITE]))
         await session.copy_users(final)
+        await session.copy_cluster_settings(final)
         await session.compact(final.compact_revision)
         if not session.is_intact(final):
             await session.verify()

@@ -18,19 +18,28 @@ from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, Final, NoReturn, Protocol, TypeVar
 
-from kvorum.pb.operator_pb2 import Changes, Description, Progress
+from kvorum.errors import Code
+from kvorum.pb.operator_pb2 import Changes, ClusterSettings, Description, Progress
 from kvorum.tools.replication.checks import CheckedPair, compare_hashes, require_source
 from kvorum.tools.replication.claim import Claim
 from kvorum.tools.replication.pipeline import Pipeline, SharedBacklog
 from kvorum.tools.replication.spool import WatchSpool
 from kvorum.tools.source.etcd import ETCD_USERS_POLL_S, Source
-from kvorum.tools.source.interfaces import RETRY_DELAY_S, Host, TransientError, run_with_background, with_retries
+from kvorum.tools.source.interfaces import (
+    RETRY_DELAY_S,
+    Host,
+    ReplicationError,
+    TransientError,
+    run_with_background,
+    with_retries,
+)
 from kvorum.tools.source.operator_client import auth_version
 
 T = TypeVar("T")
 
 POLL_S: Final = 0.2
 """The interval between polls of the source, and therefore the resolution of the measured lag."""
+SETTINGS_RETRY_S: Final = 60.0
 USERS_POLL_S: Final = 2.0
 ETCD_VERIFY_S: Final = 3600.0
 """The pause between verifications of etcd while no event can have been lost. Each hash stalls a member's writes."""
@@ -98,6 +107,7 @@ class ReplicationSession:
         self._host = host
         self._initial = self._latest = pair.source
         self._auth_version = auth_version(pair.replica.users)
+        self._cluster_settings = pair.replica.cluster_settings
         self._samples: deque[tuple[int, int]] = deque(maxlen=MAX_LAG_SAMPLES)
         """The revision and Unix time of each poll that the replica has not caught up with, oldest first."""
         self._now = asyncio.get_running_loop().time
@@ -112,8 +122,8 @@ class ReplicationSession:
         return await run_with_background(main, self._pipeline.write(self._claim), self._track_source())
 
     async def maintain(self) -> NoReturn:
-        """Copies compactions and users forever. It verifies the replica at the start and after compactions."""
-        await run_with_background(self._follow_compactions(), self._follow_users())
+        """Copies compactions, users and settings forever, and verifies the replica at first and after compactions."""
+        await run_with_background(self._follow_compactions(), self._follow_users(), self._follow_settings())
 
     async def _follow_compactions(self) -> NoReturn:
         claim, not_before = self._claim, 0.0
@@ -153,6 +163,22 @@ class ReplicationSession:
                 await self._wait_for_polls(lambda: auth_version(self._latest.users) > self._auth_version)
                 await self.copy_users(self._latest)
                 await asyncio.sleep(USERS_POLL_S)
+
+    async def _follow_settings(self) -> NoReturn:
+        while True:
+            await self._wait_for_polls(lambda: self._lacks_settings(self._latest))
+            if not await self.copy_cluster_settings(self._latest):
+                await asyncio.sleep(SETTINGS_RETRY_S)
+
+    def _lacks_settings(self, source: Description) -> bool:
+        """Returns whether the replica is a default keyspace that lacks one of the source cluster's settings."""
+        if self._claim.entry.name or not source.cluster_settings.version:
+            return False
+        merged = ClusterSettings()
+        merged.CopyFrom(self._cluster_settings)
+        merged.MergeFrom(source.cluster_settings)
+        merged.version = max(merged.version, self._cluster_settings.version)
+        return merged != self._cluster_settings
 
     async def _track_source(self) -> NoReturn:
         """Polls the source forever, and raises TransientError if the replica is behind and makes no progress."""
@@ -231,6 +257,23 @@ class ReplicationSession:
             await self._claim.send(Changes(users=users))
             self._auth_version = max(self._auth_version, auth_version(users))
             self._host.log(f"Copied users and roles at auth revision {users.revision}")
+
+    async def copy_cluster_settings(self, source: Description) -> bool:
+        """Gives the replica's cluster the source's settings. Returns False if its members are too old to store them.
+
+        Replication then continues, because a standby with its members' own settings is better than none.
+        """
+        if not self._lacks_settings(source):
+            return True
+        try:
+            self._cluster_settings = await self._claim.target.update_cluster(source.cluster_settings)
+        except ReplicationError as error:
+            if error.status is None or error.status.code not in (Code.UNIMPLEMENTED, Code.FAILED_PRECONDITION):
+                raise
+            self._host.log(f"Warning: the replica lacks the source's quota and retention: {error}")
+            return False
+        self._host.log("Copied the cluster's settings")
+        return True
 
     async def verify(self) -> None:
         for _ in range(VERIFY_TRIES):

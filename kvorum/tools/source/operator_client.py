@@ -23,6 +23,7 @@ from kvorum.pb.operator_pb2 import (
     Attempt,
     CatalogEntry,
     ChangeRequest,
+    ClusterSettings,
     DescribeRequest,
     Description,
     EditRevocationsRequest,
@@ -30,6 +31,7 @@ from kvorum.pb.operator_pb2 import (
     EnableRevokedNamesRequest,
     IdentitiesResponse,
     ReplicateRequest,
+    UpdateClusterRequest,
     Users,
 )
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse
@@ -43,6 +45,7 @@ EDIT_REVOCATIONS: Final = Method(methods.OPERATOR_EDIT_REVOCATIONS, EditRevocati
 ENABLE_NAMES: Final = Method(methods.OPERATOR_ENABLE_REVOKED_NAMES, EnableRevokedNamesRequest, IdentitiesResponse)
 CONFIGURE: Final = Method(methods.OPERATOR_CONFIGURE, ChangeRequest, Description)
 REPLICATE: Final = Method(methods.OPERATOR_REPLICATE, ReplicateRequest, Description)
+UPDATE_CLUSTER: Final = Method(methods.OPERATOR_UPDATE_CLUSTER, UpdateClusterRequest, Description)
 HASH_KV: Final = Method(methods.OPERATOR_HASH_KV, HashKVRequest, HashKVResponse)
 
 QUEUE_TIMEOUT_S: Final = 120.0
@@ -155,9 +158,16 @@ class OperatorClient:
         text = "revoking names and lifting revocations require members of release 0.26.0 or later"
         await self._call_if_supported(EDIT_REVOCATIONS, request, text)
 
-    async def _call_if_supported(self, method: Method[Any, Any], request: Any, unsupported_text: str) -> None:
+    async def update_cluster(self, settings: ClusterSettings, *, keep_alarms: bool = False) -> ClusterSettings:
+        """Changes those of the cluster's settings that are present, and returns all of them."""
+        request = UpdateClusterRequest(settings=settings, keep_alarms=keep_alarms)
+        text = "the cluster's settings require kvorum members of release 0.33.0 or later, reached without a proxy"
+        updated: Description = await self._call_if_supported(UPDATE_CLUSTER, request, text)
+        return updated.cluster_settings
+
+    async def _call_if_supported(self, method: Method[Any, Any], request: Any, unsupported_text: str) -> Any:
         try:
-            await with_retries(lambda: self._connection.call(method, request))
+            return await with_retries(lambda: self._connection.call(method, request))
         except ReplicationError as error:
             if error.status is None or error.status.code != errors.Code.UNIMPLEMENTED:
                 raise

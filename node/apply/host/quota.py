@@ -30,13 +30,15 @@ def is_disk_full(error: Exception) -> bool:
     return type(error) is Exception and _DISK_FULL in str(error)
 
 
-def no_space_reason(size_bytes: int, quota_bytes: int | None, free_bytes: int, unflushed_bytes: int) -> str | None:
-    """Returns the reason to raise NOSPACE (MA14, MA15), or None.
-
-    `unflushed_bytes` are in memory and still need disk space. A quota of None means no limit.
-    """
+def quota_reason(size_bytes: int, quota_bytes: int | None) -> str | None:
+    """Returns the reason to raise NOSPACE if the quota is reached (MA14, MA15). A quota of None means no limit."""
     if quota_bytes is not None and size_bytes >= quota_bytes:
         return f"the database size is {size_bytes} bytes, and its quota is {quota_bytes}"
+    return None
+
+
+def disk_reason(free_bytes: int, unflushed_bytes: int) -> str | None:
+    """Returns the reason to raise NOSPACE if the disk is full. `unflushed_bytes` are in memory and still need space."""
     if free_bytes < unflushed_bytes + RESERVE_BYTES:
         return f"the disk has {free_bytes} bytes left"
     return None

@@ -1,4 +1,4 @@
-"""The replicated state that belongs to no keyspace, and its requests: members, versions, origin and the v2 tree."""
+"""The replicated state that belongs to no keyspace, and its requests: members, versions, origin, settings, v2 tree."""
 
 from __future__ import annotations
 
@@ -6,19 +6,22 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from kvorum.errors import ApiError
-from kvorum.node.apply.machine import origin
+from kvorum.node.apply.machine import origin, settings
+from kvorum.node.apply.machine.alarms import ALL_KEYSPACES
 from kvorum.node.apply.machine.context import ExecutionContext, Handlers
 from kvorum.node.apply.machine.downgrade import execute_downgrade
 from kvorum.node.apply.machine.named import Keyspaces
-from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, V2_FORMAT
+from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, SETTINGS_FORMAT, V2_FORMAT
 from kvorum.node.capabilities import ORIGIN, PARKING, V2_STATES, VALUE_POINTERS, Capability, release_of
 from kvorum.node.links.requests import (
     Op,
 )
 from kvorum.node.membership import Membership
 from kvorum.pb.internal_pb2 import MemberChange, Publish
-from kvorum.pb.operator_pb2 import Origin, RevisionBump, V2Summary
+from kvorum.pb.operator_pb2 import ClusterSettings, Description, Origin, RevisionBump, UpdateClusterRequest, V2Summary
 from kvorum.pb.rpc_pb2 import (
+    AlarmRequest,
+    AlarmType,
     DowngradeRequest,
     MemberAddResponse,
     MemberListResponse,
@@ -39,6 +42,8 @@ class ClusterState:
         membership.store_format = self._store.database.format
         membership.bump_index = max((bump.index for bump in self.read_origin().bumps), default=0)
         self.may_park = self._supports_parking()
+        self.settings = ClusterSettings.FromString(self._store.database.get(settings.ROW) or b"")
+        """A change replaces the message."""
         self.v2: V2Machine | None = None
         """None until the store has v2 data or a client requests some."""
         if self._store.database.has_v2_rows:
@@ -49,6 +54,7 @@ class ClusterState:
             Op.DOWNGRADE: self._downgrade,
             Op.RETIRE_ALL: keyspaces.retire_all,
             Op.BUMP_REVISION: self._bump_revision,
+            Op.UPDATE_CLUSTER: self._update_settings,
             Op.KEYSPACE_CREATE: keyspaces.create,
             Op.KEYSPACE_STAGE: partial(keyspaces.create, is_staged=True),
             Op.KEYSPACE_REPLACE: keyspaces.replace,
@@ -110,6 +116,29 @@ class ClusterState:
         self.membership.bump_index = bump.index
         self.membership.changes += 1
         return b""
+
+    def _update_settings(self, body: bytes) -> bytes:
+        request, before = UpdateClusterRequest.FromString(body), self.settings
+        self.settings = settings.updated(before, request)
+        if self.settings != before:
+            self._context.require_format(SETTINGS_FORMAT)
+            self._add_rows([(settings.ROW, self.settings.SerializeToString(deterministic=True))])
+        if settings.raises_quota(before, self.settings) and not request.keep_alarms:
+            self._disarm_no_space()
+        return self._store.header() + Description(cluster_settings=self.settings).SerializeToString()
+
+    def _disarm_no_space(self) -> None:
+        """Disarms the default keyspace's NOSPACE alarms, unless one shows that a disk is full.
+
+        A member that is still short of space raises its alarm again.
+        """
+        alarms = self._keyspaces.default.alarms
+        member_ids = [alarm.memberID for alarm in alarms.active(AlarmType.NOSPACE)]
+        if ALL_KEYSPACES in member_ids:
+            return
+        for member_id in member_ids:
+            disarm = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member_id, alarm=AlarmType.NOSPACE)
+            self._add_rows(alarms.execute(disarm)[1])
 
     def _publish(self, body: bytes) -> bytes:
         # A member of an earlier release may have missed the origin ID, so all take a new one after its upgrade.

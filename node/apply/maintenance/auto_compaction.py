@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
@@ -73,19 +74,10 @@ class RevisionCompactor:
         self._last_compacted = revision
 
 
-def compactor_from_settings(settings: config.AutoCompaction, now_s: float) -> AutoCompactor | None:
-    """The configured compactor, or None if auto-compaction is disabled (C14)."""
-    if not settings.enabled:
-        return None
-    if settings.mode is config.CompactionMode.PERIODIC:
-        return PeriodicCompactor(settings.retention_s, now_s)
-    return RevisionCompactor(settings.retention_revisions, now_s)
-
-
 @dataclass(slots=True)
 class _Schedule:
     policy: AutoCompactor
-    retention: tuple[int, int] = (0, 0)
+    retention: tuple[float, int]
     target: int | None = None
 
 
@@ -100,28 +92,37 @@ class AutoCompaction(BackgroundJob):
     ticks_before_serving = False
 
     default: KeyspaceMachine
-    policy: AutoCompactor | None
+    default_retention: Callable[[], config.AutoCompaction]
     leadership: Leadership
     proposals: InternalProposals
     logger: Logger
 
     def __post_init__(self) -> None:
-        self._schedules = {} if self.policy is None else {self.default: _Schedule(self.policy)}
+        self._schedules: dict[KeyspaceMachine, _Schedule] = {}
 
     def on_keyspace_changed(self, keyspace: NamedKeyspace, now: float) -> None:
         settings = keyspace.replica.entry.settings
-        seconds, revisions = retention = (settings.retention_seconds, settings.retention_revisions)
-        if not any(retention) or keyspace.replica.rejection is not None:
+        if keyspace.replica.rejection is None:
+            self._schedule(keyspace, settings.retention_seconds, settings.retention_revisions, now)
+        else:
             self._schedules.pop(keyspace, None)
-        elif keyspace not in self._schedules or self._schedules[keyspace].retention != retention:
-            policy = PeriodicCompactor(seconds, now) if seconds else RevisionCompactor(revisions, now)
-            self._schedules[keyspace] = _Schedule(policy, retention)
+
+    def _schedule(self, keyspace: KeyspaceMachine, seconds: float, revisions: int, now: float) -> None:
+        """Starts a new schedule if the retention has changed. No retention disables auto-compaction (C14)."""
+        schedule = self._schedules.get(keyspace)
+        if seconds <= 0 and revisions <= 0:
+            self._schedules.pop(keyspace, None)
+        elif schedule is None or schedule.retention != (seconds, revisions):
+            policy = PeriodicCompactor(seconds, now) if seconds > 0 else RevisionCompactor(revisions, now)
+            self._schedules[keyspace] = _Schedule(policy, (seconds, revisions))
 
     def on_keyspace_deleted(self, keyspace: NamedKeyspace) -> None:
         self._schedules.pop(keyspace, None)
 
     def tick(self, now: float) -> None:
         self.proposals.drop_lost(now)
+        retention = self.default_retention()
+        self._schedule(self.default, retention.retention_s, retention.retention_revisions, now)
         for keyspace, schedule in self._schedules.items():
             store, policy = keyspace.store, schedule.policy
             if schedule.target is not None and schedule.target <= store.compacted_revision:

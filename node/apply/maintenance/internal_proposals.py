@@ -79,9 +79,9 @@ class InternalProposals:
         sequence = self._propose(Op.ALARM, request.SerializeToString(), address=address)
         self._pending_alarms[key] = (sequence, now + self.timeout_s)
 
-    def clear_alarm(self, alarm: AlarmMember) -> None:
+    def clear_alarm(self, alarm: AlarmMember, address: bytes = b"") -> None:
         request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm)
-        self._propose(Op.ALARM, request.SerializeToString())
+        self._propose(Op.ALARM, request.SerializeToString(), address=address)
 
     def sweep_v2(self, body: bytes, now: float) -> None:
         if now >= self._pending_sweep[1]:

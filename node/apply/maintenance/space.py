@@ -6,14 +6,16 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum.node.apply.host.host import Host
-from kvorum.node.apply.host.quota import PRESSURE_BYTES, no_space_reason
+from kvorum.node.apply.host.quota import PRESSURE_BYTES, disk_reason, quota_reason
+from kvorum.node.apply.keyspaces.quotas import CONFIRM_INTERVAL_S
 from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.machine.alarms import ALL_KEYSPACES
 from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.maintenance.internal_proposals import InternalProposals
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.writes.flusher import Flusher
-from kvorum.node.links.frames import DISK_PRESSURE, FLUSHED, Kind, Process
+from kvorum.node.cluster_settings import NO_QUOTA, QuotaUse, cluster_quota, effective_quota
+from kvorum.node.links.frames import DISK_PRESSURE, FLUSHED, QUOTA_USE, Kind, Process
 from kvorum.node.links.link import Streams
 from kvorum.node.processes.child import ChildContext
 from kvorum.pb.rpc_pb2 import AlarmType
@@ -36,12 +38,18 @@ class SpaceMonitor(BackgroundJob):
 
     def __post_init__(self) -> None:
         self._has_disk_pressure = False
+        self._reported_use = QuotaUse()
+        self._next_confirmation_at = 0.0
+        self.is_disk_full = False
         self.unchecked_bytes = 0
         self.flush_at_index = 0
         """Raft has requested a flush once this entry is committed."""
 
     def tick(self, now: float) -> None:
         self.check()
+        if self.leadership.is_serving and (use := self._quota_use()) != self._reported_use:
+            self._reported_use = use
+            self.links.send_control(Process.RAFT, Kind.QUOTA_USE, QUOTA_USE.pack(*use))
 
     def check(self) -> None:
         self.unchecked_bytes = 0
@@ -49,10 +57,7 @@ class SpaceMonitor(BackgroundJob):
         free_bytes = self.host.free_bytes()
         unflushed_bytes = store.database.unflushed_bytes
         if self.leadership.is_serving:
-            quota_bytes = self.child.config.quota_backend_bytes
-            if (reason := no_space_reason(store.sizes()[1], quota_bytes, free_bytes, unflushed_bytes)) is not None:
-                is_disk_shortage = no_space_reason(0, None, free_bytes, unflushed_bytes) is not None
-                self.raise_no_space(reason, is_disk_shortage=is_disk_shortage)
+            self._check_limits(disk_reason(free_bytes, unflushed_bytes))
         has_pressure = bool(self.machine.default.alarms.active(AlarmType.NOSPACE)) and (
             self._has_disk_pressure or free_bytes < PRESSURE_BYTES
         )
@@ -69,9 +74,41 @@ class SpaceMonitor(BackgroundJob):
         if flushed is not None:
             self.links.send_control(Process.RAFT, Kind.FLUSHED, FLUSHED.pack(flushed))
 
+    def _quota_use(self) -> QuotaUse:
+        settings, used_bytes = self.machine.cluster.settings, self.machine.default.store.sizes()[1]
+        return QuotaUse(used_bytes, effective_quota(self.child.config, settings), cluster_quota(settings))
+
+    def _check_limits(self, disk_shortage: str | None) -> None:
+        """Raises NOSPACE if the disk is full or the quota is reached.
+
+        A follower may be behind an entry that raises the cluster's quota, so it first confirms that it is current.
+        """
+        self.is_disk_full = disk_shortage is not None
+        now, reason = self.host.now(), self._quota_reason()
+        if disk_shortage is not None:
+            self.raise_no_space(reason or disk_shortage, is_disk_shortage=True)
+        elif reason is None or self.child.member_id in self._alarmed_members():
+            return
+        elif self.leadership.is_primary or self.child.config.has_quota_flag:
+            self.raise_no_space(reason, is_disk_shortage=False)
+        elif now >= self._next_confirmation_at:
+            self._next_confirmation_at = now + CONFIRM_INTERVAL_S
+            self.proposals.confirm_current(b"", now, self._on_confirmed)
+
+    def _on_confirmed(self, error: str | None, _now: float) -> None:
+        if error is None and (reason := self._quota_reason()) is not None:
+            self.raise_no_space(reason, is_disk_shortage=False)
+
+    def _quota_reason(self) -> str | None:
+        used_bytes, quota_bytes, _ = self._quota_use()
+        return quota_reason(used_bytes, None if quota_bytes == NO_QUOTA else quota_bytes)
+
+    def _alarmed_members(self) -> list[int]:
+        return [alarm.memberID for alarm in self.machine.default.alarms.active(AlarmType.NOSPACE)]
+
     def raise_no_space(self, reason: str, *, is_disk_shortage: bool) -> None:
         """For this member; a full disk also stops the named keyspaces."""
-        raised = [alarm.memberID for alarm in self.machine.default.alarms.active(AlarmType.NOSPACE)]
+        raised = self._alarmed_members()
         others = [ALL_KEYSPACES] if is_disk_shortage and self.machine.keyspaces.named else []
         for member_id in (self.child.member_id, *others):
             if self.leadership.is_serving and member_id not in raised:

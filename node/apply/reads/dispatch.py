@@ -114,7 +114,7 @@ class ReadDispatcher(SlicedReads):
         request_timeout_s: float,
         timer: ApplyTimer,
         tokens: SimpleTokens,
-        quota_bytes: int = 0,
+        quota_bytes: Callable[[], int] = lambda: 0,
         free_bytes: Callable[[], int] = lambda: 0,
         on_defragment: Callable[[bool], None] = lambda _is_in_progress: None,
     ) -> None:
@@ -498,10 +498,11 @@ class ReadDispatcher(SlicedReads):
 
     def _describe(self, read: ReadRequest) -> bytes:
         keyspace, body = read.keyspace, read.body
-        response = keyspace.usage(self._quota_bytes)
+        response = keyspace.usage(self._quota_bytes())
         response.max_request_bytes = self._max_request_bytes
         if keyspace is self._machine.default:
             response.origin.CopyFrom(self._machine.cluster.read_origin())
+            response.cluster_settings.MergeFrom(self._machine.cluster.settings)
             if DescribeRequest.FromString(body).v2:
                 response.v2.CopyFrom(self._machine.cluster.v2_summary())
         return keyspace.replica.describe(body, response)

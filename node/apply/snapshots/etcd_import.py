@@ -15,6 +15,7 @@ from kvorum.base.etcd_files.contents import (
     CATALOG_CREATED,
     CATALOG_ENTRY,
     CATALOG_ORIGIN,
+    CATALOG_SETTINGS,
     V2_BUCKET,
     Buckets,
     KeyspaceBuckets,
@@ -24,7 +25,7 @@ from kvorum.base.etcd_files.layout import FINISHED, SCHEDULED
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.protocol.bumps import DEFAULT_BUMP
 from kvorum.base.protocol.restored import awaiting_promotion
-from kvorum.node.apply.machine import catalog, origin
+from kvorum.node.apply.machine import catalog, origin, settings
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.auth.users import AuthStore
@@ -36,6 +37,7 @@ from kvorum.node.apply.mvcc.database import (
     KEYSPACES_FORMAT,
     POINTERS_FORMAT,
     REVOKED_NAMES_FORMAT,
+    SETTINGS_FORMAT,
     Cursor,
     Database,
     Position,
@@ -57,7 +59,7 @@ from kvorum.node.apply.mvcc.rows import (
 )
 from kvorum.node.apply.v2.restore import restore_tree
 from kvorum.pb.etcd_log_pb2 import StoredLease
-from kvorum.pb.operator_pb2 import CatalogEntry, Identities, Origin
+from kvorum.pb.operator_pb2 import CatalogEntry, ClusterSettings, Identities, Origin
 from kvorum.pb.rpc_pb2 import AlarmMember, AlarmRequest
 
 Row = tuple[bytes, bytes | None]
@@ -95,9 +97,20 @@ class EtcdImport:
             self._import_named(bump_revision)
         if not self._replica_cluster:
             restore_tree(self._file.rows(V2_BUCKET), database, bump_revision)
+        self._import_settings()
         self._import(bump_revision, [*extra_rows, *self._origin_rows()], cursor)
         database.flush()
         return self._revision
+
+    def _import_settings(self) -> None:
+        row = self._catalog.get(CATALOG_SETTINGS, b"")
+        try:
+            ClusterSettings.FromString(row)
+        except DecodeError as error:
+            raise CorruptFile(f"the cluster's settings cannot be read: {error}") from None
+        if row:
+            self._database.require_format(SETTINGS_FORMAT)
+            self._database.pending[settings.ROW] = row
 
     def _origin_rows(self) -> list[Row]:
         try:

@@ -27,6 +27,7 @@ from kvorum.pb.operator_pb2 import (
     ReportBackupRequest,
     RevokeRequest,
     ShareRequest,
+    UpdateClusterRequest,
 )
 from kvorum.pb.rpc_pb2 import HashKVRequest
 
@@ -91,6 +92,7 @@ def unary_handlers(member: Member, unix_s: Callable[[], float]) -> dict[str, Una
         methods.OPERATOR_ENABLE_IDENTITIES: (EnableIdentitiesRequest, Op.ENABLE_IDENTITIES),
         methods.OPERATOR_EDIT_REVOCATIONS: (EditRevocationsRequest, Op.EDIT_REVOCATIONS),
         methods.OPERATOR_ENABLE_REVOKED_NAMES: (EnableRevokedNamesRequest, Op.ENABLE_REVOKED_NAMES),
+        methods.OPERATOR_UPDATE_CLUSTER: (UpdateClusterRequest, Op.UPDATE_CLUSTER),
     }
     return {path: with_admission(member, parsing(kind, partial(handle, op))) for path, (kind, op) in table.items()}
 

@@ -13,6 +13,7 @@ from kvorum.base.net.http_paths import redirect
 from kvorum.base.wire.exchange import JSON, Exchange, Request
 from kvorum.errors import Status
 from kvorum.node.capabilities import required_by
+from kvorum.node.cluster_settings import QuotaUse
 from kvorum.node.corruption import (
     KEYSPACE_HASH_PATH,
     Finding,
@@ -21,7 +22,7 @@ from kvorum.node.corruption import (
     pack_hash_response,
     read_hash_request,
 )
-from kvorum.node.start.remote_cluster import CLUSTER_ID_HEADER, KVORUM_VERSION_HEADER, REQUIRES_HEADER
+from kvorum.node.start.remote_cluster import CLUSTER_ID_HEADER, KVORUM_VERSION_HEADER, QUOTA_HEADER, REQUIRES_HEADER
 from kvorum.pb.rpc_pb2 import Member
 
 _NOT_DECIDED: Final = "not_decided"
@@ -42,6 +43,7 @@ class PeerRoutes:
         cluster_version: Callable[[], str],
         request_hash: RequestHash | None = None,
         store_format: Callable[[], int] = lambda: 0,
+        quota_use: Callable[[], QuotaUse] = QuotaUse,
     ) -> None:
         """`members` gives all members of the cluster as known here, `cluster_version` MAJOR.MINOR.PATCH, or "" when it
         is not known yet."""
@@ -51,6 +53,7 @@ class PeerRoutes:
         )
         self._members = members
         self._store_format = store_format
+        self._quota_use = quota_use
         self._cluster_version = cluster_version
         self._handlers = {"/version": self._serve_version, "/members": self._serve_members}
         if request_hash is not None:
@@ -74,7 +77,7 @@ class PeerRoutes:
 
     def _serve_members(self, request: Request) -> None:
         body = orjson.dumps([member_to_json(member) for member in self._members()], option=orjson.OPT_APPEND_NEWLINE)
-        headers = (JSON, *self._cluster_headers)
+        headers = (JSON, *self._cluster_headers, (QUOTA_HEADER.encode(), b"%d %d %d" % self._quota_use()))
         required = " ".join(sorted(required_by(self._store_format()))).encode()
         request.respond(200, (*headers, (REQUIRES_HEADER.encode(), required)) if required else headers, body)
 

@@ -24,6 +24,7 @@ from kvorum.base.wire.server import CLOSED_FOR_VIOLATION, AcceptedProtocol, Serv
 from kvorum.base.wire.tls.guard import Certificate
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls
 from kvorum.errors import Code
+from kvorum.node.cluster_settings import QuotaUse
 from kvorum.node.config import PeerTls
 from kvorum.node.links.stats import MetricValues
 from kvorum.node.processes.child import Listener
@@ -74,6 +75,7 @@ class PeerTransport:
         send_snapshot: SendSnapshot | None = None,
         extra_metrics: Sequence[Callable[[], MetricValues]] = (),
         store_format: Callable[[], int] = lambda: 0,
+        quota_use: Callable[[], QuotaUse] = QuotaUse,
         v2_stats: V2Stats | None = None,
         membership_index: Callable[[], int] = lambda: 0,
         advertised_urls: Sequence[str] = (),
@@ -102,7 +104,9 @@ class PeerTransport:
         self._advertised_urls = format_urls(advertised_urls)
         self._url_indexes: dict[int, int] = {}  # for peers that have sent their own URLs, the log index of those
         self._incoming = IncomingStreams(self)
-        self._http_routes = PeerRoutes(identity.cluster_id, members, cluster_version, request_hash, store_format)
+        self._http_routes = PeerRoutes(
+            identity.cluster_id, members, cluster_version, request_hash, store_format, quota_use
+        )
         self._plain_http_routes = RebindingGuard(http_access or HttpAccess(), self._http_routes.handle)
         self._routes = dict(routes) if routes is not None else {}
         self._unary_routes = dict(unary_routes or {})

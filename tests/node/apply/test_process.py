@@ -389,15 +389,11 @@ def test_unexpected_exception_in_flush_is_fatal() -> None:
 
 
 def test_MA15_shortage_reports_exceeded_quota_or_low_disk_space() -> None:
-    gib = 1 << 30
-    assert quota.no_space_reason(99, 100, gib, 0) is None
-    assert quota.no_space_reason(100, 100, gib, 0) == "the database size is 100 bytes, and its quota is 100"
-    assert quota.no_space_reason(100, None, gib, 0) is None
-    assert quota.no_space_reason(0, None, quota.RESERVE_BYTES + 5, 5) is None
-    assert (
-        quota.no_space_reason(0, None, quota.RESERVE_BYTES + 4, 5)
-        == f"the disk has {quota.RESERVE_BYTES + 4} bytes left"
-    )
+    assert quota.quota_reason(99, 100) is None
+    assert quota.quota_reason(100, 100) == "the database size is 100 bytes, and its quota is 100"
+    assert quota.quota_reason(100, None) is None
+    assert quota.disk_reason(quota.RESERVE_BYTES + 5, 5) is None
+    assert quota.disk_reason(quota.RESERVE_BYTES + 4, 5) == f"the disk has {quota.RESERVE_BYTES + 4} bytes left"
 
 
 # compaction's pace

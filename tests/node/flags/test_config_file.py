@@ -198,7 +198,9 @@ class TestEtcdConfigFormat:
         text = Path(__file__).with_name("every_key.yml").read_text()
         bare = config()
         assert read(text) == dataclasses.replace(
-            bare, peer_tls=dataclasses.replace(bare.peer_tls, max_version=TLS13, cipher_suites=CIPHERS)
+            bare,
+            peer_tls=dataclasses.replace(bare.peer_tls, max_version=TLS13, cipher_suites=CIPHERS),
+            has_retention_flag=True,  # an explicit 0 overrides the cluster's retention
         )
         assert set(FLAGS) - names(yaml.safe_load(text), KEYS) == NOT_IN_THE_FILE
 

@@ -13,6 +13,7 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, CommandFai
 from kvorum.base.cli.tables import format_size
 from kvorum.base.cli.terminal import format_columns
 from kvorum.base.escapes import escape
+from kvorum.base.protocol.cluster_settings import QUOTA, RETENTION
 from kvorum.ctl.session import Session
 from kvorum.ctl.settings import reject_keyspace
 from kvorum.ctl.subcommands.cluster.survey import MISSING_METRICS, Survey, survey
@@ -73,6 +74,9 @@ def format_summary(summary: dict[str, Any], width: int, session: Session) -> str
             f"Certificates: {'none reported' if expiry_s is None else _format_expiry(expiry_s)}",
             f"Backup: {_format_backup(backup) if backup else 'none reported'}",
         ]
+    if settings := summary.get("settings"):
+        labels = {QUOTA: "quota", RETENTION: "retention"}
+        lines.append(f"Settings: {', '.join(f'{labels.get(name, name)} {value}' for name, value in settings.items())}")
     if keyspaces := summary.get("keyspaces"):
         lines.append(f"Keyspaces: {', '.join(f'{count} {state}' for state, count in keyspaces.items())}")
     is_partial = any(fact.startswith(MISSING_METRICS) for fact in summary["missing"])

@@ -131,7 +131,8 @@ def prefixed(host: Host, name: str) -> Host:
 def _position(copy: Description) -> tuple[object, ...]:
     """Returns the fields of a source's description whose change a replication session must learn of."""
     entry = copy.entry
-    return copy.header.revision, copy.compact_revision, auth_version(copy.users), entry.state, entry.epoch
+    versions = auth_version(copy.users), copy.cluster_settings.version
+    return copy.header.revision, copy.compact_revision, versions, entry.state, entry.epoch
 
 
 class KeyspaceFollower:
