@@ -10,7 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
-from kvorum.base.net.certificates import marks_of
+from kvorum.base.net.certificates import common_name_in, marks_of
 from kvorum.base.protocol.identities import TenantMark
 from kvorum.base.wire.tls.guard import certificate_digest
 from kvorum.base.wire.tls.pem import certificates_in, load_x509, normalize
@@ -56,8 +56,7 @@ def _read_chain(path: Path) -> list[x509.Certificate]:
 
 
 def _common_name(certificate: x509.Certificate) -> str:
-    attributes = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-    return str(attributes[-1].value) if attributes else ""
+    return common_name_in(certificate.subject)
 
 
 def _is_ca(certificate: x509.Certificate) -> bool:

@@ -30,6 +30,9 @@ CLIENT: Final = Command(
                 text("lease", "Show only the client that renews this lease."),
                 text("lock", "Show only the client that holds this lock, or leads this election."),
                 text("expires-within", "Show only clients whose certificate expires within this period, such as 30d."),
+                switch(
+                    "old-ca", "Show only clients whose CA is no longer trusted, or is being replaced by a rotation."
+                ),
                 switch("with-proxies", "Also show the connections of these proxies to the members."),
             ),
             long_help=(

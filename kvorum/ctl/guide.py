@@ -22,6 +22,7 @@ EXAMPLES: Final = {
     "cluster status": "--can-stop=10.0.0.11",
     "secret create": "cluster.pem",
     "secret issue": "cluster.pem shop-app --tenant=shop --out=shop/",
+    "secret renew": "cluster.pem issued/",
     "secret rotate": "cluster.pem",
     "certificate revoke": "agent-7/agent-7.pem",
     "certificate unrevoke": "--name=agent-7",

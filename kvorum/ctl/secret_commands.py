@@ -9,7 +9,7 @@ _MODULE: Final = "kvorum.ctl.subcommands.cluster.secret"
 
 SECRET: Final = Command(
     "secret",
-    "Create and rotate a cluster secret, and issue certificates from it.",
+    "Create and rotate a cluster secret, and issue and renew its certificates.",
     commands=(
         Command(
             "create",
@@ -43,11 +43,33 @@ SECRET: Final = Command(
             ),
         ),
         Command(
+            "renew",
+            "Issue every certificate in a directory again, with its own name, kind, hosts and keyspace.",
+            f"{_MODULE}_renewal:renew",
+            "FILE DIR",
+            (
+                text("validity", "Period for which the certificates are valid, instead of each one's old period."),
+                switch("expired", "Also renew expired certificates, whose revocation the cluster may have forgotten."),
+                switch("dropped-ca", "Also renew certificates of a CA that a rotation has dropped, unverified."),
+            ),
+            long_help=(
+                "DIR and its subdirectories hold the files of `secret issue`. Each certificate gets a new key and the "
+                "current CAs. It reads the revocations from the cluster, as root, and skips revoked certificates. It "
+                "exits with 1 if it has skipped any other."
+            ),
+        ),
+        Command(
             "rotate",
             "Advance a cluster secret to the next of the three stages that replace its CAs.",
             f"{_MODULE}:rotate",
             "FILE",
-            long_help="The stages trust the new CAs, sign with them, and drop the old ones. Each prints the next step.",
+            (switch("force", "Advance the secret without checking the cluster, as after a leak."),),
+            long_help=(
+                "The stages trust the new CAs, sign with them, and drop the old ones. Each prints the next step. It "
+                "first checks, as root, that all members and proxies have the current stage, and before the last "
+                "stage that no connected client has a certificate of the old CA. It cannot see offline clients or a "
+                "standby."
+            ),
         ),
     ),
     shortest_prefix="se",

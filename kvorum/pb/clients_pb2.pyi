@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ClientQuery(_message.Message):
-    __slots__ = ("id", "order", "limit", "servers_only", "details", "address", "user", "keyspace", "server", "watched_key", "lease", "expires_before_s", "with_proxies", "more_leases", "console", "proxies", "accepts_redacted")
+    __slots__ = ("id", "order", "limit", "servers_only", "details", "address", "user", "keyspace", "server", "watched_key", "lease", "expires_before_s", "with_proxies", "more_leases", "console", "proxies", "accepts_redacted", "only_old_ca")
     class Order(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         CALLS: _ClassVar[ClientQuery.Order]
@@ -44,6 +44,7 @@ class ClientQuery(_message.Message):
     CONSOLE_FIELD_NUMBER: _ClassVar[int]
     PROXIES_FIELD_NUMBER: _ClassVar[int]
     ACCEPTS_REDACTED_FIELD_NUMBER: _ClassVar[int]
+    ONLY_OLD_CA_FIELD_NUMBER: _ClassVar[int]
     id: int
     order: ClientQuery.Order
     limit: int
@@ -61,7 +62,8 @@ class ClientQuery(_message.Message):
     console: ConsoleConnections
     proxies: _containers.RepeatedCompositeFieldContainer[ServerProcess]
     accepts_redacted: bool
-    def __init__(self, id: _Optional[int] = ..., order: _Optional[_Union[ClientQuery.Order, str]] = ..., limit: _Optional[int] = ..., servers_only: _Optional[bool] = ..., details: _Optional[bool] = ..., address: _Optional[str] = ..., user: _Optional[str] = ..., keyspace: _Optional[str] = ..., server: _Optional[str] = ..., watched_key: _Optional[bytes] = ..., lease: _Optional[int] = ..., expires_before_s: _Optional[int] = ..., with_proxies: _Optional[bool] = ..., more_leases: _Optional[_Iterable[int]] = ..., console: _Optional[_Union[ConsoleConnections, _Mapping[str, object]]] = ..., proxies: _Optional[_Iterable[_Union[ServerProcess, _Mapping[str, object]]]] = ..., accepts_redacted: _Optional[bool] = ...) -> None: ...
+    only_old_ca: bool
+    def __init__(self, id: _Optional[int] = ..., order: _Optional[_Union[ClientQuery.Order, str]] = ..., limit: _Optional[int] = ..., servers_only: _Optional[bool] = ..., details: _Optional[bool] = ..., address: _Optional[str] = ..., user: _Optional[str] = ..., keyspace: _Optional[str] = ..., server: _Optional[str] = ..., watched_key: _Optional[bytes] = ..., lease: _Optional[int] = ..., expires_before_s: _Optional[int] = ..., with_proxies: _Optional[bool] = ..., more_leases: _Optional[_Iterable[int]] = ..., console: _Optional[_Union[ConsoleConnections, _Mapping[str, object]]] = ..., proxies: _Optional[_Iterable[_Union[ServerProcess, _Mapping[str, object]]]] = ..., accepts_redacted: _Optional[bool] = ..., only_old_ca: _Optional[bool] = ...) -> None: ...
 
 class ConsoleConnections(_message.Message):
     __slots__ = ("browser_host", "browser_user_agent", "caller_address")
@@ -82,7 +84,7 @@ class ClientList(_message.Message):
     def __init__(self, servers: _Optional[_Iterable[_Union[ServerProcess, _Mapping[str, object]]]] = ..., clients: _Optional[_Iterable[_Union[ClientInfo, _Mapping[str, object]]]] = ...) -> None: ...
 
 class ServerProcess(_message.Message):
-    __slots__ = ("name", "address", "index", "count", "release", "connections", "matches", "certificate_expires_s", "problem", "error", "report_age_s", "has_stopped", "client_url", "lacks_auth", "routing", "expired", "expiring", "reload_error", "expects_proxies", "ignores_catalog", "is_redacted", "aliases")
+    __slots__ = ("name", "address", "index", "count", "release", "connections", "matches", "certificate_expires_s", "problem", "error", "report_age_s", "has_stopped", "client_url", "lacks_auth", "routing", "expired", "expiring", "reload_error", "expects_proxies", "ignores_catalog", "is_redacted", "aliases", "secret_cas", "untrusted", "outgoing_ca", "certificate_digest", "certificate_ca", "untrusted_proxies", "root_expires_s")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -105,6 +107,13 @@ class ServerProcess(_message.Message):
     IGNORES_CATALOG_FIELD_NUMBER: _ClassVar[int]
     IS_REDACTED_FIELD_NUMBER: _ClassVar[int]
     ALIASES_FIELD_NUMBER: _ClassVar[int]
+    SECRET_CAS_FIELD_NUMBER: _ClassVar[int]
+    UNTRUSTED_FIELD_NUMBER: _ClassVar[int]
+    OUTGOING_CA_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_CA_FIELD_NUMBER: _ClassVar[int]
+    UNTRUSTED_PROXIES_FIELD_NUMBER: _ClassVar[int]
+    ROOT_EXPIRES_S_FIELD_NUMBER: _ClassVar[int]
     name: str
     address: str
     index: int
@@ -127,7 +136,14 @@ class ServerProcess(_message.Message):
     ignores_catalog: bool
     is_redacted: bool
     aliases: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., index: _Optional[int] = ..., count: _Optional[int] = ..., release: _Optional[str] = ..., connections: _Optional[int] = ..., matches: _Optional[int] = ..., certificate_expires_s: _Optional[int] = ..., problem: _Optional[str] = ..., error: _Optional[str] = ..., report_age_s: _Optional[float] = ..., has_stopped: _Optional[bool] = ..., client_url: _Optional[str] = ..., lacks_auth: _Optional[bool] = ..., routing: _Optional[bytes] = ..., expired: _Optional[_Union[ClientSample, _Mapping[str, object]]] = ..., expiring: _Optional[_Union[ClientSample, _Mapping[str, object]]] = ..., reload_error: _Optional[str] = ..., expects_proxies: _Optional[bool] = ..., ignores_catalog: _Optional[bool] = ..., is_redacted: _Optional[bool] = ..., aliases: _Optional[_Iterable[str]] = ...) -> None: ...
+    secret_cas: _containers.RepeatedScalarFieldContainer[str]
+    untrusted: ClientSample
+    outgoing_ca: ClientSample
+    certificate_digest: bytes
+    certificate_ca: str
+    untrusted_proxies: _containers.RepeatedScalarFieldContainer[bytes]
+    root_expires_s: int
+    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., index: _Optional[int] = ..., count: _Optional[int] = ..., release: _Optional[str] = ..., connections: _Optional[int] = ..., matches: _Optional[int] = ..., certificate_expires_s: _Optional[int] = ..., problem: _Optional[str] = ..., error: _Optional[str] = ..., report_age_s: _Optional[float] = ..., has_stopped: _Optional[bool] = ..., client_url: _Optional[str] = ..., lacks_auth: _Optional[bool] = ..., routing: _Optional[bytes] = ..., expired: _Optional[_Union[ClientSample, _Mapping[str, object]]] = ..., expiring: _Optional[_Union[ClientSample, _Mapping[str, object]]] = ..., reload_error: _Optional[str] = ..., expects_proxies: _Optional[bool] = ..., ignores_catalog: _Optional[bool] = ..., is_redacted: _Optional[bool] = ..., aliases: _Optional[_Iterable[str]] = ..., secret_cas: _Optional[_Iterable[str]] = ..., untrusted: _Optional[_Union[ClientSample, _Mapping[str, object]]] = ..., outgoing_ca: _Optional[_Union[ClientSample, _Mapping[str, object]]] = ..., certificate_digest: _Optional[bytes] = ..., certificate_ca: _Optional[str] = ..., untrusted_proxies: _Optional[_Iterable[bytes]] = ..., root_expires_s: _Optional[int] = ...) -> None: ...
 
 class ClientSample(_message.Message):
     __slots__ = ("count", "names")
@@ -138,7 +154,7 @@ class ClientSample(_message.Message):
     def __init__(self, count: _Optional[int] = ..., names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ClientInfo(_message.Message):
-    __slots__ = ("server", "server_address", "address", "user", "keyspace", "user_agent", "proxy", "certificate_expires_s", "calls_per_second", "bytes_per_second", "watches", "leases", "unsent_bytes", "lag", "watch_details", "lease_ids", "unanswered_ping_s", "matched_leases")
+    __slots__ = ("server", "server_address", "address", "user", "keyspace", "user_agent", "proxy", "certificate_expires_s", "calls_per_second", "bytes_per_second", "watches", "leases", "unsent_bytes", "lag", "watch_details", "lease_ids", "unanswered_ping_s", "matched_leases", "has_old_ca")
     SERVER_FIELD_NUMBER: _ClassVar[int]
     SERVER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -157,6 +173,7 @@ class ClientInfo(_message.Message):
     LEASE_IDS_FIELD_NUMBER: _ClassVar[int]
     UNANSWERED_PING_S_FIELD_NUMBER: _ClassVar[int]
     MATCHED_LEASES_FIELD_NUMBER: _ClassVar[int]
+    HAS_OLD_CA_FIELD_NUMBER: _ClassVar[int]
     server: str
     server_address: str
     address: str
@@ -175,7 +192,8 @@ class ClientInfo(_message.Message):
     lease_ids: _containers.RepeatedScalarFieldContainer[int]
     unanswered_ping_s: float
     matched_leases: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, server: _Optional[str] = ..., server_address: _Optional[str] = ..., address: _Optional[str] = ..., user: _Optional[str] = ..., keyspace: _Optional[str] = ..., user_agent: _Optional[str] = ..., proxy: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., calls_per_second: _Optional[float] = ..., bytes_per_second: _Optional[float] = ..., watches: _Optional[int] = ..., leases: _Optional[int] = ..., unsent_bytes: _Optional[int] = ..., lag: _Optional[int] = ..., watch_details: _Optional[_Iterable[_Union[WatchInfo, _Mapping[str, object]]]] = ..., lease_ids: _Optional[_Iterable[int]] = ..., unanswered_ping_s: _Optional[float] = ..., matched_leases: _Optional[_Iterable[int]] = ...) -> None: ...
+    has_old_ca: bool
+    def __init__(self, server: _Optional[str] = ..., server_address: _Optional[str] = ..., address: _Optional[str] = ..., user: _Optional[str] = ..., keyspace: _Optional[str] = ..., user_agent: _Optional[str] = ..., proxy: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., calls_per_second: _Optional[float] = ..., bytes_per_second: _Optional[float] = ..., watches: _Optional[int] = ..., leases: _Optional[int] = ..., unsent_bytes: _Optional[int] = ..., lag: _Optional[int] = ..., watch_details: _Optional[_Iterable[_Union[WatchInfo, _Mapping[str, object]]]] = ..., lease_ids: _Optional[_Iterable[int]] = ..., unanswered_ping_s: _Optional[float] = ..., matched_leases: _Optional[_Iterable[int]] = ..., has_old_ca: _Optional[bool] = ...) -> None: ...
 
 class WatchInfo(_message.Message):
     __slots__ = ("keyspace", "key", "range_end", "count", "lag")

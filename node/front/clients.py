@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -42,8 +43,9 @@ class ClientsService:
         front.metric_sources.append(self._scanner.metrics)
         self.serving_since = front.runtime.now()
 
-    def set_servers(self, servers: Sequence[Server]) -> None:
+    def set_servers(self, servers: Sequence[Server], tls_context: Callable[[], ssl.SSLContext | None]) -> None:
         self._scanner.servers = servers
+        self._scanner.tls_context = tls_context
 
     def list_handler(self) -> UnaryHandler:
         member = self._front.member

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -34,6 +35,8 @@ class Listeners:
         self._pool = front.pool
         self._acceptors: list[Acceptor] = []
         self._rejection_log = RejectionLog(logger, "rejected connection on client endpoint", time.monotonic)
+        settings = child.config.client_tls
+        self._contexts = None if settings is None else reloading_server_context(settings, logger)
         self._servers: dict[tuple[ListenerKind, bool], Server] = {}
         violations = RejectionLog(logger, CLOSED_FOR_VIOLATION, time.monotonic)
         unary, streams = front.handlers.all_unary(), front.handlers.all_streams()
@@ -64,6 +67,10 @@ class Listeners:
     def client_servers(self) -> list[Server]:
         return [server for (serves, _), server in self._servers.items() if serves is not ListenerKind.METRICS]
 
+    def tls_context(self) -> ssl.SSLContext | None:
+        """The context of the next handshake; None without TLS, or while its files have never been usable."""
+        return self._contexts.usable() if self._contexts else None
+
     def open(self, *, for_metrics: bool) -> None:
         listeners = [item for item in self._child.listeners if (item.serves is ListenerKind.METRICS) is for_metrics]
         for fd in dict.fromkeys(listener.fd for listener in listeners):
@@ -74,10 +81,8 @@ class Listeners:
         servers = {listener.is_secure: self._servers[listener.serves, listener.is_secure] for listener in listeners}
         plain, secure, tls = servers.get(False), servers.get(True), None
         if secure is not None:
-            settings = self._child.config.client_tls
-            assert settings is not None, "a secure listener without TLS settings"
-            contexts = reloading_server_context(settings, self._logger)
-            tls = Tls(contexts, secure.protocol_factory, self._rejection_log, secure.ping_protocol_factory)
+            assert self._contexts is not None, "a secure listener without TLS settings"
+            tls = Tls(self._contexts, secure.protocol_factory, self._rejection_log, secure.ping_protocol_factory)
         return Acceptor(
             socket.socket(fileno=fd),
             self._logger,

@@ -76,7 +76,7 @@ class FrontProcess:
         self._features = Features(self._front)
         self._listeners = Listeners(self._front, self._features.http_for)
         self._servers = self._listeners.servers
-        self._features.clients.set_servers(self._listeners.client_servers)
+        self._features.clients.set_servers(self._listeners.client_servers, self._listeners.tls_context)
         config = child.config
         denials = DenialLog(runtime.logger, runtime.now, self._features.auditor)
         self._revocations = None if config.client_tls is None else Revocations(self._front, self._servers, denials)

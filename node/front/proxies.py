@@ -17,7 +17,7 @@ from kvorum.errors import Code, Status
 from kvorum.node.front.member import CallHeaders, Member, is_proxy
 from kvorum.node.front.services.streams import OpenStream
 from kvorum.pb.clients_pb2 import ClientList, ClientQuery, ProxyReport, ServerProcess
-from kvorum.server.clients.merge import FORGET_S, MAX_STATUS_BYTES, QUERY_TIMEOUT_S, UNRESPONSIVE_S
+from kvorum.server.clients.merge import FORGET_S, MAX_STATUS_BYTES, QUERY_TIMEOUT_S, SAMPLES, UNRESPONSIVE_S
 
 MAX_WORKERS: Final = 1024
 
@@ -151,7 +151,8 @@ class _ReportStream(OpenStream):
     def _send_proxies(self, message: bytes) -> None:
         proxies = [status for status in ClientList.FromString(message).servers if status.address]
         for status in proxies:  # Only root learns the clients of other proxies.
-            del status.expired.names[:], status.expiring.names[:]
+            for name in SAMPLES:
+                del getattr(status, name).names[:]
         self.wire.send(ClientQuery(proxies=proxies).SerializeToString())
         self._close(Code.OK, "")
 

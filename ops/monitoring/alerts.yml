@@ -334,6 +334,14 @@ groups:
           summary: '{{ $labels.cluster }}: clients of {{ $labels.instance }} have certificates that expire soon, or have expired'
           description: Find them with `kvorumctl client list --sort=expiry`, and renew them. A renewed client need only reconnect.
 
+      - alert: KvorumClientUntrusted
+        expr: kvorum_client_untrusted_connections{job=~"etcd|kvorum-proxy"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: clients of {{ $labels.instance }} have certificates from a CA that it no longer trusts'
+          description: Their next connection will fail. Find them with `kvorumctl client list --old-ca`, and renew them.
+
       # A member issues these from the cluster secret for 7 days, and renews them when 4.7 days are left.
       - alert: KvorumCertificateNotRenewed
         expr: >-

@@ -49,6 +49,7 @@ _TABLE: Final = (
         "file",
     ),
     gauge("kvorum_client_certificate_expiry_connections", "Clients with an expiring or expired certificate", "state"),
+    gauge("kvorum_client_untrusted_connections", "Clients with a certificate from a CA that is no longer trusted"),
     gauge("kvorum_grpc_proxy_ready_workers", "Workers that have finished starting, and know their tenants"),
     gauge("kvorum_grpc_proxy_workers", "Worker processes that reported metrics"),
     counter("kvorum_grpc_proxy_tenant_requests_total", "Requests received from a tenant", "tenant"),

@@ -14,6 +14,9 @@ from kvorum.base.telemetry.log import Logger
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientStream
+from kvorum.base.wire.tls import ReloadingContext
+from kvorum.base.wire.tls.guard import certificate_digest
+from kvorum.base.wire.tls.issuers import secret_ca_of
 from kvorum.errors import Code
 from kvorum.pb.clients_pb2 import ClientQuery, ProxyReport, ServerProcess
 from kvorum.proxy.forward.calls import StreamCallbacks
@@ -64,7 +67,19 @@ class Reporter:
     def _send(self, stream: ClientStream, report: ProxyReport) -> None:
         if stream is self._stream and self._timer is not None:
             report.status.ignores_catalog = self.ignores_catalog
+            self._add_certificate(report.status)
             stream.send(report.SerializeToString())
+
+    def _add_certificate(self, status: ServerProcess) -> None:
+        """Describes the certificate for the next connection to this cluster, which may have a secret of its own."""
+        tls = self._upstream.dial_options.tls
+        context = tls.contexts.usable() if isinstance(tls, ReloadingContext) else tls
+        if certificate := getattr(context, "own_certificate", b""):
+            status.certificate_digest = certificate_digest(certificate)
+            status.certificate_ca = secret_ca_of(certificate)
+        if status.certificate_ca not in status.secret_cas:
+            status.ClearField("secret_cas")
+            status.ClearField("outgoing_ca")
 
     def _reconnect(self) -> None:
         if self._timer is not None:

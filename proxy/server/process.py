@@ -119,6 +119,8 @@ class Proxy:
             self.server.tenant_input = TenantInput(slices, self.services.callers.tenant_of, max_connections)
         self._metrics_server = Server(unary={}, streams={}, limits=limits, http1=operator_pages, http2=operator_pages)
         self.services.scanner.servers = [self.server]
+        if self._listen_tls is not None:
+            self.services.scanner.tls_context = self._listen_tls.usable
         if worker.namespaces is not None:
             for server in (self.server, self._metrics_server):
                 server.denial_of, server.on_denied = self.services.callers.denial_of, self.services.denials.report

@@ -14,7 +14,7 @@ from kvorum.base.wire.tls.checks import warn_if_unusable
 from kvorum.base.wire.tls.contexts import AgentCa
 from kvorum.base.wire.tls.files import read_revoked_serials
 from kvorum.base.wire.tls.guard import PeerPolicy
-from kvorum.base.wire.tls.pem import load_leaf
+from kvorum.base.wire.tls.pem import leaf_in, load_leaf
 from kvorum.proxy.settings.config import ListenTls, ProxyConfig, UpstreamTls
 from kvorum.proxy.settings.credentials import read_credential
 
@@ -37,6 +37,7 @@ def upstream_context(tls: UpstreamTls, alpn: tuple[str, ...] = ("h2",)) -> ssl.S
         name = common_name(tls.cert_file)
         if name:
             raise UnusableFile(f"cert has non empty Common Name ({name}): {tls.cert_file}")
+        context.own_certificate = _read_leaf(tls.cert_file)
     return context
 
 
@@ -81,6 +82,13 @@ def warn_of_certificates(config: ProxyConfig, log: Logger) -> None:
     warn_if_unusable(log, CLIENT, upstream.cert_file, upstream.key_file, upstream.ca_file)
     if listen is not None and not config.auto_tls:
         warn_if_unusable(log, SERVER, listen.cert_file, listen.key_file, listen.trusted_ca_file)
+
+
+def _read_leaf(cert_file: str) -> bytes:
+    try:
+        return leaf_in(Path(cert_file).read_bytes())
+    except ValueError as error:  # it is being replaced
+        raise UnusableFile(f"cannot use {cert_file}: {error}") from None
 
 
 def common_name(cert_file: str) -> str:

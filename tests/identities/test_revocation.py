@@ -92,7 +92,7 @@ def test_credentials_work_through_every_stage_of_a_rotation(site):
     proxy, first = site.start_proxy(), site.issue("app", "--tenant shop", "first")
     tenant, agent = site.issue("app", "--tenant shop"), site.issue("agent-1")
     for _ in range(3):
-        site.ctl(f"secret rotate {site.secret_file}")
+        site.ctl(f"secret rotate --force {site.secret_file}")
         site.write_member_files()
         site.issue("root")
         site.issue("proxy0", f"--proxy --host {HOST}")

@@ -70,7 +70,15 @@ def test_renewal_and_rotation_fail_no_write(tmp_path: Path) -> None:
                 make_renewal_due(member)
             wait_for(lambda: all(len(issued_from(member)) == 2 for member in cluster.members))
             for _ in range(3):
-                commands.run([tool_path("kvorumctl"), "secret", "rotate", secret])
+                rotate = [
+                    tool_path("kvorumctl"),
+                    f"--endpoints={leader.endpoint}",
+                    *commands.TIMEOUTS,
+                    "secret",
+                    "rotate",
+                ]
+                with files_lock:  # the writer's connection may be older than the last renewal
+                    commands.run(["sh", "-c", '. "$0" && exec "$@"', env, *rotate, secret])
                 digest = hashlib.sha256(secret.read_bytes()).hexdigest()
                 for group in ((leader, other), (follower,)):
                     for member in group:

@@ -421,6 +421,13 @@ CASES = (
         "c: clients of a have certificates that expire soon, or have expired",
     ),
     Case(
+        "KvorumClientUntrusted",
+        {f"kvorum_client_untrusted_connections{{{MEMBER}}}": "0x4 2x20"},
+        *(9, 10),
+        {"job": "etcd", "cluster": "c", "instance": "a"},
+        "c: clients of a have certificates from a CA that it no longer trusts",
+    ),
+    Case(
         "KvorumCertificateNotRenewed",  # it has 4 days left after 5 minutes
         {f'{EXPIRY}{{{MEMBER},file="{ISSUED}/{name}.pem"}}': "345900x20" for name in ("peer", "peer-ca")},
         *(15, 16),

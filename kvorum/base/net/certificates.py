@@ -96,6 +96,17 @@ def marks_of(certificate: x509.Certificate) -> tuple[str, TenantMark | None]:
     return read_marks(names[0].get_values_for_type(x509.UniformResourceIdentifier) if names else ())
 
 
+def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
+    """The host names and IP addresses among its alternative names."""
+    names = [item.value for item in certificate.extensions if isinstance(item.value, x509.SubjectAlternativeName)]
+    return tuple(str(name.value) for one in names for name in one if isinstance(name, x509.DNSName | x509.IPAddress))
+
+
+def common_name_in(name: x509.Name) -> str:
+    attributes = name.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+    return str(attributes[-1].value) if attributes else ""
+
+
 def is_valid_host(host: str) -> bool:
     """Whether a client can match this host: an IP address, a DNS name or a wildcard, without a port."""
     return host.isascii() and (isinstance(_alternative_name(host), x509.IPAddress) or bool(_DNS_NAME.fullmatch(host)))

@@ -19,8 +19,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from kvorum.base.net.certificates import KeyPair, is_valid_host, new_key_pair
+from kvorum.base.net.certificates import KeyPair, common_name_in, is_valid_host, new_key_pair
 from kvorum.base.protocol.identities import BACKDATE_S
+from kvorum.base.protocol.rotation import rotation_stage, secret_ca_id
 
 CA_VALIDITY_S: Final = 3650 * 86400
 
@@ -92,10 +93,14 @@ class ClusterSecret(NamedTuple):
         return [_port_and_version(ca)[1] for ca in self.client_cas]
 
     @property
+    def ca_ids(self) -> list[str]:
+        """The IDs of the client CAs, as servers report them. The signer's comes first."""
+        return [secret_ca_id(common_name_in(ca.certificate.subject)) for ca in self.client_cas]
+
+    @property
     def rotation_stage(self) -> int:
         """1 while the new CAs are only trusted, 2 while they sign and the old ones are trusted, and otherwise 0."""
-        signer, *others = self.versions
-        return 0 if not others else 1 if signer < others[0] else 2
+        return rotation_stage(self.ca_ids)
 
     def rotated(self, now_s: float) -> "ClusterSecret":
         """The next stage. Members at consecutive stages accept each other's certificates."""
@@ -147,7 +152,7 @@ def _derive_tenant_ca(client_ca: KeyPair) -> KeyPair:
     secret = client_ca.key.private_numbers().private_value.to_bytes(32)
     derived = HKDF(hashes.SHA256(), length=48, salt=None, info=b"kvorum tenant CA").derive(secret)
     key = ec.derive_private_key(int.from_bytes(derived) % (_P256_ORDER - 1) + 1, ec.SECP256R1())  # FIPS 186-5, A.2.1
-    name = str(client_ca.certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[0].value)
+    name = common_name_in(client_ca.certificate.subject)
     return new_key_pair(None, name.replace("client", "tenant"), (), 0, client_ca.expiry_s, key=key)
 
 

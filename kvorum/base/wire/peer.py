@@ -2,11 +2,14 @@
 
 from collections.abc import Iterable, Mapping
 from math import inf
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.base.protocol.identities import TenantMark
 from kvorum.base.wire.admission.accounts import UNCHARGED, Account
 from kvorum.errors import Status
+
+if TYPE_CHECKING:
+    from kvorum.base.wire.tls.issuers import Issuers
 
 MAX_USER_AGENT_CHARS: Final = 128
 SHORT_LIFETIME_S: Final = 86400
@@ -67,6 +70,7 @@ class Peer:
         "common_name",
         "expires_s",
         "is_from_agent_ca",
+        "issuers",
         "lifetime_s",
         "proxy_name",
         "session",
@@ -83,6 +87,7 @@ class Peer:
         is_from_agent_ca: bool = False,
         expires_s: int = 0,
         lifetime_s: int = 0,
+        issuers: "Issuers | None" = None,
         proxy_name: str = "",
         tenant: TenantMark | None = None,
         session: Session | None = None,
@@ -98,6 +103,7 @@ class Peer:
         """Whether a proxy's --agent-ca-file has verified it. Such a client gets no tenant."""
         self.expires_s, self.lifetime_s = expires_s, lifetime_s
         """Its expiry in Unix time, and the time from its issuance until then."""
+        self.issuers = issuers
         self.auth_name = self.common_name if is_grpc else None
         """The name that may authenticate a v3 call without a token. A JSON or console call never has one (A55)."""
         self.proxy_name = proxy_name if is_grpc else ""
@@ -126,14 +132,25 @@ class ExpiringClients:
         self._valid: dict[Peer, float] = {}  # Until the expiry, a value is the Unix time at which the state ends.
         self._states: dict[str, dict[Peer, float]] = {"expiring": {}, "expired": {}, "expired_short_lived": {}}
         self._next_change_s = inf
+        self._roots: set[Peer] = set()
+        self._last_root_expires_s = 0
 
     def add(self, peer: Peer) -> None:
         if peer.expires_s and not peer.proxy_name:  # A proxy reports its current certificate itself.
             notice_s = peer.lifetime_s / 10 if peer.lifetime_s >= SHORT_LIFETIME_S else 0
             self._valid[peer] = peer.expires_s - notice_s
             self._next_change_s = min(self._next_change_s, self._valid[peer])
+        if peer.common_name == "root" and peer.lifetime_s >= SHORT_LIFETIME_S:
+            self._roots.add(peer)
+            self._last_root_expires_s = peer.expires_s
+
+    def root_expires_s(self, now_unix_s: float) -> int:
+        """The next expiry among root's certificates, or 0. The last one also counts, since commands connect briefly."""
+        expiries = (self._last_root_expires_s, *(peer.expires_s for peer in self._roots))
+        return min((expiry for expiry in expiries if expiry > now_unix_s), default=0)
 
     def remove(self, peer: Peer) -> None:
+        self._roots.discard(peer)
         for peers in (self._valid, *self._states.values()):
             peers.pop(peer, None)
 
@@ -148,6 +165,27 @@ class ExpiringClients:
             self._states["expired"][peer] = expiring.pop(peer)
         self._next_change_s = min(min(peers.values(), default=inf) for peers in (self._valid, expiring))
         return self._states
+
+
+class ClientsByIssuer:
+    """Groups the connected clients by their CAs, so that a status need not visit each."""
+
+    def __init__(self) -> None:
+        self.groups: dict[tuple[Issuers, bool], dict[Peer, None]] = {}
+        """The second part of a key is whether the clients are proxies."""
+
+    def add(self, peer: Peer) -> None:
+        if peer.issuers is not None:
+            self.groups.setdefault((peer.issuers, bool(peer.proxy_name)), {})[peer] = None
+
+    def remove(self, peer: Peer) -> None:
+        if peer.issuers is None:
+            return
+        key = peer.issuers, bool(peer.proxy_name)
+        peers = self.groups.get(key, {})
+        peers.pop(peer, None)
+        if not peers:
+            self.groups.pop(key, None)
 
 
 def user_agent_of(fields: Iterable[tuple[bytes, bytes]]) -> str:

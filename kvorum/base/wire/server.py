@@ -32,9 +32,10 @@ from kvorum.base.wire.http1.connection import Http1Connection, Http1Handler
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.exchange import Http2Exchange, Http2Handler
 from kvorum.base.wire.limits import ServerLimits
-from kvorum.base.wire.peer import ExpiringClients, Peer, Session
+from kvorum.base.wire.peer import ClientsByIssuer, ExpiringClients, Peer, Session
 from kvorum.base.wire.routes import RequestContext, Route, ServerShared, StreamOpen, UnaryHandler
 from kvorum.base.wire.tls import guard
+from kvorum.base.wire.tls.contexts import issuers_of
 from kvorum.base.wire.transport.linger import Linger, has_unread_input, kernel_output_bytes
 from kvorum.base.wire.transport.socket_transport import MAX_SEND_BUFFER_BYTES, SocketTransport
 from kvorum.base.wire.transport.sockets import set_tcp_options
@@ -117,6 +118,7 @@ class Server:
         self._disconnected: WeakSet[Peer] = WeakSet()
         """The clients of closed connections, for as long as a pending call refers to them."""
         self.expiring_clients = ExpiringClients()
+        self.clients_by_issuer = ClientsByIssuer()
         self._ticking: set[ServedProtocol] = set()
         self._parked: dict[int, set[GrpcProtocol]] = {}
         """Quiet connections by the second of their next tick. The others are ticked each second."""
@@ -277,6 +279,7 @@ class Server:
     def replace(self, old: "AcceptedProtocol", new: "ClientProtocol") -> None:
         self._clients[new.peer.session] = new
         self.expiring_clients.add(new.peer)
+        self.clients_by_issuer.add(new.peer)
         self._protocols.discard(old)
         self._protocols.add(new)
         self._ticking.discard(old)
@@ -289,6 +292,7 @@ class Server:
             self._clients.pop(protocol.peer.session, None)
             self._disconnected.add(protocol.peer)
             self.expiring_clients.remove(protocol.peer)
+            self.clients_by_issuer.remove(protocol.peer)
         self._protocols.discard(protocol)
         self._ticking.discard(protocol)
         self.ping_connections.discard(protocol)
@@ -756,6 +760,7 @@ def peer_of(transport: asyncio.BaseTransport, *, is_grpc: bool = False) -> Peer:
         is_from_agent_ca=getattr(tls, "is_from_agent_ca", False),
         expires_s=end_s,
         lifetime_s=end_s - start_s - is_backdated * BACKDATE_S,
+        issuers=issuers_of(tls, der),
         proxy_name=proxy_name,
         tenant=tenant,
         session=session,

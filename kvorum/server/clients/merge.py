@@ -13,6 +13,7 @@ from kvorum.pb.clients_pb2 import ClientInfo, ClientList, ClientQuery, ServerPro
 MAX_STATUS_BYTES: Final = 1024
 MAX_NAMED_CLIENTS: Final = 3
 MAX_LIMIT: Final = 1000
+MAX_TEXT_BYTES: Final = 256
 
 QUERY_TIMEOUT_S: Final = 4.0
 """A member responds within this time, with the processes that have."""
@@ -25,8 +26,15 @@ FORGET_S: Final = 600.0
 
 ORDERS: Final = tuple(name.lower() for name in ClientQuery.Order.DESCRIPTOR.values_by_name)
 
+SAMPLES: Final = ("expired", "expiring", "untrusted", "outgoing_ca")
+"""The fields of a ServerProcess that name clients."""
+
 HEALTHY: Final = "healthy"
 UNREACHABLE: Final = "unreachable"
+
+
+def printable(name: str) -> str:
+    return name.encode(errors="replace")[:MAX_TEXT_BYTES].decode(errors="replace")
 
 
 def rank(
@@ -75,10 +83,16 @@ def merge(query: ClientQuery, by_member: Mapping[str, ClientList | str]) -> dict
     errors = [(f"member {name}", error) for name, error in by_member.items() if isinstance(error, str)]
     errors += [(f"member {front.name}", front.error) for front in fronts if front.error]
     errors += [(f"proxy {worker.name} at {worker.address}", worker.error) for worker in workers if worker.error]
+    matches = sum(process.matches for process in processes)
+    if query.only_old_ca and not all(client.has_old_ca for client in clients):
+        earlier = {client.server for client in clients if not client.has_old_ca}
+        errors += [(f"server {name}", "its release does not report its clients' CAs") for name in sorted(earlier)]
+        clients = [client for client in clients if client.has_old_ca]
+        matches = sum(process.matches for process in processes if process.name not in earlier)
     errors += [("proxy {name} at {address}".format(**one), one["detail"]) for one in proxies if one["detail"]]
     return {
         "clients": [_client_json(client, query.details) for client in clients[: query.limit]],
-        "matches": sum(process.matches for process in processes),
+        "matches": matches,
         "connections": sum(process.connections for process in (*fronts, *workers) if not process.error),
         "proxies": proxies,
         "unreachable": [{"server": server, "error": error} for server, error in dict(errors).items()],
@@ -103,9 +117,12 @@ def reporting_workers(processes: Iterable[ServerProcess]) -> list[ServerProcess]
 def redact(process: ServerProcess) -> ServerProcess:
     """Leaves the facts for the notices of a user without the root role, who may list neither proxies nor clients."""
     public = "index", "count", "release", "report_age_s", "has_stopped", "expects_proxies", "ignores_catalog"
-    result = ServerProcess(is_redacted=True, **{name: getattr(process, name) for name in public})
+    expiries = "certificate_expires_s", "root_expires_s"
+    cas = "secret_cas", "certificate_ca", "certificate_digest", "untrusted_proxies"
+    result = ServerProcess(is_redacted=True, **{name: getattr(process, name) for name in (*public, *expiries, *cas)})
     result.address = process.address and sha256(f"{process.name} {process.address}".encode()).hexdigest()
-    result.expired.count, result.expiring.count = process.expired.count, process.expiring.count
+    for name in SAMPLES:
+        getattr(result, name).count = getattr(process, name).count
     result.reload_error = process.reload_error and "the root role sees which"
     return result
 

@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import heappush, heappushpop
-from itertools import islice
 from struct import Struct
 from typing import Final, NamedTuple, Protocol
 
 from kvorum.base.protocol.ranges import FROM_KEY
-from kvorum.base.telemetry.series import MetricValues, sum_metrics
+from kvorum.base.telemetry.series import MetricValues
 from kvorum.base.wire.peer import Peer, Session
 from kvorum.base.wire.server import ClientProtocol, GrpcProtocol, Server
 from kvorum.base.wire.transport.linger import has_unread_input, undelivered_bytes
 from kvorum.pb.clients_pb2 import ClientInfo, ClientQuery, ProxyReport, ServerProcess, WatchInfo
-from kvorum.server.clients.merge import MAX_LIMIT, MAX_NAMED_CLIENTS, MAX_STATUS_BYTES, rank
+from kvorum.server.clients.certificates import ClientCertificates
+from kvorum.server.clients.merge import MAX_LIMIT, MAX_TEXT_BYTES, printable, rank
 from kvorum.server.clients.renewals import Renewals
 
 WINDOW_S: Final = 1.0
@@ -30,7 +31,6 @@ MAX_PROBING_S: Final = 0.5
 SLICE_S: Final = 0.002
 MAX_SCANS: Final = 4
 MAX_DETAILS: Final = 1000
-MAX_TEXT_BYTES: Final = 256
 MAX_REPORT_BYTES: Final = 480 << 10
 """A member accepts a message of this size with any --max-request-bytes."""
 
@@ -84,6 +84,8 @@ class ClientScanner:
 
     def __init__(self, renewals: Renewals, new_source: Callable[[], WatchSource]) -> None:
         self.servers: Sequence[Server] = ()
+        self.tls_context: Callable[[], ssl.SSLContext | None] = lambda: None
+        """Returns the context of the servers' next handshake."""
         self._renewals = renewals
         self._new_source = new_source
         self._tasks: set[asyncio.Task[None]] = set()
@@ -92,32 +94,21 @@ class ClientScanner:
         """Completes `status`, and gives `on_done` a report with it; possibly synchronously."""
         report = ProxyReport(status=status, query_id=query.id)
         report.status.connections = sum(server.connections_open for server in self.servers)
-        self._add_expiring_clients(report.status)
+        certificates = ClientCertificates(self.servers, self.tls_context())
+        certificates.add_to(report.status)
         if query.servers_only or query.server not in ("", status.name, status.address):
             on_done(report)
         elif len(self._tasks) >= MAX_SCANS:
             report.status.error = TOO_MANY_SCANS
             on_done(report)
         else:
-            task = asyncio.get_running_loop().create_task(self._scan(query, report, on_done))
+            scan = _Scan(query, report, certificates.has_old_ca)
+            task = asyncio.get_running_loop().create_task(self._scan(scan, report, on_done))
             self._tasks.add(task)
             task.add_done_callback(self._on_finished)
 
     def metrics(self) -> MetricValues:
-        name = "kvorum_client_certificate_expiry_connections"
-        return sum_metrics({name: [[[state], len(peers)]]} for state, peers in self._expiring_clients())
-
-    def _expiring_clients(self) -> list[tuple[str, dict[Peer, float]]]:
-        return [item for server in self.servers for item in server.expiring_clients.by_state(time.time()).items()]
-
-    def _add_expiring_clients(self, status: ServerProcess) -> None:
-        for state, peers in self._expiring_clients():
-            sample = status.expiring if state == "expiring" else status.expired
-            sample.count += len(peers)
-            for peer in islice(peers, MAX_NAMED_CLIENTS - len(sample.names)):
-                sample.names.append(_printable(f"{peer.common_name or 'a client'} at {peer.address}"))
-                if status.ByteSize() > MAX_STATUS_BYTES - 128:  # A query adds its matches or its error.
-                    del sample.names[-1]
+        return ClientCertificates(self.servers, self.tls_context()).metrics()
 
     def close(self) -> None:
         for task in self._tasks:
@@ -128,8 +119,8 @@ class ClientScanner:
         if not task.cancelled():
             task.result()  # an exception is a defect, which the event loop reports
 
-    async def _scan(self, query: ClientQuery, report: ProxyReport, on_done: Callable[[ProxyReport], None]) -> None:
-        scan, source = _Scan(query, report), self._new_source()
+    async def _scan(self, scan: _Scan, report: ProxyReport, on_done: Callable[[ProxyReport], None]) -> None:
+        source = self._new_source()
         await _run(source.prepare())
         await _run(scan.sample(self._clients()))
         await asyncio.sleep(scan.last_probe_at + WINDOW_S - time.monotonic())
@@ -152,7 +143,8 @@ async def _run(steps: Iterable[None]) -> None:
 
 
 class _Scan:
-    def __init__(self, query: ClientQuery, report: ProxyReport) -> None:
+    def __init__(self, query: ClientQuery, report: ProxyReport, has_old_ca: Callable[[Peer], bool]) -> None:
+        self._has_old_ca = has_old_ca
         self.started_at = self.last_probe_at = time.monotonic()
         self._leases = {query.lease, *query.more_leases}
         self._query, self._report = query, report
@@ -250,6 +242,8 @@ class _Scan:
             return False
         if query.expires_before_s and not 0 < peer.expires_s < query.expires_before_s:
             return False
+        if query.only_old_ca and not self._has_old_ca(peer):
+            return False
         user, wanted = _user_of(peer), query.user
         return user.startswith(wanted[:-1]) if wanted.endswith("*") else wanted in ("", user)
 
@@ -261,11 +255,12 @@ class _Scan:
                 server=report.status.name,
                 server_address=report.status.address,
                 address=peer.address,
-                user=_printable(_user_of(peer)),
+                user=printable(_user_of(peer)),
                 keyspace=_keyspace_of(peer),
                 user_agent=peer.session.user_agent,
-                proxy=_printable(peer.proxy_name),
+                proxy=printable(peer.proxy_name),
                 certificate_expires_s=peer.expires_s,
+                has_old_ca=self._has_old_ca(peer),
                 calls_per_second=calls,
                 bytes_per_second=transferred,
                 watches=held.watches,
@@ -319,10 +314,6 @@ def _user_of(peer: Peer) -> str:
 
 def _keyspace_of(peer: Peer) -> str:
     return "" if peer.proxy_name else peer.session.keyspace
-
-
-def _printable(name: str) -> str:
-    return name.encode(errors="replace")[:MAX_TEXT_BYTES].decode(errors="replace")
 
 
 def _covers(watches: Watches, key: bytes) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
+from itertools import starmap
 from typing import Any, Final
 
 from kvorum.base.cli.tables import format_size
@@ -12,7 +13,8 @@ from kvorum.base.escapes import escape
 from kvorum.base.protocol.cluster_settings import QUOTA
 from kvorum.base.protocol.identities import enforces_revoked_names
 from kvorum.errors import MEMBER_WAITING
-from kvorum.server.clients.merge import HEALTHY, MAX_NAMED_CLIENTS, UNREACHABLE, reporting_workers, summarize_proxies
+from kvorum.server.clients.merge import HEALTHY, UNREACHABLE, reporting_workers, summarize_proxies
+from kvorum.server.status.certificates import Certificates, label_of
 from kvorum.server.status.drift import find_drift
 from kvorum.server.status.facts import Facts
 
@@ -84,6 +86,7 @@ _CONDITIONS: Final = {
 NOTICES: Final = frozenset(
     {"keyspaces_no_space", "keyspaces_incomplete", "keyspaces_retired", "even_voters", "mixed_releases"}
     | {"proxy", "no_auth", "keyspaces_no_retention", "no_proxy", "proxy_outdated", "proxy_reload", "client_certificate"}
+    | {"rotation"}
 )
 """The kinds that are shown, but leave the cluster healthy: they are a tenant's doing, or may be intended."""
 
@@ -121,6 +124,7 @@ class Cluster:
         processes = [process for member in responding for process in member.processes]
         self._proxies = summarize_proxies(process for process in processes if not process.is_redacted)
         self._fronts, self._workers = [one for one in processes if not one.address], reporting_workers(processes)
+        self._certificates = Certificates(self._fronts, self._workers)
         reports = [member.backup for member in responding if member.backup]
         self._backup = min(reports, key=lambda report: report["reported_s_ago"], default=None)
 
@@ -132,6 +136,7 @@ class Cluster:
         files = [item for member in self._responding for item in member.certificates.items()]
         overdue_s = self._now_unix_s + RENEWED_EXPIRY_WARNING_S
         expiries = [expiry for path, expiry in files if expiry < overdue_s or not _RENEWED_FILE.fullmatch(path)]
+        expiries += self._certificates.expiries()
         spare_voters = len(self._healthy_voters) - self._quorum
         return {
             "healthy": not problems,
@@ -146,6 +151,7 @@ class Cluster:
             "alarms": [alarm._asdict() for alarm in sorted(self._newest.alarms)],
             "certificates_expire_in_s": round(min(expiries) - self._now_unix_s) if expiries else None,
             "settings": self._newest.cluster_settings,
+            "rotation_stage": self._certificates.rotation_stage,
             "backup": self._backup,
             "keyspaces": self._newest.keyspaces,
             "problems": problems,
@@ -273,7 +279,7 @@ class Cluster:
         yield from self._keyspace_problems()
         yield from self._proxy_problems()
         yield from dict.fromkeys(self._worker_problems())
-        yield from self._client_problems()
+        yield from starmap(Problem, self._certificates.findings())
         if len(releases := sorted({member.release for member in self._responding if member.release})) > 1:
             step = "Finish the rolling upgrade. New features wait until every member has them."
             yield Problem("mixed_releases", f"the members run different releases: {', '.join(releases)}", step)
@@ -358,7 +364,7 @@ class Cluster:
             left_s = proxy["certificate_expires_at"] - self._now_unix_s
             if left_s < EXPIRY_WARNING_S and proxy["health"] != UNREACHABLE:
                 state = f"expires in {format_age(left_s)}" if left_s > 0 else "has expired"
-                step = "Run `kvorumctl secret issue --proxy` again, and replace its files. No restart is needed."
+                step = "Renew it, as with `kvorumctl secret renew`, and replace its files. No restart is needed."
                 yield Problem("certificate", f"the certificate of {label} {state}", step)
 
     def _worker_problems(self) -> Iterator[Problem]:
@@ -368,27 +374,13 @@ class Cluster:
             step = "Tenants need a proxy. Start one with --credentials, or check its log and its list of clusters."
             yield Problem("no_proxy", "named keyspaces exist, but no proxy reports that it serves them", step)
         for worker in self._workers:
-            label = "a proxy" if worker.is_redacted else escape(f"the proxy {worker.name} at {worker.address}".encode())
+            label = label_of(worker)
             if self._newest.has_revoked_names and not enforces_revoked_names(worker.release):
                 step = "Upgrade it to 0.26.0 or later. Until then, a revoked client may keep working there."
                 yield Problem("proxy_outdated", f"{label} is too old to enforce the revoked names", step)
             if error := escape(worker.reload_error.encode()):
                 step = "Its previous version stays in force. Repair the file; a namespaces file also needs SIGHUP."
                 yield Problem("proxy_reload", f"{label} has failed to reload a file: {error}", step)
-
-    def _client_problems(self) -> Iterator[Problem]:
-        step = (
-            "Renew the certificates, as with `kvorumctl secret issue`: an expired one cannot connect again. A renewed "
-            "client need only reconnect. `kvorumctl client list --sort=expiry` lists them."
-        )
-        for state, text in ("expired", "has expired"), ("expiring", "has less than a tenth of its lifetime left"):
-            samples = [getattr(process, state) for process in (*self._fronts, *self._workers)]
-            if count := sum(sample.count for sample in samples):
-                names = sorted(escape(name.encode()) for sample in samples for name in sample.names)[:MAX_NAMED_CLIENTS]
-                rest = f" and {count - len(names)} more" if count > len(names) else ""
-                subject = "1 client is" if count == 1 else f"{count} clients are"
-                found = f"{subject} connected with a certificate that {text}"
-                yield Problem("client_certificate", f"{found}: {', '.join(names)}{rest}" if names else found, step)
 
     def _replication_problems(self) -> Iterator[Problem]:
         newest, backup = self._newest, self._backup

@@ -94,7 +94,7 @@ def test_secret_issue_with_a_keyspace_writes_no_certificate(server, monkeypatch,
 def test_script_for_one_keyspace_can_still_manage_it(server, monkeypatch):
     assert ctl(server, "--keyspace=shop keyspace create shop --auto-compaction-retention=1h")[::2] == (0, "")
     monkeypatch.setenv("KVORUMCTL_KEYSPACE", "shop")
-    for line in ("keyspace list", "keyspace status shop", "secret rotate cluster.pem", "put k v", "version"):
+    for line in ("keyspace list", "keyspace status shop", "secret rotate --force cluster.pem", "put k v", "version"):
         assert ctl(server, line).status == 0, line
 
 

@@ -185,7 +185,7 @@ KVORUM_SERIES: Final = {
     *("kvorum_join_changes_total", "kvorum_member_waiting", "kvorum_repair_needed", "kvorum_repairs_in_progress"),
     *("kvorum_cluster_secret_usable", "kvorum_force_new_cluster", "kvorum_join_missing_members"),
     *("kvorum_keyspace_condition", "kvorum_keyspaces_in_condition"),
-    *("kvorum_client_certificate_expiry_connections", "kvorum_revoked_names"),
+    *("kvorum_client_certificate_expiry_connections", "kvorum_client_untrusted_connections", "kvorum_revoked_names"),
     "kvorum_gc_collected_objects_total",
     "kvorum_log_dropped_lines_total",
     "kvorum_process_up",

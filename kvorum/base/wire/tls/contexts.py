@@ -22,6 +22,7 @@ from kvorum.base.wire.tls.guard import (
     certificate_digest,
     host_mismatch,
 )
+from kvorum.base.wire.tls.issuers import Issuers, TrustedCas, read_issuers
 from kvorum.base.wire.tls.standard import StandardContext, UnsupportedSsl, socket_wrapper
 
 VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
@@ -31,6 +32,9 @@ HTTP1_ALPN: Final = ("http/1.1",)
 
 OptionalFile = str | PathLike[str] | None
 """An empty path, as from an unset flag, also means no file."""
+
+_ENCODING_DER: Final = 2
+"""`_ssl.ENCODING_DER`, for the certificates of a chain."""
 
 _HOSTNAME_MISMATCH: Final = 62
 """OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH."""
@@ -155,6 +159,10 @@ class GuardedContext(StandardContext):
     matches_host = False
     """In place of `check_hostname`, with which OpenSSL rejects names that work with etcd."""
     agent_rules: _AgentRules | None = None
+    trusted_cas: TrustedCas | None = None
+    """Only for a listener with a CA file."""
+    own_certificate = b""
+    """As DER, and only in a proxy's context for members."""
     guard: PeerPolicy
     chain_expiry_s: dict[object, int]
     """For each client certificate that outlives one of its CAs, when that CA expires."""
@@ -308,6 +316,20 @@ def _verified_chain(session: GuardedSession | GuardedSocket) -> Sequence[Any]:
     return chain
 
 
+def issuers_of(session: ssl.SSLObject, certificate: bytes) -> Issuers | None:
+    """The CAs of a listener's client; None if they are unknown, or if the CA file lists the certificate itself."""
+    trusted: TrustedCas | None = getattr(session.context, "trusted_cas", None)
+    if trusted is None:
+        return None
+    try:
+        if session.session_reused:
+            return trusted.issuers_by_name(certificate)
+        chain = (_private_chain(session, "get_verified_chain") or ())[1:]
+        return read_issuers(tuple(ca.public_bytes(_ENCODING_DER) for ca in chain)) if chain else None
+    except ValueError:  # OpenSSL also accepts some encodings that are not DER
+        return None
+
+
 def _private_chain(session: ssl.SSLObject | ssl.SSLSocket, method: str) -> Sequence[Any] | None:
     """None if the private method is missing or has changed. The public ones need Python 3.13 and return DER."""
     if (get_chain := getattr(getattr(session, "_sslobj", None), method, None)) is None:
@@ -352,17 +374,21 @@ def server_context(
     # TLS 1.3 tickets cost OpenSSL 3.0 a third of a handshake. gRPC clients discard them, and they are valid only in the
     # process that issued them.
     context.num_tickets = 0
-    _pin_chain(context, certificate, key)
+    chain = _sent_chain(context)
+    _pin_chain(context, chain, certificate, key)
+    if client_ca is not None:
+        own_certificate = ssl.PEM_cert_to_DER_cert(chain[0]) if chain else b""
+        with contextlib.suppress(ValueError):  # as in `issuers_of`; the status then does not judge its clients' CAs
+            context.trusted_cas = TrustedCas(context.get_ca_certs(binary_form=True), own_certificate)
     return context
 
 
-def _pin_chain(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
+def _pin_chain(context: ssl.SSLContext, chain: Sequence[str], certificate: Path, key: Path) -> None:
     """Loads the chain that the context sends as its certificate file.
 
     For a file with only a leaf, OpenSSL builds the chain from the CA bundle and verifies its signatures in every
     handshake. Python cannot turn that off, and loads certificates only from paths.
     """
-    chain = _sent_chain(context)
     if len(chain) < 2:
         return
     text = "".join(chain).encode()

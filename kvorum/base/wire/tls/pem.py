@@ -53,7 +53,12 @@ def load_x509(der: bytes) -> x509.Certificate:
     return x509.load_der_x509_certificate(der)
 
 
+def leaf_in(data: bytes) -> bytes:
+    """The DER of the first certificate of a PEM file. Raises ValueError."""
+    unindented = b"\n".join(map(bytes.strip, normalize(data).splitlines()))  # Otherwise a later CA could come first.
+    return certificates_in(unindented)[0]
+
+
 def load_leaf(data: bytes) -> x509.Certificate:
     """The first certificate of a PEM file. Raises as `load_x509`."""
-    unindented = b"\n".join(map(bytes.strip, normalize(data).splitlines()))  # Otherwise a later CA could come first.
-    return load_x509(certificates_in(unindented)[0])
+    return load_x509(leaf_in(data))

@@ -68,6 +68,13 @@ class Reloadable(Generic[T]):
         self._value = loaded
         return loaded
 
+    def usable(self) -> T | None:
+        """As `current`, but None if no load has succeeded."""
+        try:
+            return self.current()
+        except OSError:
+            return None
+
     def check(self) -> str:
         """Reloads changed files, and returns why they are unusable, or ""."""
         try:

@@ -42,7 +42,7 @@ REVOKE: Final = api.Method(methods.OPERATOR_REVOKE, RevokeRequest, IdentitiesRes
 
 HEADINGS: Final = ("name", "keyspace", "serial number", "expires")
 
-_SERVING: Final = (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)
+SERVING: Final = (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)
 _NOT_ACTIVE_HINT: Final = "Run this in the cluster that serves the keyspace, after any move has finished."
 
 
@@ -58,7 +58,7 @@ def revoke(invocation: Invocation) -> None:
         session = Session(invocation)
         session.call(RevokeRequest(certificates=[_lasting(entry)], now_s=int(time.time())), method=REVOKE)
         # A keyspace that its common name selects needs the entry too, or it would admit it again after a move.
-        serving = (one for page in _catalog_pages(session) for one in page.keyspaces if one.entry.state in _SERVING)
+        serving = (one for page in catalog_pages(session) for one in page.keyspaces if one.entry.state in SERVING)
         owner = next((one.entry for one in serving if entry.name in one.entry.settings.common_names), None)
         if owner is None:
             session.write(json.dumps(_fields(entry, "")) + "\n" if session.format == "json" else _revoked_text(entry))
@@ -75,7 +75,7 @@ def _lasting(certificate: RevokedCertificate) -> RevokedCertificate:
     return entry
 
 
-def _catalog_pages(session: Session) -> Iterator[Catalog]:
+def catalog_pages(session: Session) -> Iterator[Catalog]:
     """The first has the cluster's revoked certificates."""
     page: Catalog = session.call(ListRequest(known_identities=0), method=LIST)
     yield page
@@ -85,7 +85,7 @@ def _catalog_pages(session: Session) -> Iterator[Catalog]:
 
 
 async def _revoke_in_keyspace(context: OperatorContext, certificate: RevokedCertificate, mark: TenantMark) -> None:
-    copies = await context.keyspaces.copies(mark.keyspace, *_SERVING)
+    copies = await context.keyspaces.copies(mark.keyspace, *SERVING)
     entry = next((copy for copy in copies if copy.lineage == mark.lineage), None)
     if entry is None or entry.state == CatalogEntry.FROZEN:
         text = f'the keyspace "{mark.keyspace}" of this certificate is not active here'
@@ -152,7 +152,7 @@ async def _revoke_names(context: OperatorContext) -> None:
     await _apply(context, entry, EditRevocationsRequest(revoke_names=names))
     if not has_names:
         log("Warning: the first revoked name ends rollbacks to releases before 0.26.0, even if you lift it.")
-    await warn_of_unknown_names(context, names, clients, [one for one in entries if one.state in _SERVING])
+    await warn_of_unknown_names(context, names, clients, [one for one in entries if one.state in SERVING])
     outdated = await _check_proxies(context, names)
     text = "".join(f"Revoked the name {quoted(name)} in {keyspace_label(keyspace)}\n" for name in names)
     context.show(text, {"names": names, "keyspace": keyspace, "outdated_proxies": outdated})
@@ -230,7 +230,7 @@ def list_revoked(invocation: Invocation) -> None:
     reject_keyspace(invocation.flags)
     session = Session(invocation)
     entries = []
-    for page in _catalog_pages(session):
+    for page in catalog_pages(session):
         entries += [_fields(entry, "") for entry in _entries(page.identities)]
         for keyspace in (item.entry for item in page.keyspaces):
             entries += [_fields(entry, keyspace.name) for entry in _entries(keyspace.settings)]

@@ -45,7 +45,7 @@ def list_clients(invocation: Invocation) -> int:
     session = Session(invocation)
     session.check_format()
     sys.stderr.writelines(f"{warning}\n" for warning in value_warnings(session.flags))
-    result = asyncio.run(_query(session, _query_from_flags(session), session.flags["lock"]))
+    result = asyncio.run(query_clients(session, _query_from_flags(session), session.flags["lock"]))
     if session.format == "json":
         session.write(json.dumps(result) + "\n")
     else:
@@ -70,7 +70,7 @@ def show(invocation: Invocation) -> int:
         order=ClientQuery.LAG,
         with_proxies=re.fullmatch(r"([^:]*|\[.*\]):\d+", address) is not None,  # a host may also run a proxy
     )
-    result = asyncio.run(_query(session, query))
+    result = asyncio.run(query_clients(session, query))
     if session.format == "json":
         session.write(json.dumps(result) + "\n")
     else:
@@ -99,6 +99,7 @@ def _query_from_flags(session: Session) -> ClientQuery:
         raise CommandFailed(f"--limit must be from 1 to {MAX_LIMIT}", EXIT_BAD_ARGUMENTS)
     query = ClientQuery(order=flags["sort"].upper(), limit=flags["limit"], keyspace=session.keyspace)
     query.with_proxies = flags["with-proxies"]
+    query.only_old_ca = flags["old-ca"]
     for flag, field in (("name", "user"), ("address", "address"), ("server", "server")):
         if flag in flags.changed:
             setattr(query, field, _text(f"--{flag}", flags[flag]))
@@ -124,7 +125,7 @@ def _query_from_flags(session: Session) -> ClientQuery:
     return query
 
 
-async def _query(session: Session, query: ClientQuery, lock: str = "") -> dict[str, Any]:
+async def query_clients(session: Session, query: ClientQuery, lock: str = "") -> dict[str, Any]:
     async with create_client(AsyncClient, session.cluster_client_kwargs) as client:
         await session.log_in(client)
         with as_command_errors():

@@ -1,6 +1,6 @@
 """`kvorumctl secret`: creates and rotates a cluster secret, and issues certificates from it.
 
-Only a tenant's certificate needs the cluster.
+Only a tenant's certificate and the checks of a rotation need the cluster.
 """
 
 import codecs
@@ -42,13 +42,17 @@ _STAGES: Final = {
     2: "Stage 2 of 3: the secret signs with the new CAs, and still trusts the old ones.",
     0: "Stage 3 of 3: the secret has only the new CAs.",
 }
+_UNSEEN: Final = (
+    "Warning: the check cannot see offline clients and proxies, a standby cluster, or the CAs that a client trusts. "
+    "Those that lack the previous stage's files will be locked out: give them the files before you copy the secret."
+)
 
 
 def create(invocation: Invocation) -> None:
     (file,) = invocation.require_arguments(1, "secret create needs one argument: FILE")
     reject_keyspace(invocation.flags, is_harmless=True)
     path = Path(file)
-    with _clear_errors(path):
+    with clear_errors(path):
         text = ClusterSecret.create(time.time()).encode()
         try:
             with durable_file(path, replace=False) as output:
@@ -72,8 +76,8 @@ def issue(invocation: Invocation) -> None:
     if is_list and hosts:
         raise CommandFailed("--host is for one proxy, so it takes one NAME", EXIT_BAD_ARGUMENTS)
     reject_keyspace(flags, "only --tenant confines a certificate to a keyspace")
-    validity_s = _parse_period_s(flags, "validity")
-    spread_s = _parse_period_s(flags, "spread") if "spread" in flags.changed else 0
+    validity_s = parse_period_s(flags, "validity")
+    spread_s = parse_period_s(flags, "spread") if "spread" in flags.changed else 0
     if spread_s >= validity_s:
         raise CommandFailed("--spread must be shorter than --validity", EXIT_BAD_ARGUMENTS)
     arguments = dict.fromkeys(flags.arguments[1:])
@@ -82,9 +86,9 @@ def issue(invocation: Invocation) -> None:
         print(warning, file=sys.stderr)
     endpoints = flags["endpoints"] if "endpoints" in flags.changed else ()
     out = Path(flags["out"]).resolve()
-    targets = {name: _Files.at(out / name if is_list else out, name) for name in names}
-    with _clear_errors(path):
-        secret = _read_secret(path)
+    targets = {name: IssuedFiles.at(out / name if is_list else out, name) for name in names}
+    with clear_errors(path):
+        secret = read_secret(path)
         signers, mark = secret.client_cas, proxy_mark(names[0]) if flags["proxy"] else ""
         if flags["tenant"]:
             from kvorum.ctl.subcommands.tenants.proxies import find_tenant  # it loads the client
@@ -102,9 +106,11 @@ def issue(invocation: Invocation) -> None:
             common_name = "" if hosts or flags["no-common-name"] else name
             pair = cluster_secret.issue(signers, common_name, hosts, time.time(), longest_s * share, mark)
             make_directories(files.ca.parent)
-            if (previous := _keep_previous(files.certificate)) is not None:
+            if (previous := keep_previous(files.certificate)) is not None:
                 copies.append(previous)
-            _write(files, pair, secret, endpoints, is_proxy=flags["proxy"])
+            write_tls_files(files, pair, secret, is_proxy=flags["proxy"])
+            if not flags["proxy"]:
+                _write_env(files, endpoints)
             expiries.append(f"{pair.certificate.not_valid_after_utc:%Y-%m-%d %H:%M}")
     until = " to ".join(dict.fromkeys((min(expiries), max(expiries))))
     if is_list:
@@ -122,8 +128,8 @@ def issue(invocation: Invocation) -> None:
         print("The file env names no endpoints: set ETCDCTL_ENDPOINTS too, or issue with --endpoints.")
 
 
-class _Files(NamedTuple):
-    """Those of one certificate. A proxy's credential has `tenant_ca` instead of `env`."""
+class IssuedFiles(NamedTuple):
+    """The files of one certificate. A proxy's credential has `tenant_ca` instead of `env`."""
 
     ca: Path
     certificate: Path
@@ -157,19 +163,21 @@ def _names(flags: ParsedFlags) -> list[str]:
     return list(unique.values())
 
 
-def _write(files: _Files, pair: KeyPair, secret: ClusterSecret, endpoints: Sequence[str], *, is_proxy: bool) -> None:
+def write_tls_files(files: IssuedFiles, pair: KeyPair, secret: ClusterSecret, *, is_proxy: bool) -> None:
     _replace(files.ca, cluster_secret.ca_bundle(secret.client_cas), 0o644)
     _replace(files.key, pair.key_pem, 0o600)
     _replace(files.certificate, pair.certificate_pem, 0o644)
     if is_proxy:
         _replace(files.tenant_ca, cluster_secret.ca_bundle(secret.tenant_cas), 0o644)
-    else:
-        variables = {"CACERT": files.ca, "CERT": files.certificate, "KEY": files.key, "ENDPOINTS": ",".join(endpoints)}
-        lines = (f"export ETCDCTL_{each}={shlex.quote(str(value))}\n" for each, value in variables.items() if value)
-        _replace(files.env, "".join(lines), 0o644)
 
 
-def _print_usage(files: _Files, flags: ParsedFlags) -> None:
+def _write_env(files: IssuedFiles, endpoints: Sequence[str]) -> None:
+    variables = {"CACERT": files.ca, "CERT": files.certificate, "KEY": files.key, "ENDPOINTS": ",".join(endpoints)}
+    lines = (f"export ETCDCTL_{each}={shlex.quote(str(value))}\n" for each, value in variables.items() if value)
+    _replace(files.env, "".join(lines), 0o644)
+
+
+def _print_usage(files: IssuedFiles, flags: ParsedFlags) -> None:
     ca, certificate, key, env, _ = files
     if flags["proxy"]:
         print(f"Copy {ca.parent} to the proxy, for its --credentials.")
@@ -181,7 +189,7 @@ def _print_usage(files: _Files, flags: ParsedFlags) -> None:
         print(f"To use it in this shell: . {shlex.quote(str(env))}")
 
 
-def _keep_previous(path: Path) -> Path | None:
+def keep_previous(path: Path) -> Path | None:
     """Copies a certificate that is about to be replaced, so that it can be revoked. Connections outlast its expiry."""
     try:
         previous = x509.load_pem_x509_certificate(path.read_bytes())
@@ -220,16 +228,24 @@ def rotate(invocation: Invocation) -> None:
     (file,) = invocation.require_arguments(1, "secret rotate needs one argument: FILE")
     reject_keyspace(invocation.flags, is_harmless=True)
     path = Path(file)
-    with _clear_errors(path):
-        secret = _read_secret(path).rotated(time.time())
+    with clear_errors(path):
+        current = read_secret(path)
         if not path.is_file():
             raise BadSecret("it is not a regular file")
+    if not invocation.flags["force"]:
+        from kvorum.ctl.subcommands.cluster.rotation_check import check_finished  # it loads the client
+
+        check_finished(invocation, current.ca_ids)
+        if current.rotation_stage:
+            print(_UNSEEN, file=sys.stderr)
+    with clear_errors(path):
+        secret = current.rotated(time.time())
         text = secret.encode()
         _replace(path, text, 0o600)
     print(_STAGES[secret.rotation_stage])
     print(f"1. Copy {path} to every member, as with `kvorum install member --cluster-secret FILE`. Each then logs")
     print(f'   "issued certificates from the cluster secret" with {hashlib.sha256(text.encode()).hexdigest()}.')
-    print("2. Run `kvorumctl secret issue` again for every client, tenant and proxy, and give them the new files.")
+    print(f"2. Run `kvorumctl secret renew {shlex.quote(file)} DIR`, and give every client and proxy its new files.")
     if secret.rotation_stage:
         print(f"3. Only when all of them use these files, run `kvorumctl secret rotate {shlex.quote(file)}` again.")
     else:
@@ -253,7 +269,7 @@ def _check_request(name: str, hosts: tuple[str, ...], out: str) -> None:
             raise CommandFailed(f"--host {host!r} is not a host name or IP address without a port", EXIT_BAD_ARGUMENTS)
 
 
-def _parse_period_s(flags: ParsedFlags, flag: str) -> float:
+def parse_period_s(flags: ParsedFlags, flag: str) -> float:
     try:
         period_s = parse_period_ns(flags[flag]) / 1e9
     except ValueError:
@@ -264,7 +280,7 @@ def _parse_period_s(flags: ParsedFlags, flag: str) -> float:
 
 
 @contextmanager
-def _clear_errors(secret_file: Path) -> Iterator[None]:
+def clear_errors(secret_file: Path) -> Iterator[None]:
     try:
         yield
     except BadSecret as error:
@@ -273,7 +289,7 @@ def _clear_errors(secret_file: Path) -> Iterator[None]:
         raise CommandFailed(format_os_error(error)) from None
 
 
-def _read_secret(path: Path) -> ClusterSecret:
+def read_secret(path: Path) -> ClusterSecret:
     with path.open("rb") as file:
         return ClusterSecret.parse(file.read(SECRET_MAX_BYTES))
 

@@ -77,6 +77,8 @@ def format_summary(summary: dict[str, Any], width: int, session: Session) -> str
     if settings := summary.get("settings"):
         labels = {QUOTA: "quota", RETENTION: "retention"}
         lines.append(f"Settings: {', '.join(f'{labels.get(name, name)} {value}' for name, value in settings.items())}")
+    if stage := summary.get("rotation_stage"):
+        lines.append(f"Rotation of the secret: stage {stage} of 3")
     if keyspaces := summary.get("keyspaces"):
         lines.append(f"Keyspaces: {', '.join(f'{count} {state}' for state, count in keyspaces.items())}")
     is_partial = any(fact.startswith(MISSING_METRICS) for fact in summary["missing"])

@@ -48,7 +48,7 @@ def use_secret(out):
         changed, arguments = (), (f"{out}/secret", "root")
 
     flags = Flags({"host": [], "out": f"{out}/a/b", "validity": "1d", "no-common-name": False})
-    flags |= {"tenant": "", "proxy": False, "names-file": ""}
+    flags |= {"tenant": "", "proxy": False, "names-file": "", "force": True}
     invocation = Mock(flags=flags, require_arguments=lambda count, _: [f"{out}/secret", "root"][:count])
     for command in (secret.create, secret.rotate, secret.issue):
         command(invocation)

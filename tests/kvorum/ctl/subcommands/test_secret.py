@@ -131,7 +131,7 @@ def test_rotation_prints_each_stage_and_keeps_the_files_link_and_mode(capsys: py
     SECRET.chmod(0o640)
     Path("link.pem").symlink_to(SECRET)
     for stage, versions in enumerate(([1, 2], [2, 1], [2]), 1):
-        assert secret("rotate link.pem") == 0
+        assert secret("rotate --force link.pem") == 0
         out = capsys.readouterr().out
         assert f"Stage {stage} of 3" in out and hashlib.sha256(SECRET.read_bytes()).hexdigest() in out
         assert ("`kvorumctl secret rotate link.pem` again" in out) == (stage < 3)
