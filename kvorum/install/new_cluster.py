@@ -1,8 +1,10 @@
 """The defaults that only the members of a new cluster get, because they act on the whole cluster.
 
-A cluster whose members are all down looks like a new one. So the defaults are provisional: a marker in the data
-directory lists them, and keeps the member from joining an existing cluster. `cluster init` deletes the marker. If the
-next run of the installer finds the marker and a cluster, it removes the defaults again.
+The retention needs no care: --initial-retention has no effect unless the member creates a cluster.
+
+Authentication does, since a cluster whose members are all down looks like a new one. So that default is provisional: a
+marker in the data directory keeps the member from joining an existing cluster. `cluster init` deletes the marker. If
+the next run of the installer finds the marker and a cluster, it removes the default again.
 """
 
 from collections.abc import Sequence
@@ -10,14 +12,15 @@ from typing import Final, NamedTuple
 
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.install.changes import Changes
-from kvorum.install.configure import Settings, merge
-from kvorum.install.interfaces import Peers, Values
+from kvorum.install.configure import Settings
+from kvorum.install.interfaces import Peers
 from kvorum.install.member_file import has_data
 from kvorum.install.steps import MakeDirectory
 from kvorum.node.config import ClusterState, Config
 from kvorum.node.datadir import NEW_CLUSTER_DEFAULTS
 
-DEFAULTS: Final = {"enable-auth": "true", "auto-compaction-retention": "8h"}
+ENABLE_AUTH: Final = "enable-auth"
+INITIAL_RETENTION: Final = {"initial-retention": "8h"}
 
 
 class Outcome(NamedTuple):
@@ -39,42 +42,38 @@ def apply_defaults(
     `running` has the member's settings before this run, and `config` those after it. Raises CommandFailed if it is
     uncertain whether the cluster is new.
     """
-    values = dict(settings.values)
-    names = _left_to_the_installer(settings, marked=changes.text(marker_path(running)).split())
-    if not names:
-        return Outcome(values, keeps_marker=False)
     exists = has_data(changes.machine, config) or peers.has_data
+    values = dict(settings.values)
+    if settings.is_first and not exists and _lacks_retention(settings):
+        values |= INITIAL_RETENTION
+    if not _is_auth_undecided(settings, marked=changes.text(marker_path(running)).split()):
+        return Outcome(values, keeps_marker=False)
     if exists or (settings.is_first and not is_new_cluster(config, peers)):
-        return Outcome(_without_defaults(changes, values, names), keeps_marker=False)
-    if settings.is_first:
-        values |= _defaults_for(config, settings.old, names)
+        changes.notes.append(
+            f"The cluster exists, so this member gets no default for --{ENABLE_AUTH}. It gets the cluster's quota and "
+            "retention. Once it runs, `kvorumctl cluster status` shows whether the other members have their own."
+        )
+        if values.get(ENABLE_AUTH) == "true":
+            del values[ENABLE_AUTH]
+        return Outcome(values, keeps_marker=False)
+    has_mtls = config.client_tls is not None and config.client_tls.requires_client_cert
+    if settings.is_first and has_mtls:  # Otherwise no client could authenticate as root.
+        values.setdefault(ENABLE_AUTH, "true")
     if changes.machine.info(config.data_dir) is None:
         changes.add(MakeDirectory(config.data_dir, user))
-    changes.write(marker_path(config), "".join(f"{name}\n" for name in names), user)
+    changes.write(marker_path(config), f"{ENABLE_AUTH}\n", user)
     return Outcome(values, keeps_marker=True)
 
 
-def _left_to_the_installer(settings: Settings, marked: Sequence[str]) -> list[str]:
-    """Returns the names of the defaults for which the operator has chosen no value."""
-    undecided = [name for name in DEFAULTS if name in marked or (settings.is_first and name not in settings.old)]
-    return [name for name in undecided if name not in settings.given]
+def _lacks_retention(settings: Settings) -> bool:
+    """Returns whether the operator has chosen no retention. An empty flag is a choice too."""
+    return {*settings.old, *settings.given}.isdisjoint(("auto-compaction-retention", *INITIAL_RETENTION))
 
 
-def _defaults_for(config: Config, old: Values, names: Sequence[str]) -> dict[str, str]:
-    values = {name: old.get(name, DEFAULTS[name]) for name in names}
-    has_mtls = config.client_tls is not None and config.client_tls.requires_client_cert
-    if not has_mtls:  # No client could authenticate as root.
-        values.pop("enable-auth", None)
-    return values
-
-
-def _without_defaults(changes: Changes, values: Values, names: Sequence[str]) -> dict[str, str]:
-    flags = " or ".join(f"--{name}" for name in names)
-    changes.notes.append(
-        f"The cluster exists, so this member gets no default for {flags}. If the other members have these flags, "
-        "run `kvorum install member` with the same: only the leader compacts."
-    )
-    return merge(values, {name: "" for name in names if values.get(name) == DEFAULTS[name]})
+def _is_auth_undecided(settings: Settings, marked: Sequence[str]) -> bool:
+    """Returns whether the operator has left the choice of authentication to the installer."""
+    is_default = ENABLE_AUTH in marked or (settings.is_first and ENABLE_AUTH not in settings.old)
+    return is_default and ENABLE_AUTH not in settings.given
 
 
 def is_new_cluster(config: Config, peers: Peers) -> bool:
@@ -91,6 +90,5 @@ def is_new_cluster(config: Config, peers: Peers) -> bool:
         return True
     raise CommandFailed(
         f"cannot tell whether the cluster is new: {reason}",
-        hint="For a new cluster, add --enable-auth --auto-compaction-retention=8h. To leave an existing one as it is, "
-        "add --enable-auth=false --auto-compaction-retention=0.",
+        hint="For a new cluster, add --enable-auth. To leave an existing one as it is, add --enable-auth=false.",
     )

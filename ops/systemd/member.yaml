@@ -3,4 +3,4 @@ address: 10.0.0.10
 join: 10.0.0.10,10.0.0.11,10.0.0.12
 cluster-secret: /etc/kvorum/cluster.pem
 data-dir: /var/lib/kvorum
-auto-compaction-retention: "8" # hours of history, or a period such as 7d
+initial-retention: 8h # the history that a new cluster retains; `kvorumctl cluster update` changes it

@@ -25,8 +25,11 @@ WITH_JOIN = "746a44b"
 WITH_IDENTITIES = "1387344d"
 """Release 0.25.0."""
 
-LAST_RELEASE = "e81351e9"
-LAST_VERSION = "0.31.0"
+OLDEST_ROLLING = "e81351e9"
+"""Release 0.31.0, the first from which rolling upgrades are promised."""
+
+LAST_RELEASE = "bad7b213"
+LAST_VERSION = "0.32.0"
 """The release before the one in the checkout. Raise both with the first change after a release."""
 
 

@@ -8,7 +8,7 @@ from loadtest.harness.cluster import call_json
 from tests.kvorum.utl.commands import hash_kv
 from tests.quorum_loss import force_new_cluster, lose_two_writes
 from tests.servers import start_kvorum_cluster
-from tests.upgrade.releases import LAST_RELEASE, export_source_tree, use_source_tree
+from tests.upgrade.releases import OLDEST_ROLLING, export_source_tree, use_source_tree
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.full, pytest.mark.always]
@@ -23,7 +23,7 @@ def test_member_of_the_last_release_joins_after_a_forced_revision_bump(tmp_path)
         shutil.rmtree(other.data_dir)
         peers = ",".join(f"{member.name}=http://{member.peer_address}" for member in (survivor, other))
         other.flags = {**other.flags, "initial-cluster": peers, "initial-cluster-state": "existing"}
-        use_source_tree(other, export_source_tree(LAST_RELEASE, tmp_path))
+        use_source_tree(other, export_source_tree(OLDEST_ROLLING, tmp_path))
         other.start()
         with other.client() as db:
             assert db.put("new", "1").revision > 1_000_000_000

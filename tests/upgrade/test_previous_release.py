@@ -1,4 +1,4 @@
-"""Members, a proxy and a gateway are upgraded from the last release and rolled back, under load, and lose nothing.
+"""Members, a proxy and a gateway are upgraded from an earlier release and rolled back, under load, and lose nothing.
 
 Both directions have the manual's order. So an old proxy meets new members, and then a new proxy meets old ones.
 """
@@ -19,10 +19,17 @@ from loadtest.harness.proxies import Gateway, Proxy
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
 from tests.servers import COMMON_FLAGS, FAST_ELECTIONS
 from tests.upgrade.harness import REPEATS, writing
-from tests.upgrade.releases import LAST_RELEASE, LAST_VERSION, export_source_tree, release_of, use_source_tree
+from tests.upgrade.releases import (
+    LAST_RELEASE,
+    LAST_VERSION,
+    OLDEST_ROLLING,
+    export_source_tree,
+    release_of,
+    use_source_tree,
+)
 from tests.waiting import DEADLINE_S
 
-pytestmark = [pytest.mark.live, pytest.mark.full, pytest.mark.always]
+pytestmark = [pytest.mark.live, pytest.mark.full]
 
 TENANT = "alpha"
 TTL_S = 120
@@ -56,8 +63,10 @@ def checked_load(connect):
         assert not lease.lost.is_set()
 
 
-def test_upgrade_and_rollback_of_members_proxy_and_gateway_lose_no_write_event_or_lease(tmp_path):
-    last_release = export_source_tree(LAST_RELEASE, tmp_path)
+@pytest.mark.always
+@pytest.mark.parametrize(("commit", "old_version"), [(OLDEST_ROLLING, "0.31.0"), (LAST_RELEASE, LAST_VERSION)])
+def test_upgrade_and_rollback_of_members_proxy_and_gateway_lose_no_write_event_or_lease(tmp_path, commit, old_version):
+    last_release = export_source_tree(commit, tmp_path)
     with ExitStack() as stack:
         cluster = stack.enter_context(closing(SecureCluster(tmp_path, COMMON_FLAGS | FAST_ELECTIONS)))
         deployment = Deployment([cluster])
@@ -73,12 +82,12 @@ def test_upgrade_and_rollback_of_members_proxy_and_gateway_lose_no_write_event_o
         add_tenant(cluster, deployment)
         stack.enter_context(proxy)
         stack.enter_context(gateway)
-        assert {release_of(member) for member in cluster.members} == {LAST_VERSION}
+        assert {release_of(member) for member in cluster.members} == {old_version}
 
         with_password = partial(cluster.client, [gateway.address], "app")
         with_certificate = partial(Client, gateway.address, tls=deployment.tls(TENANT), timeout=DEADLINE_S)
         with checked_load(with_password) as wait_in_default, checked_load(with_certificate) as wait_in_tenant:
-            for tree, version in ((None, __version__), (last_release, LAST_VERSION)):
+            for tree, version in ((None, __version__), (last_release, old_version)):
                 for server in servers:
                     use_source_tree(server, tree)
                     server.restart()

@@ -103,10 +103,11 @@ def test_member_of_a_new_cluster_gets_the_production_defaults():
     machine = FakeMachine()
     assert "cluster init" in machine.install(MEMBER).notes[-1]
     assert machine.settings(MEMBER).items() >= {
-        ("enable-auth", "true"), ("auto-compaction-retention", "8h"), ("memory-limit", "4096MiB"),
+        ("enable-auth", "true"), ("initial-retention", "8h"), ("memory-limit", "4096MiB"),
         ("audit-log-path", "/var/log/kvorum/audit.log"), ("listen-metrics-urls", "http://10.0.0.10:2381"),
         ("cluster-secret", layout.SECRET),
     }  # fmt: skip
+    assert "auto-compaction-retention" not in machine.settings(MEMBER)
     assert "https://10.0.0.12:2379" in machine.text("/etc/kvorum/root/env")
     assert machine.can_access(SNAPSHOT.user, env_file.read(machine.text(SNAPSHOT.settings_file))["ETCDCTL_KEY"])
 
@@ -119,17 +120,17 @@ def test_member_of_an_existing_cluster_enables_nothing_cluster_wide(evidence):
     machine.cluster = Peers(has_data="peers" in evidence, errors=["timed out"] * ("error" in evidence))
     changes = machine.install(MEMBER)
     assert not CLUSTER_WIDE & machine.settings(MEMBER).keys()
-    assert "no default for --enable-auth or --auto-compaction-retention" in changes.notes[0]
+    assert "no default for --enable-auth" in changes.notes[0]
     assert restarts(changes) == ["kvorum"] and not machine.info("/var/lib/kvorum/new-cluster-defaults")
 
 
 @pytest.mark.parametrize(("peers", "address"), [(Peers(errors=["timed out"]), "10.0.0.10"), (Peers(), "10.0.0.13")])
-def test_uncertain_cluster_requires_both_flags(peers, address):
-    machine, flags = FakeMachine(), FLAGS[MEMBER] | {"address": address, "enable-auth": "false"}
+def test_uncertain_cluster_requires_a_choice_of_authentication(peers, address):
+    machine, flags = FakeMachine(), FLAGS[MEMBER] | {"address": address}
     machine.cluster = peers
     with pytest.raises(CommandFailed, match="cannot tell whether the cluster is new"):
         machine.install(MEMBER, flags)
-    machine.install(MEMBER, flags | {"auto-compaction-retention": "0"})
+    machine.install(MEMBER, flags | {"enable-auth": "false"})
     assert machine.settings(MEMBER)["enable-auth"] == "false"
 
 
@@ -426,7 +427,9 @@ def test_settings_prepared_before_the_first_installation_keep_the_defaults():
     machine = FakeMachine()
     machine.put(MEMBER.settings_file, "auto-compaction-retention: 1h\n")
     machine.install(MEMBER)
-    assert machine.settings(MEMBER) == installed(MEMBER).settings(MEMBER) | {"auto-compaction-retention": "1h"}
+    expected = installed(MEMBER).settings(MEMBER) | {"auto-compaction-retention": "1h"}
+    del expected["initial-retention"]
+    assert machine.settings(MEMBER) == expected
 
 
 def test_derived_defaults_follow_their_flags():

@@ -4,6 +4,7 @@ import pytest
 
 from kvorum import API_VERSION
 from kvorum.node.capabilities import THIS_RELEASE, Release, published_version
+from kvorum.node.cluster_settings import QuotaUse
 from kvorum.node.corruption import PeerHash, StoreHash, compare_with_majority
 from kvorum.node.join import rules
 from kvorum.node.join.rules import Change, LeaderView
@@ -57,8 +58,8 @@ class Leader:
             return Cause.Name(decision.change.cause)
         return decision.reason or JoinResponse.Result.Name(decision.result)
 
-    def admit(self, number, member_id=NEW, reached=None, name=None):
-        request = JoinRequest(id=member_id, name=name or f"m{number}", peer_urls=[url(number)])
+    def admit(self, number, member_id=NEW, reached=None, name=None, **fields):
+        request = JoinRequest(id=member_id, name=name or f"m{number}", peer_urls=[url(number)], **fields)
         return self._outcome(rules.admit(request, [url(number)] if reached is None else reached, self._view()))
 
     def discard(self, member_id, damage="bad block", **fields):
@@ -257,3 +258,19 @@ def test_damage_report_counts_only_from_the_disconnected_member_at_its_own_url()
     assert rules.identity_obstacle(member, [url(3)], {2}) == ""
     assert "still connected" in rules.identity_obstacle(member, [url(3)], {2, 3})
     assert "check --address" in rules.identity_obstacle(member, [url(4)], {2})
+
+
+def test_newcomer_with_too_small_a_quota_neither_joins_nor_removes_its_predecessor():
+    leader = Leader()
+    leader.down, leader.options = {3}, {"quota_use": QuotaUse(3000, 8000, 2000)}
+    for number in (3, 4):
+        assert "kvorumctl cluster update --quota=8000" in leader.admit(number, quota_flag=0)
+    assert [member.ID for member in leader.membership.members()] == [1, 2, 3]
+    assert leader.admit(3, quota_flag=8000) == "REPLACED"
+
+
+def test_damaged_member_returns_with_the_small_quota_that_it_had():
+    leader = Leader()
+    leader.options = {"quota_use": QuotaUse(3000, 8000, 8000)}
+    assert leader.discard(3) == "DAMAGED"
+    assert leader.admit(3, quota_flag=2000) == "JOINED"

@@ -8,7 +8,7 @@ import pytest
 from kvorum import AuthError
 from kvorum.client.api import TIME_TO_LIVE
 from kvorum.node.apply.mvcc.database import Database
-from kvorum.pb.operator_pb2 import CatalogEntry, DescribeRequest, ListRequest
+from kvorum.pb.operator_pb2 import CatalogEntry, ClusterSettings, DescribeRequest, ListRequest
 from kvorum.pb.rpc_pb2 import (
     AlarmMember,
     AlarmRequest,
@@ -156,6 +156,17 @@ def test_format_9_data_has_its_revoked_names(tmp_path: Path) -> None:
         assert hash_kv(member.address) == (1977286950, 57, 25)
         expected = [f"{name}, {keyspace}, *, " for keyspace in ("", "shop") for name in ("logged", "stored")]
         assert ctl(member, "certificate list").out.splitlines() == expected
+
+
+@pytest.mark.slow
+def test_format_10_data_has_the_clusters_settings(tmp_path: Path) -> None:
+    """The format 3 data, by 0.33.0. The quota is in the store, and the retention only in the WAL."""
+    unpack(FORMAT_1.with_name("format_10.tar.xz"), tmp_path)
+    with Server(Kind.KVORUM, tmp_path) as member, Api(member.address) as api:
+        assert hash_kv(member.address) == (1977286950, 57, 25)
+        found = api(DescribeRequest())
+        assert found.cluster_settings == ClusterSettings(quota_bytes=3 << 30, retention_seconds=7200, version=2)
+        assert found.quota_bytes == 3 << 30
 
 
 @pytest.mark.slow

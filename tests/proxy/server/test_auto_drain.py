@@ -20,7 +20,7 @@ from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import Gateway
 from tests import virtual_time
 from tests.identities.site import Site, watching
-from tests.upgrade.releases import LAST_RELEASE, export_source_tree, use_source_tree
+from tests.upgrade.releases import OLDEST_ROLLING, export_source_tree, use_source_tree
 from tests.waiting import wait_for
 
 OWN = ServerProcess(name="own", address="own:1", client_url="https://balancer:1", routing=b"same")
@@ -193,7 +193,7 @@ def certificate_at(server, context):
 
 @pytest.mark.timed
 @pytest.mark.full
-@pytest.mark.parametrize("gateway_release", [None, LAST_RELEASE])
+@pytest.mark.parametrize("gateway_release", [None, OLDEST_ROLLING])
 def test_draining_proxy_serves_clients_without_another_and_gateways_prefer_the_other(tmp_path, gateway_release):
     tree = gateway_release and export_source_tree(gateway_release, tmp_path)
     with Site(tmp_path) as site:
