@@ -94,7 +94,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.cluster }}: {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its quota'
-          description: Delete keys and compact, or raise --quota-backend-bytes. Writes are rejected at the quota.
+          description: Delete keys and compact, or run kvorumctl cluster update --quota. Writes stop at the quota.
 
       - alert: KvorumSpaceEndsSoon
         expr: >-

@@ -72,7 +72,7 @@ _CONDITIONS: Final = {
         "Or the tenant deletes keys and compacts: below three quarters of the quota, the alarm is disarmed.",
     ),
     "no_retention": (
-        "not compacted automatically, whatever the members' flags",
+        "not compacted automatically, whatever the cluster's retention",
         "Unless its clients compact, as Kubernetes does, its history grows until writes fail. "
         "Run `kvorumctl keyspace update NAME --auto-compaction-retention=1h`.",
     ),
