@@ -21,6 +21,9 @@ TIMEOUT_TEXT: Final = "context deadline exceeded"
 FLAGLESS_VARIABLES: Final = ("API", "WATCH_KEY", "WATCH_RANGE_END")
 """Variables without a flag: API selects the v2 or v3 commands, and `watch` reads the others."""
 
+_SET_BY_ENV_FILES: Final = ("endpoints", "cacert", "cert", "key")
+"""The `env` file of a certificate sets these for a whole shell, and uses etcdctl's variables to serve both tools."""
+
 
 def env_variable(flag: Flag, prefix: str = PREFIXES[0]) -> str:
     return prefix + flag.name.upper().replace("-", "_")
@@ -29,7 +32,8 @@ def env_variable(flag: Flag, prefix: str = PREFIXES[0]) -> str:
 def apply_environment(parsed: ParsedFlags, flags: Sequence[Flag], environment: Mapping[str, str]) -> list[str]:
     """Fill unset flags from the environment, and return warnings.
 
-    A flag overrides its KVORUMCTL_ variable. Combining it with its ETCDCTL_ variable is an error, as in etcdctl.
+    A flag overrides its KVORUMCTL_ variable. Combining it with its ETCDCTL_ variable is an error, as in etcdctl,
+    except for the flags that an `env` file sets.
     """
     checked = {f"--{flag.name}" for flag in flags} - {"--cacert", "--cert", "--key"}  # empty, these are errors
     warnings = [f"{flag} is empty" for flag in empty_security_flags(parsed) if flag in checked]
@@ -40,12 +44,8 @@ def apply_environment(parsed: ParsedFlags, flags: Sequence[Flag], environment: M
         kvorum_variable, etcd_variable = (env_variable(flag, prefix) for prefix in PREFIXES)
         known |= {kvorum_variable, etcd_variable}
         if flag.name in from_command_line:
-            if environment.get(etcd_variable):
-                raise CommandFailed(
-                    f"both --{flag.name} and the variable {etcd_variable} are set: unset one of them",
-                    hint=f"The variable may come from an `env` file. For one command, omit --{flag.name} and begin the "
-                    f"line with {etcd_variable}=VALUE.",
-                )
+            if environment.get(etcd_variable) and flag.name not in _SET_BY_ENV_FILES:
+                raise CommandFailed(f"both --{flag.name} and the variable {etcd_variable} are set: unset one of them")
             continue
         value = environment.get(kvorum_variable) or environment.get(etcd_variable)
         if value:

@@ -21,12 +21,19 @@ def settings(*arguments, **environment):
         ([], {"ETCDCTL_ENDPOINTS": "a,b"}, ("a", "b")),
         ([], {"ETCDCTL_ENDPOINTS": "a", "KVORUMCTL_ENDPOINTS": "b"}, ("b",)),
         (["--endpoints=c"], {"KVORUMCTL_ENDPOINTS": "b"}, ("c",)),
+        (["--endpoints=c"], {"ETCDCTL_ENDPOINTS": "a,b"}, ("c",)),
         ([], {"ETCDCTL_ENDPOINTS": ""}, ("127.0.0.1:2379",)),
     ],
 )
 def test_endpoints_precedence_is_flag_then_kvorumctl_then_etcdctl_variable(arguments, environment, endpoints):
     flags, warnings = settings(*arguments, **environment)
     assert (flags["endpoints"], warnings) == (endpoints, [])
+
+
+@pytest.mark.parametrize("name", ["cacert", "cert", "key"])
+def test_tls_flag_overrides_the_variable_of_an_env_file(name):
+    flags, warnings = settings(f"--{name}=mine", **{f"ETCDCTL_{name.upper()}": "root"})
+    assert (flags[name], warnings) == ("mine", [])
 
 
 def test_flag_conflicting_with_etcdctl_variable_is_rejected():
