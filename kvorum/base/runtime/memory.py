@@ -163,10 +163,22 @@ class MemoryPlan:
         return limit_bytes
 
     def activate(self, limit_bytes: int | None, log: Log) -> int:
-        """Sets `shares` for this process and those that it forks, and logs them. Returns the limit."""
+        """Sets `shares` for this process and those that it forks, and logs them. Returns the limit.
+
+        The kernel enforces the cgroup's limit whatever the flag says, so that one holds if it is lower.
+        """
         source = "--memory-limit"
+        cgroup_bytes = cgroup_limit_bytes()
+        if limit_bytes and 0 < cgroup_bytes < limit_bytes:
+            log.warn(
+                "--memory-limit is above the cgroup's limit, which holds instead",
+                flag_mib=limit_bytes // MIB,
+                cgroup_mib=cgroup_bytes // MIB,
+            )
+            limit_bytes = None
         if limit_bytes is None:
-            source, limit_bytes = "cgroup", int(cgroup_limit_bytes() * (1 - CGROUP_MARGIN))
+            source = "cgroup"
+            limit_bytes = int(cgroup_bytes * (1 - CGROUP_MARGIN))
         sizes = self.sizes(limit_bytes)
         shares.use(sizes, limit_bytes)
         if 0 < limit_bytes < self.min_bytes:

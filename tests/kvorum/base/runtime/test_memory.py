@@ -94,6 +94,15 @@ def test_default_limit_is_the_lowest_of_the_cgroups_less_a_margin(host, membersh
     assert member_plan().activate(0, log) == 0
 
 
+@pytest.mark.parametrize("plan", [member_plan(), memory.proxy_plan()], ids=["member", "proxy"])
+@pytest.mark.parametrize(("flag", "expected"), [(12 * GIB, int(0.9 * GIB)), (GIB, GIB), (600 * MIB, 600 * MIB)])
+def test_lower_of_the_flag_and_the_cgroups_limit_holds(host, plan, flag, expected):
+    host("0::/", {"memory.max": str(GIB)})
+    log = Mock()
+    assert plan.activate(flag, log) == expected
+    assert log.warn.called == (flag != expected)
+
+
 def test_small_detected_limit_is_a_warning_and_gives_the_minimum_shares(host):
     host("0::/", {"memory.max": str(200 * MIB)})
     log, plan = Mock(), member_plan()
