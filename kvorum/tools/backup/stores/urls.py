@@ -1,7 +1,7 @@
 """Opens the object store for the URL of --to or --from: a directory or a bucket.
 
-It rejects an empty URL, an unknown scheme, a file URL with a host, and a bucket URL with credentials, a port or
-options. A bucket also needs the optional package obstore.
+It rejects an empty URL, an unknown scheme, a target for scp, a file URL with a host, and a bucket URL with credentials,
+a port or options. A bucket also needs the optional package obstore.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ AZURE_SCHEMES: Final = ("az", "azure", "abfs", "abfss", "adl")
 BUCKET_SCHEMES: Final = ("s3", "s3a", "gs", *AZURE_SCHEMES, "https")
 
 _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):(/*)")  # one letter is a Windows drive
+_REMOTE: Final = re.compile(r"[^/\\:]+@[^/\\]+:|(?:[^/\\:]{2,}|\[[^/]+\]):[/~]")
+"""Matches `USER@HOST:PATH` and `HOST:/PATH`, which would otherwise become a directory on this machine."""
 
 
 def open_store(url: str, *, create: bool) -> ObjectStore:
@@ -36,6 +38,8 @@ def directory_of(url: str) -> Path | None:
     match = _SCHEME.match(url)
     scheme = match[1].lower() if match else ""
     if match is None or not (match[2] or scheme in BUCKET_SCHEMES):
+        if _REMOTE.match(url):
+            raise BackupError("the backup's URL names another machine: mount its directory, or use s3://BUCKET/PREFIX")
         return _expand(url)
     if scheme == "file":
         return _path_of(url)

@@ -135,6 +135,7 @@ def test_paths_and_file_urls_name_a_directory(url, tmp_path, monkeypatch):
         ("~no-such-user/backup", "home directory"),
         ("file://relative/path", "file:///ABSOLUTE/PATH"),
         ("memory:///", "unsupported scheme memory://"),
+        *((url, "another machine") for url in ("me@nas:/dir", "me@nas:dir", "10.0.0.5:/dir", "nas:~/a", "[::1]:/a")),
         ("s3:bucket", "s3://BUCKET/PREFIX"),
         ("s3:///prefix", "s3://BUCKET/PREFIX"),
         ("s3://id:hunter2@bucket/prefix", "no credentials"),
