@@ -5,13 +5,16 @@
 """
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvorum.base.cli.redaction import REDACTED, without_value
 from kvorum.base.net.urls import quote
 from kvorum.node.flags.legacy import LEGACY_FLAGS
 from kvorum.node.flags.table import FLAGS, IGNORED, SECRETS
-from kvorum.node.flags.values import READERS, ValueKind
+from kvorum.node.flags.values import READERS, ValueKind, size_hint
+
+_REPEATABLE: Final = ("join", "certificate-hosts")
+"""Each occurrence adds to these lists, as for a proxy. For etcd's flags, the last one counts."""
 
 
 class UsageError(Exception):
@@ -85,11 +88,13 @@ def read_command_line(arguments: Sequence[str], texts: dict[str, str] | None = N
                 raise UsageError(f"flag needs an argument: -{name}")
             text = arguments[index]
             index += 1
+        if name in _REPEATABLE and text and flags.get(name):
+            text = f"{texts[name]},{text}"
         texts[name] = text
         try:
             flags[name] = READERS[flag.kind](text)
             if flag.choices and text not in flag.choices:
                 raise ValueError("invalid value")
         except ValueError as error:
-            raise UsageError(f"invalid value {quote(text)} for flag -{name}: {error}") from None
+            raise UsageError(f"invalid value {quote(text)} for flag -{name}: {error}{size_hint(name, text)}") from None
     return CommandLine(flags, tuple(ignored), tuple(arguments[index:]))

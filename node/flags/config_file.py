@@ -19,7 +19,7 @@ from kvorum.node.flags.file_keys import KEYS, Keys, is_sensitive_key, suggest_ke
 from kvorum.node.flags.legacy import LEGACY_FLAGS
 from kvorum.node.flags.startup_log import DeferredLog, warning
 from kvorum.node.flags.table import IGNORED, SETTINGS
-from kvorum.node.flags.values import READERS, ValueKind
+from kvorum.node.flags.values import READERS, ValueKind, size_hint
 
 _OFF_IF_FALSE: Final = ("proxy", "enable-v2")
 """Any spelling of false leaves these off. YAML 1.1 tools rewrite `proxy: off` as `proxy: false`."""
@@ -140,8 +140,9 @@ def _parse_setting(key: str, name: str, value: Value) -> object:
             raise StartFailed(f"unexpected error setting up {name}: {error}", bare=True) from None
         if kind is ValueKind.GATES:
             raise CheckFailed(str(error)) from None
+        hint = size_hint(name, value.text) if isinstance(value, Scalar) else ""
         raise CheckFailed(
-            f"error unmarshaling JSON: {_describe_value(value)} for {key} is not a value of type {kind.value}"
+            f"error unmarshaling JSON: {_describe_value(value)} for {key} is not a value of type {kind.value}{hint}"
         ) from None
 
 

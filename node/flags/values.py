@@ -11,6 +11,7 @@ from typing import Any, Final
 from kvorum.base.cli import flags
 from kvorum.base.durations import PARSE_ERROR, parse_duration_ns
 from kvorum.base.net.urls import parse_urls
+from kvorum.base.sizes import parse_size
 from kvorum.node.flags.gates import parse_gates
 
 OUT_OF_RANGE: Final = "value out of range"
@@ -50,6 +51,14 @@ def parse_uint32(text: str) -> int:
 def parse_strings(text: str) -> tuple[str, ...]:
     """A comma-separated list: each string once, sorted."""
     return tuple(sorted(set(text.split(",")))) if text else ()
+
+
+def size_hint(name: str, text: str) -> str:
+    """Returns the end of an error message for a size with a unit where etcd's flag takes only a number, or ""."""
+    try:
+        return f"; give the number of bytes, {parse_size(text)}" if name.endswith("-bytes") else ""
+    except ValueError:
+        return ""
 
 
 READERS: Final[dict[ValueKind, Callable[[str], object]]] = {
