@@ -64,6 +64,8 @@ if TYPE_CHECKING:
         Deleted,
         Done,
         Event,
+        Keyspace,
+        KeyspaceSettings,
         KeyValue,
         LeaseInfo,
         Member,
@@ -82,11 +84,11 @@ __all__ = [
     "AsyncService", "AsyncTerm", "AsyncWatch", "AsyncWatchReplies", "Attempt", "AuthError", "Barrier", "Busy", "Change",
     "Client", "ClientLimits", "Closed", "Compacted", "Condition", "Conflict", "Contender", "Corrupt", "Delete",
     "Deleted", "Done", "DoubleBarrier", "EtcdError", "Event", "FutureRevision", "Get", "Instances", "InvalidRequest",
-    "Key", "KeyValue", "Lease", "LeaseInfo", "LeaseNotFound", "Live", "Lock", "LockError", "LockInfo", "LockLost",
-    "LockTimeout", "LoginFailed", "Member", "Mirror", "NoSpace", "NotLeader", "Operation", "Page", "Permission",
-    "PermissionDenied", "PriorityQueue", "Put", "Queue", "Refused", "Registration", "RolledBack", "Service", "Snapshot",
-    "Status", "StoreHash", "Term", "Timeout", "Txn", "Unavailable", "Watch", "WatchReplies", "Written", "exists",
-    "missing",
+    "Key", "KeyValue", "Keyspace", "KeyspaceSettings", "Lease", "LeaseInfo", "LeaseNotFound", "Live", "Lock",
+    "LockError", "LockInfo", "LockLost", "LockTimeout", "LoginFailed", "Member", "Mirror", "NoSpace", "NotLeader",
+    "Operation", "Page", "Permission", "PermissionDenied", "PriorityQueue", "Put", "Queue", "Refused", "Registration",
+    "RolledBack", "Service", "Snapshot", "Status", "StoreHash", "Term", "Timeout", "Txn", "Unavailable", "Watch",
+    "WatchReplies", "Written", "exists", "missing",
 ]  # fmt: skip
 
 __version__: Final = "0.32.0"
@@ -121,7 +123,8 @@ _MODULES: Final = {
     ),
     "kvorum.client.operations": "Condition Delete Get Key Operation Put Txn exists missing",
     "kvorum.client.values": (
-        "Alarm Change Deleted Done Event KeyValue LeaseInfo Member Page Permission Snapshot Status StoreHash Written"
+        "Alarm Change Deleted Done Event KeyValue Keyspace KeyspaceSettings LeaseInfo Member Page Permission Snapshot "
+        "Status StoreHash Written"
     ),
     "kvorum.base.wire.limits": "ClientLimits",
 }

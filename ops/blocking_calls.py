@@ -15,6 +15,7 @@ SOURCES: Final = (
     ("kv", "KeyCalls"),
     ("cluster", "ClusterCalls"),
     ("auth", "AuthCalls"),
+    ("keyspaces", "KeyspaceCalls"),
 )
 
 IN_LOOP: Final = ("snapshot",)
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
         Alarm,
         Deleted,
         Done,
+        Keyspace,
+        KeyspaceSettings,
         KeyValue,
         LeaseInfo,
         Member,

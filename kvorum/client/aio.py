@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 
 from kvorum.client.calls.auth import AuthCalls
 from kvorum.client.calls.cluster import ClusterCalls
+from kvorum.client.calls.keyspaces import KeyspaceCalls
 from kvorum.client.calls.kv import KeyCalls, iter_pages
 from kvorum.client.interfaces import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, DEFAULT_TTL_S, Timeout
 from kvorum.client.requests import key_range_of, watch_request
@@ -38,7 +39,7 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 
-class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
+class AsyncClient(KeyCalls, ClusterCalls, AuthCalls, KeyspaceCalls):
     """A client for asyncio, bound to one event loop.
 
         async with AsyncClient(["http://a:2379", "http://b:2379"]) as db:

@@ -5,7 +5,7 @@ They are not dataclasses, which take four times as long to create and add a tent
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, Literal, NamedTuple
 
 from kvorum.pb import mvcc_pb2 as mvcc
@@ -247,6 +247,38 @@ class Snapshot(NamedTuple):
     size_bytes: int
     version: str
     """The storage version; empty if the server does not report it."""
+
+
+class KeyspaceSettings(NamedTuple):
+    """A named keyspace's settings. 0 disables one, and None leaves it unchanged."""
+
+    quota_bytes: int | None = None
+    retention_seconds: int | None = None
+    """The history that auto-compaction retains. Setting either retention clears the other."""
+    retention_revisions: int | None = None
+    weight: int | None = None
+    """Its share of a busy cluster's time, from 1 to 1000."""
+    common_names: Sequence[str] | None = None
+    """The certificates' names by which proxies map clients to it."""
+    authorities: Sequence[str] | None = None
+    """The hosts, with or without a port, by which proxies map clients to it."""
+    requests_per_second: float | None = None
+    write_bytes_per_second: int | None = None
+    read_bytes_per_second: int | None = None
+    watches: int | None = None
+    """Open watches at each proxy. The rates hold for all proxies together."""
+
+
+class Keyspace(NamedTuple):
+    """One copy of a named keyspace."""
+
+    name: str
+    state: str
+    """`active`, `frozen`, `replica`, `retired`, `importing`, or `moved` if it has moved to another cluster."""
+    keys: int
+    used_bytes: int
+    """The size that its quota applies to."""
+    settings: KeyspaceSettings
 
 
 class Permission(NamedTuple):

@@ -3,7 +3,7 @@
 from typing import Final
 
 from kvorum.base.cli.commands import Command
-from kvorum.base.cli.flags import duration, text
+from kvorum.base.cli.flags import duration, switch, text
 from kvorum.ctl.keyspace_commands import SETTINGS
 
 CLUSTER: Final = Command(
@@ -20,6 +20,30 @@ CLUSTER: Final = Command(
                 "already, it changes nothing. With mTLS, it requires the certificate of root."
             ),
             formats=("simple", "json"),
+        ),
+        Command(
+            "apply",
+            "Make the cluster's settings, users, roles and keyspaces match a file.",
+            "kvorum.ctl.declarative.command:apply",
+            flags=(
+                text("file", "Cluster file in YAML or JSON; - is standard input.", short="f"),
+                switch("dry-run", "Print the differences and change nothing."),
+                switch("check", "Print the differences, change nothing, and exit with 1 if there are any."),
+                switch("prune", "Also remove the users, roles and keyspaces' common names that the file's lists lack."),
+                switch("allow-over-quota", "Allow lowering a quota below its use, which makes writes fail."),
+            ),
+            long_help=(
+                "It validates the whole file, prints the differences, and makes only those changes. Omitted settings\n"
+                "and all revocations stay, and no keyspace is deleted. Through a proxy, with --keyspace or at etcd,\n"
+                "it applies users and roles. An invalid file exits with 128."
+            ),
+            formats=("simple", "json"),
+        ),
+        Command(
+            "export",
+            "Print the cluster's settings, users, roles and keyspaces as a file for `cluster apply`.",
+            "kvorum.ctl.declarative.command:export",
+            formats=("simple",),
         ),
         Command(
             "update",

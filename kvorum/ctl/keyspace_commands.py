@@ -78,7 +78,9 @@ KEYSPACE: Final = Command(
     commands=(
         _keyspace("create", "Create an empty keyspace.", "NAME", *SETTINGS, *TENANT_SETTINGS),
         _keyspace("list", "List the keyspaces with their state and size.", "", formats=("simple", "json", "table")),
-        _keyspace("status", "Print a keyspace's state, size and settings.", "NAME"),
+        _keyspace(
+            "status", "Print a keyspace's state, size and settings; through a proxy, the caller's own.", "[NAME]"
+        ),
         _keyspace(
             "update",
             "Change a keyspace's quota, auto-compaction, weight, identities or limits.",

@@ -37,15 +37,22 @@ _LIST_SYNTAX: Final = re.compile(r"""[#",;=*\[\]{}]|^['`\u2018\u201c\s-]|[':\s]$
 
 def value_warnings(flags: ParsedFlags) -> Iterator[str]:
     for flag in sorted(flags.changed & _MINIMUMS.keys()):
-        (parse, in_words, advice), minimum, effect = _MINIMUMS[flag]
-        try:
-            value = parse(flags[flag])
-        except ValueError:  # The command validates its flags, and may accept further forms.
-            continue
-        if 0 < value < minimum:
-            yield f"Warning: --{flag}={flags[flag]} means {in_words(value)}: {effect}. {advice}"
+        if warning := value_warning(flag, flags[flag]):
+            yield f"Warning: --{flag}={warning}"
     if "common-name" in flags.changed:
         yield from name_warnings(flags["common-name"])
+
+
+def value_warning(flag: str, text: str) -> str | None:
+    """A sentence that begins with the value."""
+    if flag not in _MINIMUMS:
+        return None
+    (parse, in_words, advice), minimum, effect = _MINIMUMS[flag]
+    try:
+        value = parse(text)
+    except ValueError:  # The command validates its flags, and may accept further forms.
+        return None
+    return f"{text} means {in_words(value)}: {effect}. {advice}" if 0 < value < minimum else None
 
 
 def name_warnings(names: Iterable[str], *, are_lines: bool = False) -> Iterator[str]:

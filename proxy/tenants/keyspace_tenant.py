@@ -9,10 +9,11 @@ from kvorum.base.protocol import keyspaces
 from kvorum.base.protocol import methods as paths
 from kvorum.errors import ApiError
 from kvorum.pb.rpc_pb2 import SnapshotRequest
+from kvorum.pb.usage_pb2 import TenantStatus, UsageRequest, UsageResponse
 from kvorum.proxy.namespaces import kv
 from kvorum.proxy.namespaces.calls import REWRITES, parse_request
 from kvorum.proxy.namespaces.response_filter import ResponseFilter
-from kvorum.proxy.settings.namespaces_file import TenantEntry
+from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.rate import Rate
 from kvorum.proxy.tenants.shares import SharedRate
 from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, READS, UNKNOWN_VALUE_BYTES, WRITES, Tenant, written_bytes
@@ -26,6 +27,8 @@ _METERED: Final[dict[str, tuple[Any, Callable[[Any], bool]]]] = {
     paths.SNAPSHOT: (SnapshotRequest, lambda _request: True),
 }
 """The calls that count toward a keyspace's byte rates: the request type, and whether the response may contain keys."""
+
+_STATUS_REQUEST: Final = UsageRequest(key=b"\0", status=True)
 
 
 def _unknown_value_bytes(_key: bytes) -> int:
@@ -53,6 +56,8 @@ class KeyspaceTenant(Tenant):
         if metering is None:
             return message, None
         request = parse_request(metering[0], message)
+        if path == paths.USAGE and request == _STATUS_REQUEST:  # It reads no keys, so it works beyond the read limit.
+            return message, LimitsReport(self.limits)
         write_rate = self.write_rate
         if (
             path == paths.TXN
@@ -84,3 +89,26 @@ class ReadMeter(ResponseFilter):
     def reply(self, message: bytes) -> bytes:
         self._rate.charge(len(message))
         return message
+
+
+class LimitsReport(ResponseFilter):
+    """Adds the limits that this proxy enforces to a tenant's status. The namespaces file may have set them."""
+
+    __slots__ = ("_limits",)
+
+    def __init__(self, limits: Limits) -> None:
+        self._strip = None
+        self._limits = limits
+
+    def reply(self, message: bytes) -> bytes:
+        response, limits = UsageResponse.FromString(message), self._limits
+        if response.HasField("status"):
+            response.status.limits.CopyFrom(
+                TenantStatus.Limits(
+                    requests_per_second=limits.requests_per_second,
+                    write_bytes_per_second=limits.write_bytes_per_second,
+                    read_bytes_per_second=limits.read_bytes_per_second,
+                    watches=limits.watches,
+                )
+            )
+        return response.SerializeToString()

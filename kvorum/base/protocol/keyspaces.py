@@ -11,6 +11,9 @@ OPERATOR_TOKEN: Final = "kvorum-operator-token"
 ANY_EPOCH: Final = 0
 """Only for the operator service."""
 
+DEFAULT_QUOTA_BYTES: Final = 2 << 30
+"""The quota that tools and clients give a new keyspace."""
+
 _SERVICES: Final = ("KV", "Watch", "Lease", "Auth", "Identity", "Lock", "Election", "Storage")
 
 METHODS: Final = frozenset(

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
         Alarm,
         Deleted,
         Done,
+        Keyspace,
+        KeyspaceSettings,
         KeyValue,
         LeaseInfo,
         Member,
@@ -316,3 +318,17 @@ class BlockingCalls:
     ) -> None:
         """Revoke the permission that `allow` granted for exactly this key or range."""
         return self._run(self._calls.forbid(role, key, prefix=prefix, start=start, end=end, timeout=timeout))
+
+    def keyspaces(self, name: str | None = None, *, timeout: Timeout = ...) -> tuple[Keyspace, ...]:
+        """The named keyspaces, by name. If a name has several copies, the one that serves clients comes first."""
+        return self._run(self._calls.keyspaces(name, timeout=timeout))
+
+    def create_keyspace(self, name: str, settings: KeyspaceSettings | None = None, *, timeout: Timeout = ...) -> None:
+        """Create an empty keyspace, by default with a quota of 2 GiB and no auto-compaction. Raises Refused if the
+        name is in use, also by a keyspace that has moved to another cluster."""
+        return self._run(self._calls.create_keyspace(name, settings, timeout=timeout))
+
+    def update_keyspace(self, name: str, settings: KeyspaceSettings, *, timeout: Timeout = ...) -> None:
+        """Change the settings that are not None; revocations always stay. Raises Refused unless the keyspace is
+        active."""
+        return self._run(self._calls.update_keyspace(name, settings, timeout=timeout))

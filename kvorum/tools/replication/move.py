@@ -6,7 +6,9 @@ promotion raises their *epoch*. A move imports a snapshot of the source's copy, 
 rejects writes, promotes the replica, and retires the source so that it rejects clients for good.
 
 A move deletes:
-- the retired copy at the source, after the promotion, unless the operator passes --keep-source;
+- the retired copy at the source, after the promotion, unless the operator passes --keep-source. A *tombstone* takes
+  its place (`tombstone.py`);
+- the tombstones of the name at the target, after success;
 - an abandoned import of the name at the target, of any lineage, before it imports;
 - a replica that the source has compacted past, before it imports a new one;
 - the replica that it has imported, if the run then fails and the source still serves the keyspace;
@@ -32,9 +34,10 @@ from kvorum.tools.replication.lost_writes import kept_notice, may_hold_lost_writ
 from kvorum.tools.replication.recovery import frozen_notice
 from kvorum.tools.replication.seed import seed_replica, wait_until_verified
 from kvorum.tools.replication.settings import remove_quota, without_quota
+from kvorum.tools.replication.tombstone import leave_tombstone
 from kvorum.tools.source.batches import SourceCompacted
 from kvorum.tools.source.catalog import SERVING, UNFINISHED, CatalogClient, already_exists
-from kvorum.tools.source.interfaces import Diverged, Fenced, ReplicationError, cancel_and_wait
+from kvorum.tools.source.interfaces import Diverged, Fenced, ReplicationError, TransientError, cancel_and_wait
 from kvorum.tools.source.operator_client import state_name
 
 
@@ -107,11 +110,22 @@ class Move:
             if entry.id == moved.entry.attempt.source_id and not keep_source:
                 await self._delete_source(entry, moved.entry)
         await self._discard_unfinished(moved.entry)  # A concurrent run or a delayed request may have created one.
+        await self._target.delete_tombstones(self._name)
         return moved
 
     async def _delete_source(self, retired: CatalogEntry, successor: CatalogEntry) -> None:
         assert retired.state == CatalogEntry.RETIRED, "a move deletes its source only after the retirement"
         assert retired.id == successor.attempt.source_id, "a move deletes only the copy that it has replaced"
+        try:
+            await leave_tombstone(self._source, retired)
+        except TransientError:
+            raise
+        except ReplicationError as error:
+            self._host.log(
+                f"Warning: the source keeps its retired copy, because no tombstone can replace it: {error}. "
+                f"Run the move again later, or free the space now with `kvorumctl keyspace delete {self._name}`."
+            )
+            return
         await self._source.delete(retired)
 
     async def abort(self) -> None:

@@ -3,6 +3,7 @@
 A *keyspace* is what one etcd cluster holds: keys, history, leases and users. The *catalog* is a cluster's replicated
 list of its named keyspaces. It has one *entry* for each *copy*, and a name can have several copies: one that serves
 clients (active, or frozen during a cutover), replicas of another cluster's copy, retired copies and unfinished imports.
+A *tombstone* is the empty copy that a move leaves. Only the methods that say so return one.
 
 `delete` removes a copy with all its data. The callers decide which one. The members reject the deletion if the entry
 has changed since the caller read it, if the copy is frozen, or if it is a replica with a cutover in progress. `create`
@@ -16,6 +17,7 @@ from typing import Final
 
 from kvorum import errors
 from kvorum.base.protocol import keyspaces, methods
+from kvorum.base.protocol.tombstones import is_tombstone
 from kvorum.base.tenancy import tenant_settings
 from kvorum.client.api import Method
 from kvorum.client.keyspace import LIST
@@ -49,6 +51,10 @@ UNFINISHED: Final = (CatalogEntry.REPLICA, CatalogEntry.IMPORTING)
 _PREFERRED: Final = (*SERVING, CatalogEntry.REPLICA, CatalogEntry.RETIRED, CatalogEntry.IMPORTING)
 
 
+class NameTaken(WrongRole):
+    """The cluster already has a copy or a tombstone of this name."""
+
+
 class CatalogClient:
     """Reads and changes the catalog of one cluster. It caches nothing."""
 
@@ -59,15 +65,18 @@ class CatalogClient:
     def open(self, entry: CatalogEntry) -> OperatorClient:
         return OperatorClient(self.connection.in_keyspace(entry.id))
 
-    async def catalog(self, *names: str) -> Catalog:
-        """Returns all copies with these names, or all copies if no name is given.
+    async def catalog(self, *names: str, tombstones: bool = False) -> Catalog:
+        """Returns all copies with these names, or all copies if no name is given; on request with tombstones.
 
         They are sorted by name. Within a name the *preferred* copy comes first: by the order of states in `_PREFERRED`,
         then by the highest epoch, which counts promotions, and then by the highest revision.
         """
         merged = Catalog()
-        for page in await self.list_pages(ListRequest(names=names, usage=True), retry=True):
+        for page in await self.list_pages(ListRequest(names=names, usage=True, tombstones=tombstones), retry=True):
             merged.MergeFrom(page)
+        for index in reversed(range(len(merged.keyspaces))):
+            if not tombstones and is_tombstone(merged.keyspaces[index].entry):  # An earlier release has listed it.
+                del merged.keyspaces[index]
         merged.keyspaces.sort(
             key=lambda keyspace: (
                 keyspace.entry.name,
@@ -97,19 +106,30 @@ class CatalogClient:
         """Returns the entries of the name's copies that are in one of these states, the preferred one first."""
         return [keyspace.entry for keyspace in (await self.catalog(name)).keyspaces if keyspace.entry.state in states]
 
+    async def tombstones(self, name: str) -> list[CatalogEntry]:
+        """Returns the entries of the name's tombstones."""
+        copies = (await self.catalog(name, tombstones=True)).keyspaces
+        return [copy.entry for copy in copies if is_tombstone(copy.entry)]
+
+    async def delete_tombstones(self, name: str) -> None:
+        for entry in await self.tombstones(name):
+            await self.delete(entry)
+
     async def find(self, name: str) -> Description:
         """Returns the preferred copy with this name. Raises WrongRole if there is none."""
         if not (copies := (await self.catalog(name)).keyspaces):
             raise WrongRole(f'keyspace "{name}" does not exist at {",".join(self.connection.endpoints)}')
         return copies[0]
 
-    async def create(self, name: str, settings: Settings, lineage: int, *, importing: bool = False) -> Description:
+    async def create(
+        self, name: str, settings: Settings, lineage: int, *, importing: bool = False, nonce: int | None = None
+    ) -> Description:
         """Creates a copy exactly once, and returns it. `lineage` is the number that all copies of the keyspace share.
 
         The request's random nonce becomes the upper half of the copy's ID. A retry that finds the name taken thereby
-        recognizes its own copy.
+        recognizes its own copy. With the same `nonce`, so does another process.
         """
-        nonce = self._host.new_id() >> 32
+        nonce = self._host.new_id() >> 32 if nonce is None else nonce
         request = CreateRequest(name=name, nonce=nonce, lineage=lineage, settings=settings, importing=importing)
         method = PROVISION if tenant_settings.has_tenant_settings(settings) else CREATE
         if settings.revoked_names:
@@ -123,7 +143,7 @@ class CatalogClient:
                 raise ReplicationError("the cluster has a NOSPACE alarm: free disk space, and disarm it") from None
             if error.status != errors.KEYSPACE_EXISTS:
                 raise explain_unsupported(error) from None
-        for keyspace in (await self.catalog(name)).keyspaces:
+        for keyspace in (await self.catalog(name, tombstones=True)).keyspaces:
             if keyspace.entry.id >> 32 == nonce:
                 return keyspace
         raise already_exists(name)
@@ -143,4 +163,4 @@ def explain_unsupported(error: ReplicationError) -> ReplicationError:
 
 
 def already_exists(name: str) -> ReplicationError:
-    return WrongRole(f'keyspace "{name}" already exists at the target')
+    return NameTaken(f'keyspace "{name}" already exists at the target')

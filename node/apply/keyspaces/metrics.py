@@ -10,6 +10,7 @@ from typing import Final
 
 from kvorum.base.protocol.restored import awaiting_promotion, has_unknown_cause, state_before_restore
 from kvorum.base.protocol.shared_reports import current_progress, shared_reports
+from kvorum.base.protocol.tombstones import is_tombstone
 from kvorum.node.apply.machine.named import NamedKeyspace
 from kvorum.node.links.stats import MetricValues
 from kvorum.pb.operator_pb2 import CatalogEntry
@@ -70,7 +71,7 @@ class KeyspaceMetrics:
         }
 
     def _select(self) -> None:
-        keyspaces = self._keyspaces.values()
+        keyspaces = [keyspace for keyspace in self._keyspaces.values() if not is_tombstone(keyspace.replica.entry)]
         entries = [keyspace.replica.entry for keyspace in keyspaces]
         self._states = Counter(entry.state for entry in entries)
         replicas = [entry for entry in entries if entry.state == CatalogEntry.REPLICA]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from hashlib import blake2b
-from itertools import islice
+from itertools import filterfalse, islice
 from math import inf
 from typing import Final
 
@@ -14,6 +14,7 @@ from sortedcontainers import SortedList
 
 from kvorum import errors
 from kvorum.base.protocol import keyspaces
+from kvorum.base.protocol.tombstones import is_tombstone
 from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.tenant_settings import MAX_WEIGHT
 from kvorum.errors import ApiError, Code, Status
@@ -236,6 +237,7 @@ class Keyspaces:
         self._renewed: dict[NamedKeyspace, None] = {}
         self._database = default.store.database
         self._ids = SortedList()
+        self._tombstones: set[int] = set()
         self._by_name: dict[str, list[NamedKeyspace]] = {}
         self._active: dict[bytes, NamedKeyspace] = {}  # by address
         self._dirty: dict[NamedKeyspace, None] = {}
@@ -367,7 +369,8 @@ class Keyspaces:
     def list_page(self, body: bytes, free_bytes: int) -> bytes:
         request = ListRequest.FromString(body)
         response = Catalog(digest=self._digest, free_bytes=free_bytes, index=self.context.dispatched_index)
-        response.total, users = len(self.named), self.default.users
+        hidden = set() if request.tombstones else self._tombstones
+        response.total, users = len(self.named) - len(hidden), self.default.users
         if request.HasField("known_identities") and request.known_identities != users.identities_digest:
             response.identities.CopyFrom(users.identities)
             response.identities_digest = users.identities_digest
@@ -382,7 +385,7 @@ class Keyspaces:
                 ids = SortedList(
                     copy.id for copy in self.named.values() if copy.changed_index >= since or copy in self._touched
                 )
-            page = list(islice(ids.irange(request.after_id + 1), PAGE_ENTRIES + 1))
+            page = list(islice(filterfalse(hidden.__contains__, ids.irange(request.after_id + 1)), PAGE_ENTRIES + 1))
             for keyspace in map(self.named.__getitem__, page[:PAGE_ENTRIES]):
                 if request.usage:
                     response.keyspaces.add().MergeFromString(keyspace.replica.describe(b"", keyspace.usage()))
@@ -434,6 +437,8 @@ class Keyspaces:
         self._digest ^= keyspace.digest
         if entry.state == catalog.ACTIVE:
             self._active[keyspace.address] = keyspace
+        elif is_tombstone(entry):
+            self._tombstones.add(entry.id)
 
     def remove(self, keyspace: NamedKeyspace) -> None:
         """Takes a keyspace out of the catalog. Its rows are purged in the background."""
@@ -455,6 +460,7 @@ class Keyspaces:
 
     def _unindex(self, keyspace: NamedKeyspace) -> None:
         self._active.pop(keyspace.address, None)
+        self._tombstones.discard(keyspace.id)
         self.identities.remove(keyspace.id)
         self._recent_changes.append((self._digest, keyspace.name))
         self._digest ^= keyspace.digest

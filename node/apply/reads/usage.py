@@ -24,7 +24,7 @@ from kvorum.node.apply.mvcc.rows import (
 )
 from kvorum.node.apply.mvcc.state import key_interval
 from kvorum.node.apply.mvcc.steps import Steps, Work
-from kvorum.pb.usage_pb2 import UsageRequest, UsageResponse
+from kvorum.pb.usage_pb2 import TenantStatus, UsageRequest, UsageResponse
 
 PAGE_STEPS: Final = 100
 PAGE_PREFIXES: Final = 1000
@@ -45,6 +45,8 @@ def read_usage(keyspace: KeyspaceMachine, caller: bytes, body: bytes) -> Steps[l
     response = UsageResponse(
         restricted=not readable.covers(request.key, request.range_end), keyspace=entry.name, lineage=entry.lineage
     )
+    if request.status and entry.name:
+        response.status.CopyFrom(_tenant_status(keyspace))
     totals: Totals = defaultdict(lambda: [0, 0, 0, 0])
     intervals = readable.within(*key_interval(request.key, request.range_end))
     response.next_key, response.next_position = yield from _scan(keyspace.store.database, request, intervals, totals)
@@ -53,6 +55,17 @@ def read_usage(keyspace: KeyspaceMachine, caller: bytes, body: bytes) -> Steps[l
             prefix=prefix, keys=keys, live_bytes=live_bytes, history_versions=versions, history_bytes=history_bytes
         )
     return [keyspace.store.header() + response.SerializeToString()]
+
+
+def _tenant_status(keyspace: KeyspaceMachine) -> TenantStatus:
+    settings = keyspace.replica.entry.settings
+    return TenantStatus(
+        used_bytes=keyspace.usage(0).used_bytes,
+        quota_bytes=settings.quota_bytes,
+        retention_seconds=settings.retention_seconds,
+        retention_revisions=settings.retention_revisions,
+        alarms=sorted({item.alarm for item in (*keyspace.alarms.active(), *keyspace.alarms.inherited())}),
+    )
 
 
 def _scan(

@@ -40,6 +40,7 @@ ARGUMENTS = {
     "replica retire": "--yes",
     "keyspace move": "other --to={address}",
     "migrate": "--source=http://{address} --into=v3",
+    "cluster apply": "-f users.yaml",
     "tree": "",
     "du": "",
     "client show": "127.0.0.1",
@@ -59,6 +60,7 @@ def server():
 @pytest.fixture(autouse=True)
 def directory(tmp_path, monkeypatch, server):
     monkeypatch.chdir(tmp_path)
+    (tmp_path / "users.yaml").write_text("users: {alice: {}}")
     assert ctl(server, "secret create cluster.pem").status == 0
 
 

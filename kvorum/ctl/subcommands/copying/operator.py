@@ -22,16 +22,16 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, CommandFai
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.terminal import supports_escapes
 from kvorum.base.net.urls import split_host_port
-from kvorum.base.protocol.keyspaces import NAME_RULE, is_valid_name
+from kvorum.base.protocol.keyspaces import DEFAULT_QUOTA_BYTES, NAME_RULE, is_valid_name
 from kvorum.base.runtime.exit import failure_code, is_permanent
 from kvorum.base.runtime.signals import ignore_hangup
 from kvorum.base.sizes import parse_size
 from kvorum.base.telemetry.streams import PRIORITY_ERROR, PRIORITY_INFO, PRIORITY_WARNING, is_journal
-from kvorum.base.times import parse_period_ns
 from kvorum.ctl.session import Session, client_kwargs, create_client
 from kvorum.ctl.settings import Tls, parse_user, reject_keyspace
 from kvorum.ctl.slips import value_warnings
 from kvorum.ctl.subcommands.load.scratch import on_first_signal
+from kvorum.ctl.subcommands.tenants.setting_values import UNLIKELY_HOURS, is_bare_retention, parse_retention
 from kvorum.ctl.text import stdin
 from kvorum.ctl.tls_hints import tls_hint
 from kvorum.pb.operator_pb2 import Settings
@@ -55,10 +55,6 @@ EXIT_RESEED: Final = 6
 
 WATCH_WINDOW_BYTES: Final = 2 << 20
 """The source sends at most this much per round trip, and may be far away."""
-
-DEFAULT_QUOTA_BYTES: Final = 2 << 30
-UNLIKELY_HOURS: Final = 500
-"""From here on, a retention without a unit is more likely a number of revisions."""
 
 REDRAW_S: Final = 0.5
 LOG_PROGRESS_S: Final = 30.0
@@ -144,22 +140,12 @@ class OperatorContext:
             settings.quota_bytes = self.size_flag("quota")
         mode, retention = flags["auto-compaction-mode"], flags["auto-compaction-retention"]
         if {"auto-compaction-mode", "auto-compaction-retention"} & set(flags.changed):
-            if "auto-compaction-mode" not in flags.changed and retention.isdecimal() and float(retention):
+            if "auto-compaction-mode" not in flags.changed and is_bare_retention(retention):
                 self._check_bare_retention(retention, settings)
-            settings.retention_seconds = settings.retention_revisions = 0
             try:
-                if mode == "revision" and retention.isdecimal():
-                    settings.retention_revisions = int(retention)
-                elif mode == "periodic":
-                    period = f"{retention}h" if retention.isdecimal() else retention
-                    settings.retention_seconds = -(-parse_period_ns(period) // 10**9)
-                else:
-                    raise ValueError
-            except ValueError:
-                text = (
-                    "--auto-compaction-retention needs a duration in the mode periodic, or a count in the mode revision"
-                )
-                raise CommandFailed(text, EXIT_BAD_ARGUMENTS) from None
+                settings.retention_seconds, settings.retention_revisions = parse_retention(mode, retention)
+            except ValueError as error:
+                raise CommandFailed(f"--auto-compaction-retention {error}", EXIT_BAD_ARGUMENTS) from None
         return settings
 
     def _check_bare_retention(self, number: str, current: Settings) -> None:

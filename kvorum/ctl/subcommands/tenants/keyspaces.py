@@ -16,11 +16,13 @@ from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.revision_bump import bump_from_flags, bump_notice
 from kvorum.base.durations import format_duration
 from kvorum.base.etcd_files import checksum
+from kvorum.base.protocol.tombstones import is_tombstone
 from kvorum.base.quoting import quoted
 from kvorum.ctl.keyspace_commands import REMOVALS, SETTINGS, TENANT_SETTINGS
 from kvorum.ctl.subcommands.copying import replica_all
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, operator_command, validate_name
 from kvorum.ctl.subcommands.copying.replica_shell import command_line
+from kvorum.ctl.subcommands.tenants.own_status import read_own_status
 from kvorum.ctl.subcommands.tenants.proxies import move_check
 from kvorum.ctl.subcommands.tenants.tenant_flags import LIMITS, settings_from_flags, tenant_fields
 from kvorum.ctl.text.replica_status import format_status, status_of
@@ -29,8 +31,8 @@ from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.tools.replication.move import Move
 from kvorum.tools.replication.settings import update_settings
 from kvorum.tools.replication.standby.switch import with_shared_progress
-from kvorum.tools.source.catalog import SERVING, CatalogClient
-from kvorum.tools.source.interfaces import Fenced
+from kvorum.tools.source.catalog import SERVING, CatalogClient, NameTaken
+from kvorum.tools.source.interfaces import Fenced, KeyspacesUnsupported
 from kvorum.tools.source.operator_client import state_name
 from kvorum.tools.source.snapshot_file import SnapshotFile, snapshot_errors
 
@@ -72,13 +74,14 @@ def _humanize(fields: dict[str, Any]) -> dict[str, Any]:
     readable["auto-compaction"] = (
         f"{revisions} revisions" if revisions else format_duration(seconds * 10**9) if seconds else "off"
     )
-    for name in ("common_names", "authorities", "revoked_names"):  # a common name may contain a comma, or be "none"
-        readable[name] = ", ".join(map(quoted, fields[name])) or "none"
-    readable["revoked_certificates"] = ", ".join(fields["revoked_certificates"]) or "none"
+    for name in fields.keys() & {"common_names", "authorities", "revoked_names"}:
+        readable[name] = ", ".join(map(quoted, fields[name])) or "none"  # a name may contain a comma, or be "none"
     for name in LIMITS:
         limit = fields[name]
         readable[name] = "unlimited" if not limit else _format_size(limit) if "bytes" in name else f"{limit:.12g}"
-    readable["authentication"] = "enabled" if readable.pop("auth_enabled") else "disabled"
+    if "auth_enabled" in fields:  # A tenant's own status has neither of these.
+        readable["revoked_certificates"] = ", ".join(fields["revoked_certificates"]) or "none"
+        readable["authentication"] = "enabled" if readable.pop("auth_enabled") else "disabled"
     readable["alarms"] = " ".join(fields["alarms"]) or "none"
     return readable
 
@@ -98,11 +101,23 @@ def _warn_without_retention(context: OperatorContext, entry: CatalogEntry) -> No
         )
 
 
+async def _has_moved(context: OperatorContext, name: str) -> bool:
+    """Whether the cluster has only tombstones of this name."""
+    copies = (await context.keyspaces.catalog(name, tombstones=True)).keyspaces
+    return bool(copies) and all(is_tombstone(copy.entry) for copy in copies)
+
+
 @operator_command
 async def create(context: OperatorContext) -> None:
-    created = await context.keyspaces.create(
-        _name_argument(context), settings_from_flags(context), context.host.new_id()
-    )
+    name, settings = _name_argument(context), settings_from_flags(context)
+    try:
+        created = await context.keyspaces.create(name, settings, context.host.new_id())
+    except NameTaken:
+        if not await _has_moved(context, name):
+            raise
+        await context.keyspaces.delete_tombstones(name)
+        created = await context.keyspaces.create(name, settings, context.host.new_id())
+        context.host.log("Warning: a keyspace of this name has moved to another cluster, and this one is unrelated.")
     _warn_without_retention(context, created.entry)
     context.show(f"Keyspace {created.entry.name} created\n", _fields(context, created))
 
@@ -119,9 +134,22 @@ async def list_(context: OperatorContext) -> None:
 
 @operator_command
 async def status(context: OperatorContext) -> None:
-    found = await context.keyspaces.find(_name_argument(context))
-    fields = _fields(context, *await with_shared_progress(context.keyspaces, [found]))
+    name = _name_argument(context) if context.flags.arguments else ""
+    try:
+        fields = await _read_status(context, name)
+    except KeyspacesUnsupported:
+        fields = await read_own_status(context, name)
     context.show(format_status(_humanize(fields)), fields)
+
+
+async def _read_status(context: OperatorContext, name: str) -> dict[str, Any]:
+    """The operator's view. Raises KeyspacesUnsupported at a proxy, even without a name."""
+    if await _has_moved(context, name):
+        raise CommandFailed(f'keyspace "{name}" does not exist here: it has moved to another cluster')
+    if not name:
+        raise CommandFailed("keyspace status takes NAME, except through a proxy", EXIT_BAD_ARGUMENTS)
+    found = await context.keyspaces.find(name)
+    return _fields(context, *await with_shared_progress(context.keyspaces, [found]))
 
 
 def _require_unfrozen(entry: CatalogEntry) -> None:
@@ -164,6 +192,11 @@ async def update(context: OperatorContext) -> None:
 @operator_command
 async def delete(context: OperatorContext) -> None:
     name, requested_id = _name_argument(context), context.flags["id"]
+    if "id" not in context.flags.changed and await _has_moved(context, name):
+        await context.confirm(f"Keyspace {name} has moved. Without its tombstone, `cluster apply` may create it again.")
+        await context.keyspaces.delete_tombstones(name)
+        context.session.write(f"Tombstone of keyspace {name} deleted\n")
+        return
     await context.keyspaces.find(name)
     copies = (await context.keyspaces.catalog(name)).keyspaces
     chosen = [item for item in copies if "id" not in context.flags.changed or f"{item.entry.id:x}" == requested_id]
@@ -177,6 +210,7 @@ async def delete(context: OperatorContext) -> None:
     )
     await context.keyspaces.delete(chosen[0].entry)
     if chosen[0].entry.state in SERVING:  # otherwise the names belong to another copy
+        await context.keyspaces.delete_tombstones(name)  # from before it came back by a cutover or an import
         _warn_released(context, chosen[0].entry.settings.common_names)
     context.session.write(f"Keyspace {name} deleted\n")
 

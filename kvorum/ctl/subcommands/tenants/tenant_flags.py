@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, MutableSequence, Sequence
 from typing import Any, Final
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.net.urls import is_authority
-from kvorum.base.tenancy.tenant_settings import MAX_WEIGHT, settings_error
+from kvorum.base.tenancy.tenant_settings import settings_error
 from kvorum.ctl.subcommands.copying.operator import OperatorContext
+from kvorum.ctl.subcommands.tenants.setting_values import NUMBERS
 from kvorum.pb.operator_pb2 import RevokedCertificate, Settings
 
 LIMITS: Final = ("requests_per_second", "write_bytes_per_second", "read_bytes_per_second", "watches")
@@ -19,26 +19,19 @@ def settings_from_flags(context: OperatorContext, base: Settings | None = None) 
     """As `OperatorContext.settings`, with the tenant's flags. Raises CommandFailed."""
     settings, flags = context.settings(base), context.flags
 
-    def number(flag: str, pattern: str, expected: str) -> str:
-        if not re.fullmatch(pattern, flags[flag]):
-            raise _bad_argument(f'--{flag} must be {expected}, not "{flags[flag]}"')
-        return str(flags[flag])
-
     def values(flag: str) -> Sequence[str]:
         if flag in flags.changed and not flags[flag]:
             raise _bad_argument(f"--{flag} must not be empty")
         return flags[flag] if flag in flags.changed else ()
 
-    if "weight" in flags.changed:
-        weight = int(number("weight", r"[1-9][0-9]{0,8}", f"an integer between 1 and {MAX_WEIGHT}"))
-        settings.weight = 0 if weight == 1 else weight  # the default needs no upgrade
-    if "requests-per-second" in flags.changed:
-        settings.requests_per_second = float(number("requests-per-second", r"[0-9]+(\.[0-9]+)?", "a number from 0"))
-    if "watches" in flags.changed:
-        settings.watches = int(number("watches", r"[0-9]{1,18}", "an integer from 0"))
-    for flag in ("write-bytes-per-second", "read-bytes-per-second"):
+    for flag, (field, parse) in NUMBERS.items():
         if flag in flags.changed:
-            setattr(settings, flag.replace("-", "_"), context.size_flag(flag))
+            try:
+                setattr(settings, field, parse(flags[flag]))
+            except ValueError as cause:
+                raise _bad_argument(f"--{flag} {cause}") from None
+    if "weight" in flags.changed and settings.weight == 1:
+        settings.weight = 0  # the default needs no upgrade
     common_names = [*settings.common_names, *values("common-name")]
     _edit(settings.common_names, "common name", values("common-name"), values("remove-common-name"))
     added, removed = ([name.strip().lower() for name in values(flag)] for flag in ("authority", "remove-authority"))

@@ -37,6 +37,7 @@ from kvorum.tools.replication.settings import is_full, remove_quota, with_identi
 from kvorum.tools.replication.spool import WatchSpool
 from kvorum.tools.replication.standby.plan import Plan, SourceCluster, is_deletable, plan_keyspace
 from kvorum.tools.replication.standby.reports import Reporter
+from kvorum.tools.replication.tombstone import leave_tombstone
 from kvorum.tools.source.interfaces import (
     RETRY_DELAY_S,
     Diverged,
@@ -251,9 +252,25 @@ class KeyspaceFollower:
             cluster = SourceCluster(catalog.header.cluster_id, fingerprint(default.entry), catalog.index)
             if is_listed or cluster.cluster_id != progress.source_cluster_id or not cluster.continues(progress):
                 raise TransientError("the source has changed since its last poll")
+            await self._copy_tombstone(entry)
         await self._target.cluster.delete(entry)
         self._errors.pop(entry.id, None)
         self._host.log(f"Deleted the replica {entry.id:x}, whose source was deleted, moved or replaced")
+
+    async def _copy_tombstone(self, replica: CatalogEntry) -> None:
+        """If the replica's keyspace has moved away, `cluster apply` must not create it here after a failover either.
+
+        The copy has no settings, because nothing would release its identities when the source does.
+        """
+        for tombstone in await self._source.cluster.tombstones(self._name):
+            if tombstone.lineage == replica.lineage and tombstone.epoch >= replica.epoch:
+                tombstone.ClearField("settings")
+                try:
+                    await leave_tombstone(self._target.cluster, tombstone)
+                except TransientError:
+                    raise
+                except ReplicationError as error:  # Under NOSPACE, the replica's deletion matters more.
+                    self._host.log(f"Warning: cannot record that the keyspace has moved away: {error}")
 
     async def _store_note(self, replica: Description, note: Progress) -> None:
         """Claims a replica that is not followed, and has the reporter add the note's fields to its stored progress."""

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import NamedTuple
 
 from kvorum.base.protocol.keyspaces import ANY_EPOCH
+from kvorum.base.protocol.tombstones import is_tombstone
 from kvorum.errors import ApiError, Status
 from kvorum.node.apply.snapshots.etcd_export import write_store
 from kvorum.node.links import frames
@@ -60,15 +61,15 @@ class Cluster(Member):
 
     def reset(self):
         self._start_time = self.time
-        for entry in self.entries():
+        for entry in self.entries(tombstones=True):
             for action in ("RETIRE", "DELETE"):
                 self.change(ADDRESS.pack(entry.id, ANY_EPOCH), action)
 
-    def entries(self, name=None):
+    def entries(self, name=None, *, tombstones=False):
         return [
             keyspace.replica.entry
             for keyspace in self.machine.keyspaces.named.values()
-            if name in (None, keyspace.name)
+            if name in (None, keyspace.name) and (tombstones or not is_tombstone(keyspace.replica.entry))
         ]
 
     def advance(self, _seconds=0):

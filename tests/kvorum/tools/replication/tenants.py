@@ -187,12 +187,13 @@ class Tenants:
 
     def _observe(self):
         self.check(len(self.active()) <= 1, "two copies are active")
+        self.check(self.source.entries(NAME, tombstones=True), "the source could create an empty twin")
         for cluster in self.clusters:
             copies = [
                 Copy(
                     Route(str(cluster.id), cluster.id, entry.id, entry.lineage, entry.epoch), entry.state, entry.version
                 )
-                for entry in cluster.entries(NAME)
+                for entry in cluster.entries(NAME, tombstones=True)  # as members of earlier releases list them
             ]
             if self.catalogs[cluster.id][-1:] != [copies]:
                 self.catalogs[cluster.id].append(copies)

@@ -62,6 +62,7 @@ async def test_standby_follows_created_restored_moved_deleted_and_recreated_keys
         operator = await following(world, RESTART_S)
     await asyncio.sleep(2 * SETTLE_S)
     world.assert_replicated("abdfg")
+    assert [len(world.target.entries(name, tombstones=True)) for name in "ce"] == [0, 1], "only a move leaves one"
     (replica,) = world.target.entries("a")
     assert world.target.describe(address_of(replica)).users.revision == 2
     await operator.stop()
