@@ -61,10 +61,13 @@ REVOKED_NAMES: Final = _capability("revoked-names", store_format=9)
 REVISION_BUMP: Final = _capability("revision-bump")
 CLUSTER_SETTINGS: Final = _capability("cluster-settings", store_format=10)
 
+BACKUP_EXPECTATION: Final = _capability("backup-expectation")
+"""No operation needs it: the member stores whether the cluster expects a continuous backup."""
+
 CAPABILITIES: Final = (
     *(AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS, REPLICATION, KEYSPACES),
     *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE, TENANTS, PARKING, JOIN, ORIGIN, IDENTITIES, REVOKED_NAMES),
-    *(REVISION_BUMP, CLUSTER_SETTINGS),
+    *(REVISION_BUMP, CLUSTER_SETTINGS, BACKUP_EXPECTATION),
 )
 
 

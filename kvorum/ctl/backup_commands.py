@@ -52,6 +52,15 @@ BACKUP: Final = Command(
             arguments="FILE",
             long_help="The default is the newest revision. --keyspace=- exports only the default keyspace.",
         ),
+        Command(
+            "forget",
+            "Stop expecting a continuous backup in the cluster's status and alerts.",
+            "kvorum.ctl.subcommands.copying.backup:forget",
+            long_help=(
+                "A cluster expects a backup from its first report. Run this as root after you have stopped the last "
+                "`backup follow` for good. It deletes nothing, and the next report renews the expectation."
+            ),
+        ),
     ),
     shortest_prefix="ba",
 )

@@ -48,6 +48,7 @@ EXAMPLES: Final = {
     "backup list": "--from=s3://backups/kvorum",
     "backup verify": "--from=s3://backups/kvorum",
     "backup export": "backup.db --from=s3://backups/kvorum --to-time='10 minutes ago'",
+    "backup forget": "--endpoints=10.0.0.10:2379",
     "revert": "/config/ --prefix --to-revision=1200 --dry-run",
     "replica follow": "--source=10.0.1.10:2379",
     "replica status": "--all-keyspaces",

@@ -32,18 +32,20 @@ class Founding(_message.Message):
     def __init__(self, members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ...) -> None: ...
 
 class Publish(_message.Message):
-    __slots__ = ("member_id", "name", "client_urls", "version", "origin_id")
+    __slots__ = ("member_id", "name", "client_urls", "version", "origin_id", "expects_backup")
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     CLIENT_URLS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_ID_FIELD_NUMBER: _ClassVar[int]
+    EXPECTS_BACKUP_FIELD_NUMBER: _ClassVar[int]
     member_id: int
     name: str
     client_urls: _containers.RepeatedScalarFieldContainer[str]
     version: str
     origin_id: int
-    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., origin_id: _Optional[int] = ...) -> None: ...
+    expects_backup: bool
+    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., origin_id: _Optional[int] = ..., expects_backup: _Optional[bool] = ...) -> None: ...
 
 class ClusterVersion(_message.Message):
     __slots__ = ("version", "downgrade")

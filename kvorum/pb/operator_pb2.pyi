@@ -216,14 +216,26 @@ class ShareResponse(_message.Message):
     def __init__(self, workers: _Optional[int] = ..., shares: _Optional[_Iterable[_Union[RateShare, _Mapping[str, object]]]] = ..., rejected_calls: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReportBackupRequest(_message.Message):
-    __slots__ = ("age_ms", "is_unconfirmed")
+    __slots__ = ("age_ms", "is_unconfirmed", "certificate_expires_s")
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
     IS_UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _ClassVar[int]
     age_ms: int
     is_unconfirmed: bool
-    def __init__(self, age_ms: _Optional[int] = ..., is_unconfirmed: _Optional[bool] = ...) -> None: ...
+    certificate_expires_s: int
+    def __init__(self, age_ms: _Optional[int] = ..., is_unconfirmed: _Optional[bool] = ..., certificate_expires_s: _Optional[int] = ...) -> None: ...
 
 class ReportBackupResponse(_message.Message):
+    __slots__ = ("begins_expectation",)
+    BEGINS_EXPECTATION_FIELD_NUMBER: _ClassVar[int]
+    begins_expectation: bool
+    def __init__(self, begins_expectation: _Optional[bool] = ...) -> None: ...
+
+class ForgetBackupRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ForgetBackupResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 

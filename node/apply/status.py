@@ -57,6 +57,7 @@ def build_state_report(components: ApplyComponents, now: float) -> dict[str, Any
             "kvorum_member_setting": [[labels, 1] for labels in member_settings(child.config, settings)],
             "kvorum_cluster_setting": [[labels, 1] for labels in format_settings(settings).items()],
             "kvorum_disk_full": int(components.space.is_disk_full),
+            **reads.backup_age.metrics(is_expected=machine.cluster.backup.is_expected),
             "kvorum_force_new_cluster": int(child.config.started_with_force),
             "kvorum_join_missing_members": [[[url], 1] for url in missing_members(listed, membership)],
             **(components.audit_log.metrics() if components.audit_log else {}),

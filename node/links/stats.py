@@ -302,6 +302,11 @@ _MEMBER: Final = (
     ),
     gauge("kvorum_client_certificate_expiry_connections", "Clients with an expiring or expired certificate.", "state"),
     gauge("kvorum_client_untrusted_connections", "Clients with a certificate from a CA that is no longer trusted."),
+    gauge(
+        "kvorum_backup_silence_seconds",
+        "Time since this member's last report from the continuous backup, or its start; only if a backup is expected.",
+        "since",
+    ),
     gauge("kvorum_revoked_names", "Revoked common names in all keyspaces."),
     gauge("etcd_cluster_version", "Cluster version, as a label.", "cluster_version"),
     gauge("etcd_server_version", "etcd API version that this member implements, as a label.", "server_version"),

@@ -245,6 +245,15 @@ groups:
           description: Check that `kvorumctl backup follow` runs. Its log names the store, member or clock that fails.
 
       # A process that starts after an outage counts its gap before the first scrape, so the counter shows no increase.
+      # The members remember a backup until `kvorumctl backup forget`, so this needs no scrape of the backup.
+      - alert: KvorumBackupMissing
+        expr: min by (cluster) (kvorum_backup_silence_seconds{job="etcd"}) > 120
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: the cluster expects a continuous backup, but none reports'
+          description: Check that `kvorumctl backup follow` runs. If it was removed on purpose, run `kvorumctl backup forget`.
+
       - alert: KvorumBackupGap
         expr: >-
           count by (cluster) (

@@ -328,6 +328,16 @@ CASES = (
             ("1x20", "1+60x4 2592000+60x15", 10),  # its clock is 30 days ahead
         )
     ),
+    Case(
+        "KvorumBackupMissing",  # a backup reports to only one member
+        {
+            f'kvorum_backup_silence_seconds{{{MEMBER},since="report"}}': "1x4 61+60x20",
+            'kvorum_backup_silence_seconds{job="etcd",cluster="c",instance="b",since="start"}': "900+60x25",
+        },
+        *(10, 11),
+        {"cluster": "c"},
+        "c: the cluster expects a continuous backup, but none reports",
+    ),
     *(
         Case(
             "KvorumBackupGap",

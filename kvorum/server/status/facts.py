@@ -21,6 +21,7 @@ REPORTED_SERIES: Final = (
     *("kvorum_repair_needed", "kvorum_repairs_in_progress", "kvorum_join_missing_members"),
     *("kvorum_force_new_cluster", "kvorum_cluster_secret_usable", "etcd_network_known_peers"),
     *("kvorum_keyspaces", "kvorum_keyspaces_in_condition", "kvorum_keyspaces_caught_up_timestamp_seconds"),
+    "kvorum_backup_silence_seconds",
     *("kvorum_member_setting", "kvorum_cluster_setting"),
 )
 """The metrics that a member adds to its report for the console, whose other fields supply the remaining facts."""
@@ -113,6 +114,8 @@ class Facts:
     has_replica_failed: bool = False
     backup: Mapping[str, Any] | None = None
     """The continuous backup's last report to this member: `age_s`, `reported_s_ago` and possibly `unconfirmed`."""
+    backup_silence_s: dict[str, float] = field(default_factory=dict)
+    """If it expects a backup: the time since the last "report" to it, or else since its "start"."""
 
     is_forced: bool = False
     """Whether it was started with --force-new-cluster."""
@@ -147,6 +150,8 @@ class Facts:
                 setattr(self, attribute, kind(value))
             elif name == CERTIFICATE_EXPIRY:
                 self.certificates[labels["file"]] = value
+            elif name == "kvorum_backup_silence_seconds":
+                self.backup_silence_s[labels["since"]] = value
             elif name == "etcd_network_active_peers" and not value:
                 self.disconnected.add(labels["Remote"])
             elif name == "etcd_network_known_peers" and not value:

@@ -14,6 +14,8 @@ from kvorum.base.protocol.cluster_settings import QUOTA
 from kvorum.base.protocol.identities import enforces_revoked_names
 from kvorum.errors import MEMBER_WAITING
 from kvorum.server.clients.merge import HEALTHY, UNREACHABLE, reporting_workers, summarize_proxies
+from kvorum.server.status.ages import DAY_S, STALE_S, format_age
+from kvorum.server.status.backup import BackupState
 from kvorum.server.status.certificates import Certificates, label_of
 from kvorum.server.status.drift import find_drift
 from kvorum.server.status.facts import Facts
@@ -24,10 +26,7 @@ MAX_QUOTA_USE: Final = 0.8
 MAX_MEAN_FSYNC_S: Final = 0.1
 MIN_FSYNCS: Final = 100
 """The first fsyncs after a start create files, and say little about the disk."""
-STALE_S: Final = 60
-"""The age from which a replica or the continuous backup is behind."""
 
-DAY_S: Final = 86400
 EXPIRY_WARNING_S: Final = 14 * DAY_S
 RENEWED_EXPIRY_WARNING_S: Final = 4 * DAY_S
 _RENEWED_FILE: Final = re.compile(r".*/fixtures/secret/(client|peer)\.pem")
@@ -86,7 +85,7 @@ _CONDITIONS: Final = {
 NOTICES: Final = frozenset(
     {"keyspaces_no_space", "keyspaces_incomplete", "keyspaces_retired", "even_voters", "mixed_releases"}
     | {"proxy", "no_auth", "keyspaces_no_retention", "no_proxy", "proxy_outdated", "proxy_reload", "client_certificate"}
-    | {"rotation"}
+    | {"rotation", "backup_awaited"}
 )
 """The kinds that are shown, but leave the cluster healthy: they are a tenant's doing, or may be intended."""
 
@@ -125,8 +124,7 @@ class Cluster:
         self._proxies = summarize_proxies(process for process in processes if not process.is_redacted)
         self._fronts, self._workers = [one for one in processes if not one.address], reporting_workers(processes)
         self._certificates = Certificates(self._fronts, self._workers)
-        reports = [member.backup for member in responding if member.backup]
-        self._backup = min(reports, key=lambda report: report["reported_s_ago"], default=None)
+        self._backup = BackupState(responding)
 
     def summary(self) -> dict[str, Any]:
         """The summary as JSON values. An unknown fact is None."""
@@ -136,7 +134,7 @@ class Cluster:
         files = [item for member in self._responding for item in member.certificates.items()]
         overdue_s = self._now_unix_s + RENEWED_EXPIRY_WARNING_S
         expiries = [expiry for path, expiry in files if expiry < overdue_s or not _RENEWED_FILE.fullmatch(path)]
-        expiries += self._certificates.expiries()
+        expiries += self._certificates.expiries() + self._backup.expiries()
         spare_voters = len(self._healthy_voters) - self._quorum
         return {
             "healthy": not problems,
@@ -152,7 +150,8 @@ class Cluster:
             "certificates_expire_in_s": round(min(expiries) - self._now_unix_s) if expiries else None,
             "settings": self._newest.cluster_settings,
             "rotation_stage": self._certificates.rotation_stage,
-            "backup": self._backup,
+            "backup": self._backup.report,
+            "backup_expected": self._backup.is_expected,
             "keyspaces": self._newest.keyspaces,
             "problems": problems,
             "notices": [problem for problem in found if problem["kind"] in NOTICES],
@@ -383,7 +382,7 @@ class Cluster:
                 yield Problem("proxy_reload", f"{label} has failed to reload a file: {error}", step)
 
     def _replication_problems(self) -> Iterator[Problem]:
-        newest, backup = self._newest, self._backup
+        newest = self._newest
         if newest.state in _STATE_STEPS:
             yield Problem("state", f"the cluster is {newest.state} and rejects clients", _STATE_STEPS[newest.state])
         elif newest.has_replica_failed:
@@ -392,23 +391,9 @@ class Cluster:
         elif newest.state == "replica" and (behind_s := self._now_unix_s - newest.caught_up_at) > STALE_S:
             text = f"is {format_age(behind_s)} behind its source" if newest.caught_up_at else "has never caught up"
             yield Problem("replica", f"the replica {text}", "Check that `kvorumctl replica follow` is running.")
-        if backup and backup.get("unconfirmed"):
-            step = "Check the keys. Restore from an export, or restart the backup with the --confirm-source of its log."
-            yield Problem("backup_unconfirmed", "the cluster may have lost data that its backup has", step)
-        step = "Check that `kvorumctl backup follow` is running, and read its log."
-        if backup and backup["reported_s_ago"] > STALE_S:
-            yield Problem("backup", f"the backup last reported {format_age(backup['reported_s_ago'])} ago", step)
-        elif backup and (backup["age_s"] or 0) > STALE_S:
-            yield Problem("backup", f"the backup is {format_age(backup['age_s'])} behind", step)
+        yield from starmap(Problem, self._backup.findings())
 
 
 def _counted_bytes(member: Facts) -> int:
     """The size to which the quota applies: kvorum counts the data in use, and etcd its whole file."""
     return member.used_bytes if member.release else member.file_bytes
-
-
-def format_age(seconds: float) -> str:
-    for unit, unit_s in (("days", DAY_S), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * unit_s:
-            return f"{seconds / unit_s:.0f} {unit}"
-    return f"{seconds:.0f} s"

@@ -1,6 +1,6 @@
-"""Reports to a member how old the backup's newest restorable time is, so that the member's console can show it.
+"""Reports to a member how old the backup's newest restorable time is, for the cluster's status.
 
-The call changes no data. A server that lacks it, such as etcd, is skipped without an error.
+From the first report on, the cluster expects a backup. A server that lacks the call, such as etcd, is skipped.
 """
 
 from __future__ import annotations
@@ -10,10 +10,11 @@ from typing import Final
 from kvorum.base.protocol import methods
 from kvorum.client.api import Method
 from kvorum.errors import Code
-from kvorum.pb.operator_pb2 import ReportBackupRequest, ReportBackupResponse
+from kvorum.pb.operator_pb2 import ForgetBackupRequest, ForgetBackupResponse, ReportBackupRequest, ReportBackupResponse
 from kvorum.tools.source.interfaces import Connection, ReplicationError
 
 REPORT_BACKUP: Final = Method(methods.OPERATOR_REPORT_BACKUP, ReportBackupRequest, ReportBackupResponse)
+FORGET_BACKUP: Final = Method(methods.OPERATOR_FORGET_BACKUP, ForgetBackupRequest, ForgetBackupResponse)
 
 
 async def report_age(connection: Connection, age_ms: int | None, *, is_unconfirmed: bool = False) -> None:

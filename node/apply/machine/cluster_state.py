@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from kvorum.errors import ApiError
-from kvorum.node.apply.machine import origin, settings
+from kvorum.node.apply.machine import backup_expectation, origin, settings
 from kvorum.node.apply.machine.alarms import ALL_KEYSPACES
 from kvorum.node.apply.machine.context import ExecutionContext, Handlers
 from kvorum.node.apply.machine.downgrade import execute_downgrade
@@ -44,6 +44,7 @@ class ClusterState:
         self.may_park = self._supports_parking()
         self.settings = ClusterSettings.FromString(self._store.database.get(settings.ROW) or b"")
         """A change replaces the message."""
+        self.backup = backup_expectation.BackupExpectation(self._store.database.get(backup_expectation.ROW), membership)
         self.v2: V2Machine | None = None
         """None until the store has v2 data or a client requests some."""
         if self._store.database.has_v2_rows:
@@ -144,7 +145,10 @@ class ClusterState:
         # A member of an earlier release may have missed the origin ID, so all take a new one after its upgrade.
         was_mixed = bool(self.membership.lacking(ORIGIN))
         self._add_rows(self.membership.publish(body))
-        before, new_id = self.read_origin(), Publish.FromString(body).origin_id
+        request = Publish.FromString(body)
+        if request.HasField("expects_backup"):
+            self._add_rows(self.backup.begin() if request.expects_backup else self.backup.forget())
+        before, new_id = self.read_origin(), request.origin_id
         if new_id and (was_mixed or not before.id) and not self.membership.lacking(ORIGIN):
             is_empty = not was_mixed and self._store.revision == 1 and self._store.database.format <= POINTERS_FORMAT
             self._add_rows([(origin.ROW, origin.successor(before, new_id, is_empty=is_empty))])

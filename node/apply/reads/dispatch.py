@@ -132,6 +132,7 @@ class ReadDispatcher(SlicedReads):
         self._quota_bytes = quota_bytes
         self._rate_shares = RateShares(machine.keyspaces.settings_of)
         self.backup_age = BackupAge(now)
+        machine.cluster.backup.on_forgotten = self.backup_age.forget
         self._handlers = self._handler_table(free_bytes)
 
     def _handler_table(self, free_bytes: Callable[[], int]) -> dict[int, ReadHandler]:
@@ -168,7 +169,9 @@ class ReadDispatcher(SlicedReads):
             Op.DESCRIBE: self._describe,
             Op.LEADER_BARRIER: self._leader_barrier,
             Op.SHARE_RATES: self._share_rates,
-            Op.REPORT_BACKUP: lambda read: self.backup_age.record(read.body),
+            Op.REPORT_BACKUP: lambda read: self.backup_age.record(
+                read.body, begins_expectation=self._machine.cluster.backup.may_begin
+            ),
             Op.KEYSPACE_LIST: lambda read: self._machine.keyspaces.list_page(read.body, free_bytes()),
             Op.V2_READ: self._read_v2,
         }

@@ -13,6 +13,7 @@ from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.errors import Status
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Caller, Member, UnaryHandler, is_too_large, with_admission
+from kvorum.node.front.services import backup_reports
 from kvorum.node.front.services.kv import parsing
 from kvorum.node.links.requests import LINEARIZABLE, NOT_LEADER, USER, Op
 from kvorum.pb.operator_pb2 import (
@@ -24,7 +25,6 @@ from kvorum.pb.operator_pb2 import (
     EnableRevokedNamesRequest,
     ListRequest,
     ReplicateRequest,
-    ReportBackupRequest,
     RevokeRequest,
     ShareRequest,
     UpdateClusterRequest,
@@ -87,14 +87,14 @@ def unary_handlers(member: Member, unix_s: Callable[[], float]) -> dict[str, Una
         methods.OPERATOR_PROVISION: (CreateRequest, Op.KEYSPACE_CREATE),
         methods.OPERATOR_CONFIGURE: (ChangeRequest, Op.CATALOG_CHANGE),
         methods.OPERATOR_SHARE_RATES: (ShareRequest, Op.SHARE_RATES),
-        methods.OPERATOR_REPORT_BACKUP: (ReportBackupRequest, Op.REPORT_BACKUP),
         methods.OPERATOR_REVOKE: (RevokeRequest, Op.REVOKE_CERTIFICATES),
         methods.OPERATOR_ENABLE_IDENTITIES: (EnableIdentitiesRequest, Op.ENABLE_IDENTITIES),
         methods.OPERATOR_EDIT_REVOCATIONS: (EditRevocationsRequest, Op.EDIT_REVOCATIONS),
         methods.OPERATOR_ENABLE_REVOKED_NAMES: (EnableRevokedNamesRequest, Op.ENABLE_REVOKED_NAMES),
         methods.OPERATOR_UPDATE_CLUSTER: (UpdateClusterRequest, Op.UPDATE_CLUSTER),
     }
-    return {path: with_admission(member, parsing(kind, partial(handle, op))) for path, (kind, op) in table.items()}
+    handlers = {path: with_admission(member, parsing(kind, partial(handle, op))) for path, (kind, op) in table.items()}
+    return handlers | backup_reports.unary_handlers(member)
 
 
 def _names_of(call: ServerCall, caller: Caller) -> set[str]:

@@ -7,8 +7,9 @@ from kvorum.node.apply.reads.backup_age import BackupAge
 from kvorum.node.links.stats import SERIES
 from kvorum.pb.clients_pb2 import ServerProcess
 from kvorum.pb.operator_pb2 import ReportBackupRequest
+from kvorum.server.status.ages import DAY_S
 from kvorum.server.status.facts import REPORTED_SERIES, Alarm, Facts
-from kvorum.server.status.summary import DAY_S, MAX_LAG_ENTRIES, Cluster
+from kvorum.server.status.summary import MAX_LAG_ENTRIES, Cluster
 
 NOW = 1_800_000_000
 ISSUED = "/data/fixtures/secret"

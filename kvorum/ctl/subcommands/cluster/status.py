@@ -18,8 +18,9 @@ from kvorum.ctl.session import Session
 from kvorum.ctl.settings import reject_keyspace
 from kvorum.ctl.subcommands.cluster.survey import MISSING_METRICS, Survey, survey
 from kvorum.ctl.tls_hints import tls_hint
+from kvorum.server.status.ages import format_age
 from kvorum.server.status.facts import Facts
-from kvorum.server.status.summary import Cluster, format_age
+from kvorum.server.status.summary import Cluster
 
 HEADINGS: Final = ("member", "ID", "endpoint", "role", "lag", "release", "fsync", "quota use")
 PROXY_HEADINGS: Final = ("proxy", "address", "release", "clients", "certificate expires", "health")

@@ -2,7 +2,9 @@
 
 `follow` writes a continuous backup, and deletes what is older than --retention. It exits with EXIT_RESEED if another
 process takes over or the cluster is not the backup's source, and with EXIT_BAD_ARGUMENTS for an invalid flag, URL or
-key. The other commands need no cluster, and only read the backup. `verify` fails if it finds damage. `export` rebuilds
+key. `forget` ends the cluster's expectation of a backup.
+
+The other commands need no cluster, and only read the backup. `verify` fails if it finds damage. `export` rebuilds
 a *moment* (the keyspaces at one revision or time) as a snapshot file; it replaces an existing regular file, and rejects
 any other kind. The logic is in `kvorum.tools.backup`.
 """
@@ -36,6 +38,8 @@ from kvorum.ctl.subcommands.copying.operator import (
 )
 from kvorum.ctl.subcommands.load.scratch import on_first_signal
 from kvorum.ctl.text import backup_reports as reports
+from kvorum.errors import Code
+from kvorum.pb.operator_pb2 import ForgetBackupRequest
 from kvorum.tools.backup import salvage
 from kvorum.tools.backup.export import moment_ms, older_data, replay_cluster, replay_keyspace, write_snapshot
 from kvorum.tools.backup.follow import ContinuousBackup
@@ -43,12 +47,13 @@ from kvorum.tools.backup.interfaces import BackupError, StoreUnavailable, WrongB
 from kvorum.tools.backup.layout import keyspace_label
 from kvorum.tools.backup.observer import LIST_LEASES_S
 from kvorum.tools.backup.reader import Backup, Moment, Target
+from kvorum.tools.backup.report import FORGET_BACKUP
 from kvorum.tools.backup.stores.keys import read_key_file
 from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.stores.retries import RetryingStore
 from kvorum.tools.backup.stores.urls import open_store
 from kvorum.tools.backup.verify import verify as verify_backup
-from kvorum.tools.source.interfaces import Connection, run_with_background
+from kvorum.tools.source.interfaces import Connection, ReplicationError, run_with_background
 from kvorum.tools.source.network import ClusterConnection
 
 DEFAULT_KEYSPACE: Final = "-"
@@ -146,6 +151,19 @@ async def follow(context: OperatorContext) -> None:
         raise CommandFailed(str(error), EXIT_BAD_ARGUMENTS if isinstance(error, WrongKey) else 1) from None
     except asyncio.CancelledError:
         log("Stopped")
+        log("A kvorum cluster keeps expecting a backup. If this was its last one, run `kvorumctl backup forget`")
+
+
+@operator_command
+async def forget(context: OperatorContext) -> None:
+    reject_keyspace(context.flags)
+    try:
+        await context.keyspaces.connection.call(FORGET_BACKUP, ForgetBackupRequest())
+    except ReplicationError as error:
+        if error.status is not None and error.status.code == Code.UNIMPLEMENTED:
+            raise CommandFailed("--endpoints must name members of kvorum 0.33.0 or later, not a proxy") from None
+        raise
+    context.session.write("The cluster no longer expects a continuous backup, until one reports again.\n")
 
 
 def _status(backup: ContinuousBackup) -> str:

@@ -14,6 +14,7 @@ from kvorum.tools.source.interfaces import ReplicationError
 from kvorum.tools.source.network import ClusterConnection
 from loadtest.harness.launcher import wait_until
 from tests.auth import enable_auth
+from tests.kvorum.ctl.in_process import ctl
 from tests.servers import start_etcd, start_kvorum
 from tests.waiting import DEADLINE_S
 
@@ -67,6 +68,9 @@ def test_report_reaches_the_console_without_a_log_entry_and_requires_root():
         client.add_user("tenant", "secret")
         enable_auth(client, "secret")
         report(server.address, None, user="root", password="secret")
+        assert "permission denied" in ctl(server, "--user=tenant:secret backup forget").errors
+        assert ctl(server, "--user=root:secret backup forget").status == 0
+        assert b"\nkvorum_backup_silence" not in urllib.request.urlopen(f"http://{server.address}/metrics").read()
         with pytest.raises(ReplicationError, match="permission denied"):
             report(server.address, 0, user="tenant", password="secret")
 
