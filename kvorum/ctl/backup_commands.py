@@ -30,10 +30,12 @@ BACKUP: Final = Command(
             text("retention", "Period that stays restorable, such as 36h or 30d.", "7d"),
             text("commit-interval", "Time between uploads of changes; a longer one costs fewer requests.", "400ms"),
             text("confirm-source", "Token from the backup's message that accepts a source it could not recognize."),
+            text("instance", "Unique name among several processes that share the backup: one writes, the others wait."),
             text("listen-metrics", "HOST:PORT on which to serve Prometheus metrics and /readyz."),
             long_help=(
                 "--endpoints names the members, and may include a standby or the target of a move. Exits with 6 if "
-                "another writer takes over, or the source is another cluster or has lost its data."
+                "the source is another cluster or has lost its data. Without --instance, it takes over from any other "
+                "writer at once, and also exits with 6 if one takes over from it."
             ),
         ),
         _backup("list", "Print the revisions and times that can be restored, and any gaps.", FROM_URL),

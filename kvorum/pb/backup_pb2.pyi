@@ -9,7 +9,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Manifest(_message.Message):
-    __slots__ = ("format", "backup_id", "writer", "nonce", "index", "heads", "current_ms", "lagging_ms", "next_position", "changes_bytes", "clock_ms")
+    __slots__ = ("format", "backup_id", "writer", "nonce", "index", "heads", "current_ms", "lagging_ms", "next_position", "changes_bytes", "clock_ms", "settings")
     class HeadsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -35,6 +35,7 @@ class Manifest(_message.Message):
     NEXT_POSITION_FIELD_NUMBER: _ClassVar[int]
     CHANGES_BYTES_FIELD_NUMBER: _ClassVar[int]
     CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
     format: int
     backup_id: int
     writer: int
@@ -46,7 +47,20 @@ class Manifest(_message.Message):
     next_position: int
     changes_bytes: int
     clock_ms: int
-    def __init__(self, format: _Optional[int] = ..., backup_id: _Optional[int] = ..., writer: _Optional[int] = ..., nonce: _Optional[int] = ..., index: _Optional[str] = ..., heads: _Optional[_Mapping[int, Head]] = ..., current_ms: _Optional[int] = ..., lagging_ms: _Optional[_Mapping[int, int]] = ..., next_position: _Optional[int] = ..., changes_bytes: _Optional[int] = ..., clock_ms: _Optional[int] = ...) -> None: ...
+    settings: WriterSettings
+    def __init__(self, format: _Optional[int] = ..., backup_id: _Optional[int] = ..., writer: _Optional[int] = ..., nonce: _Optional[int] = ..., index: _Optional[str] = ..., heads: _Optional[_Mapping[int, Head]] = ..., current_ms: _Optional[int] = ..., lagging_ms: _Optional[_Mapping[int, int]] = ..., next_position: _Optional[int] = ..., changes_bytes: _Optional[int] = ..., clock_ms: _Optional[int] = ..., settings: _Optional[_Union[WriterSettings, _Mapping[str, object]]] = ...) -> None: ...
+
+class WriterSettings(_message.Message):
+    __slots__ = ("name", "retention_ms", "commit_ms", "key_id")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    RETENTION_MS_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_MS_FIELD_NUMBER: _ClassVar[int]
+    KEY_ID_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    retention_ms: int
+    commit_ms: int
+    key_id: bytes
+    def __init__(self, name: _Optional[str] = ..., retention_ms: _Optional[int] = ..., commit_ms: _Optional[int] = ..., key_id: _Optional[bytes] = ...) -> None: ...
 
 class Receipt(_message.Message):
     __slots__ = ("backup_id", "sequence")

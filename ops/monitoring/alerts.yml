@@ -281,6 +281,14 @@ groups:
           summary: '{{ $labels.cluster }}: the store of the backup is full'
           description: New writes are not backed up. Add space, or shorten `--retention`.
 
+      - alert: KvorumBackupTakeoverBlocked
+        expr: kvorum_backup_takeover_blocked{job="kvorum-backup"} == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: the waiting backup {{ $labels.instance }} could not take over'
+          description: Give it the retention and the encryption keys of the active instance. Its log names the difference.
+
       - alert: KvorumBackupLoginRejected
         expr: max by (cluster) (increase(kvorum_backup_rejected_logins_total{job="kvorum-backup"}[5m])) > 0
         labels: {severity: warning}

@@ -74,7 +74,8 @@ def test_operations_pages_mention_only_existing_flags_and_metrics():
         writer=None, keyspaces=(), gaps=0, source_errors=0, store_retries=SimpleNamespace(errors=0)
     )
     follower.rejected_logins, follower.space = 0, SimpleNamespace(is_full=False)
-    metrics -= {sample.name for family in BackupCollector(follower).collect() for sample in family.samples}
+    instance = SimpleNamespace(backup=follower, state=None)
+    metrics -= {sample.name for family in BackupCollector(instance).collect() for sample in family.samples}
     metrics -= {*PROXY_SERIES, *SNAPSHOT_SERIES}
     assert metrics - set(MEMBER_SERIES) == {"kvorum_replicator_"}  # a prefix of kvorumctl's metrics
     of_other_programs = {"workdir"}

@@ -15,6 +15,7 @@ from kvorum.base.net.certificates import hosts_of, marks_of
 from kvorum.base.net.cluster_secret import ClusterSecret
 from kvorum.tools.scrape import http_context
 from tests.identities.site import HOST, Site, http_call, watching
+from tests.kvorum.tools.backup.live import following, wait_for_revision
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
@@ -203,3 +204,20 @@ def test_renewal_gives_no_access_that_a_certificate_has_lost_or_never_had(site):
     assert renew(site, "issued/expired", "--expired").status == 0
     assert load(files["expired"]).not_valid_after_utc.timestamp() > time.time() + DAY_S
     assert "holds no certificate" in renew(site, "east").errors
+
+
+def test_backup_reports_its_expiry_and_reconnects_with_a_certificate_of_the_new_ca(site):
+    site.ctl("user add backup --no-password")
+    site.ctl("user grant-role backup root")
+    tls = site.issue("backup", "--validity=20d")
+    flags = f"--endpoints=https://{site.members[0].address} --cacert={tls.ca} --cert={tls.certificate} --key={tls.key}"
+    with following(site.directory / "store", *flags.split(), "--instance=first") as backup:
+        wait_for(lambda: round(site.json("cluster status")["certificates_expire_in_s"] / DAY_S) == 20)
+        for _ in range(2):
+            assert rotate(site).status == 0
+            update_members(site)
+            assert site.secret.rotation_stage == 1 or "backup at" in rotate(site).errors
+            assert renew(site, "backup").status == 0
+        wait_for(lambda: rotate(site).status == 0)
+        wait_for_revision(site.directory / "store", site.json("put k v")["header"]["revision"])
+        assert backup.poll() is None

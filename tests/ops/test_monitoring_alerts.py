@@ -368,6 +368,13 @@ CASES = (
         "c: the store of the backup is full",
     ),
     Case(
+        "KvorumBackupTakeoverBlocked",
+        {'kvorum_backup_takeover_blocked{job="kvorum-backup",cluster="c",instance="a"}': "0x4 1x20"},
+        *(19, 20),
+        {"job": "kvorum-backup", "cluster": "c", "instance": "a"},
+        "c: the waiting backup a could not take over",
+    ),
+    Case(
         "KvorumBackupLoginRejected",
         {"kvorum_backup_rejected_logins_total" + BACKUP: "0x4 1+9x4"},
         *(4, 5),

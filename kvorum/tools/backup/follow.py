@@ -1,7 +1,7 @@
 """Runs `backup follow`: finds the clusters at the endpoints, takes over the backup, and records every keyspace.
 
 The process first *admits* a cluster, which means that it verifies it as a source of this backup. Only then does it
-become the backup's *writer*, which makes any earlier one exit. From there on it runs these tasks:
+become the backup's *writer*, which fences any earlier one. From there on it runs these tasks:
 
 - For the backup: the writer, which commits, and the pruner, which deletes expired objects.
 - For each cluster: polls of its catalog, *bases* (snapshots), hashes, and reports of the backup's age.
@@ -26,7 +26,7 @@ from functools import partial
 from typing import Any, Final, NoReturn
 
 from kvorum import errors
-from kvorum.pb.backup_pb2 import Index, Timeline
+from kvorum.pb.backup_pb2 import Index, Timeline, WriterSettings
 from kvorum.tools.backup import layout, origin, salvage
 from kvorum.tools.backup.bases import BaseNumbers, BaseTaker, Offload
 from kvorum.tools.backup.hashes import record_hashes
@@ -39,7 +39,7 @@ from kvorum.tools.backup.report import report_age
 from kvorum.tools.backup.sources import POLL_S, Cluster, Connect, Copy, Poll, Survey
 from kvorum.tools.backup.space import Space
 from kvorum.tools.backup.stores.objects import Objects
-from kvorum.tools.backup.writer import COMMIT_S, StoreRetries, Writer, take_over
+from kvorum.tools.backup.writer import COMMIT_S, StoreRetries, TakeoverRule, Writer, take_over
 from kvorum.tools.source.interfaces import (
     Host,
     ReplicationError,
@@ -55,6 +55,9 @@ REPORT_S: Final = 5.0
 LOG_ERRORS_S: Final = 30.0
 
 _LOGIN_ERRORS: Final = (errors.AUTH_FAILED, errors.USER_EMPTY, errors.PERMISSION_DENIED)
+
+_ClusterTasks = dict[tuple[int, tuple[str, ...]], asyncio.Task[None]]
+"""By the cluster's ID and its endpoints."""
 
 
 class ContinuousBackup:
@@ -82,7 +85,13 @@ class ContinuousBackup:
         commit_s: float = COMMIT_S,
         confirmed_token: str = "",
         grace_ms: int = 0,
+        name: str = "",
+        may_take_over: TakeoverRule = lambda _newest: True,
     ) -> None:
+        self.settings = WriterSettings(
+            name=name, retention_ms=retention_ms, commit_ms=round(commit_s * 1000), key_id=objects.key_id
+        )
+        self._may_take_over = may_take_over
         self._endpoints = tuple(dict.fromkeys(endpoints))
         self._connect = connect
         self._objects = objects
@@ -106,6 +115,7 @@ class ContinuousBackup:
         self.keyspaces: dict[str, KeyspaceTracker] = {}
         self._now = asyncio.get_running_loop().time
         self._regroup = asyncio.Event()
+        self._must_reconnect = asyncio.Event()
         self._survey = Survey(self._endpoints, connect, self._regroup.set, host)
         self._clusters: dict[int, Cluster] = {}
         """The clusters that are verified as sources of this backup, by ID."""
@@ -143,9 +153,7 @@ class ContinuousBackup:
                 raise BackupError(f"{error}, so it cannot show that this location has no backup yet") from None
             self.host.log(f"Warning: {error}, so the objects that a crash leaves behind may never be deleted")
         try:
-            for endpoint in self._endpoints:
-                self._spawn(self._survey.run(endpoint))
-            self._spawn(self._track_clusters())
+            self._spawn(self._keep_connected())
             self._spawn(self._write())
             await self._failure
             raise AssertionError("unreachable")
@@ -173,7 +181,8 @@ class ContinuousBackup:
     async def _write(self) -> NoReturn:
         """Takes over the backup once a cluster is admitted, and then runs the writer and the pruner."""
         await self._admitted.wait()
-        start = await self.space.with_reserve(lambda: take_over(self._objects, self._newest, self.host), self._newest)
+        become_writer = partial(take_over, self._objects, self._newest, self.settings, self._may_take_over, self.host)
+        start = await self.space.with_reserve(become_writer, self._newest)
         defect = await self.store_retries(partial(salvage.find_defect, self._objects, start.contents))
         await self.space.fill_reserve(start.contents)
         writer = Writer(self._objects, start, self.store_retries, self.space, self._unix_host, self._commit_s)
@@ -216,9 +225,23 @@ class ContinuousBackup:
 
     # Clusters
 
-    async def _track_clusters(self) -> NoReturn:
+    def reconnect(self) -> None:
+        """Replaces all connections to the source. The watches resume, and a base in progress starts again."""
+        self._must_reconnect.set()
+
+    async def _keep_connected(self) -> NoReturn:
+        while True:
+            self._must_reconnect.clear()
+            clusters: _ClusterTasks = {}
+            surveys = [self._spawn(self._survey.run(endpoint)) for endpoint in self._endpoints]
+            tracking = self._spawn(self._track_clusters(clusters))
+            await self._must_reconnect.wait()
+            self.host.log("Reconnecting to the source with the renewed certificate")
+            await cancel_and_wait([tracking, *surveys, *clusters.values()])
+            self._regroup.set()
+
+    async def _track_clusters(self, tasks: _ClusterTasks) -> NoReturn:
         """Runs one task for each cluster at the endpoints, and restarts it when the cluster's endpoints change."""
-        tasks: dict[tuple[int, tuple[str, ...]], asyncio.Task[None]] = {}
         while True:
             await self._regroup.wait()
             self._regroup.clear()

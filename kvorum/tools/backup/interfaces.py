@@ -57,6 +57,11 @@ class WrongBackup(BackupError):
     """The backup belongs to another writer or cluster, so a restart does not help."""
 
 
+class Fenced(WrongBackup):
+    def __init__(self) -> None:
+        super().__init__("another `backup follow` has taken over this backup")
+
+
 class ObjectStore(Protocol):
     """A store of immutable objects with names such as `changes/000000/0000000012-1`. All methods raise BackupError."""
 

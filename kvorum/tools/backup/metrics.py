@@ -1,7 +1,7 @@
 """Serves the Prometheus metrics and the readiness endpoint of `backup follow`, from a thread that only reads.
 
 /readyz responds with 503 and the reason while the store is full, no source cluster responds, or the process has not
-taken over the backup yet.
+taken over the backup yet. An instance that waits for another is ready, unless it could never take over.
 """
 
 from __future__ import annotations
@@ -18,15 +18,23 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 from prometheus_client.registry import Collector
 
 from kvorum.base.telemetry.prometheus import TolerantProcessCollector
-from kvorum.tools.backup.follow import ContinuousBackup
+from kvorum.tools.backup.instances import Instance, State
 
 
 class BackupCollector(Collector):
-    def __init__(self, backup: ContinuousBackup) -> None:
-        self._backup = backup
+    def __init__(self, instance: Instance) -> None:
+        self._instance = instance
 
     def collect(self) -> Iterator[Metric]:
-        backup, writer = self._backup, self._backup.writer
+        backup = self._instance.backup
+        writer = backup.writer
+        is_waiting = self._instance.state is State.WAITING
+        yield GaugeMetricFamily("kvorum_backup_waiting", "1 while another instance writes the backup.", is_waiting)
+        yield GaugeMetricFamily(
+            "kvorum_backup_takeover_blocked",
+            "1 while it waits, and its retention or key would keep it from taking over.",
+            is_waiting and bool(self._instance.problem),
+        )
         yield GaugeMetricFamily(
             "kvorum_backup_restorable_timestamp_seconds",
             "The newest time at which every keyspace is restorable; 0 before the first base.",
@@ -51,7 +59,7 @@ class BackupCollector(Collector):
 
 
 @contextmanager
-def serve(backup: ContinuousBackup, host: str, port: int) -> Iterator[None]:
+def serve(instance: Instance, host: str, port: int) -> Iterator[None]:
     """Serves /readyz, and the metrics at any other path, in a thread. Raises OSError."""
 
     class Handler(MetricsHandler):
@@ -62,7 +70,7 @@ def serve(backup: ContinuousBackup, host: str, port: int) -> Iterator[None]:
             if self.path.partition("?")[0] != "/readyz":
                 super().do_GET()
                 return
-            problem = backup.problem
+            problem = instance.problem
             self.send_response(HTTPStatus.SERVICE_UNAVAILABLE if problem else HTTPStatus.OK)
             self.send_header("Content-Type", "text/plain; charset=utf-8")
             self.end_headers()
@@ -71,7 +79,7 @@ def serve(backup: ContinuousBackup, host: str, port: int) -> Iterator[None]:
     class Server(ThreadingHTTPServer):
         address_family = AF_INET6 if ":" in host else AF_INET
 
-    Handler.registry.register(BackupCollector(backup))
+    Handler.registry.register(BackupCollector(instance))
     TolerantProcessCollector(registry=Handler.registry)
     with Server((host, port), Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()

@@ -35,9 +35,9 @@ from typing import Final, NoReturn
 from kvorum.base.durations import duration_in_words, format_duration
 from kvorum.pb.backup_pb2 import BaseContents, Index
 from kvorum.tools.backup import layout, manifests, retention
-from kvorum.tools.backup.interfaces import BackupError, MissingObject, StoreFull, StoreUnavailable
+from kvorum.tools.backup.interfaces import BackupError, Fenced, MissingObject, StoreFull, StoreUnavailable
 from kvorum.tools.backup.retention import Garbage
-from kvorum.tools.backup.writer import Writer, fenced
+from kvorum.tools.backup.writer import Writer
 from kvorum.tools.source.interfaces import Host, cancel_and_wait, gather_or_cancel, run_with_background
 
 PRUNE_S: Final = 10.0
@@ -123,7 +123,7 @@ class Pruner:
         """Raises WrongBackup if the store has a manifest beyond the one that this writer may be committing."""
         writer = self._writer
         if await writer.retry(partial(manifests.newest_sequence, self._objects)) > writer.sequence + 1:
-            raise fenced()
+            raise Fenced
 
     # Pruning
 

@@ -7,7 +7,7 @@ manifest with the highest *sequence* is the state of the backup.
 
 A commit uploads the changes, then the index if that has changed, and then creates the next manifest. A crash before the
 last step leaves only objects that nothing refers to. Creating a manifest fails if its name exists, which *fences* a
-writer that another has replaced: it raises WrongBackup. A new backup is rejected at a location that has bases but no
+writer that another has replaced: it raises Fenced. A new backup is rejected at a location that has bases but no
 manifest. The writer deletes no data; on a full store it frees the *reserve*, which is only padding.
 """
 
@@ -21,10 +21,10 @@ from functools import partial
 from typing import Final, NamedTuple, NoReturn
 
 from kvorum.base.durations import format_duration
-from kvorum.pb.backup_pb2 import Index, Manifest, Section, Segment, Timeline
+from kvorum.pb.backup_pb2 import Index, Manifest, Section, Segment, Timeline, WriterSettings
 from kvorum.tools.backup import layout, manifests, receipt
 from kvorum.tools.backup.clock import Calendar, Clock
-from kvorum.tools.backup.interfaces import BackupError, MissingObject, ObjectExists, StoreFull, WrongBackup
+from kvorum.tools.backup.interfaces import BackupError, Fenced, MissingObject, ObjectExists, StoreFull
 from kvorum.tools.backup.layout import SEGMENT_BYTES, Committed, is_restorable
 from kvorum.tools.backup.space import Space
 from kvorum.tools.backup.stores.objects import Objects
@@ -49,6 +49,9 @@ _LOGGED_CONFLICT: Final = 10
 _REWRITE_INDEX_FACTOR: Final = 4
 """Each manifest repeats the heads that have changed since the index was written. The index is rewritten once these have
 cost this many times its size."""
+
+TakeoverRule = Callable[[Committed], bool]
+"""Whether this process may continue from that state, and so fence its writer."""
 
 
 class _Commit(NamedTuple):
@@ -82,11 +85,13 @@ def pack(sections: Iterable[Section], backup_id: int, sequence: int = 0) -> Iter
         yield segment.SerializeToString(), [section.timeline for section in segment.sections]
 
 
-async def take_over(objects: Objects, newest: Committed | None, host: Host) -> Committed:
+async def take_over(
+    objects: Objects, newest: Committed | None, settings: WriterSettings, may_take_over: TakeoverRule, host: Host
+) -> Committed:
     """Makes this process the backup's writer, and returns the state from which it continues.
 
     It creates the next manifest, or the first of a new backup. The previous writer needs the same name for its next
-    commit, and is therefore fenced.
+    commit, and is therefore fenced. Raises Fenced if the rule forbids that.
     """
     conflicts = 0
     while True:
@@ -95,8 +100,11 @@ async def take_over(objects: Objects, newest: Committed | None, host: Host) -> C
                 raise BackupError(f"the location has {name}, but no manifest: check the URL, or copy manifests/ too")
             backup_id = host.new_id()
             newest = Committed(0, Manifest(format=layout.FORMAT, backup_id=backup_id), Index(backup_id=backup_id))
+        elif not may_take_over(newest):
+            raise Fenced
         sequence, manifest = newest.sequence + 1, Manifest()
         manifest.CopyFrom(newest.manifest)
+        manifest.settings.CopyFrom(settings)
         manifest.format, manifest.writer, manifest.nonce = layout.FORMAT, sequence, host.new_id()
         try:
             await objects.write(layout.manifest_name(sequence), manifest.SerializeToString())
@@ -366,7 +374,7 @@ class Writer:
         try:
             await write(layout.manifest_name(self.sequence + 1), manifest.SerializeToString(deterministic=True))
         except ObjectExists:
-            raise fenced() from None
+            raise Fenced from None
         if commit.index_data is not None and previous.index:
             self.replaced_indexes.append(previous.index)
         self.sequence += 1
@@ -390,6 +398,7 @@ class Writer:
         manifest = Manifest(format=layout.FORMAT, backup_id=index.backup_id, writer=self.id, index=self.manifest.index)
         manifest.next_position, manifest.changes_bytes = self.next_position, self.changes_bytes
         manifest.clock_ms = clock_ms
+        manifest.settings.CopyFrom(self.manifest.settings)
         if self._is_index_changed or self._heads_bytes_left < 0:
             assert_restorable(index)
             manifest.index, index_data = layout.index_name(self.sequence + 1, self.id), index.SerializeToString()
@@ -413,11 +422,6 @@ class Writer:
                 part = parts.pop(0)
                 part.section.events = b"".join(part.events)
                 yield part.section
-
-
-def fenced() -> WrongBackup:
-    """Returns the error of a writer that another has replaced."""
-    return WrongBackup("another `backup follow` has taken over this backup")
 
 
 def assert_restorable(index: Index) -> None:

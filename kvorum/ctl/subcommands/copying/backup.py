@@ -25,9 +25,10 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocati
 from kvorum.base.cli.flags import ParsedFlags
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.tables import format_size
+from kvorum.base.escapes import escape
 from kvorum.base.times import format_time, parse_period_ms, parse_time_ms
-from kvorum.ctl.session import Session, create_client
-from kvorum.ctl.settings import reject_keyspace
+from kvorum.ctl.session import Session, argument_bytes, create_client
+from kvorum.ctl.settings import reject_keyspace, tls_of
 from kvorum.ctl.subcommands.copying.operator import (
     EXIT_RESEED,
     WATCH_WINDOW_BYTES,
@@ -36,6 +37,7 @@ from kvorum.ctl.subcommands.copying.operator import (
     operator_command,
     show_status,
 )
+from kvorum.ctl.subcommands.copying.renewed_certificate import watch_certificate
 from kvorum.ctl.subcommands.load.scratch import on_first_signal
 from kvorum.ctl.text import backup_reports as reports
 from kvorum.errors import Code
@@ -43,6 +45,7 @@ from kvorum.pb.operator_pb2 import ForgetBackupRequest
 from kvorum.tools.backup import salvage
 from kvorum.tools.backup.export import moment_ms, older_data, replay_cluster, replay_keyspace, write_snapshot
 from kvorum.tools.backup.follow import ContinuousBackup
+from kvorum.tools.backup.instances import Instance, State
 from kvorum.tools.backup.interfaces import BackupError, StoreUnavailable, WrongBackup, WrongKey
 from kvorum.tools.backup.layout import keyspace_label
 from kvorum.tools.backup.observer import LIST_LEASES_S
@@ -53,6 +56,7 @@ from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.stores.retries import RetryingStore
 from kvorum.tools.backup.stores.urls import open_store
 from kvorum.tools.backup.verify import verify as verify_backup
+from kvorum.tools.backup.writer import TakeoverRule
 from kvorum.tools.source.interfaces import Connection, ReplicationError, run_with_background
 from kvorum.tools.source.network import ClusterConnection
 
@@ -111,6 +115,8 @@ def _period_ms(flags: ParsedFlags, flag: str, expected: str, min_ms: int, max_ms
 def read_follow_flags(flags: ParsedFlags) -> tuple[int, int]:
     """Returns the retention and the commit interval in milliseconds. Raises CommandFailed."""
     reject_keyspace(flags, "backup follow covers all keyspaces")
+    if "instance" in flags.changed and not flags["instance"]:  # an unset shell variable must not fence the writer
+        raise CommandFailed("--instance must not be empty", EXIT_BAD_ARGUMENTS)
     retention_ms = _period_ms(flags, "retention", "such as 36h or 7d", MIN_RETENTION_MS)
     return retention_ms, _period_ms(flags, "commit-interval", "from 100ms to 1h", MIN_COMMIT_MS, MAX_COMMIT_MS)
 
@@ -129,22 +135,29 @@ async def follow(context: OperatorContext) -> None:
         objects = _open_objects(flags, "to")
     except BackupError as error:  # a service manager must not retry an invalid setting for ever
         raise CommandFailed(str(error), 1 if isinstance(error, StoreUnavailable) else EXIT_BAD_ARGUMENTS) from None
-    backup = ContinuousBackup(
-        session.cluster_client_kwargs["endpoints"],
-        connect,
-        objects,
-        retention_ms,
-        context.host,
-        commit_s=commit_ms / 1000,
-        confirmed_token=flags["confirm-source"],
-        grace_ms=GRACE_MS,
-    )
+
+    def new_backup(may_take_over: TakeoverRule) -> ContinuousBackup:
+        return ContinuousBackup(
+            session.cluster_client_kwargs["endpoints"],
+            connect,
+            objects,
+            retention_ms,
+            context.host,
+            commit_s=commit_ms / 1000,
+            confirmed_token=flags["confirm-source"],
+            grace_ms=GRACE_MS,
+            name=escape(argument_bytes(flags["instance"])),
+            may_take_over=may_take_over,
+        )
+
+    instance = Instance(new_backup, objects)
     if flags["listen-metrics"]:
         from kvorum.tools.backup.metrics import serve
 
-        context.listen_for_metrics(partial(serve, backup))
+        context.listen_for_metrics(partial(serve, instance))
     try:
-        await run_with_background(backup.run(), show_status(partial(_status, backup)))
+        renewals = watch_certificate(tls_of(flags), lambda: instance.backup.reconnect())
+        await run_with_background(instance.run(), show_status(partial(_status, instance)), renewals)
     except WrongBackup as error:
         raise CommandFailed(str(error), EXIT_RESEED) from None
     except BackupError as error:
@@ -166,8 +179,10 @@ async def forget(context: OperatorContext) -> None:
     context.session.write("The cluster no longer expects a continuous backup, until one reports again.\n")
 
 
-def _status(backup: ContinuousBackup) -> str:
-    if (writer := backup.writer) is None:
+def _status(instance: Instance) -> str:
+    if instance.state is State.WAITING:
+        return "Waiting while another instance writes the backup"
+    if (writer := instance.backup.writer) is None:
         return "Waiting for the source and the store"
     uploaded = f"{format_size(writer.uploaded_bytes)} uploaded"
     if not writer.restorable_ms:

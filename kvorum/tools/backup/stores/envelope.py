@@ -49,7 +49,7 @@ def seal(name: str, data: bytes, keys: Keys | None) -> bytes:
         header = _HEADER.pack(MAGIC, FORMAT, _UNENCRYPTED)
     else:
         secret, salt = keys.secrets[0], os.urandom(_SALT_BYTES)
-        header = _HEADER.pack(MAGIC, FORMAT, _AES_256_GCM) + _key_id(secret) + salt
+        header = _HEADER.pack(MAGIC, FORMAT, _AES_256_GCM) + key_id_of(secret) + salt
         body = _cipher(secret, salt).encrypt(_NONCE, body, header + name.encode())
     return b"".join((header, body, _checksum(name, header, body)))
 
@@ -91,7 +91,7 @@ def _decrypt(name: str, content: memoryview, keys: Keys | None) -> bytes:
         raise DamagedObject(name, "its header is invalid")
     header = bytes(content[:body_offset])
     key_id = header[_HEADER.size : salt_offset]
-    secret = next((secret for secret in keys.secrets if _key_id(secret) == key_id), None)
+    secret = next((secret for secret in keys.secrets if key_id_of(secret) == key_id), None)
     if secret is None:
         raise WrongKey(
             f"wrong encryption key: the backup's object {name} needs the key with ID {key_id.hex()}, "
@@ -112,7 +112,7 @@ def _decompress(name: str, frame: bytes | memoryview) -> bytes:
         raise DamagedObject(name, str(error)) from None
 
 
-def _key_id(secret: bytes) -> bytes:
+def key_id_of(secret: bytes) -> bytes:
     return hmac.digest(secret, b"kvorum backup key id", "sha256")[:_KEY_ID_BYTES]
 
 

@@ -26,7 +26,7 @@ from kvorum.tools.backup.interfaces import (
     SlowListing,
     StoreUnavailable,
 )
-from kvorum.tools.backup.stores.envelope import seal, unseal
+from kvorum.tools.backup.stores.envelope import key_id_of, seal, unseal
 from kvorum.tools.backup.stores.keys import Keys
 
 Offload = Callable[[Callable[[], bytes]], Awaitable[bytes]]
@@ -45,6 +45,11 @@ class Objects:
         self.store = store
         self._keys = keys
         self._offload = offload
+
+    @property
+    def key_id(self) -> bytes:
+        """The ID of the key that encrypts new objects; empty without one."""
+        return key_id_of(self._keys.secrets[0]) if self._keys else b""
 
     async def read(self, name: str) -> bytes:
         """Returns an object's data. Raises MissingObject, DamagedObject, StoreUnavailable, or WrongKey."""

@@ -15,6 +15,7 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import ReportBackupResponse
 from kvorum.tools.backup.export import replay_cluster, write_snapshot
 from kvorum.tools.backup.follow import ContinuousBackup
+from kvorum.tools.backup.instances import Instance
 from kvorum.tools.backup.interfaces import BackupError, MissingObject, ObjectExists, StoreFull, StoreUnavailable
 from kvorum.tools.backup.reader import Backup, Target
 from kvorum.tools.backup.stores.objects import Objects
@@ -275,20 +276,25 @@ class Wire(KeyspaceWire):
 class Follow(Process):
     """One `backup follow`."""
 
-    def __init__(self, world, endpoints="0", retention_ms=DAY_MS, faults=None, store_faults=None, **options):
+    def __init__(self, world, endpoints="0", retention_ms=DAY_MS, faults=None, store_faults=None, keys=None, **options):
         super().__init__(world, faults, world.target)
         self.host = self.host._replace(now_ms=lambda: now_ms() + world.clock_error_ms)
         self.store = Access(world.bucket, store_faults, self.crash)
-        self.follower = ContinuousBackup(
-            list(endpoints),
-            lambda group: nullcontext(Wire(self, group[0])),
-            Objects(self.store, None, offload=inline),
-            retention_ms,
-            self.host,
-            inline,
-            **options,
-        )
-        self._start(self.follower.run())
+        objects = Objects(self.store, keys, offload=inline)
+
+        def new_backup(rule):
+            def connect(group):
+                return nullcontext(Wire(self, group[0]))
+
+            arguments = list(endpoints), connect, objects, retention_ms, self.host, inline
+            return ContinuousBackup(*arguments, may_take_over=rule, **options)
+
+        self.instance = Instance(new_backup, objects)
+        self._start(self.instance.run())
+
+    @property
+    def follower(self):
+        return self.instance.backup
 
     def connect(self, cluster):
         return KeyspaceWire(self, Scope(cluster))
